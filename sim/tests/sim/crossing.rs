@@ -1,5 +1,6 @@
 //! News between sites crosses over few hosts, and arrives also if these die.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fyrd_core::node::SiteSettings;
@@ -143,6 +144,92 @@ fn events_cross_while_a_host_of_each_site_is_dead_and_not_known_to_be() {
         let has_all = |world: &World, host: HostId| world.host(host).user_events().len() == living.len();
         let reached = world.run_until(secs(10), |world| living.iter().all(|&host| has_all(world, host)));
         assert!(reached, "seed {seed}");
+    }
+}
+
+/// The hosts of a site that send an event to other sites, or get it from there.
+fn carriers(world: &mut World, hosts: &[HostId], site: usize, number: usize) -> BTreeSet<HostId> {
+    world.tap();
+    let origin = hosts.iter().find(|host| host.0 % SITES == site);
+    world.ask(*origin.expect("a host of the site"), event(number, 100));
+    world.run_for(secs(2));
+    let mut carriers = BTreeSet::new();
+    for packet in world.tapped() {
+        let to = hosts.iter().find(|&&host| world.host(host).addr() == packet.to);
+        let has_event = packet.is_datagram && packet.plain.windows(100).any(|part| part == [b'x'; 100]);
+        if let Some(&to) = to.filter(|to| has_event && to.0 % SITES != packet.from.0 % SITES) {
+            carriers.extend(
+                [packet.from, to]
+                    .into_iter()
+                    .filter(|host| host.0 % SITES == site),
+            );
+        }
+    }
+    carriers
+}
+
+#[test]
+fn no_event_is_lost_while_all_hosts_that_carry_news_between_sites_die() {
+    let (mut world, mut hosts) = three_sites(1, 90, 0.0, true);
+    let mut sent = 0;
+    // One site after the other loses them, and then all sites at once.
+    for sites in [0..1, 1..2, 2..3, 0..3] {
+        let mut dead = BTreeSet::new();
+        for site in sites {
+            let found = carriers(&mut world, &hosts, site, sent);
+            assert!((2..=5).contains(&found.len()), "{found:?}");
+            dead.extend(found);
+            sent += 1;
+        }
+        dead.iter().for_each(|&host| world.vanish(host));
+        hosts.retain(|host| !dead.contains(host));
+        for _ in 0..150 {
+            world.ask(hosts[sent % hosts.len()], event(sent, 0));
+            world.run_for(Duration::from_millis(100));
+            sent += 1;
+        }
+        let begin = world.now();
+        let has_all = |world: &World, host: HostId| world.host(host).user_events().len() == sent;
+        let reached = world.run_until(secs(120), |world| hosts.iter().all(|&host| has_all(world, host)));
+        println!(
+            "{} dead: all are there {:?} after the last",
+            dead.len(),
+            world.now().since(begin)
+        );
+        assert!(reached, "an event of {sent} is lost");
+    }
+    assert!(
+        sent * hosts.len() >= 36_000,
+        "{sent} events, {} hosts",
+        hosts.len()
+    );
+}
+
+/// A guest has the tag of a site, but stands elsewhere.
+#[test]
+fn guests_in_a_cluster_with_sites_hear_and_send_all_events_and_bear_a_pause() {
+    for seed in 1..=3 {
+        let (mut world, mut hosts) = three_sites(seed, 18, 0.0, true);
+        world.make_gateway(hosts[0], 10);
+        world.join(hosts[0], hosts[1]);
+        for number in 1..=3 {
+            let outer = ([192, 0, 2, number], 40_000).into();
+            let guest = world.add_guest(&format!("guest{number}"), hosts[0], outer);
+            world.join(guest, hosts[0]);
+            hosts.push(guest);
+        }
+        assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
+        for (number, &host) in hosts.iter().enumerate() {
+            world.ask(host, event(number, 0));
+            let has_all = |world: &World, host: HostId| world.host(host).user_events().len() > number;
+            let reached = world.run_until(secs(3), |world| hosts.iter().all(|&host| has_all(world, host)));
+            assert!(reached, "seed {seed}: event {number}");
+        }
+        world.freeze(hosts[20]);
+        world.run_for(secs(15));
+        world.thaw(hosts[20]);
+        world.run_for(secs(60));
+        assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
     }
 }
 
