@@ -5,6 +5,7 @@
 //! driver or the simulator) calls [`Node::handle`], then [`Node::poll_effect`] until that returns `None`. At
 //! [`Node::next_deadline`] the driver calls [`Node::handle`] with [`Input::Tick`].
 
+mod detours;
 mod hold;
 mod input;
 mod leave;
@@ -21,6 +22,7 @@ use rand::{RngExt, SeedableRng};
 use tracing::warn;
 
 use crate::addr::RawAddr;
+use crate::node::detours::Detours;
 use crate::node::hold::Hold;
 use crate::node::leave::{Broadcast, Leave, Step};
 use crate::serf::coordinate::distance;
@@ -92,6 +94,9 @@ pub struct Node {
     swim: Swim,
     serf: Serf,
     hold: Hold,
+    detours: Detours,
+    /// The time of the last input.
+    now: Time,
     waits: Vec<Wait>,
     tokens: u64,
     leave: Option<Leave>,
@@ -146,6 +151,8 @@ impl Node {
             swim,
             serf,
             hold,
+            detours: Detours::default(),
+            now,
             waits: Vec::new(),
             tokens: 0,
             leave: None,
@@ -248,7 +255,7 @@ impl Node {
 
     /// The next effect for the driver to carry out, or `None` when there is none.
     pub fn poll_effect(&mut self) -> Option<Effect> {
-        let effect = self.next_effect()?;
+        let effect = self.next_routed()?;
         if let Effect::Reply { id, plain } = &effect
             && let Some((id, to, plain)) = self.swim.send_back(&mut self.shared, *id, plain)
         {
@@ -264,7 +271,24 @@ impl Node {
         Some(effect)
     }
 
-    fn next_effect(&mut self) -> Option<Effect> {
+    /// The next effect. A message has the address at which its member answers.
+    fn next_routed(&mut self) -> Option<Effect> {
+        loop {
+            if let Some((to, plain)) = self.swim.nearby_mut().take_ping() {
+                let crc = false;
+                return Some(Effect::Send { to, plain, crc });
+            }
+            let due = self.detours.poll_due(&mut self.swim);
+            let effect = due.or_else(|| self.next_stored())?;
+            let cx = &mut self.shared.at(self.now, &mut self.serf);
+            if let Some(effect) = self.detours.pass(cx, &mut self.swim, effect) {
+                return Some(effect);
+            }
+        }
+    }
+
+    /// The next effect that does not wait for the disk.
+    fn next_stored(&mut self) -> Option<Effect> {
         loop {
             if let Some(effect) = self.hold.poll_free() {
                 return Some(effect);
@@ -510,6 +534,7 @@ impl Node {
     pub fn lengths(&self) -> Vec<(&'static str, usize)> {
         let own = [
             ("effects held back", self.hold.waiting()),
+            ("messages that wait for an address", self.detours.len()),
             ("waits for broadcasts", self.waits.len()),
         ];
         own.into_iter()
@@ -547,7 +572,8 @@ impl Node {
     /// members of the same site, and guests of a gateway in the same network. Each has answered there.
     pub fn nearby(&self) -> BTreeMap<Arc<str>, SocketAddr> {
         let addresses = self.swim.nearby().addresses();
-        addresses.map(|(name, at)| (Arc::clone(name), at)).collect()
+        let others = addresses.filter(|(name, _)| ***name != *self.local_name());
+        others.map(|(name, at)| (Arc::clone(name), at)).collect()
     }
 
     /// The members whose tag for sites seems to be wrong: they have that of this node's site, and are far away.
@@ -764,6 +790,7 @@ impl Node {
     /// Handles the broadcasts that have ended, and passes the requests of the Serf layer on to the SWIM
     /// layer. Call this after each input.
     fn collect(&mut self, now: Time) {
+        self.now = now;
         let mut finished = self.swim.take_finished();
         finished.extend(self.serf.take_finished());
         self.end_waits(now, &finished);

@@ -237,6 +237,10 @@ impl Host {
             .note(net.now, "start", self.id.0, self.config.name.as_bytes());
         self.ports_version = 0;
         net.keep_ports(self.id, &[]);
+        if let (Some(addr), Some(site)) = (net.links.inside(self.id), &self.site) {
+            let tag = site.tag().to_owned();
+            self.tell(self.clock(net), Input::Inside { addr, tag });
+        }
         if let Some(limits) = self.gateway.clone() {
             self.tell(self.clock(net), Input::Gateway(limits));
         }

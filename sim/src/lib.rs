@@ -364,6 +364,14 @@ impl World {
         self.start(id);
     }
 
+    /// Gives a host a second address inside its site, which its node announces from the next start. All sites
+    /// use the same addresses.
+    pub fn give_inside_address(&mut self, id: HostId) -> SocketAddr {
+        let addr = (Ipv4Addr::from(0xc0a8_0001 + (id.0 / SITES) as u32), PORT).into();
+        self.net.links.set_inside(id, id.0 % SITES, addr);
+        addr
+    }
+
     /// Tells a gateway that it is about to end, or not any more.
     pub fn end_gateway(&mut self, id: HostId, is_ending: bool) {
         self.hosts[id.0].input(&mut self.net, Input::GatewayEnds(is_ending));

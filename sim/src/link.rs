@@ -195,6 +195,13 @@ struct Router {
     sent: BTreeMap<HostId, Time>,
 }
 
+/// The second address of a host, which only hosts of its own site reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Inside {
+    site: usize,
+    addr: SocketAddr,
+}
+
 /// All links between all hosts.
 #[derive(Clone, Debug, Default)]
 pub struct Links {
@@ -213,6 +220,9 @@ pub struct Links {
     /// Pairs of a sender and a target: the sender's own system refuses to send to the target.
     forbidden: BTreeSet<(HostId, HostId)>,
     refusals: BTreeSet<(HostId, HostId)>,
+    inside: BTreeMap<HostId, Inside>,
+    /// The sites whose hosts do not reach each other, nor themselves, at the addresses that they announce.
+    without_hairpin: BTreeSet<usize>,
 }
 
 impl Links {
@@ -258,6 +268,39 @@ impl Links {
     pub fn hide(&mut self, host: HostId, outer: SocketAddr) {
         let sent = BTreeMap::new();
         self.hidden.insert(host, Router { outer, sent });
+    }
+
+    /// Gives a host a second address, which only the hosts with such an address at the same site reach.
+    pub(super) fn set_inside(&mut self, host: HostId, site: usize, addr: SocketAddr) {
+        self.inside.insert(host, Inside { site, addr });
+    }
+
+    /// Sets whether the router of a site sends packets back into the site. If not, the hosts with a second
+    /// address there reach each other only at that address.
+    pub fn set_hairpin(&mut self, site: usize, has_hairpin: bool) {
+        match has_hairpin {
+            true => self.without_hairpin.remove(&site),
+            false => self.without_hairpin.insert(site),
+        };
+    }
+
+    /// The second address of a host.
+    pub fn inside(&self, host: HostId) -> Option<SocketAddr> {
+        self.inside.get(&host).map(|inside| inside.addr)
+    }
+
+    /// The host at the site of `from` whose second address is `addr`.
+    pub(super) fn neighbour_at(&self, from: HostId, addr: SocketAddr) -> Option<HostId> {
+        let site = self.inside.get(&from)?.site;
+        let mut hosts = self.inside.iter();
+        let found = hosts.find(|(_, inside)| **inside == Inside { site, addr });
+        found.map(|(&host, _)| host)
+    }
+
+    /// Returns true if `from` reaches `to` only at its second address.
+    pub(super) fn lacks_hairpin(&self, from: HostId, to: HostId) -> bool {
+        let site = |host| self.inside.get(&host).map(|inside| inside.site);
+        site(from).is_some_and(|own| site(to) == Some(own) && self.without_hairpin.contains(&own))
     }
 
     /// The source that other hosts see in a host's packets.

@@ -117,11 +117,15 @@ impl Net {
         ports.iter().copied().filter(is_new).collect()
     }
 
-    /// The host that listens at an address. The port is set if the host keeps it for a guest.
-    fn listener_at(&self, to: SocketAddr) -> Option<(HostId, Option<u16>)> {
+    /// The host that `from` reaches at an address. The port is set if the host keeps it for a guest.
+    fn listener_at(&self, from: HostId, to: SocketAddr) -> Option<(HostId, Option<u16>)> {
+        if let Some(neighbour) = self.links.neighbour_at(from, to) {
+            return Some((neighbour, None));
+        }
         let gateway = || Some((*self.guest_ports.get(&to)?, Some(to.port())));
         let host = self.host_at(to).or_else(|| self.links.behind(to));
-        host.map(|host| (host, None)).or_else(gateway)
+        let listener = host.map(|host| (host, None)).or_else(gateway);
+        listener.filter(|(host, _)| !self.links.lacks_hairpin(from, *host))
     }
 
     #[cfg(feature = "campaign")]
@@ -202,14 +206,16 @@ impl Net {
     }
 
     fn transmit_datagram(&mut self, from: HostId, to: SocketAddr, bytes: &[u8]) -> Option<SocketAddr> {
-        let (target, guest_port) = self.listener_at(to)?;
+        let (target, guest_port) = self.listener_at(from, to)?;
         if self.links.is_forbidden(from, target) {
             return Some(to);
         }
         if !self.links.lets_through(self.now, from, target, to) {
             return None;
         }
-        let source = self.source(from);
+        let is_inside = self.links.inside(target) == Some(to);
+        let inside = self.links.inside(from).filter(|_| is_inside);
+        let source = inside.unwrap_or_else(|| self.source(from));
         let copies = self.links.datagram(&mut self.rng, from, target, bytes.len());
         for latency in copies.into_iter().flatten() {
             let mut bytes = bytes.to_vec();
@@ -228,7 +234,7 @@ impl Net {
         exchange: ExchangeId,
         bytes: Vec<u8>,
     ) {
-        let Some((target, guest_port)) = self.listener_at(to) else {
+        let Some((target, guest_port)) = self.listener_at(from, to) else {
             return;
         };
         let failed = |failure| Arrival::Replied {

@@ -115,13 +115,63 @@ fn an_inside_address_is_for_hosts_of_the_same_site_and_only_where_it_answers() {
         targets(&far),
         format!("far 127.0.0.2:80, inside 127.0.0.2:80, {others}")
     );
-    // Gossip and lists for people have the address for all.
+    // Lists for people have the address for all.
     for agent in all {
         let members = agent.members().expect("members");
         assert!(
             members.iter().all(|member| member.addr.starts_with("127.0.0.2:")),
             "{members:?}"
         );
+    }
+}
+
+#[test]
+#[ignore = "needs the real Serf, network namespaces, nftables and root (tests/run)"]
+fn hosts_that_reach_each_other_only_inside_their_site_are_members_like_others() {
+    let network =
+        Routed::new(4).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
+    network.make_site(&[0, 1, 2]);
+    let plan = |kind, name: &str, host| {
+        let plan = Plan::new(kind, name).host(&network.address(host));
+        plan.launcher(&network.launcher(host))
+            .arg("-event-handler=query:load=echo fine")
+    };
+    let mut site: Vec<Agent> = Vec::new();
+    for host in 0..3 {
+        let plan = plan(Kind::Fyrd, &host.to_string(), host).args([
+            format!("-advertise={}:{{port}}", network.outer_address(host)),
+            format!("-advertise-site={}", network.address(host)),
+        ]);
+        let plan = plan.args(["-site-tag=dc", "-tag=dc=east", "-snapshot=snapshot"]);
+        site.push(plan.start());
+    }
+    site[0]
+        .cli(&["join", &site[1].address(), &site[2].address()])
+        .success();
+    all_alive(&site.iter().collect::<Vec<_>>());
+    site[1].says("so gossip goes to 10.78.");
+    let all_answer = |agent: &Agent, count| {
+        eventually("all members answer", PATIENCE, || {
+            let said = agent.cli(&["query", "-timeout=2s", "load"]).success();
+            let answers = said.lines().filter(|line| line.ends_with(": fine"));
+            (answers.count() == count).then_some(()).ok_or(said)
+        });
+    };
+    all_answer(&site[1], 3);
+
+    // Without a seed, only the snapshots tell the agents where the others are.
+    site.iter_mut().for_each(Agent::kill);
+    site.iter_mut().for_each(Agent::restart);
+    all_alive(&site.iter().collect::<Vec<_>>());
+
+    let far = plan(Kind::Serf, "far", 3).join(&site[0]).start();
+    all_alive(&[&site[0], &site[1], &site[2], &far]);
+    all_answer(&far, 4);
+    all_answer(&site[2], 4);
+    for agent in site.iter().chain([&far]) {
+        let members = agent.members().expect("members");
+        let outer = members.iter().filter(|member| member.addr.starts_with("10.79."));
+        assert_eq!(outer.count(), 3, "{members:?}");
     }
 }
 

@@ -189,6 +189,33 @@ impl Routed {
             .expect("rules of the router");
     }
 
+    /// The address at which hosts outside its site reach a host, after [`Routed::make_site`].
+    pub fn outer_address(&self, host: usize) -> String {
+        format!("10.79.{}.2", host + 1)
+    }
+
+    /// Gives these hosts an outer address each, as a cloud does. The router translates it only for the other
+    /// hosts, and drops the packets that the hosts of the site send there. Needs nftables.
+    pub fn make_site(&self, hosts: &[usize]) {
+        let inner: Vec<String> = hosts.iter().map(|&host| self.address(host)).collect();
+        let site = inner.join(", ");
+        for &host in hosts {
+            let (inner, outer) = (self.address(host), self.outer_address(host));
+            let rules = format!(
+                "table ip site{host} {{
+                    chain hairpin {{ type filter hook prerouting priority -300;
+                        ip saddr {{ {site} }} ip daddr {outer} drop; }}
+                    chain into {{ type nat hook prerouting priority -100; ip daddr {outer} dnat to {inner}; }}
+                    chain out {{ type nat hook postrouting priority 100;
+                        ip saddr {inner} ip daddr != {{ {site} }} snat to {outer}; }}
+                }}"
+            );
+            self.router
+                .feed(&["nft", "-f", "-"], &rules)
+                .expect("rules of the router");
+        }
+    }
+
     /// Lets no UDP through to or from a host, or lets it through again. Needs nftables.
     pub fn block_udp(&self, host: usize, is_blocked: bool) {
         let (address, table) = (self.address(host), format!("ip udp{host}"));

@@ -141,6 +141,10 @@ impl Delegate for Serf {
         failed.map(|(facts, _)| Arc::clone(facts)).collect()
     }
 
+    fn sought(&self) -> Vec<Arc<Facts>> {
+        self.members.sought().cloned().collect()
+    }
+
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr) {
         self.cx.now = now;
         self.dialer.note_pinger(&mut self.cx, &self.members, by, at);

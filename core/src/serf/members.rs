@@ -236,6 +236,13 @@ impl MemberList {
             .map(|(entry, since)| (&entry.facts, since))
     }
 
+    /// The failed members, and the members of the last run that have not been met.
+    pub fn sought(&self) -> impl Iterator<Item = &Arc<Facts>> {
+        let absent = self.absent.values().map(|record| &record.facts);
+        let unmet = absent.filter(|facts| self.table.find(&facts.name).is_none());
+        unmet.chain(self.failed().map(|(facts, _)| facts))
+    }
+
     /// The member at an address. Members that have left do not count: a node there may come back without an
     /// announcement.
     pub fn at(&self, addr: SocketAddr) -> Option<&Arc<str>> {

@@ -74,6 +74,8 @@ pub trait Delegate {
     fn isolation_changed(&mut self, now: Time, isolated: bool);
     /// The members that have failed at `at` or later, and have not returned. Called after a cut.
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
+    /// The nodes that the layer above tries to join by their names: failed members, and those of the last run.
+    fn sought(&self) -> Vec<Arc<Facts>>;
     /// Called when a node has pinged this node by its name. `by` is the name of that node, and `at` its
     /// address.
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr);
@@ -169,6 +171,9 @@ impl Delegate for Silent {
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>> {
         let failed = self.failed.iter().filter(|(since, _)| *since >= at);
         failed.map(|(_, facts)| Arc::clone(facts)).collect()
+    }
+    fn sought(&self) -> Vec<Arc<Facts>> {
+        self.failed_since(Time::ZERO)
     }
     fn pinged(&mut self, _: Time, _: &str, _: SocketAddr) {}
     fn ack_payload(&self) -> Vec<u8> {

@@ -27,8 +27,8 @@ use crate::swim::exchange::joins::{Joins, Way};
 use crate::swim::exchange::push_pull::{self, StateAnswers};
 use crate::swim::gateway::calls::Calls;
 use crate::swim::gateway::via::{Home, Via};
+use crate::swim::nearby::Nearby;
 use crate::swim::probe::answers::{self, Answers};
-use crate::swim::reach::nearby::Nearby;
 use crate::swim::sites::SiteSettings;
 use crate::wire::guest::GuestMessage;
 use crate::wire::message::{Ack, Message, StreamMessage};
@@ -50,7 +50,6 @@ pub struct Swim {
     pub(super) state_answers: StateAnswers,
     answers: Answers,
     joins: Joins,
-    nearby: Nearby,
     pub(super) gateway: Gateway,
     /// The way over a gateway. `None` if other members reach this node without a gateway.
     via: Option<Via>,
@@ -79,7 +78,6 @@ impl Swim {
             state_answers: StateAnswers::default(),
             answers: Answers::default(),
             joins: Joins::default(),
-            nearby: Nearby::default(),
             gateway: Gateway::default(),
             via: None,
             need: Need::default(),
@@ -87,6 +85,7 @@ impl Swim {
         };
         swim.membership.roster.announce_self(cx, None);
         cx.above.member_joined(now, &facts, true);
+        swim.membership.roster.find_nearby(cx);
         start_timers(cx);
         swim
     }
@@ -103,6 +102,8 @@ impl Swim {
         }
         let membership = &mut self.membership;
         let (disputes, roster) = (&membership.disputes, &mut membership.roster);
+        // A ping without a source is answered at the address from which it came.
+        let speaker = roster.nearby.speaker(from);
         match message {
             Message::Ping(ping) if answers::is_from_itself(cx, ping) => membership.leave_old_address(cx),
             Message::Ping(ping) if answers::is_for_me(cx, &roster.members, from, ping) => {
@@ -114,18 +115,18 @@ impl Swim {
             }
             Message::Ping(_) => {}
             Message::IndirectPing(ping) => self.answers.relay(cx, roster, from, ping),
-            Message::Ack(ack) => self.handle_ack(cx, from, ack),
+            Message::Ack(ack) => self.handle_ack(cx, speaker, ack),
             Message::Nack(nack) => {
-                if !self.prober.handle_nack(from, nack.seq_no)
+                if !self.prober.handle_nack(speaker, nack.seq_no)
                     && let Some(Purpose::Suspect(id)) = cx.questions.get(nack.seq_no)
                 {
-                    membership.hear_nack(cx, id, from, nack.seq_no);
+                    membership.hear_nack(cx, id, speaker, nack.seq_no);
                 }
             }
             Message::Suspect(suspect) => {
                 let (node, accuser) = (suspect.node, suspect.from);
                 disputes.correct(cx, &roster.members, node, suspect.incarnation, accuser);
-                membership.hear_accusation(cx, from, suspect);
+                membership.hear_accusation(cx, speaker, suspect);
             }
             Message::Alive(alive) => membership.handle_alive(cx, alive),
             Message::Dead(dead) => {
@@ -136,7 +137,7 @@ impl Swim {
                 }
             }
             Message::User(bytes) => {
-                roster.sender.crossing.note(from, bytes);
+                roster.sender.crossing.note(speaker, bytes);
                 cx.above.user_message(cx.now, bytes);
             }
         }
@@ -164,11 +165,14 @@ impl Swim {
     pub(super) fn handle_ack(&mut self, cx: &mut Context<'_>, from: SocketAddr, ack: &Ack<'_>) {
         // If another member announces this node's address, this node sends the acks for that member to
         // itself. Such an ack may have the same sequence number as one of this node's pings.
-        if from == cx.config.facts.socket() {
-            return;
-        }
+        let is_own = from == cx.config.facts.socket();
         let membership = &mut self.membership;
         match cx.questions.get(ack.seq_no) {
+            // This node also asks itself at its two addresses.
+            Some(Purpose::Nearby(announced)) if !is_own || announced == from => {
+                membership.roster.nearby.answered(cx, announced, ack.seq_no);
+            }
+            _ if is_own => {}
             Some(Purpose::Probe) => self.prober.handle_ack(cx, membership, from, ack),
             Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut membership.roster, ack.seq_no, true),
             Some(Purpose::Suspect(id)) => membership.suspects.glance_answered(id, ack.seq_no),
@@ -181,10 +185,10 @@ impl Swim {
                 }
             }
             Some(Purpose::Gateway) => self.via.iter_mut().for_each(|via| via.note_ack(from)),
-            Some(Purpose::Nearby(id)) => self.nearby.answered(cx, id, ack.seq_no),
             Some(Purpose::Call) => self.calls.handle_ack(cx, &membership.roster.members, ack),
             // These pings are sent over streams, and so are their answers.
-            Some(Purpose::Neighbour(..) | Purpose::Join(..)) | None => {}
+            Some(Purpose::Neighbour(..) | Purpose::Join(..)) => {}
+            Some(Purpose::Nearby(_)) | None => {}
         }
     }
 
@@ -362,6 +366,7 @@ impl Swim {
 
     /// Call this when the operating system has refused to send a datagram to this address.
     pub fn handle_send_failed(&mut self, cx: &mut Context<'_>, to: SocketAddr, reason: &str) {
+        let to = self.nearby().addressee(to);
         self.prober
             .handle_send_failed(cx, &mut self.membership, to, reason);
     }
@@ -410,6 +415,7 @@ impl Swim {
                 Timer::Call => self.calls.tick(cx, &membership.roster.members),
                 Timer::Parcel(id) => self.gateway.tick_parcel(cx, id),
                 Timer::Neighbour => prober.tick_site(cx, membership),
+                Timer::Nearby(announced) => membership.roster.nearby.end_round(cx, announced),
                 Timer::Crossing => {
                     let Roster { sender, members, .. } = &mut membership.roster;
                     sender.crossing.tick(cx, members);
@@ -427,7 +433,8 @@ impl Swim {
 
     /// Asks some members at the addresses that they have for hosts near them.
     pub(super) fn tick_nearby(&mut self, cx: &mut Context<'_>) {
-        self.nearby.tick(cx, &mut self.membership.roster.members);
+        let Roster { nearby, members, .. } = &mut self.membership.roster;
+        nearby.tick(cx, members);
     }
 
     /// Sends the next round of gossip. Called once in each gossip interval.
@@ -488,6 +495,7 @@ impl Swim {
     /// messages.
     pub fn note_arrival(&mut self, cx: &mut Context<'_>, from: SocketAddr, len: usize) {
         self.answers.note_arrival(from, len);
+        let from = self.nearby().speaker(from);
         // A node answers its own queries by datagram, too. Such a datagram does not show that another member
         // is there.
         if from != cx.config.facts.socket() {
@@ -644,7 +652,21 @@ impl Swim {
 
     /// The addresses of members that only hosts near them can use.
     pub fn nearby(&self) -> &Nearby {
-        &self.nearby
+        &self.membership.roster.nearby
+    }
+
+    /// Like [`Swim::nearby`], for a caller that sends packets.
+    pub fn nearby_mut(&mut self) -> &mut Nearby {
+        &mut self.membership.roster.nearby
+    }
+
+    /// The address to which a message for `to` goes, or `None` if the message has to wait ([`Nearby::route`]).
+    pub fn route(&mut self, cx: &mut Context<'_>, to: SocketAddr) -> Option<SocketAddr> {
+        match self.via {
+            // A gateway knows its guest by the address from which the guest speaks.
+            Some(_) => Some(to),
+            None => self.nearby_mut().route(cx, to),
+        }
     }
 
     /// The members whose tag for sites seems to be wrong.
@@ -689,6 +711,7 @@ impl Swim {
         record.incarnation = record.incarnation.saturating_add(1);
         self.membership.roster.announce_self(cx, token);
         cx.above.member_updated(cx.now, &facts);
+        self.membership.roster.find_nearby(cx);
     }
 
     /// Replaces the list of members by that of a cluster that formed without messages. All broadcasts count
@@ -795,7 +818,7 @@ impl Swim {
             ("members asked after a cut", membership.after_cut.len()),
             ("moved members", moved),
             ("running joins", self.joins.len()),
-            ("addresses for hosts near a member", self.nearby.len()),
+            ("addresses for hosts near a member", self.nearby().len()),
             ("members told of a move", self.calls.count()),
         ]
         .into_iter()

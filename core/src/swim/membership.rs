@@ -149,7 +149,10 @@ impl Membership {
         }
         let (known, current, incarnation) = (&record.facts, record.incarnation, claim.incarnation);
         let mut reclaimed = false;
-        if !claim.is_from(known) && known.socket() != claim.socket() {
+        let is_elsewhere = !claim.is_from(known) && known.socket() != claim.socket();
+        let Roster { nearby, members, .. } = &self.roster;
+        let has_moved = is_elsewhere && id != me && nearby.is_same_host(members, known, claim.meta);
+        if is_elsewhere && (!has_moved || may_reclaim(cx, record)) {
             reclaimed = may_reclaim(cx, record);
             if !reclaimed {
                 // If the incarnation is too high, the member could not refute the claim, so the address is
@@ -178,7 +181,12 @@ impl Membership {
             return refuse_incarnation(cx, claim.name, current, incarnation);
         }
         let news = (!claim.says(known)).then(|| cx.config.pool.share(claim.to_facts()));
-        let updated = news.is_some() && *known.meta != *claim.meta;
+        let updated = news.is_some() && (has_moved || *known.meta != *claim.meta);
+        if has_moved && !reclaimed {
+            info!(target: "memberlist", "Updating address for {} from {}:{} to {}:{}; its address inside the site is the same",
+                known.name, known.addr, known.port, claim.addr, claim.port);
+            self.disputes.note_move(cx.now, id, known.socket());
+        }
         self.accept_alive(cx, id, news, incarnation, updated);
     }
 
@@ -205,6 +213,7 @@ impl Membership {
         let facts = news.unwrap_or_else(|| Arc::clone(&record.facts));
         let known = std::mem::replace(&mut record.facts, Arc::clone(&facts));
         judge_address(cx, &facts);
+        self.roster.nearby.note(cx, &self.roster.members, &facts);
         if *known != *facts {
             // The member may return to the facts that it announced before. Messages with these facts must
             // then count as news.

@@ -11,6 +11,7 @@
 //! | `sites` | which members are neighbours at one site, and are judged faster |
 //! | `suspects` | how long a suspect has to refute, and whether its host refuses connections |
 //! | `reach` | whether a member can be reached: at a new address, after a failure, after a cut |
+//! | `nearby` | at which of its two addresses a member near this node answers |
 //! | `gossip` | which messages go into a packet, when, and to which members; which members have missed news |
 //! | `exchange` | how this node and a peer exchange states, at a join or for repair |
 //! | `detect` | whether this node is cut off or slow |
@@ -30,6 +31,7 @@ mod machine;
 pub mod measures;
 pub mod members;
 mod membership;
+mod nearby;
 mod probe;
 pub mod profile;
 mod questions;

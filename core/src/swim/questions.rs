@@ -33,8 +33,8 @@ pub enum Purpose {
     Join(JoinId, SocketAddr, Arc<str>),
     /// Does the gateway answer?
     Gateway,
-    /// Does this member answer at its address for hosts near it?
-    Nearby(NodeId),
+    /// Does the member that announces this address answer there, or at its address for hosts near it?
+    Nearby(SocketAddr),
     /// Does this member list the new address of this node?
     Call,
 }

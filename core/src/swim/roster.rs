@@ -12,6 +12,7 @@ use super::gossip::queue::{Subject, Token};
 use super::members::{Facts, Members, NodeId, Record, State, may_claim};
 use crate::swim::gossip::relays::Relays;
 use crate::swim::gossip::repair::Repair;
+use crate::swim::nearby::Nearby;
 use crate::swim::sites::Sites;
 use crate::wire::message::{Dead, IndirectPing, Suspect};
 
@@ -27,6 +28,7 @@ pub struct Roster {
     pub repair: Repair,
     pub relays: Relays,
     pub sites: Sites,
+    pub nearby: Nearby,
 }
 
 impl Roster {
@@ -37,6 +39,7 @@ impl Roster {
             repair: Repair::new(cx.now),
             relays: Relays::default(),
             sites: Sites::default(),
+            nearby: Nearby::default(),
         }
     }
 
@@ -53,7 +56,13 @@ impl Roster {
         };
         let id = self.members.insert(record, place);
         self.sender.note_new_member(cx, &self.members, id);
+        self.nearby.note(cx, &self.members, facts);
         id
+    }
+
+    /// Finds the members with an address for this host. Call this when this node has announced its own tags.
+    pub fn find_nearby(&mut self, cx: &mut Context<'_>) {
+        self.nearby.find(cx, &mut self.members);
     }
 
     /// Raises the incarnation of a member, which makes it alive. Returns the member's former state.

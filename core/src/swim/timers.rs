@@ -1,5 +1,6 @@
 //! The timers of the SWIM layer. Loops can rest while they have nothing to do.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::members::NodeId;
@@ -53,6 +54,8 @@ pub enum Timer {
     Neighbour,
     /// Repeat the news to other sites that has not come back from there.
     Crossing,
+    /// The pings to the two addresses of the member that announces this one have had their time.
+    Nearby(SocketAddr),
 }
 
 /// The timers that are set, and the loops that rest.

@@ -9,6 +9,7 @@ mod evidence;
 mod guests;
 mod home;
 mod hostile;
+mod inside;
 mod islands;
 mod membership;
 mod memory;

@@ -168,7 +168,8 @@ options! {
         given."
         { flag: "advertise", value: "<address>" }
     Text advertise_site: "Second address of this host, which only hosts of the same site can use (-site-tag). DNS names,
-        templates and targets for Prometheus have it on those hosts. Its port is that of -bind unless given."
+        templates and targets for Prometheus have it on those hosts, and gossip takes it if the announced address does
+        not answer there. Its port is that of -bind unless given."
         { flag: "advertise-site", value: "<address>", check: |o| match o.site_tag.is_empty() && !o.advertise_site.is_empty() {
             true => Err("advertise_site needs the tag that names the site of a host: set site_tag, too".into()),
             false => Ok(()),

@@ -299,6 +299,7 @@ impl Prober {
             // The target may have answered over a stream already.
             if probe.stream != StreamPing::Answered {
                 membership.roster.relays.note_silence(probe.target);
+                membership.roster.nearby.note_silence(cx, probe.facts.socket());
                 membership.note_silence(cx, probe.target);
             }
             self.ping_indirectly(cx, &mut membership.roster, seq_no);

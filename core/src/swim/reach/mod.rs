@@ -3,5 +3,4 @@
 
 pub mod after_cut;
 pub mod after_failure;
-pub mod nearby;
 pub mod new_address;

@@ -1,0 +1,256 @@
+//! Hosts with two addresses: one for all members, and one inside their site.
+
+use std::time::Duration;
+
+use fyrd_core::node::SiteSettings;
+use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, QueryParams};
+use fyrd_core::swim::profile::Profile;
+use fyrd_core::wire::Message;
+use fyrd_sim::link::Map;
+use fyrd_sim::{HostId, World, WorldConfig};
+
+const SITES: usize = 3;
+const SEEDS: std::ops::Range<u64> = 1..6;
+
+fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
+
+/// Three sites on three continents, whose hosts have two addresses and a snapshot. No host has joined yet.
+fn apart(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
+    let profile = |name| Profile::builtin(name).expect("a profile that is compiled in");
+    let mut config = WorldConfig::new(seed);
+    config.profile = profile("wan");
+    config.site = Some(SiteSettings::new("dc", profile("lan").pace()));
+    let mut world = World::new(config);
+    world.net.links.set_map(Map::three_regions());
+    let hosts = world.add_many(SITES * size);
+    for &host in &hosts {
+        world.net.links.set_hairpin(host.0 % SITES, has_hairpin);
+        world.give_inside_address(host);
+        world.host_mut(host).config.records = true;
+        world.host_mut(host).responder = Some(b"fine".to_vec());
+        world.crash(host);
+        world.start(host);
+    }
+    (world, hosts)
+}
+
+/// Like [`apart`], but each host has joined a host of the next site.
+fn together(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = apart(seed, size, has_hairpin);
+    for &host in &hosts[1..] {
+        world.join(host, hosts[usize::from(host.0 % SITES == 0)]);
+    }
+    assert!(world.run_until(secs(120), |world| world.all_alive(&hosts)));
+    (world, hosts)
+}
+
+/// The hosts of the first site, and all other hosts.
+fn first_site(hosts: &[HostId]) -> (Vec<HostId>, Vec<HostId>) {
+    hosts.iter().partition(|host| host.0 % SITES == 0)
+}
+
+/// A host joins a neighbour by the address inside their site.
+fn join_inside(world: &mut World, host: HostId, seed: HostId) {
+    let addr = world.net.links.inside(seed).expect("an address");
+    let join = Command::Join {
+        targets: vec![JoinTarget { name: None, addr }],
+        ignore_old: false,
+    };
+    world.command(host, join);
+}
+
+/// The number of members that answer a query of this host.
+fn answers(world: &mut World, host: HostId) -> usize {
+    let params = QueryParams {
+        name: "load".to_owned(),
+        ..QueryParams::default()
+    };
+    let Answer::QueryStarted { id, .. } = world.ask(host, Command::Query(params)) else {
+        panic!("no query");
+    };
+    world.run_for(secs(5));
+    world.host(host).responses(id).len()
+}
+
+/// The sum grows with each refutation.
+fn incarnations(world: &World, hosts: &[HostId]) -> u32 {
+    hosts.iter().map(|&host| world.node(host).incarnation()).sum()
+}
+
+#[test]
+fn hosts_that_reach_each_other_only_inside_are_members_like_others_from_their_join() {
+    for seed in SEEDS {
+        let (mut world, hosts) = apart(seed, 12, false);
+        let (site, _) = first_site(&hosts);
+        let before = incarnations(&world, &site);
+        for (count, &host) in (2..).zip(&site[1..]) {
+            join_inside(&mut world, host, site[0]);
+            assert!(world.run_until(secs(3), |world| world.all_alive(&site[..count])));
+            assert_eq!(answers(&mut world, host), count, "seed {seed}");
+        }
+        world.run_for(secs(300));
+        assert!(world.all_alive(&site), "seed {seed}");
+        assert_eq!(incarnations(&world, &site), before, "seed {seed}: an accusation");
+    }
+}
+
+#[test]
+fn sites_without_a_hairpin_know_of_a_dead_host_as_soon_as_others() {
+    for seed in SEEDS {
+        let (mut world, mut hosts) = together(seed, 6, false);
+        world.run_for(secs(60));
+        let (silent, killed) = (hosts.remove(4), hosts.remove(8));
+        world.vanish(silent);
+        world.crash(killed);
+        let is_known = |world: &World| {
+            let mut dead = [silent, killed].into_iter();
+            dead.all(|host| world.all_see(&hosts, host, MemberStatus::Failed))
+        };
+        assert!(world.run_until(secs(14), is_known), "seed {seed}");
+        assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
+    }
+}
+
+#[test]
+fn sites_without_a_hairpin_lose_no_host_and_no_event_on_lossy_links() {
+    for seed in SEEDS {
+        let (mut world, hosts) = together(seed, 6, false);
+        world.net.links.set_map(Map::three_regions().losing(0.05));
+        for number in 0..60 {
+            let event = Command::UserEvent {
+                name: format!("e{number}"),
+                payload: Vec::new(),
+                coalesce: false,
+            };
+            world.ask(hosts[number % hosts.len()], event);
+            world.run_for(secs(5));
+        }
+        let heard = hosts.iter().map(|&host| world.host(host).user_events().len());
+        assert_eq!(heard.min(), Some(60), "seed {seed}");
+        assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
+    }
+}
+
+/// The datagrams and streams of the next minute that go to an address inside a site, without the pings that
+/// check the address, and their acks.
+fn messages_inside(world: &mut World, hosts: &[HostId]) -> usize {
+    world.tap();
+    world.run_for(secs(60));
+    let packets = world.tapped();
+    let is_inside = |to| hosts.iter().any(|&host| world.net.links.inside(host) == Some(to));
+    let messages = packets
+        .iter()
+        .filter(|packet| match Message::decode(&packet.plain) {
+            Ok(Message::Ping(ping)) => !ping.source_addr.is_empty(),
+            Ok(Message::Ack(ack)) => !ack.payload.is_empty(),
+            _ => true,
+        });
+    messages.filter(|packet| is_inside(packet.to)).count()
+}
+
+#[test]
+fn gossip_stays_at_the_announced_address_while_that_answers_and_returns_there() {
+    for seed in SEEDS {
+        let (mut world, hosts) = together(seed, 6, true);
+        world.run_for(secs(30));
+        assert_eq!(messages_inside(&mut world, &hosts), 0, "seed {seed}");
+        assert_eq!(
+            world.node(hosts[0]).nearby().len(),
+            5,
+            "programs use the other address"
+        );
+        world.net.links.set_hairpin(0, false);
+        assert!(messages_inside(&mut world, &hosts) > 600, "seed {seed}");
+        world.net.links.set_hairpin(0, true);
+        world.run_for(secs(900));
+        assert_eq!(messages_inside(&mut world, &hosts), 0, "seed {seed}");
+        assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
+    }
+}
+
+/// The router that connects a site to the others also sends packets back into the site.
+#[test]
+fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
+    for (seed, size) in SEEDS.zip([3, 6, 6, 12, 30]) {
+        let (mut world, hosts) = together(seed, size, true);
+        world.run_for(secs(60));
+        let (site, others) = first_site(&hosts);
+        world.net.links.partition(&site, &others);
+        world.net.links.set_hairpin(0, false);
+        world.run_for(secs(10));
+        assert_eq!(answers(&mut world, site[1]), size, "seed {seed}");
+        world.run_for(secs(15));
+        world.net.links.heal();
+        world.net.links.set_hairpin(0, true);
+        world.run_for(secs(120));
+        assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_site_alone_comes_together_by_its_snapshots_after_a_power_cut() {
+    for seed in SEEDS {
+        let (mut world, hosts) = apart(seed, 8, false);
+        let (site, _) = first_site(&hosts);
+        for &host in &site[1..] {
+            join_inside(&mut world, host, site[0]);
+        }
+        world.run_for(secs(60));
+        site.iter().for_each(|&host| world.vanish(host));
+        site.iter().for_each(|&host| world.start(host));
+        assert!(
+            world.run_until(secs(5), |world| world.all_alive(&site)),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn the_halves_of_a_site_find_each_other_after_an_hour() {
+    for seed in SEEDS {
+        let (mut world, hosts) = apart(seed, 6, false);
+        let (site, _) = first_site(&hosts);
+        for &host in &site[1..] {
+            join_inside(&mut world, host, site[0]);
+        }
+        world.run_for(secs(60));
+        world.net.links.partition(&site[..3], &site[3..]);
+        world.run_for(secs(3600));
+        assert!(world.all_see(&site[..3], site[4], MemberStatus::Failed));
+        world.net.links.heal();
+        assert!(
+            world.run_until(secs(90), |world| world.all_alive(&site)),
+            "seed {seed}"
+        );
+    }
+}
+
+/// A cloud gives a host that starts again another public address.
+#[test]
+fn a_host_keeps_its_name_with_a_new_announced_address_and_the_old_one_inside() {
+    for (seed, has_snapshot) in SEEDS.zip([true, false, true, false, true]) {
+        let (mut world, hosts) = together(seed, 6, false);
+        world.run_for(secs(60));
+        let moved = hosts[3];
+        world.crash(moved);
+        world.move_away(moved);
+        world.start_with(moved, |config| {
+            if !has_snapshot {
+                config.memory = Default::default();
+            }
+        });
+        join_inside(&mut world, moved, hosts[0]);
+        let (name, addr) = (world.host(moved).name().to_owned(), world.host(moved).addr());
+        let lists_it = |world: &World, host: HostId| {
+            let mut members = world.node(host).members().into_iter();
+            members.any(|member| *member.name == *name && member.addr.socket(member.port) == addr)
+        };
+        let is_known = |world: &World| hosts.iter().all(|&host| lists_it(world, host));
+        assert!(world.run_until(secs(15), is_known), "seed {seed}");
+        world.run_for(secs(60));
+        assert_eq!(world.host(moved).lost_name, None, "seed {seed}");
+        assert_eq!(answers(&mut world, moved), hosts.len(), "seed {seed}");
+    }
+}
