@@ -458,15 +458,17 @@ impl Swim {
         let interval = push_pull_interval(cx.config.profile.push_pull_interval, roster.members.len());
         cx.timers.set(cx.now + interval, Timer::PushPull);
         if !roster.repair.spares_push_pull(cx) {
-            self.exchange_states(cx);
+            let is_at_site = roster.sender.crossing.is_on() && roster.repair.stays_at_site();
+            self.exchange_states(cx, is_at_site);
         }
     }
 
-    /// Starts a push/pull with a random member.
-    fn exchange_states(&mut self, cx: &mut Context<'_>) {
+    /// Starts a push/pull with a random member. With `is_at_site`, it is none that gets its news by a link.
+    fn exchange_states(&mut self, cx: &mut Context<'_>, is_at_site: bool) {
         let roster = &self.membership.roster;
         let (members, me) = (&roster.members, roster.members.me());
-        let peers = members.pick(cx.rng, 1, |id, record| record.state == State::Alive && id != me);
+        let fits = |id| id != me && !(is_at_site && roster.sender.crossing.is_abroad(id));
+        let peers = members.pick(cx.rng, 1, |id, record| record.state == State::Alive && fits(id));
         if let Some(peer) = peers.first() {
             push_pull::start(cx, members, peer);
         }
@@ -575,7 +577,7 @@ impl Swim {
         }
         if is_open && !self.is_waiting() {
             // Without UDP, no news came or went since the last connection ended.
-            self.exchange_states(cx);
+            self.exchange_states(cx, false);
         }
     }
 

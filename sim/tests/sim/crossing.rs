@@ -75,6 +75,25 @@ fn little_crosses_between_sites() {
     assert!(with.1 * 5 < without.1, "{with:?} {without:?}");
 }
 
+/// Digests in acks repair what a member has missed, so a regular push/pull seldom has anything to bring.
+#[test]
+fn regular_push_pulls_cross_a_quarter_as_often_but_surely() {
+    let streams = |has_setting| {
+        let (mut world, hosts) = three_sites(1, 18, 0.0, has_setting);
+        world.net.links.change_all(|link| link.loss = 0.0);
+        world.tap();
+        world.run_for(secs(7200));
+        let packets = world.tapped();
+        let site_at = |to| hosts.iter().position(|&host| world.host(host).addr() == to);
+        let streams = packets.iter().filter(|packet| !packet.is_datagram);
+        streams
+            .filter(|packet| site_at(packet.to).is_some_and(|to| to % SITES != packet.from.0 % SITES))
+            .count()
+    };
+    let (with, without) = (streams(true), streams(false));
+    assert!((without / 6..without / 3).contains(&with), "{with} {without}");
+}
+
 /// The sorted times until an event has reached all of 60 hosts.
 fn times(loss: f64, has_setting: bool) -> Vec<Duration> {
     let (mut world, hosts) = three_sites(1, 60, loss, has_setting);

@@ -19,6 +19,9 @@ pub const THINNING: usize = 4;
 /// The number of acks in a row that must agree before a push/pull is left out.
 const AGREEING: u32 = 3;
 
+/// While all acks agree, only one of this number of push/pulls may go to another site.
+const FAR_PUSH_PULLS: u32 = 4;
+
 /// The length of the members' digest in bytes. The digest of the layer above follows.
 const MEMBERS_DIGEST: usize = 4;
 
@@ -38,6 +41,8 @@ pub struct Repair {
     agreed: Option<u32>,
     /// The number of push/pulls in a row that were left out.
     left_out: usize,
+    /// The number of push/pulls in a row that took place although all acks had agreed.
+    routine: u32,
 }
 
 impl Repair {
@@ -51,6 +56,7 @@ impl Repair {
             pause: Duration::ZERO,
             agreed: Some(0),
             left_out: 0,
+            routine: 0,
         }
     }
 
@@ -65,7 +71,18 @@ impl Repair {
         let agreed = self.agreed.replace(0).is_some_and(|acks| acks >= AGREEING);
         let spared = agreed && self.left_out + 1 < cx.config.profile.push_pull_thinning;
         self.left_out = if spared { self.left_out + 1 } else { 0 };
+        self.routine = if agreed {
+            self.routine.wrapping_add(u32::from(!spared))
+        } else {
+            0
+        };
         spared
+    }
+
+    /// Returns true if the push/pull that was not spared need not cross to another site. While all acks agree,
+    /// one in [`FAR_PUSH_PULLS`] may.
+    pub fn stays_at_site(&self) -> bool {
+        !self.routine.is_multiple_of(FAR_PUSH_PULLS)
     }
 
     /// Compares the digest of an ack with this node's own. Returns true if this node should start a push/pull
