@@ -153,13 +153,14 @@ impl Net {
         self.names.insert(name.to_owned(), hosts.to_vec());
     }
 
-    /// Resolves the name of a seed to the hosts that share this name, or to the host of this name.
+    /// Resolves the name of a seed to the hosts that share this name, or to the host of this name. An address
+    /// stands for itself.
     pub(super) fn look_up(&self, name: Arc<str>) -> LookedUp {
         let addrs: Vec<SocketAddr> = match self.names.get(&*name) {
             Some(hosts) => hosts.iter().map(|id| self.addr(*id)).collect(),
             None => {
                 let named = self.places.iter().filter(|(known, _)| *known == *name);
-                named.map(|(_, addr)| *addr).collect()
+                named.map(|(_, addr)| *addr).chain(name.parse()).collect()
             }
         };
         let targets = addrs.into_iter().map(|addr| JoinTarget { name: None, addr });

@@ -179,8 +179,16 @@ impl Dialer {
     }
 
     /// Takes the addresses to which the driver has resolved the names of the seeds.
-    pub fn handle_looked_up(&mut self, cx: &mut Context, members: &MemberList, looked_up: Vec<LookedUp>) {
+    pub fn handle_looked_up(&mut self, cx: &mut Context, members: &MemberList, mut looked_up: Vec<LookedUp>) {
         let me = cx.facts.socket();
+        // A seed of this node's site may be named by its address there.
+        let near = members.near(cx);
+        let found = looked_up.iter_mut().filter_map(|seed| seed.found.as_mut().ok());
+        for target in found.flatten() {
+            if near.get(&target.addr).is_some_and(|name| cx.is_me(name)) {
+                target.addr = me;
+            }
+        }
         let mut found = looked_up
             .iter()
             .filter_map(|seed| seed.found.as_ref().ok())
@@ -197,7 +205,7 @@ impl Dialer {
             }
             let mut is_missing = false;
             for seed in looked_up {
-                is_missing |= self.look_at_seed(cx, members, seed);
+                is_missing |= self.look_at_seed(cx, members, &near, seed);
             }
             self.seeds.look_again(cx.now, is_missing);
         }
@@ -383,8 +391,14 @@ impl Dialer {
 
     /// Handles one seed after a look-up. Each address of its name is a target of its own, because some
     /// addresses may be on the other side of a partition. Returns true if the seed is missing: its name
-    /// cannot be resolved, or no member has one of the addresses.
-    fn look_at_seed(&mut self, cx: &Context, members: &MemberList, seed: LookedUp) -> bool {
+    /// cannot be resolved, or no member has one of the addresses. `near` is [`MemberList::near`].
+    fn look_at_seed(
+        &mut self,
+        cx: &Context,
+        members: &MemberList,
+        near: &BTreeMap<SocketAddr, Arc<str>>,
+        seed: LookedUp,
+    ) -> bool {
         let LookedUp { name, found } = seed;
         let found = match found {
             Ok(found) => found,
@@ -403,7 +417,7 @@ impl Dialer {
             .map(|target| target.addr)
             .filter(|addr| *addr != me)
         {
-            let member = members.at(addr).cloned();
+            let member = members.at(addr).or(near.get(&addr)).cloned();
             is_missing |= member.is_none();
             self.targets.look_at_seed(cx.now, &name, addr, member, is_address);
         }

@@ -27,6 +27,8 @@ use crate::serf::tags;
 use crate::serf::types::{Member, MemberStatus};
 use crate::swim::members::{Facts, State};
 use crate::time::Time;
+use crate::wire::decode_tags;
+use crate::wire::near::{address_near, has_own_tag};
 
 /// The number of intents about unknown members that are remembered.
 pub const MAX_RECENT_INTENTS: usize = 1 << 14;
@@ -249,6 +251,19 @@ impl MemberList {
         let mut there = self.iter().filter(|entry| entry.status != MemberStatus::Left);
         let member = there.find(|entry| entry.facts.socket() == addr)?;
         Some(&member.facts.name)
+    }
+
+    /// The members by the addresses that they have for hosts near this one. This node may be one of them.
+    pub fn near(&self, cx: &Context) -> BTreeMap<SocketAddr, Arc<str>> {
+        let own = self.table.by_name(&cx.facts.name);
+        let own = own.map(|own| decode_tags(&own.facts.meta)).unwrap_or_default();
+        let there = self.iter().filter(|entry| entry.status != MemberStatus::Left);
+        let tagged = there
+            .map(|entry| &entry.facts)
+            .filter(|facts| has_own_tag(&facts.meta));
+        tagged
+            .filter_map(|facts| Some((address_near(&own, &facts.meta)?, Arc::clone(&facts.name))))
+            .collect()
     }
 
     /// The name of the member that is or was at this address. If there is none, the address as text.

@@ -25,6 +25,7 @@ mod lzw_codes;
 mod lzw_decode;
 mod lzw_encode;
 pub mod message;
+pub(crate) mod near;
 pub mod serf;
 mod serf_state;
 mod stream;

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use fyrd_core::node::SiteSettings;
-use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, QueryParams};
+use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, QueryParams, Seeds};
 use fyrd_core::swim::profile::Profile;
-use fyrd_core::wire::Message;
+use fyrd_core::time::Time;
+use fyrd_core::wire::{Message, STREAM_MESSAGE_MAX, StreamMessage, decode_stream};
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
@@ -233,6 +234,31 @@ fn the_halves_of_a_site_find_each_other_after_an_hour() {
             "seed {seed}"
         );
     }
+}
+
+#[test]
+fn a_seed_that_is_named_by_its_inside_address_counts_as_a_member_and_knows_itself() {
+    let (mut world, hosts) = together(1, 4, false);
+    let (site, _) = first_site(&hosts);
+    let addr = world.net.links.inside(site[0]).expect("an address");
+    world.tap();
+    for &host in &site {
+        let seeds = Seeds {
+            joined: vec![addr.to_string()],
+            retry: None,
+        };
+        world.seeds(host, seeds);
+    }
+    world.run_for(secs(600));
+    let joins = world.tapped().into_iter().filter(|packet| {
+        let mut room = Vec::new();
+        let message = decode_stream(&packet.plain, &mut room, STREAM_MESSAGE_MAX);
+        !packet.is_datagram && matches!(message, Ok(StreamMessage::PushPull(state)) if state.join)
+    });
+    let late = joins.filter(|packet| packet.at > Time::ZERO + secs(60));
+    assert_eq!(late.count(), 0);
+    let seeds = site.iter().map(|&host| world.node(host).is_seed());
+    assert_eq!(seeds.collect::<Vec<_>>(), [true, false, false, false]);
 }
 
 /// A cloud gives a host that starts again another public address.

@@ -10,7 +10,6 @@
 
 mod way;
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,10 +22,8 @@ use crate::swim::members::{Facts, Members};
 use crate::swim::nearby::way::{Finding, Way};
 use crate::swim::{Context, encoded};
 use crate::wire::message::Ping;
-use crate::wire::{GUEST, INSIDE, decode_tags, has_tag};
-
-/// The beginning of both tags. Most members have neither, and their tags need not be decoded.
-const OWN: &[u8] = b"fyrd-";
+use crate::wire::near::{address_near, has_own_tag};
+use crate::wire::{GUEST, decode_tags, has_tag};
 
 /// The average number of members that are asked in a probe interval, until each has answered.
 const ASKED: f64 = 100.0;
@@ -178,7 +175,8 @@ impl Nearby {
             // One router leads to the announced addresses of all neighbours. If each of them had to fail a probe
             // first, the neighbours would declare each other failed meanwhile.
             Some(Finding::Broken) => self.ways.values_mut().for_each(Way::doubt),
-            Some(Finding::Silent) if !std::mem::replace(&mut self.has_told, true) => {
+            Some(Finding::Silent) if !self.has_told && announced != cx.config.facts.socket() => {
+                self.has_told = true;
                 let Way { name, at, .. } = &self.ways[&announced];
                 info!(target: "memberlist", "{name} does not answer this host at {announced}, so gossip goes to {at}. \
                                              The same holds for each such host of this site");
@@ -258,11 +256,6 @@ impl Nearby {
     }
 }
 
-/// Returns true if this metadata may have a tag with an address for near hosts.
-fn has_own_tag(meta: &[u8]) -> bool {
-    meta.windows(OWN.len()).any(|part| part == OWN)
-}
-
 /// A new way from the node with the facts `own` to a member, if the two hosts are near each other.
 fn way_to(own: &Facts, member: &Facts) -> Option<Way> {
     if !has_own_tag(&member.meta) {
@@ -276,27 +269,6 @@ fn way_to(own: &Facts, member: &Facts) -> Option<Way> {
     (is_usable && (takes_gossip || member.name != own.name)).then(|| Way::new(&member.name, at, takes_gossip))
 }
 
-/// The address in a member's metadata for hosts near it, if the host with the tags `own` is one of them.
-fn address_near(own: &[(Cow<'_, str>, Cow<'_, str>)], meta: &[u8]) -> Option<SocketAddr> {
-    fn value<'a>(tags: &'a [(Cow<'_, str>, Cow<'_, str>)], key: &str) -> Option<&'a str> {
-        let mut tags = tags.iter();
-        tags.find(|(own, _)| own == key).map(|(_, value)| &**value)
-    }
-    let tags = decode_tags(meta);
-    let (address, is_near) = if let Some(guest) = value(&tags, GUEST) {
-        let (address, network) = guest.split_once('/')?;
-        let (_, own_network) = value(own, GUEST)?.split_once('/')?;
-        (address, network == own_network)
-    } else {
-        let (address, tag) = value(&tags, INSIDE)?.split_once('/')?;
-        let site = value(&tags, tag).filter(|site| !site.is_empty());
-        (address, site.is_some() && site == value(own, tag))
-    };
-    let address: SocketAddr = address.parse().ok().filter(|_| is_near)?;
-    let is_one_host = !address.ip().is_unspecified() && !address.ip().is_multicast() && address.port() != 0;
-    is_one_host.then_some(address)
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -306,35 +278,13 @@ mod tests {
     use crate::swim::gossip::queue::Token;
     use crate::swim::testing::{Lab, alive, start};
     use crate::time::Time;
-    use crate::wire::encode_tags;
     use crate::wire::message::{Ack, Message};
+    use crate::wire::{INSIDE, encode_tags};
 
     fn meta(tags: &[(&str, &str)]) -> Vec<u8> {
         let mut meta = Vec::new();
         encode_tags(tags.iter().copied(), &mut meta);
         meta
-    }
-
-    #[test]
-    fn an_address_is_for_hosts_of_the_same_site_or_network() {
-        let inside = |site| meta(&[("dc", site), (INSIDE, "10.1.0.5:7946/dc")]);
-        let guest = |network| meta(&[(GUEST, network), ("dc", "east")]);
-        for (own, other, is_near) in [
-            (meta(&[("dc", "east")]), inside("east"), true),
-            (meta(&[("dc", "west")]), inside("east"), false),
-            (meta(&[("dc", "")]), inside(""), false),
-            (meta(&[]), inside("east"), false),
-            (meta(&[("dc", "east")]), meta(&[("dc", "east")]), false),
-            (guest("10.0.0.1:1/ab"), guest("10.1.0.5:7946/ab"), true),
-            (guest("10.0.0.1:1/ac"), guest("10.1.0.5:7946/ab"), false),
-            (meta(&[("dc", "east")]), guest("10.1.0.5:7946/ab"), false),
-            (guest("10.0.0.1:1/ab"), guest("224.0.0.1:7946/ab"), false),
-            (guest("10.0.0.1:1/ab"), guest("x/ab"), false),
-        ] {
-            let found = address_near(&decode_tags(&own), &other);
-            let expected = is_near.then(|| "10.1.0.5:7946".parse().expect("an address"));
-            assert_eq!(found, expected, "{own:?} {other:?}");
-        }
     }
 
     /// The number of addresses that work after a probe interval, and whether the member was asked in it.

@@ -1,0 +1,69 @@
+//! Reads the address that a member announces for hosts near it (docs/protocol.md#a26-addresses-for-near-hosts).
+
+use std::borrow::Cow;
+use std::net::SocketAddr;
+
+use super::tags::{GUEST, INSIDE, decode_tags};
+
+/// The beginning of both tags. Most members have neither, and their tags need not be decoded.
+const OWN: &[u8] = b"fyrd-";
+
+/// Returns true if this metadata may have a tag with an address for near hosts.
+pub fn has_own_tag(meta: &[u8]) -> bool {
+    meta.windows(OWN.len()).any(|part| part == OWN)
+}
+
+/// The address in a member's metadata for hosts near it, if the host with the tags `own` is one of them.
+pub fn address_near(own: &[(Cow<'_, str>, Cow<'_, str>)], meta: &[u8]) -> Option<SocketAddr> {
+    fn value<'a>(tags: &'a [(Cow<'_, str>, Cow<'_, str>)], key: &str) -> Option<&'a str> {
+        let mut tags = tags.iter();
+        tags.find(|(own, _)| own == key).map(|(_, value)| &**value)
+    }
+    let tags = decode_tags(meta);
+    let (address, is_near) = if let Some(guest) = value(&tags, GUEST) {
+        let (address, network) = guest.split_once('/')?;
+        let (_, own_network) = value(own, GUEST)?.split_once('/')?;
+        (address, network == own_network)
+    } else {
+        let (address, tag) = value(&tags, INSIDE)?.split_once('/')?;
+        let site = value(&tags, tag).filter(|site| !site.is_empty());
+        (address, site.is_some() && site == value(own, tag))
+    };
+    let address: SocketAddr = address.parse().ok().filter(|_| is_near)?;
+    let is_one_host = !address.ip().is_unspecified() && !address.ip().is_multicast() && address.port() != 0;
+    is_one_host.then_some(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::tags::encode_tags;
+
+    fn meta(tags: &[(&str, &str)]) -> Vec<u8> {
+        let mut meta = Vec::new();
+        encode_tags(tags.iter().copied(), &mut meta);
+        meta
+    }
+
+    #[test]
+    fn an_address_is_for_hosts_of_the_same_site_or_network() {
+        let inside = |site| meta(&[("dc", site), (INSIDE, "10.1.0.5:7946/dc")]);
+        let guest = |network| meta(&[(GUEST, network), ("dc", "east")]);
+        for (own, other, is_near) in [
+            (meta(&[("dc", "east")]), inside("east"), true),
+            (meta(&[("dc", "west")]), inside("east"), false),
+            (meta(&[("dc", "")]), inside(""), false),
+            (meta(&[]), inside("east"), false),
+            (meta(&[("dc", "east")]), meta(&[("dc", "east")]), false),
+            (guest("10.0.0.1:1/ab"), guest("10.1.0.5:7946/ab"), true),
+            (guest("10.0.0.1:1/ac"), guest("10.1.0.5:7946/ab"), false),
+            (meta(&[("dc", "east")]), guest("10.1.0.5:7946/ab"), false),
+            (guest("10.0.0.1:1/ab"), guest("224.0.0.1:7946/ab"), false),
+            (guest("10.0.0.1:1/ab"), guest("x/ab"), false),
+        ] {
+            let found = address_near(&decode_tags(&own), &other);
+            let expected = is_near.then(|| "10.1.0.5:7946".parse().expect("an address"));
+            assert_eq!(found, expected, "{own:?} {other:?}");
+        }
+    }
+}
