@@ -166,6 +166,30 @@ fn events_cross_while_a_host_of_each_site_is_dead_and_not_known_to_be() {
     }
 }
 
+/// With two hosts, a site is too small for links. Queries that were on their way to the dead host still arrive.
+#[test]
+fn queries_miss_no_more_members_than_without_sites_while_a_host_of_a_site_of_three_dies() {
+    let missed = |seed, has_setting| {
+        let (mut world, mut hosts) = three_sites(seed, 9, 0.0, has_setting);
+        world.net.links.change_all(|link| link.loss = 0.0);
+        world.vanish(hosts.remove(seed as usize - 1));
+        for number in 0..50 {
+            let params = QueryParams {
+                name: format!("q{number}"),
+                ..QueryParams::default()
+            };
+            world.ask(hosts[number % hosts.len()], Command::Query(params));
+            world.run_for(Duration::from_millis(200));
+        }
+        world.run_for(secs(5));
+        let missed = hosts.iter().map(|&host| 50 - world.host(host).queries().len());
+        missed.sum::<usize>()
+    };
+    let sum = |has_setting| (1..=9).map(|seed| missed(seed, has_setting)).sum::<usize>();
+    let (with, without) = (sum(true), sum(false));
+    assert!(with <= without, "{with} {without} of 3,600");
+}
+
 /// The hosts of a site that send an event to other sites, or get it from there.
 fn carriers(world: &mut World, hosts: &[HostId], site: usize, number: usize) -> BTreeSet<HostId> {
     world.tap();

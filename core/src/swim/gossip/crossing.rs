@@ -4,7 +4,7 @@
 //! Inside a site, news spreads as in a cluster of its own. For each other site, two hosts of a site keep the
 //! link. The **sender** passes all news on to the other site's watcher. The **watcher** expects each news to
 //! come from the other site: either it began there, or the other site's sender returns it. News that does not
-//! come has not arrived, so the watcher sends it to a random host of that site, again and again for a while.
+//! come has not arrived, so the watcher sends it to another host of that site, again and again for a while.
 //!
 //! All members know the same list, so they agree on these hosts without a message. While they do not agree,
 //! some news crosses more often. Members without the setting, and those that run Serf, send news everywhere.
@@ -55,6 +55,8 @@ struct Link {
     /// The other site's watcher if this node is the sender, and otherwise its sender.
     with: Arc<Facts>,
     is_sender: bool,
+    /// The hosts of the other site without its watcher, which may be dead if a message does not come back.
+    spares: Arc<BTreeSet<NodeId>>,
 }
 
 /// A message that another site has to send, or else does not know.
@@ -65,6 +67,8 @@ struct Expected {
     message: Vec<u8>,
     until: Time,
     tries: u32,
+    /// Those of the link. The link ends if a site becomes too small, but the message still has to get there.
+    spares: Arc<BTreeSet<NodeId>>,
 }
 
 /// Answers the question by which hosts news goes to other sites.
@@ -105,7 +109,12 @@ impl Crossing {
             let (here, there) = (keepers(members, home, name), keepers(members, hosts, own));
             let role = here.iter().position(|keeper| *keeper.name == *me.facts.name);
             if let (Some(role), [sender, watcher]) = (role, &there[..]) {
+                let spares = hosts
+                    .iter()
+                    .copied()
+                    .filter(|&id| Some(id) != members.find(&watcher.name));
                 self.links.push(Link {
+                    spares: Arc::new(spares.collect()),
                     site,
                     with: Arc::clone([watcher, sender][role]),
                     is_sender: role == 0,
@@ -157,6 +166,7 @@ impl Crossing {
                 site,
                 with,
                 is_sender,
+                spares,
             } in &self.links
             {
                 if *is_sender {
@@ -174,6 +184,7 @@ impl Crossing {
                             message: message.to_vec(),
                             until,
                             tries: TRIES,
+                            spares: Arc::clone(spares),
                         });
                     }
                 }
@@ -194,9 +205,10 @@ impl Crossing {
         for expected in late {
             by_site.entry(expected.site).or_default().push(expected);
         }
-        for (site, late) in by_site {
-            let to = members.pick(cx.rng, 1, |_, record| {
-                record.state == State::Alive && self.abroad.get(&record.facts.socket()) == Some(&site)
+        for late in by_site.into_values() {
+            let is_spare = |id| late.last().is_some_and(|newest| newest.spares.contains(&id));
+            let to = members.pick(cx.rng, 1, |id, record| {
+                record.state == State::Alive && is_spare(id)
             });
             let Some(to) = to.first() else { continue };
             let mut packet = new_packet(cx);
