@@ -56,6 +56,11 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
         });
         let told = rotate(&lead, &["-without=lost"]);
         is_over.store(true, Relaxed);
+        assert!(
+            told.stderr.contains("stays in the lists until"),
+            "{}",
+            told.stderr
+        );
         let told = told.success();
         assert!(told.contains("3 hosts have the new key"), "{told}");
         let heard = thief.join().expect("the thief");

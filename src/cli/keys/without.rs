@@ -201,8 +201,12 @@ pub(super) async fn rotate(
         let pruned = steps.client.force_leave(name.clone(), true).await;
         pruned.map_err(rpc::failed("Error removing the host from the lists"))?;
     }
-    let late = client.members().await.map_err(rpc::failed(FAILED))?.into_iter();
-    let late = late.map(|member| member.name).filter(|name| !plan.has(name));
+    let members = client.members().await.map_err(rpc::failed(FAILED))?;
+    let is_listed = members.iter().any(|member| wishes.without.contains(&member.name));
+    let late = members
+        .into_iter()
+        .map(|member| member.name)
+        .filter(|name| !plan.has(name));
     let late: Vec<String> = late.collect();
     terminal.line(format!(
         "==> Successfully rotated! {count} hosts have the new key, and no other one."
@@ -212,6 +216,12 @@ pub(super) async fn rotate(
             "    Joined meanwhile, without the new key: {}",
             late.join(", ")
         ));
+    }
+    if is_listed {
+        terminal.help(
+            "A host that is shut out stays in the lists until the members notice its silence. Until then, \
+             'fyrd keys list' misses its answer.\n",
+        );
     }
     if !late.is_empty() || plan.left_out.len() > wishes.without.len() {
         terminal.help(
