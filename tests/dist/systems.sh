@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
 # Runs the programs of a release in one encrypted cluster: that of this machine, those for ARM under qemu, and that for
 # Windows under wine. All handle events, also with another key and after a crash. `dist/build release` makes the archives.
+# A release has no program for x86 with 32 bits, so this script compiles one.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 if [ $# = 0 ]; then
     tests/windows.sh prefix
+    CARGO_TARGET_I686_UNKNOWN_LINUX_GNU_LINKER=i686-linux-gnu-gcc CARGO_TARGET_DIR=target \
+        cargo build --locked --bin fyrd --target i686-unknown-linux-gnu
     exec unshare --net --pid --fork --kill-child --mount-proc "$0" inside
 fi
 ip link set lo up
@@ -17,10 +20,11 @@ declare -A programs=(
     [x86_64-linux]=$work/x86_64-linux/fyrd
     [aarch64-linux]="qemu-aarch64 -L /usr/aarch64-linux-gnu $work/aarch64-linux/fyrd"
     [armv7-linux]="qemu-arm -L /usr/arm-linux-gnueabihf $work/armv7-linux/fyrd"
+    [i686-linux]="qemu-i386 -L /usr/i686-linux-gnu $PWD/target/i686-unknown-linux-gnu/debug/fyrd"
     [x86_64-windows]="/usr/lib/wine/wine64 $work/x86_64-windows/fyrd.exe"
 )
 # Wine listens on all addresses, so each agent has a port of its own.
-declare -A ports=([x86_64-linux]=7001 [aarch64-linux]=7002 [armv7-linux]=7003 [x86_64-windows]=7004)
+declare -A ports=([x86_64-linux]=7001 [aarch64-linux]=7002 [armv7-linux]=7003 [x86_64-windows]=7004 [i686-linux]=7005)
 declare -A processes
 
 fail() {
@@ -52,7 +56,7 @@ start() {
 all_alive() {
     local system
     for system in "${!ports[@]}"; do
-        [ "$("$work/x86_64-linux/fyrd" members -rpc-addr="127.0.0.1:1${ports[$system]}" -status=alive | wc -l)" = 4 ] || return
+        [ "$("$work/x86_64-linux/fyrd" members -rpc-addr="127.0.0.1:1${ports[$system]}" -status=alive | wc -l)" = 5 ] || return
     done
 }
 
@@ -63,8 +67,9 @@ all_handled() {
 }
 
 for system in "${!ports[@]}"; do
-    archive=$(ls target/dist/fyrd-*-"$system".*)
     mkdir "$work/$system"
+    [ "$system" != i686-linux ] || continue
+    archive=$(ls target/dist/fyrd-*-"$system".*)
     case $archive in
         *.zip) unzip -q -j "$archive" '*/fyrd.exe' -d "$work/$system" ;;
         *) tar -xzf "$archive" -C "$work/$system" --strip-components=1 --wildcards '*/fyrd' ;;
