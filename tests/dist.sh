@@ -97,6 +97,8 @@ unpacked=$(mktemp -d)
 dpkg-deb -R "${debs[0]}" "$unpacked/real"
 dpkg-deb -R "$(tests/deb)" "$unpacked/quick"
 rm -r "$unpacked"/*/DEBIAN "$unpacked"/*/usr/share/doc/fyrd/changelog.Debian.gz
+# That package always has the program of the dev profile.
+[ "$PROFILE" = dev ] || rm "$unpacked"/*/usr/bin/fyrd
 diff -r "$unpacked/real" "$unpacked/quick" || fail "tests/deb makes another package than cargo-deb"
 rm -r "$unpacked"
 
