@@ -151,7 +151,7 @@ while read -r order rest; do
         CMD) command=$(words "$rest") ;;
         *) fail "$order is not known to this test" ;;
     esac
-done < <(sed -n "/^FROM debian/,\$p" /tmp/dist/Containerfile | sed -e ":a" -e "/\\\\$/{N;s/\\\\\n//;ba}")
+done < <(sed -n "/^FROM .*debian:/,\$p" /tmp/dist/Containerfile | sed -e ":a" -e "/\\\\$/{N;s/\\\\\n//;ba}")
 ip link set lo up
 env -u FYRD_SNAPSHOT fyrd agent -node=peer -bind=127.0.0.1:7950 -rpc-addr=127.0.0.1:7951 >/tmp/peer.log 2>&1 &
 eventually fyrd members -rpc-addr=127.0.0.1:7951
