@@ -20,7 +20,8 @@ declare -A programs=(
     [x86_64-linux]=$work/x86_64-linux/fyrd
     [aarch64-linux]="qemu-aarch64 -L /usr/aarch64-linux-gnu $work/aarch64-linux/fyrd"
     [armv7-linux]="qemu-arm -L /usr/arm-linux-gnueabihf $work/armv7-linux/fyrd"
-    [i686-linux]="qemu-i386 -L /usr/i686-linux-gnu $PWD/target/i686-unknown-linux-gnu/debug/fyrd"
+    # The processor itself runs this program. Under qemu-i386 7.2, threads lose their thread-local variables.
+    [i686-linux]="/usr/i686-linux-gnu/lib/ld-linux.so.2 --library-path /usr/i686-linux-gnu/lib $PWD/target/i686-unknown-linux-gnu/debug/fyrd"
     [x86_64-windows]="/usr/lib/wine/wine64 $work/x86_64-windows/fyrd.exe"
 )
 # Wine listens on all addresses, so each agent has a port of its own.
