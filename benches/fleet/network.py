@@ -28,6 +28,8 @@ IFF_TUN_WITHOUT_HEADER = 0x1001
 PACKET_MAX = 70_000
 # The highest host of each /16 is the source of streams, as 127.0.0.1 is on a loopback.
 SOURCE = "255.254"
+# The beginning of the name of each interface to another network.
+FAR = "far"
 
 
 def checked(result: int, what: str) -> None:
@@ -115,10 +117,23 @@ class Network:
         """Makes an interface to the other network. Returns the end that a program reads and writes."""
         with self.entered():
             end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-            fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH22x", b"far", IFF_TUN_WITHOUT_HEADER))
-            source = f"{self.prefix}.{SOURCE}"
-            ip(f"link set far mtu 1500 up\nroute add {to.prefix}.0.0/16 dev far src {source}\n")
+            name, source = f"{FAR}{to.number}", f"{self.prefix}.{SOURCE}"
+            fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN_WITHOUT_HEADER))
+            ip(f"link set {name} mtu 1500 up\nroute add {to.prefix}.0.0/16 dev {name} src {source}\n")
         return end
+
+    def bytes_to_others(self) -> int:
+        """The bytes that this network has sent over its links, with the IP headers."""
+        with self.entered(), open("/proc/thread-self/net/dev", encoding="ascii") as lines:
+            interfaces = [line.partition(":") for line in lines]
+        return sum(int(counters.split()[8]) for name, _, counters in interfaces if name.strip().startswith(FAR))
+
+    def drop(self, *matches: str) -> None:
+        """Drops each packet that fits one of these matches of nftables, and no others. No sender gets an error."""
+        rules = "".join(f"{match} drop; " for match in matches)
+        chain = f"chain lost {{ type filter hook prerouting priority 0; {rules}}}"
+        with self.entered():
+            subprocess.run(["nft", "-f", "-"], input=f"flush ruleset\ntable ip bench {{\n{chain}\n}}", text=True, check=True)
 
     def close(self) -> None:
         ip(f"link del rpc{self.number}\n")
