@@ -303,7 +303,7 @@ mod tests {
             };
             swim.handle_ack(&mut lab.at(*now), inside, &ack);
         }
-        *now = *now + Duration::from_secs(1);
+        *now += Duration::from_secs(1);
         swim.nearby_mut().end_round(&lab.at(*now), announced);
         (swim.nearby().addresses().count(), !pings.is_empty())
     }
