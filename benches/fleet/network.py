@@ -132,8 +132,9 @@ class Network:
         """Drops each packet that fits one of these matches of nftables, and no others. No sender gets an error."""
         rules = "".join(f"{match} drop; " for match in matches)
         chain = f"chain lost {{ type filter hook prerouting priority 0; {rules}}}"
+        ruleset = f"flush ruleset\ntable ip bench {{\n{chain}\n}}"
         with self.entered():
-            subprocess.run(["nft", "-f", "-"], input=f"flush ruleset\ntable ip bench {{\n{chain}\n}}", text=True, check=True)
+            subprocess.run(["nft", "-f", "-"], input=ruleset, text=True, check=True)
 
     def close(self) -> None:
         ip(f"link del rpc{self.number}\n")
