@@ -6,6 +6,7 @@ Usage: page_test.py PROGRAM FOLDER PORT,PORT... [TEST...]. With FYRD_SCREENSHOTS
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -117,7 +118,8 @@ class PageTest(BrowserTest):
         self.assertEqual(page.count("Failed"), "0")
         guest = self.start("guest", "-tag=role=batch")
         until(lambda: page.row("guest")["status"] == "alive", "the new member is listed", page.text)
-        until(lambda: "guest joined" in page.events(), "its join is an event", page.events)
+        # Soon after the start of the cluster, the join shares a line with those of the other members.
+        until(lambda: re.search("guest joined|members joined[^:]*guest", page.events()), "its join is an event", page.events)
 
         guest.cli("tags", "-set", "drain=new kernel")
         until(lambda: page.row("guest")["status"] == "drained", "it is drained", page.text)
@@ -181,6 +183,8 @@ class PageTest(BrowserTest):
 
     def test_user_events_do_not_hide_failures(self):
         guest = self.start("failing")
+        # An agent answers RPC before it has joined.
+        until(lambda: "failing" in self.shown.cli("members").stdout, "it is a member")
         guest.end()
         until(lambda: "failing" in self.shown.cli("members", "-status=failed").stdout, "it has failed")
         # Two kinds in turns, which do not share a line, and more than the list has room for.
