@@ -1,5 +1,5 @@
-//! Gives each datagram and stream that leaves the address at which its member answers. A message waits for a
-//! moment while the SWIM layer finds that out.
+//! Sends each outgoing datagram and stream to the address at which its member answers. A message waits for a
+//! moment while the SWIM layer finds that address.
 
 use super::Effect;
 use crate::outbox::Outbox;

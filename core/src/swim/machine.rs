@@ -463,7 +463,7 @@ impl Swim {
         }
     }
 
-    /// Starts a push/pull with a random member. With `is_at_site`, it is none that gets its news by a link.
+    /// Starts a push/pull with a random member. With `is_at_site`, members of other sites are left out.
     fn exchange_states(&mut self, cx: &mut Context<'_>, is_at_site: bool) {
         let roster = &self.membership.roster;
         let (members, me) = (&roster.members, roster.members.me());

@@ -62,6 +62,17 @@ fn join_inside(world: &mut World, host: HostId, seed: HostId) {
     world.command(host, join);
 }
 
+/// A cluster of one site without a hairpin. No host of another site can pass messages on.
+fn site_alone(seed: u64, size: usize) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = apart(seed, size, false);
+    let (site, _) = first_site(&hosts);
+    for &host in &site[1..] {
+        join_inside(&mut world, host, site[0]);
+    }
+    world.run_for(secs(60));
+    (world, site)
+}
+
 /// The number of members that answer a query of this host.
 fn answers(world: &mut World, host: HostId) -> usize {
     let params = QueryParams {
@@ -106,10 +117,9 @@ fn hosts_that_reach_each_other_only_inside_are_members_like_others_from_their_jo
 }
 
 #[test]
-fn sites_without_a_hairpin_know_of_a_dead_host_as_soon_as_others() {
+fn a_site_without_a_hairpin_knows_of_a_dead_host_as_soon_as_others() {
     for seed in SEEDS {
-        let (mut world, mut hosts) = together(seed, 6, false);
-        world.run_for(secs(60));
+        let (mut world, mut hosts) = site_alone(seed, 12);
         let (silent, killed) = (hosts.remove(4), hosts.remove(8));
         world.vanish(silent);
         world.crash(killed);
@@ -123,9 +133,9 @@ fn sites_without_a_hairpin_know_of_a_dead_host_as_soon_as_others() {
 }
 
 #[test]
-fn sites_without_a_hairpin_lose_no_host_and_no_event_on_lossy_links() {
+fn a_site_without_a_hairpin_loses_no_host_and_no_event_on_lossy_links() {
     for seed in SEEDS {
-        let (mut world, hosts) = together(seed, 6, false);
+        let (mut world, hosts) = site_alone(seed, 12);
         world.net.links.set_map(Map::three_regions().losing(0.05));
         for number in 0..60 {
             let event = Command::UserEvent {
@@ -201,12 +211,7 @@ fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
 #[test]
 fn a_site_alone_comes_together_by_its_snapshots_after_a_power_cut() {
     for seed in SEEDS {
-        let (mut world, hosts) = apart(seed, 8, false);
-        let (site, _) = first_site(&hosts);
-        for &host in &site[1..] {
-            join_inside(&mut world, host, site[0]);
-        }
-        world.run_for(secs(60));
+        let (mut world, site) = site_alone(seed, 8);
         site.iter().for_each(|&host| world.vanish(host));
         site.iter().for_each(|&host| world.start(host));
         assert!(
@@ -219,12 +224,7 @@ fn a_site_alone_comes_together_by_its_snapshots_after_a_power_cut() {
 #[test]
 fn the_halves_of_a_site_find_each_other_after_an_hour() {
     for seed in SEEDS {
-        let (mut world, hosts) = apart(seed, 6, false);
-        let (site, _) = first_site(&hosts);
-        for &host in &site[1..] {
-            join_inside(&mut world, host, site[0]);
-        }
-        world.run_for(secs(60));
+        let (mut world, site) = site_alone(seed, 6);
         world.net.links.partition(&site[..3], &site[3..]);
         world.run_for(secs(3600));
         assert!(world.all_see(&site[..3], site[4], MemberStatus::Failed));

@@ -67,7 +67,8 @@ struct Expected {
     message: Vec<u8>,
     until: Time,
     tries: u32,
-    /// Those of the link. The link ends if a site becomes too small, but the message still has to get there.
+    /// The spare hosts of the link. The link ends if a site becomes too small, but the message still has to get
+    /// there.
     spares: Arc<BTreeSet<NodeId>>,
 }
 

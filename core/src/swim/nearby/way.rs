@@ -122,7 +122,7 @@ impl Way {
         self.announced == Announced::Answers
     }
 
-    /// Notes whether the member is alive. A member that fails or returns has to answer anew.
+    /// Notes whether the member is alive. A member that fails or returns has to answer again.
     pub fn set_living(&mut self, is_living: bool) {
         if std::mem::replace(&mut self.is_living, is_living) != is_living {
             self.works &= is_living;
