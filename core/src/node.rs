@@ -7,6 +7,7 @@
 
 mod address;
 mod commands;
+mod deferred;
 mod detours;
 mod effects;
 mod hold;
@@ -215,7 +216,7 @@ impl Node {
         self.swim.spread(&mut self.shared.at(now, &mut self.serf));
         if self.serf.config().records {
             let (marks, announced) = (self.marks(), self.announced());
-            self.hold.look(now, marks, announced);
+            self.hold.look(now, marks, announced, self.serf.live());
         }
     }
 

@@ -481,6 +481,8 @@ impl Driver {
     /// Closes the streams, then the socket, and last the channel for requests. The end of that channel tells
     /// [`Handle::stop`] that everything is closed.
     async fn close(mut self) {
+        // The node commits the changes to other members that it has deferred.
+        self.command(Command::Settle, oneshot::channel().0, None);
         self.datagrams.finish().await;
         self.tunnels.finish().await;
         self.streams.close().await;

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
+use super::deferred::Deferred;
 use super::{CommandId, Effect, StoreNews, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::Answer;
@@ -51,6 +52,9 @@ pub(super) struct Hold {
     announced_in: u64,
     /// True if anything was recorded since the last commit.
     recorded: bool,
+    deferred: Deferred,
+    /// The number of live members.
+    live: usize,
     /// True if the node is recording its whole state again, and not only changes.
     everything: bool,
     /// True if this node is leaving.
@@ -101,6 +105,8 @@ impl Hold {
             announced: Marks::default(),
             announced_in: 0,
             recorded: false,
+            deferred: Deferred::default(),
+            live: 0,
             everything: false,
             leaves: false,
             leave_told: false,
@@ -115,26 +121,28 @@ impl Hold {
         }
     }
 
-    /// Notes the time and the clocks after an input. Call this before the effects of the input go through
-    /// [`Hold::pass`].
-    pub fn look(&mut self, now: Time, marks: Marks, announced: Marks) {
-        self.now = now;
+    /// Notes the time, the clocks and the number of live members after an input. Call this before the effects of the
+    /// input go through [`Hold::pass`].
+    pub fn look(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
+        (self.now, self.live) = (now, live);
         if marks != self.marks {
+            self.deferred.note_marks(now, self.marks, marks);
             (self.marks, self.marks_in) = (marks, self.commit + 1);
         }
         if announced != self.announced {
             (self.announced, self.announced_in) = (announced, self.marks_in);
+            self.deferred.note_urgent(now);
         }
-        if self.deadline().is_some_and(|deadline| deadline <= now) {
+        if self.patience().is_some_and(|deadline| deadline <= now) {
             self.end_patience();
         }
     }
 
     /// Decides about one effect. An effect that need not wait is returned, to be carried out at once. A
-    /// record that the store does not need is dropped.
+    /// record that the store does not need is dropped, and one about another member comes with its commit.
     pub fn pass(&mut self, effect: Effect) -> Option<Effect> {
-        let (queue, needs) = match &effect {
-            Effect::Record(record) => return self.is_wanted(record).then_some(effect),
+        let (queue, needs) = match effect {
+            Effect::Record(record) => return self.pass_record(record).map(Effect::Record),
             Effect::Send { .. } => (&mut self.datagrams, self.announced_in),
             Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.marks_in),
             _ => return Some(effect),
@@ -158,7 +166,8 @@ impl Hold {
         self.free.pop_front()
     }
 
-    /// The next commit for the store. Call this after all effects have gone through [`Hold::pass`].
+    /// The next commit for the store, preceded by its deferred records. Call this after all effects have gone through
+    /// [`Hold::pass`].
     ///
     /// A commit closes the records since the last commit. Without new records, a commit only asks the store
     /// to hurry, because output has begun to wait for an earlier commit.
@@ -166,12 +175,18 @@ impl Hold {
         if !self.keeps || self.disk == Disk::Fails {
             return None;
         }
-        let is_new = self.next_commit() > self.commit;
-        self.commit = self.next_commit();
         let hurry = self.awaited() > self.hurried || self.leaves != self.leave_told;
-        if !is_new && !hurry {
+        if !hurry && self.deferred.due().is_none_or(|due| due > self.now) {
             return None;
         }
+        if let Some(record) = self.deferred.pop() {
+            return Some(Effect::Record(record));
+        }
+        self.deferred.note_commit(self.live);
+        if !hurry && self.next_commit() == self.commit {
+            return None;
+        }
+        self.commit = self.next_commit();
         if hurry {
             self.hurried = self.commit;
         }
@@ -209,6 +224,8 @@ impl Hold {
             }
             StoreNews::WantsEverything => {
                 self.everything = true;
+                self.deferred = Deferred::default();
+                self.deferred.note_urgent(self.now);
                 self.disk = Disk::Behind(self.next_commit());
                 self.release_all();
             }
@@ -219,6 +236,7 @@ impl Hold {
     /// not have to wait, the command is answered at once.
     pub fn give_word(&mut self, command: CommandId) {
         let needs = self.next_commit();
+        self.deferred.note_urgent(self.now);
         if !self.keeps || self.disk != Disk::KeepsUp || needs <= self.stored {
             return self.free.push_back(word(command));
         }
@@ -254,8 +272,17 @@ impl Hold {
         self.keeps && self.disk == Disk::KeepsUp
     }
 
-    /// The time when the oldest waiting entry has waited for [`HOLD_MAX`].
+    /// The time when [`Hold::look`] must be called again.
     pub fn deadline(&self) -> Option<Time> {
+        let commit = self
+            .deferred
+            .due()
+            .filter(|_| self.keeps && self.disk != Disk::Fails);
+        commit.into_iter().chain(self.patience()).min()
+    }
+
+    /// The time when the oldest waiting entry has waited for [`HOLD_MAX`].
+    fn patience(&self) -> Option<Time> {
         let firsts = [
             self.datagrams.front().map(|held| held.since),
             self.streams.front().map(|held| held.since),
@@ -285,16 +312,25 @@ impl Hold {
         lasts.into_iter().flatten().max().unwrap_or(0)
     }
 
-    /// Returns true if the store needs a record. If so, the record belongs to the next commit.
-    fn is_wanted(&mut self, record: &Record) -> bool {
+    /// Adds a record to the next commit if the store needs it. Returns the record unless it is dropped or deferred.
+    fn pass_record(&mut self, record: Record) -> Option<Record> {
         let of_member = matches!(record, Record::Member(_) | Record::ForgetMember(_));
-        let is_wanted = self.disk != Disk::Fails && (self.everything || !of_member || !self.leaves);
-        self.recorded |= is_wanted;
-        is_wanted
+        let is_deferred = of_member && !self.everything;
+        if self.disk == Disk::Fails || (is_deferred && self.leaves) {
+            return None;
+        }
+        self.recorded = true;
+        if is_deferred {
+            self.deferred.push(self.now, record);
+            return None;
+        }
+        self.deferred.note_urgent(self.now);
+        Some(record)
     }
 
     fn end_patience(&mut self) {
         self.disk = Disk::Behind(self.next_commit());
+        self.deferred.note_urgent(self.now);
         self.release_all();
         let is_due = |last: Time| self.now.since(last) >= WARNING_INTERVAL;
         if self.last_warning.is_none_or(is_due) {
@@ -323,6 +359,7 @@ mod tests {
 
     use super::*;
     use crate::node::ExchangeId;
+    use crate::node::deferred::{DEFERRED_RECORDS, FIRST_PEERS};
 
     /// A node with an event clock and nothing else, and the hold behind it.
     struct Scene {
@@ -330,6 +367,8 @@ mod tests {
         now: Time,
         clock: u64,
         announced: u64,
+        member_clock: u64,
+        live: usize,
         /// The last commit.
         commit: Commit,
     }
@@ -341,6 +380,8 @@ mod tests {
                 now: Time::ZERO,
                 clock: 0,
                 announced: 0,
+                member_clock: 0,
+                live: 1,
                 commit: Commit::default(),
             }
         }
@@ -351,13 +392,17 @@ mod tests {
                 event,
                 ..Marks::default()
             };
-            self.hold.look(self.now, event(self.clock), event(self.announced));
+            let marks = Marks {
+                member: self.member_clock,
+                ..event(self.clock)
+            };
+            self.hold.look(self.now, marks, event(self.announced), self.live);
             let mut out = Vec::new();
             for effect in effects {
                 out.extend(self.hold.pass(effect));
             }
             out.splice(0..0, std::iter::from_fn(|| self.hold.poll_free()));
-            out.extend(self.hold.poll_commit());
+            out.extend(std::iter::from_fn(|| self.hold.poll_commit()));
             let mut shown = Vec::new();
             for effect in out {
                 match effect {
@@ -430,6 +475,80 @@ mod tests {
     }
 
     const NOTHING: [&str; 0] = [];
+
+    /// A node that has just stored the members of a large cluster.
+    fn joined() -> Scene {
+        let mut scene = Scene::new();
+        scene.live = 400;
+        assert_eq!(scene.step(vec![forget("first")]), ["record"]);
+        scene.hear(StoreNews::Stored(1));
+        scene
+    }
+
+    #[test]
+    fn changes_to_other_members_share_one_commit_within_five_seconds() {
+        let mut scene = joined();
+        for name in ["a", "b", "c", "d", "e"] {
+            scene.member_clock += 1;
+            assert_eq!(scene.step(vec![forget(name)]), NOTHING);
+            assert_eq!(scene.pass_time(999), NOTHING);
+        }
+        assert_eq!(scene.hold.deadline(), Some(Time::ZERO + Duration::from_secs(5)));
+        assert_eq!(scene.pass_time(5), ["record"; 5]);
+        assert_eq!((scene.commit.number, scene.commit.marks.member), (2, 5));
+        assert_eq!(scene.hold.deadline(), None);
+    }
+
+    #[test]
+    fn deferred_members_go_with_any_commit_that_cannot_wait() {
+        let causes: [fn(&mut Scene) -> Vec<String>; 6] = [
+            |scene| scene.say("own"),
+            Scene::hear_and_pass_on,
+            |scene| scene.ask_word(1),
+            |scene| scene.step(vec![reply(1)]),
+            |scene| scene.step(vec![Effect::Record(Record::Query((1, 1)))]),
+            |scene| {
+                scene.hold.leave();
+                scene.step(Vec::new())
+            },
+        ];
+        for cause in causes {
+            let mut scene = joined();
+            scene.member_clock += 1;
+            assert_eq!(scene.step(vec![forget("a")]), NOTHING);
+            assert_eq!(cause(&mut scene).last().unwrap(), "record");
+            assert_eq!((scene.commit.number, scene.commit.marks.member), (2, 1));
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_lost_its_peers_stores_new_ones_at_once() {
+        let mut scene = joined();
+        scene.live = FIRST_PEERS;
+        assert_eq!(scene.step(vec![forget("most")]), NOTHING);
+        assert_eq!(scene.pass_time(5000), ["record"]);
+        scene.live = 400;
+        assert_eq!(scene.step(vec![forget("new")]), ["record"]);
+    }
+
+    #[test]
+    fn deferred_records_are_bounded() {
+        let mut scene = joined();
+        let records = (1..DEFERRED_RECORDS).map(|_| forget("a"));
+        assert_eq!(scene.step(records.collect()), NOTHING);
+        assert_eq!(scene.step(vec![forget("b")]).len(), DEFERRED_RECORDS);
+    }
+
+    #[test]
+    fn a_new_store_gets_no_record_from_before_the_failure() {
+        let mut scene = joined();
+        scene.step(vec![forget("outdated")]);
+        scene.hear(StoreNews::Fails);
+        assert_eq!(scene.hold.deadline(), None);
+        scene.hold.hear(StoreNews::WantsEverything);
+        assert_eq!(scene.step(vec![forget("current")]), ["record"]);
+        assert_eq!(scene.commit.number, 2);
+    }
 
     #[test]
     fn datagrams_wait_for_what_this_node_has_said_and_go_in_order() {

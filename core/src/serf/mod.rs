@@ -465,6 +465,11 @@ impl Serf {
         self.members.len()
     }
 
+    /// The number of members that have neither failed nor left.
+    pub(crate) fn live(&self) -> usize {
+        self.members.here()
+    }
+
     /// The current status of a member. Listeners may not know it yet.
     pub fn status_of(&self, name: &str) -> Option<MemberStatus> {
         self.members.status_of(name)
