@@ -216,13 +216,17 @@ impl Checker for HandledOnce {
 /// Promises that a working disk gets the state of its node, even after the disk had failed.
 #[derive(Debug, Default)]
 pub struct Recorded {
-    /// For each host: its life, and clocks that must reach the disk, with the time when they were seen.
-    awaited: BTreeMap<HostId, (u32, Time, Marks)>,
+    /// For each host, with and without its member clock: its life, and clocks that must reach the disk, with the time
+    /// when they were seen.
+    awaited: BTreeMap<(HostId, bool), (u32, Time, Marks)>,
 }
 
 /// The longest time until a change is stored. It is longer than two flushes of a slow disk and the pause
 /// between them.
 const UNTIL_STORED: Duration = Duration::from_secs(3);
+
+/// The same for changes to other members, which may wait 5 s.
+const UNTIL_MEMBERS_STORED: Duration = Duration::from_secs(8);
 
 impl Checker for Recorded {
     fn promise(&self) -> &'static str {
@@ -237,20 +241,26 @@ impl Checker for Recorded {
                 .node()
                 .filter(|_| host.config.records && works && host.power() == Power::Up)
             else {
-                self.awaited.remove(&id);
+                self.awaited.retain(|(of, _), _| *of != id);
                 continue;
             };
-            let seen = (life, sight.now, node.marks());
-            let awaited = self.awaited.entry(id).or_insert(seen);
-            if awaited.0 != life || host.store.flushed().cover(&awaited.2) {
-                *awaited = seen;
-            } else if sight.now.since(awaited.1) > UNTIL_STORED {
-                report.push(format!(
-                    "{} has not stored {:?} after {UNTIL_STORED:?}",
-                    host.name(),
-                    awaited.2
-                ));
-                *awaited = seen;
+            for (with_members, limit) in [(false, UNTIL_STORED), (true, UNTIL_MEMBERS_STORED)] {
+                let mut marks = node.marks();
+                if !with_members {
+                    marks.member = 0;
+                }
+                let seen = (life, sight.now, marks);
+                let awaited = self.awaited.entry((id, with_members)).or_insert(seen);
+                if awaited.0 != life || host.store.flushed().cover(&awaited.2) {
+                    *awaited = seen;
+                } else if sight.now.since(awaited.1) > limit {
+                    report.push(format!(
+                        "{} has not stored {:?} after {limit:?}",
+                        host.name(),
+                        awaited.2
+                    ));
+                    *awaited = seen;
+                }
             }
         }
     }
