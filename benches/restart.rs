@@ -12,14 +12,14 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fyrd::rpc::client::Client;
-use fyrd::snapshot::{self, SnapshotConfig};
+use fyrd_agent::rpc::client::Client;
 use fyrd_core::addr::RawAddr;
 use fyrd_core::node::memory::{Commit, Marks, MemberRecord, Record};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
 use fyrd_core::wire::{PushNodeState, PushPull, PushPullState, SerfMessage, StreamMessage, encode_tags};
+use fyrd_runtime::snapshot::{self, SnapshotConfig};
 
 const MEMBERS: usize = 5_000;
 const RUNS: usize = 5;
@@ -99,7 +99,7 @@ fn write_store(path: &Path, hub: SocketAddr, runtime: &tokio::runtime::Runtime) 
         node: "subject".to_owned(),
         forget_left_members: true,
     };
-    let now = fyrd::driver::unix_time();
+    let now = fyrd_runtime::driver::unix_time();
     let (_, mut recorder) = snapshot::open(settings, now).expect("a store");
     let meta = meta();
     let record = |name: &str, addr: [u8; 4], port: u16, since: Time| {

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
-use fyrd::snapshot::{self, Loaded, Recorder, SnapshotConfig};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::node::StoreNews;
 use fyrd_core::node::memory::{Commit, Marks, MemberRecord, Record, SeenEvent};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
+use fyrd_runtime::snapshot::{self, Loaded, Recorder, SnapshotConfig};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const MEMBERS: u32 = 5_000;

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Command;
-use fyrd::cli::help::{Block, Flag, Page};
+use fyrd_agent::cli::help::{Block, Flag, Page};
 use roff::{Roff, bold, italic, roman};
 
 fn main() -> std::io::Result<()> {
@@ -18,7 +18,7 @@ fn main() -> std::io::Result<()> {
         eprintln!("dist-files: specify the output directory");
         std::process::exit(2);
     };
-    let commands = fyrd::cli::commands();
+    let commands = fyrd_agent::cli::commands();
     let man = folder.join("man");
     fs::create_dir_all(&man)?;
     fs::write(man.join("fyrd.1"), overview(&commands))?;
@@ -28,7 +28,7 @@ fn main() -> std::io::Result<()> {
             page(&Page::of(command)),
         )?;
     }
-    let schema = serde_json::to_string_pretty(&fyrd::agent::config::schema::schema())?;
+    let schema = serde_json::to_string_pretty(&fyrd_agent::agent::config::schema::schema())?;
     fs::write(folder.join("fyrd.schema.json"), schema + "\n")?;
     manual::install(Path::new("."), &folder.join("doc"))?;
     let scripts = folder.join("completions");

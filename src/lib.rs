@@ -54,73 +54,8 @@
 //! fyrd = { path = "../fyrd", default-features = false }
 //! ```
 
-#[doc(hidden)]
-pub mod address;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod agent;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod checks;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod cli;
-#[doc(hidden)]
-pub mod clock;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod definition;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod dns;
-#[doc(hidden)]
-pub mod driver;
 mod embed;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod events;
-#[doc(hidden)]
-pub mod go;
-#[doc(hidden)]
-pub mod hosts;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod http;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod listen;
-#[cfg(all(test, feature = "cli"))]
-mod logged;
-#[cfg(feature = "cli")]
-mod look_alike;
-#[doc(hidden)]
-pub mod members;
-#[cfg(feature = "cli")]
-mod nearest;
-mod pace;
-#[cfg(feature = "cli")]
-mod pattern;
-#[doc(hidden)]
-pub mod problem;
-#[doc(hidden)]
-pub mod queue;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod rpc;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod scripts;
-#[cfg(feature = "cli")]
-mod secret;
-#[doc(hidden)]
-pub mod seeds;
-#[doc(hidden)]
-pub mod snapshot;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod templates;
 
-pub use driver::BindError;
 pub use embed::{
     Agent, Answer, Answers, Builder, Change, Error, Event, Events, Job, Keys, ListedKey, Member, Members,
     Query, Question, UserEvent,
@@ -129,8 +64,12 @@ pub use embed::{
 pub use fyrd_core::serf::{MemberEventKind as ChangeKind, MemberStatus, Tags};
 #[doc(inline)]
 pub use fyrd_keys::{Cipher, Key, KeyError, file::KeyringFileError};
-pub use members::owner::{NoOwner, Quorum};
-pub use snapshot::OpenError as SnapshotError;
+#[doc(inline)]
+pub use fyrd_runtime::{
+    driver::BindError,
+    members::owner::{NoOwner, Quorum},
+    snapshot::OpenError as SnapshotError,
+};
 
 /// The programs of this page are compiled and run as tests.
 #[cfg(doctest)]

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use fyrd::rpc::codec::encode_into;
-use fyrd::rpc::types::*;
+use fyrd_agent::rpc::codec::encode_into;
+use fyrd_agent::rpc::types::*;
 use fyrd_core::node::memory::{Commit, Marks, Record};
 use fyrd_core::time::Time;
 use fyrd_core::wire::{StreamPrefix, split_label};
@@ -481,7 +481,7 @@ fn snapshots() -> Vec<Vec<u8>> {
 fn logs() -> Vec<Vec<u8>> {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("snapshot");
-    let config = || fyrd::snapshot::SnapshotConfig {
+    let config = || fyrd_runtime::snapshot::SnapshotConfig {
         path: path.clone(),
         node: "a".to_owned(),
         forget_left_members: true,
@@ -491,7 +491,7 @@ fn logs() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for step in 0..5_u64 {
         runtime.block_on(async {
-            let (_, mut recorder) = fyrd::snapshot::open(config(), Time::ZERO).expect("a snapshot");
+            let (_, mut recorder) = fyrd_runtime::snapshot::open(config(), Time::ZERO).expect("a snapshot");
             for query in 0..4_u32.min(step as u32) {
                 recorder.note(Record::Query((step, query)));
             }

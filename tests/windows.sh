@@ -54,7 +54,7 @@ fi
 # One command for all, so that nothing is built twice with other features of the libraries. The core and the simulator
 # know no system, so only Linux tests them. The program comes with a test program of its package; that one is empty
 # here, for it runs on Linux.
-all=(--locked --target "$target" -p fyrd -p fyrd-keys --lib --test windows)
+all=(--locked --target "$target" -p fyrd -p fyrd-agent -p fyrd-runtime -p fyrd-keys --lib --test windows)
 "${cargo[@]}" test "${all[@]}" --no-run
 [ "${1:-}" != build ] || exit 0
 

@@ -5,10 +5,10 @@ use std::io;
 
 use fyrd_keys::file::KeyringFileError;
 
-use crate::driver::{BindError, CommandError, Stopped};
-use crate::members::owner::NoOwner;
-use crate::seeds::JoinError;
-use crate::snapshot::OpenError as SnapshotError;
+use fyrd_runtime::driver::{BindError, CommandError, Stopped};
+use fyrd_runtime::members::owner::NoOwner;
+use fyrd_runtime::seeds::JoinError;
+use fyrd_runtime::snapshot::OpenError as SnapshotError;
 
 /// The reason why an agent did not start, or could not carry out a request.
 #[derive(Debug, thiserror::Error)]

@@ -12,8 +12,8 @@ use serde::{Serialize, Serializer};
 use tracing::debug;
 
 use super::{Error, Member};
-use crate::driver::Handle;
-use crate::queue::{self, Next};
+use fyrd_runtime::driver::Handle;
+use fyrd_runtime::queue::{self, Next};
 
 /// An event of the cluster.
 #[derive(Debug, Serialize)]

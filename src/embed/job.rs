@@ -3,7 +3,7 @@
 use fyrd_core::serf::Tags;
 
 use super::{Member, Members};
-use crate::members::owner::{Candidate, NoOwner, Quorum, owner};
+use fyrd_runtime::members::owner::{Candidate, NoOwner, Quorum, owner};
 
 /// A job that only one of many members should do. A string can be used as a job: it is the job's key, and every member
 /// can do the job.

@@ -8,7 +8,7 @@ use fyrd_core::addr::RawAddr;
 use fyrd_core::serf::{self, MemberStatus, Tags};
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 
-use crate::members::owner::Candidate;
+use fyrd_runtime::members::owner::Candidate;
 
 /// A member of the cluster, with its state at one moment. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq)]

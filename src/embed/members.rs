@@ -6,8 +6,8 @@ use std::sync::Arc;
 use fyrd_core::serf::MemberStatus;
 
 use super::Member;
-use crate::members::owner::{Candidate, Quorum, owner};
-use crate::members::ready::keep_fittest;
+use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
+use fyrd_runtime::members::ready::keep_fittest;
 
 /// A list of members with their state at one moment, sorted by name. The list is also a slice, so it has `len`, `iter`
 /// and `first`.
@@ -117,7 +117,7 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
 
     use super::*;
-    use crate::members::ready::{DRAIN, UNREADY};
+    use fyrd_runtime::members::ready::{DRAIN, UNREADY};
 
     fn member(name: &str, status: MemberStatus, tags: &[(&str, &str)]) -> Member {
         let tags = tags

@@ -20,13 +20,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::members::reserved::ADDRESS_TAGS;
 use fyrd_core::serf::{self, Command, Tags};
+use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::driver::Handle;
-use crate::seeds::JoinError;
 use events::to_vec;
+use fyrd_runtime::driver::Handle;
+use fyrd_runtime::seeds::JoinError;
 use view::View;
 
 pub use builder::Builder;
@@ -195,7 +195,7 @@ impl Agent {
             view.show(node);
             let stats = node.stats();
             let is_cut_off = stats.isolated || node.refusal().is_some();
-            let inherited: Vec<_> = crate::members::inherited(node)
+            let inherited: Vec<_> = fyrd_runtime::members::inherited(node)
                 .into_iter()
                 .map(Member::from)
                 .collect();

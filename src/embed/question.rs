@@ -13,7 +13,7 @@ use fyrd_core::serf::{INTERNAL_PREFIX, QueryParams, QueryUpdateKind};
 use serde::Serialize;
 
 use super::{Error, Members};
-use crate::driver::QueryAnswers;
+use fyrd_runtime::driver::QueryAnswers;
 
 /// A query to the members of the cluster. A string can be used as a question: it is the query's name, and all members
 /// are asked, without a payload.

@@ -19,15 +19,15 @@ use tracing::warn;
 use super::settings::Settings;
 use super::view::View;
 use super::{Agent, Error, Join};
-use crate::address::{self, DEFAULT_PORT};
-use crate::clock;
-use crate::driver::{Driver, DriverConfig, Ended, Handle, HomeLink, Node, Patience, Sockets};
-use crate::hosts::{self, Hosts, Identity};
-use crate::members::reserved::ADDRESS_TAGS;
-use crate::problem::Problem;
-use crate::queue::{Next, Receiver};
-use crate::seeds::{self, JoinError, Seeker, resolve_name};
-use crate::snapshot::Past;
+use fyrd_runtime::address::{self, DEFAULT_PORT};
+use fyrd_runtime::clock;
+use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, HomeLink, Node, Patience, Sockets};
+use fyrd_runtime::hosts::{self, Hosts, Identity};
+use fyrd_runtime::members::reserved::ADDRESS_TAGS;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::queue::{Next, Receiver};
+use fyrd_runtime::seeds::{self, JoinError, Seeker, resolve_name};
+use fyrd_runtime::snapshot::Past;
 
 /// The maximum time that the start waits for the first join. Then the program continues without an answer.
 const JOIN_PATIENCE: Duration = Duration::from_secs(10);

@@ -7,10 +7,10 @@ use fyrd_core::serf::{Event, INTERNAL_PREFIX, Stats};
 use tokio::sync::Notify;
 
 use super::{Member, Members};
-use crate::driver::{Handle, Node, Stopped};
-use crate::members::reached;
-use crate::members::ready::Search;
-use crate::queue::{self, Receiver, Sender};
+use fyrd_runtime::driver::{Handle, Node, Stopped};
+use fyrd_runtime::members::reached;
+use fyrd_runtime::members::ready::Search;
+use fyrd_runtime::queue::{self, Receiver, Sender};
 
 /// The maximum size of the events that wait for a slow reader, for each [`Events`](super::Events).
 const EMBEDDED_EVENTS_WAITING: usize = 4 * 1024 * 1024;

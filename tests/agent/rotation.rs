@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use fyrd::rpc::client::Client;
-use fyrd::rpc::types::{RotateAction, RotateEvent, RotateRequest};
+use fyrd_agent::rpc::client::Client;
+use fyrd_agent::rpc::types::{RotateAction, RotateEvent, RotateRequest};
 use fyrd_keys::Key;
 
 use super::theft::cluster;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::support::{
     self, Agent, Finished, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, until,
 };
-use fyrd::rpc::frame::scan;
+use fyrd_agent::rpc::frame::scan;
 
 const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 

@@ -11,10 +11,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use fyrd::snapshot::{self, Recorder, SnapshotConfig, State};
 use fyrd_core::node::StoreNews;
 use fyrd_core::node::memory::{Commit, Marks, Memory, Record, SeenEvent};
 use fyrd_core::time::Time;
+use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 

@@ -14,9 +14,9 @@ use crate::crash::history::{Broken, Promise, Stored};
 use crate::crash::subject::{SUBJECT, copy_folder};
 use crate::crash::world::{LastWord, REJOIN, World};
 use crate::support::{Kind, PATIENCE, eventually};
-use fyrd::snapshot::{self, Recorder};
 use fyrd_core::node::memory::{Commit, Marks, Record};
 use fyrd_core::time::Time;
+use fyrd_runtime::snapshot::{self, Recorder};
 
 /// Rounds of each of the four worlds, 200 together.
 const ROUNDS: usize = 50;

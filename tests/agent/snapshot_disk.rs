@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use fyrd::snapshot::{self, Recorder, SnapshotConfig, State};
 use fyrd_core::node::StoreNews;
 use fyrd_core::node::memory::{Commit, Keeper, Marks, Record, SeenEvent};
 use fyrd_core::time::Time;
+use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use fyrd::snapshot::{self, Loaded, Recorder, SNAPSHOT_ASIDE, SnapshotConfig, State};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
 use fyrd_core::node::StoreNews;
@@ -17,6 +16,7 @@ use fyrd_core::serf::MemberStatus;
 use fyrd_core::serf::lamport::{MAX_LTIME, MAX_LTIME_STEP};
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
+use fyrd_runtime::snapshot::{self, Loaded, Recorder, SNAPSHOT_ASIDE, SnapshotConfig, State};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use crate::support::disk::Disk;
 use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, side_by_side};
-use fyrd::snapshot;
+use fyrd_runtime::snapshot;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

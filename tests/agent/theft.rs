@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
-use fyrd::rpc::client::Client;
+use fyrd_agent::rpc::client::Client;
 use fyrd_keys::packet::stream_block_len;
 use fyrd_keys::{HostKey, Key, Keyring, KnownHosts, STREAM_HEADER_LEN};
 

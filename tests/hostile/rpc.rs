@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
 use crate::support::{self, Agent, Kind, PATIENCE, Plan, eventually};
-use fyrd::rpc::frame::scan;
+use fyrd_agent::rpc::frame::scan;
 
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x01\x81\xa7Version\x01";
 const GREETED: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x01";

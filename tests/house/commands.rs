@@ -1,13 +1,13 @@
 //! docs/commands.md is generated from the commands' definitions. FYRD_WRITE_DOCS=1 rewrites it.
 
-use fyrd::cli::help::{Block, Flag, Page};
+use fyrd_agent::cli::help::{Block, Flag, Page};
 
 use super::generated::{assert_current, markdown};
 
 const INTRODUCTION: &str = "\
 # Commands
 
-<!-- Generated from src/cli. To update: FYRD_WRITE_DOCS=1 cargo test --test house commands -->
+<!-- Generated from agent/src/cli. To update: FYRD_WRITE_DOCS=1 cargo test --test house commands -->
 
 This page has the same content as `fyrd COMMAND -help` and `man fyrd-COMMAND`.
 
@@ -24,7 +24,7 @@ const RPC: &str = "RPC options";
 
 #[test]
 fn the_command_reference_matches_the_help() {
-    let pages: Vec<Page> = fyrd::cli::commands().iter().map(Page::of).collect();
+    let pages: Vec<Page> = fyrd_agent::cli::commands().iter().map(Page::of).collect();
     let mut text = INTRODUCTION.to_owned();
     for Page { name, summary, .. } in &pages {
         text += &format!("| [`{name}`](#{name}) | {summary} |\n");

@@ -5,13 +5,15 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 /// Where sources and documents stand.
-const PLACES: [&str; 13] = [
+const PLACES: [&str; 15] = [
     "README.md",
     "CONTRIBUTING.md",
     "CHANGELOG.md",
     "Cargo.toml",
     "docs",
+    "agent",
     "core",
+    "runtime",
     "keys",
     "sim",
     "src",
@@ -95,7 +97,7 @@ fn what_leads_nowhere_is_noticed() {
         ["docs/design.md#turns", "protocol.md"]
     );
     assert_eq!(
-        pointers_of("`core/src/bounds.rs`, src/driver, src/*.rs and tests/interop_*.rs"),
+        pointers_of("`core/src/bounds.rs`, runtime/src/driver, src/*.rs and tests/interop_*.rs"),
         ["core/src/bounds.rs"]
     );
     assert_eq!(

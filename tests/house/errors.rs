@@ -14,7 +14,7 @@ fn texts_as_errors(code: &str) -> Vec<&str> {
 
 #[test]
 fn no_function_returns_a_text_as_its_error() {
-    for path in files(&["src"]) {
+    for path in files(&["src", "agent/src", "runtime/src"]) {
         if !path.ends_with("tests.rs") {
             assert_eq!(texts_as_errors(&read(&path)), [""; 0], "{}", path.display());
         }

@@ -11,7 +11,7 @@ type Commands = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
 fn the_commands_of_rpc_and_their_bodies_are_those_of_the_program() {
-    let of_the_program = commands(&(read("src/rpc/requests.rs") + &read("src/rpc/rotate.rs")));
+    let of_the_program = commands(&(read("agent/src/rpc/requests.rs") + &read("agent/src/rpc/rotate.rs")));
     assert!(of_the_program.len() > 15, "{of_the_program:?}");
     assert_eq!(table(&read("docs/interfaces.md")), of_the_program);
 }

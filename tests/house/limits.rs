@@ -11,7 +11,7 @@ const PAGE: &str = include_str!("../../docs/limits.md");
 /// The constants of the crates. Names that two modules use are left out.
 fn constants() -> BTreeMap<String, Expr> {
     let (mut constants, mut twice) = (BTreeMap::new(), Vec::new());
-    for path in files(&["core/src", "src"]) {
+    for path in files(&["core/src", "runtime/src", "agent/src", "src"]) {
         let file = syn::parse_file(&read(&path)).expect("Rust");
         for item in file.items {
             if let Item::Const(item) = item {

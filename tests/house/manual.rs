@@ -125,7 +125,7 @@ struct Texts {
 impl Texts {
     fn of_the_program() -> Texts {
         let mut texts = Texts::default();
-        for folder in ["src", "core/src", "keys/src"] {
+        for folder in ["src", "agent/src", "runtime/src", "core/src", "keys/src"] {
             let mut waiting = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)];
             while let Some(path) = waiting.pop() {
                 if path.is_dir() {

@@ -87,7 +87,7 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
 fn crates_hold_what_their_sources_include() {
     let include = Regex::new(r#"include_(?:str|bytes)!\("([^"]+)"\)"#).expect("a pattern");
     let mut included = 0;
-    for name in ["core", "keys", "sim"] {
+    for name in ["agent", "core", "keys", "runtime", "sim"] {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
         let folder = folder.canonicalize().expect("the crate");
         for source in files(&folder.join("src"), "rs") {
@@ -140,7 +140,7 @@ fn offered(script: &Path, words: &[&str]) -> String {
 #[test]
 fn bash_completes_flags_with_one_dash_or_two_and_their_values() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let scripts = completions::all(&fyrd::cli::commands());
+    let scripts = completions::all(&fyrd_agent::cli::commands());
     let (name, script) = &scripts[0];
     let path = folder.path().join(name);
     fs::write(&path, script).expect("the script");
@@ -164,7 +164,7 @@ fn bash_completes_flags_with_one_dash_or_two_and_their_values() {
 /// The completions name values of their own, which the program has to take.
 #[test]
 fn completed_values_are_taken() {
-    use fyrd::agent::{config::options::Options, validate::validate};
+    use fyrd_agent::agent::{config::options::Options, validate::validate};
     for (flag, values) in [
         ("log_level", "trace debug info warn err"),
         ("log_format", "text json"),
@@ -172,7 +172,7 @@ fn completed_values_are_taken() {
         ("handler_order", "sequential independent"),
         ("handler_shell", "system none"),
     ] {
-        let scripts = completions::all(&fyrd::cli::commands());
+        let scripts = completions::all(&fyrd_agent::cli::commands());
         let offered = format!("{}) flags='' words='{values}'", flag.replace('_', "-"));
         assert!(scripts[0].1.contains(&offered), "{offered}");
         for value in values.split(' ') {

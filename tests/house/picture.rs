@@ -10,9 +10,11 @@ use crate::circles::circles;
 use crate::sources::{House, Place};
 
 /// The crates, and their roots.
-const CRATES: [(&str, &str); 5] = [
+const CRATES: [(&str, &str); 7] = [
     ("main", "src/main.rs"),
     ("fyrd", "src/lib.rs"),
+    ("fyrd_agent", "agent/src/lib.rs"),
+    ("fyrd_runtime", "runtime/src/lib.rs"),
     ("fyrd_sim", "sim/src/lib.rs"),
     ("fyrd_core", "core/src/lib.rs"),
     ("fyrd_keys", "keys/src/lib.rs"),
@@ -21,25 +23,26 @@ const CRATES: [(&str, &str); 5] = [
 /// The order of crates and rooms: each uses only what stands below it. Who is not listed stands below all.
 const ORDER: &[&str] = &[
     "main",
-    "fyrd::cli",
-    "fyrd::agent",
-    "fyrd::http",
-    "fyrd::dns",
-    "fyrd::rpc",
-    "fyrd::templates",
-    "fyrd::checks",
-    "fyrd::events",
-    "fyrd::scripts",
-    "fyrd::listen",
-    "fyrd::embed",
-    "fyrd::seeds",
-    "fyrd::hosts",
-    "fyrd::driver",
-    "fyrd::snapshot",
-    "fyrd::members",
+    "fyrd",
+    "fyrd_agent::cli",
+    "fyrd_agent::agent",
+    "fyrd_agent::http",
+    "fyrd_agent::dns",
+    "fyrd_agent::rpc",
+    "fyrd_agent::templates",
+    "fyrd_agent::checks",
+    "fyrd_agent::events",
+    "fyrd_agent::scripts",
+    "fyrd_agent::listen",
+    "fyrd_agent::go",
     "fyrd_sim",
-    "fyrd::address",
-    "fyrd::go",
+    "fyrd_runtime::seeds",
+    "fyrd_runtime::hosts",
+    "fyrd_runtime::driver",
+    "fyrd_runtime::snapshot",
+    "fyrd_runtime::members",
+    "fyrd_runtime::address",
+    "fyrd_runtime::go",
     "fyrd_core::endpoint",
     "fyrd_core::rotation",
     "fyrd_core::compat",
@@ -67,7 +70,7 @@ fn every_arrow_points_down() {
 fn the_design_shows_this_picture() {
     let design = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/design.md");
     let design = std::fs::read_to_string(design).expect("the design");
-    for name in ["fyrd", "fyrd_core"] {
+    for name in ["fyrd_agent", "fyrd_runtime", "fyrd_core"] {
         let rooms = ORDER.iter().filter_map(|listed| listed.split_once("::"));
         let rooms = rooms.filter(|(of, _)| *of == name).map(|(_, room)| room);
         let line = rooms.collect::<Vec<_>>().join(" -> ");
@@ -80,7 +83,7 @@ fn planted_circles_and_upward_arrows_are_noticed() {
     let house_of = |core: &str, shell: &str| {
         let mut house = House::default();
         house.add_text("fyrd_core", core);
-        house.add_text("fyrd", shell);
+        house.add_text("fyrd_agent", shell);
         house
     };
     let circles_of = |core: &str| circles_in(&house_of(core, ""));
@@ -114,11 +117,11 @@ fn planted_circles_and_upward_arrows_are_noticed() {
     );
     assert_eq!(
         upward("", "mod rpc { fn f() { crate::cli::f(); } } mod cli {}"),
-        ["fyrd::rpc -> fyrd::cli"]
+        ["fyrd_agent::rpc -> fyrd_agent::cli"]
     );
     assert_eq!(
         upward("", "mod new { use super::agent; } mod agent {}"),
-        ["fyrd::new -> fyrd::agent"]
+        ["fyrd_agent::new -> fyrd_agent::agent"]
     );
 }
 
@@ -152,10 +155,6 @@ fn upward_in(house: &House) -> Vec<String> {
     let rank = |room: &str| ORDER.iter().position(|listed| *listed == room);
     let mut upward = Vec::new();
     for (from, to) in rooms_in(house) {
-        // The root shows what programs use of all rooms.
-        if from == "fyrd" {
-            continue;
-        }
         let below = rank(&to).is_none_or(|to| rank(&from).is_some_and(|from| from < to));
         if !below {
             upward.push(format!("{from} -> {to}"));
@@ -164,10 +163,10 @@ fn upward_in(house: &House) -> Vec<String> {
     upward
 }
 
-/// The arrows between rooms. Two crates are a room each.
+/// The arrows between rooms. The small crates are a room each.
 fn rooms_in(house: &House) -> BTreeSet<(String, String)> {
     let room = |place: &Place| match place[0].as_str() {
-        "fyrd" | "fyrd_core" => place[..place.len().min(2)].join("::"),
+        "fyrd_agent" | "fyrd_runtime" | "fyrd_core" => place[..place.len().min(2)].join("::"),
         name => name.to_owned(),
     };
     let arrows = house.arrows();

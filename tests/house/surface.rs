@@ -30,6 +30,9 @@ const LIBRARIES: [(&str, &str); 3] = [
     ("fyrd_keys", "keys/src/lib.rs"),
 ];
 
+/// The internal crate whose items `fyrd` re-exports. They are part of its surface under the names that they have there.
+const RUNTIME: (&str, &str) = ("fyrd_runtime", "runtime/src/lib.rs");
+
 /// Modules that show each other would never end.
 const DEPTH_MAX: usize = 6;
 
@@ -42,7 +45,9 @@ const REQUIRED: &str = " [required]";
 #[test]
 fn no_released_item_of_the_libraries_is_removed_or_renamed() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let libraries = LIBRARIES.map(|(name, root)| Library::read(name, &top.join(root)));
+    let mut libraries = LIBRARIES.map(|(name, root)| Library::read(name, &top.join(root)));
+    let runtime = Library::read(RUNTIME.0, &top.join(RUNTIME.1));
+    libraries[0].modules.extend(runtime.modules);
     let surface = |scope| -> BTreeSet<String> {
         libraries
             .iter()
@@ -345,6 +350,9 @@ impl Library {
                 "super" => drop(place.pop()),
                 name if module.modules.contains_key(name) => place.push(first.clone()),
                 name if module.items.contains_key(name) => return Some(Named::Item(place, first.clone())),
+                name if rest.len() == path.len() && self.modules.contains_key(&vec![name.to_owned()]) => {
+                    place = vec![name.to_owned()];
+                }
                 name => {
                     let brought = module
                         .uses

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::process::{Child, Command as Program, Stdio};
 use std::time::{Duration, Instant};
 
-use fyrd::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
 use fyrd_core::node::NodeConfig;
 use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, Tags};
 use fyrd_core::swim::profile::Profile;
 use fyrd_keys::Keyring;
+use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
 
 use crate::support::PATIENCE;
 

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, all_see, eventually};
-use fyrd::snapshot::serf_text::{self, Imported, Reading, Warnings};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::node::memory::{Marks, MemberRecord, Memory, SeenEvent};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
+use fyrd_runtime::snapshot::serf_text::{self, Imported, Reading, Warnings};
 
 /// Writes down each user event with its Lamport time.
 const NOTE_EVENTS: &str = "-event-handler=user=echo $SERF_USER_EVENT $SERF_USER_LTIME >>events";

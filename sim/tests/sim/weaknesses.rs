@@ -107,7 +107,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "serf#148: the RPC token comes late and in the open",
         &[
             "tests/interop/rpc.rs: an_rpc_token_is_asked_for_and_honoured",
-            "src/rpc/server/tests.rs: a_token_guards_every_command",
+            "agent/src/rpc/server/tests.rs: a_token_guards_every_command",
         ],
     ),
     // Operations and scale.

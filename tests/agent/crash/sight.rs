@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use fyrd::rpc::client::ClientError;
-use fyrd::rpc::types::Member;
+use fyrd_agent::rpc::client::ClientError;
+use fyrd_agent::rpc::types::Member;
 
 use super::history::{Broken, Clocks, Fact, Handled, check, is_gone};
 use super::subject::{SUBJECT, read_handled};

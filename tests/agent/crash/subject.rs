@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use fyrd::rpc::client::Client;
-use fyrd::snapshot;
+use fyrd_agent::rpc::client::Client;
+use fyrd_runtime::snapshot;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 

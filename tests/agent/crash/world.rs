@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fyrd::rpc::client::{Client, ClientError};
-use fyrd::rpc::types::{EventRequest, QueryRequest};
+use fyrd_agent::rpc::client::{Client, ClientError};
+use fyrd_agent::rpc::types::{EventRequest, QueryRequest};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::NamedTempFile;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd::dns::{Carrier, Zone, answer};
+use fyrd_agent::dns::{Carrier, Zone, answer};
 use fyrd_core::serf::{Member, MemberStatus, RawAddr};
 
 /// A packet: an answer to it is one, names the question, and is no longer than its carrier allows.

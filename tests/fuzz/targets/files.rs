@@ -2,16 +2,18 @@
 
 use std::path::Path;
 
-use fyrd::agent::config::decode;
-use fyrd::agent::config::options::Options;
-use fyrd::snapshot;
-use fyrd::snapshot::serf_text::{self, Imported, Reading, SNAPSHOT_LINE_SHOWN, SNAPSHOT_WARNINGS, Warnings};
+use fyrd_agent::agent::config::decode;
+use fyrd_agent::agent::config::options::Options;
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::{Input, Node};
 use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 use fyrd_keys::{MAX_KEYS, file};
+use fyrd_runtime::snapshot;
+use fyrd_runtime::snapshot::serf_text::{
+    self, Imported, Reading, SNAPSHOT_LINE_SHOWN, SNAPSHOT_WARNINGS, Warnings,
+};
 
 use super::node::config_of;
 

@@ -5,11 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
-use fyrd::agent::read_report;
-use fyrd::driver::{Driver, DriverConfig, Handle, OwnChange, Sockets};
-use fyrd::hosts::{Hosts, Identity, away};
-use fyrd::members::report::host_of;
-use fyrd::rpc::types::MemberReport;
+use fyrd_agent::agent::read_report;
+use fyrd_agent::rpc::types::MemberReport;
 use fyrd_core::endpoint::{Config, Endpoint, Link, Output};
 use fyrd_core::node::{CommandId, Effect, Input, NodeConfig};
 use fyrd_core::rotation::{self, Job};
@@ -19,6 +16,9 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::ext::Request;
 use fyrd_core::wire::{Message, Query, QueryResponse, SerfMessage};
 use fyrd_keys::{Fingerprint, HostKey, Key, Keyring, KnownHosts, file};
+use fyrd_runtime::driver::{Driver, DriverConfig, Handle, OwnChange, Sockets};
+use fyrd_runtime::hosts::{Hosts, Identity, away};
+use fyrd_runtime::members::report::host_of;
 
 use super::node::local;
 use super::{encoded, steps};

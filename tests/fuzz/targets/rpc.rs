@@ -5,10 +5,10 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use fyrd::rpc::client::{Client, ClientError, KeyOperation};
-use fyrd::rpc::codec::{decode, encode_into};
-use fyrd::rpc::frame::{FrameReader, scan};
-use fyrd::rpc::types::{
+use fyrd_agent::rpc::client::{Client, ClientError, KeyOperation};
+use fyrd_agent::rpc::codec::{decode, encode_into};
+use fyrd_agent::rpc::frame::{FrameReader, scan};
+use fyrd_agent::rpc::types::{
     EventRecord, EventRequest, KeyResponse, Member, MembersResponse, QueryRequest, Request, RequestHeader,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -1,0 +1,302 @@
+//! Performs the requests of RPC clients.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_local;
+use tracing::{debug, info};
+
+use super::rotation::NO_HOST_KEYS;
+use super::{Agent, STOPPED, done, rotation, stats, survey};
+use crate::agent::log::console::Level;
+use crate::events::hub::Subscription;
+use crate::go;
+use crate::rpc::server::{Backend, Group, Limits, LogTap, Pairs, RespondError};
+use crate::rpc::types::{
+    HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
+    RotateResponse, RotateWithoutResponse, SiteReport,
+};
+use crate::secret::Secret;
+use fyrd_core::node::{Node, Site};
+use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
+use fyrd_core::serf::{Answer, Command, KeyReport, Member, PAST_DEADLINE, QueryKey, QueryParams, Tags};
+use fyrd_core::swim::measures::Tally;
+use fyrd_core::wire::WireCoordinate;
+use fyrd_runtime::clock;
+use fyrd_runtime::driver::{OwnChange, OwnKey, QueryAnswers, Stopped};
+use fyrd_runtime::hosts::away;
+use fyrd_runtime::hosts::lead::Rotation;
+use fyrd_runtime::members::sites::count_ready;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::seeds::Joined;
+
+/// The time that a user event of a client may wait for its turn. Python's serfclient gives up after 3 s.
+const EVENT_WAIT: Duration = Duration::from_secs(2);
+
+impl Backend for Agent {
+    fn rpc_auth(&self) -> Option<&str> {
+        Some(self.0.rpc_auth.expose()).filter(|token| !token.is_empty())
+    }
+
+    fn handlers_token(&self) -> Option<&str> {
+        self.0.handlers_token.as_ref().map(Secret::expose)
+    }
+
+    async fn members(&self) -> Vec<Arc<Member>> {
+        self.0
+            .driver
+            .read(|node| node.members())
+            .await
+            .unwrap_or_default()
+    }
+
+    async fn members_since(&self, known: Option<u64>) -> Option<(u64, Vec<Arc<Member>>)> {
+        let newer = move |node: &Node| {
+            let version = node.members_version();
+            (known != Some(version)).then(|| (version, node.members()))
+        };
+        let read = self.0.driver.read(newer).await;
+        // An error means that the node has ended. Then the agent also closes its clients' connections.
+        read.unwrap_or_else(|_| Some((0, Vec::new())))
+    }
+
+    async fn counted_members(&self) -> (Vec<Arc<Member>>, Vec<Arc<Member>>) {
+        let both = |node: &Node| (node.members(), fyrd_runtime::members::inherited(node));
+        self.0.driver.read(both).await.unwrap_or_default()
+    }
+
+    async fn survey(&self, members: &[Arc<Member>]) -> Vec<MemberReport> {
+        survey::survey(self, members).await
+    }
+
+    async fn sites(&self) -> Vec<SiteReport> {
+        let Some(sites) = Agent::sites(self).await else {
+            return Vec::new();
+        };
+        let now = clock::now();
+        let report = |site: &Site| SiteReport {
+            members: site.members.len() as u64,
+            name: site.name.clone(),
+            own: sites.is_own(site),
+            ready: count_ready(site) as u64,
+            round_trip: site
+                .round_trip
+                .and_then(|trip| u64::try_from(trip.as_micros()).ok()),
+            silent: site.silent_since.map(|since| now.since(since).as_secs()),
+        };
+        sites.list.iter().map(report).collect()
+    }
+
+    async fn handlers(&self) -> Vec<HandlerReport> {
+        let (handlers, ignored) = self.0.handlers.definitions().await;
+        let handlers = handlers.into_iter().map(|(handler, mistake)| HandlerReport {
+            mistake: mistake.unwrap_or_default(),
+            on: handler.events(),
+            only: handler.rule.to_string(),
+            about: handler.about,
+            command: handler.script,
+            name: handler.name,
+            ignored: String::new(),
+        });
+        let ignored = ignored.into_iter().map(|file| HandlerReport {
+            name: file
+                .path
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned(),
+            command: file.path.display().to_string(),
+            ignored: file.reason,
+            ..HandlerReport::default()
+        });
+        handlers.chain(ignored).collect()
+    }
+
+    async fn join(&self, existing: Vec<String>, replay: bool) -> Result<Joined, Problem> {
+        Ok(self.0.seeker.join(&existing, replay).await?)
+    }
+
+    async fn leave(&self) -> Result<(), Problem> {
+        self.leave_cluster().await
+    }
+
+    async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem> {
+        let kind = if prune { "node (prune)" } else { "node" };
+        info!(target: "agent", "Force leaving {kind}: {name}");
+        self.command(Command::ForceLeave { name, prune }).await
+    }
+
+    async fn force_leave_failed(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem> {
+        super::cleanup::force_leave_failed(self, age, prune).await
+    }
+
+    async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem> {
+        self.0.tags.change(&self.0.checks, set, &delete).await
+    }
+
+    async fn end_drain(&self, patience: Duration) -> Result<(), Problem> {
+        self.0.tags.end_drain(&self.0.checks, patience).await
+    }
+
+    async fn stats(&self) -> Pairs<&'static str, Group> {
+        stats::collect(&self.0).await
+    }
+
+    async fn relayed_acks(&self) -> BTreeMap<String, String> {
+        let read = |node: &Node| {
+            let relayed = node.relayed_acks().iter();
+            relayed
+                .map(|(name, relay)| (name.to_string(), relay.to_string()))
+                .collect()
+        };
+        self.0.driver.read(read).await.unwrap_or_default()
+    }
+
+    async fn ping(&self, request: PingRequest) -> Result<Vec<PingResult>, Problem> {
+        super::ping::ping(&self.0.driver, request).await
+    }
+
+    async fn coordinate(&self, name: String) -> Option<WireCoordinate> {
+        self.0
+            .driver
+            .read(move |node| node.coordinate(&name))
+            .await
+            .ok()
+            .flatten()
+    }
+
+    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> Result<(), Problem> {
+        debug!(target: "agent", "Requesting user event send: {name}. Coalesced: {coalesce}. Payload: \
+                                 {}", Shown(&payload));
+        let event = Command::UserEvent {
+            name,
+            payload,
+            coalesce,
+        };
+        done(self.0.driver.event_within(EVENT_WAIT, event).await)
+    }
+
+    fn events(&self, capacity: usize) -> Subscription {
+        self.0.hub.subscribe(capacity)
+    }
+
+    fn log(&self, level: &str, capacity: usize) -> Result<LogTap, Problem> {
+        match Level::parse(level) {
+            Ok(level) => Ok(self.0.console.tap(level, capacity)),
+            Err(_) => Err(format!("Unknown log level: {}", level.to_uppercase()).into()),
+        }
+    }
+
+    async fn query(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
+        let payload = Shown(&params.payload);
+        debug!(target: "agent", "Requesting query send: {}. Payload: {payload}", params.name);
+        self.ask(params).await
+    }
+
+    async fn respond(&self, (ltime, id): QueryKey, payload: Vec<u8>) -> Result<(), RespondError> {
+        let answer = Command::Respond { ltime, id, payload };
+        match self.0.driver.command(answer).await {
+            Ok(Answer::Failed(reason)) if reason == PAST_DEADLINE => Err(RespondError::Over),
+            answer => done(answer).map_err(RespondError::Refused),
+        }
+    }
+
+    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem> {
+        let what = match op {
+            KeyOp::Install => "key installation",
+            KeyOp::Use => "primary key change",
+            KeyOp::Remove => "key removal",
+            KeyOp::List => "key listing",
+        };
+        info!(target: "agent", "Initiating {what}");
+        match self.0.driver.command(Command::Keys { op, key }).await {
+            Ok(Answer::Keys(report)) => Ok(report),
+            Ok(Answer::Failed(reason)) => Err(reason.into()),
+            Ok(_) | Err(Stopped) => Err(STOPPED.into()),
+        }
+    }
+
+    async fn change_own_keys(&self, change: OwnChange) -> Result<Vec<OwnKey>, Problem> {
+        let changed = self.0.driver.change_own_keys(change).await;
+        changed.map_err(|Stopped| STOPPED)?.map_err(Problem::from)
+    }
+
+    async fn open_key(&self, text: &str) -> Result<Vec<OwnKey>, Problem> {
+        let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
+        let member = away::open(hosts, &self.0.driver, text).await?;
+        // The dialer finds the members as well, but later. The log has the result.
+        let agent = self.clone();
+        spawn_local(async move { agent.join(vec![member], true).await });
+        self.change_own_keys(OwnChange::List).await
+    }
+
+    async fn rotate(
+        &self,
+        slot: &mut Option<Rotation>,
+        request: RotateRequest,
+    ) -> Result<RotateResponse, Problem> {
+        rotation::rotate(self, slot, request).await
+    }
+
+    async fn rotate_without(
+        &self,
+        slot: &mut Option<Rotation>,
+        step: &str,
+        members: Vec<String>,
+    ) -> Result<RotateWithoutResponse, Problem> {
+        rotation::take_step(self, slot, step, members).await
+    }
+
+    async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {
+        let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
+        let address = self.0.driver.address().announced.to_string();
+        super::host_keys::serve(hosts, &address, request).await
+    }
+
+    fn limits(&self) -> Limits {
+        self.0.rpc_limits
+    }
+
+    fn note_client(&self) {
+        self.0.telemetry.count("agent.ipc.accept", &Tally::ones(1));
+    }
+
+    fn note_request(&self) {
+        self.0.telemetry.note_command();
+    }
+}
+
+/// Formats a payload with Go's `%q`, like in Serf's log.
+struct Shown<'a>(&'a [u8]);
+
+impl fmt::Display for Shown<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("\"")?;
+        for chunk in self.0.utf8_chunks() {
+            let quoted = go::quote(chunk.valid());
+            f.write_str(quoted.get(1..quoted.len() - 1).unwrap_or_default())?;
+            for byte in chunk.invalid() {
+                write!(f, "\\x{byte:02x}")?;
+            }
+        }
+        f.write_str("\"")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn payloads_are_logged_as_text() {
+        for (payload, shown) in [
+            (&b""[..], r#""""#),
+            (b"v2", r#""v2""#),
+            (b"a\xffb\n\"", r#""a\xffb\n\"""#),
+        ] {
+            assert_eq!(Shown(payload).to_string(), shown);
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! `force-leave -failed-for`: marks all members as left that have been failed for some time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::{Agent, STOPPED};
+use crate::rpc::server::Backend;
+use fyrd_core::node::Node;
+use fyrd_core::serf::MemberStatus;
+use fyrd_runtime::clock;
+use fyrd_runtime::problem::Problem;
+
+/// The number of leave intents that are gossiped at the same time. Each waits for its broadcast, and members drop
+/// intents from a queue that grows too long.
+const AT_ONCE: usize = 256;
+
+pub(super) async fn force_leave_failed(
+    agent: &Agent,
+    age: Duration,
+    prune: bool,
+) -> Result<Vec<String>, Problem> {
+    let now = clock::now();
+    let failed = move |node: &Node| -> Vec<Arc<str>> {
+        let members = node.members().into_iter();
+        let failed = members.filter(|member| node.status_of(&member.name) == Some(MemberStatus::Failed));
+        let listed = failed.filter_map(|member| node.since(&member.name).map(|since| (member, since)));
+        let all = listed.chain(node.inherited_failures());
+        let old = all.filter(|(_, since)| now.since(*since) >= age);
+        old.map(|(member, _)| Arc::clone(&member.name)).collect()
+    };
+    let mut names = agent.0.driver.read(failed).await.map_err(|_| STOPPED)?;
+    names.sort();
+    for batch in names.chunks(AT_ONCE) {
+        let mut running = JoinSet::new();
+        for name in batch {
+            let (agent, name) = (agent.clone(), name.to_string());
+            running.spawn_local(async move { agent.force_leave(name, prune).await });
+        }
+        // An error here is a broadcast that is slow. The intent has been applied, and push/pulls spread it.
+        running.join_all().await;
+    }
+    Ok(names.iter().map(ToString::to_string).collect())
+}

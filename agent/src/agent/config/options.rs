@@ -1,0 +1,1070 @@
+//! The table of an agent's options. It defines the flags and their help, the keys of configuration files, the defaults,
+//! and which options a reload can change.
+//!
+//! Each source (the defaults, the environment, a file, the flags) yields [`Options`], and [`Options::merge`] combines
+//! them by Serf's rules. Empty, zero and `false` mean "not set", so a later source cannot reset an option.
+
+use std::hash::BuildHasher;
+use std::mem::{swap, take};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use fyrd_core::node::limits;
+use fyrd_core::serf::Tags;
+use fyrd_keys::text::without_quotes;
+use fyrd_keys::{Key, KeyError};
+use serde_json::Value;
+
+use crate::agent::log::form::Form;
+use crate::agent::log::syslog;
+use crate::checks;
+use crate::definition::Wrong;
+use crate::events::spec::HandlerSpec;
+use crate::go::{self, NumberError};
+use crate::scripts::shell::Shell;
+use crate::secret::Secret;
+use fyrd_runtime::problem::Problem;
+
+use Fallback::{Is, Limit, Profile};
+
+/// An option, which is a row of [`TABLE`].
+#[derive(Debug)]
+pub struct Entry {
+    /// The key in configuration files; empty if there is none. `mdns_NAME` is the key NAME of the object `mdns`.
+    pub key: &'static str,
+    /// The flag; empty if there is none.
+    pub flag: &'static str,
+    /// The environment variable, if its name differs from the one that [`Entry::variable`] derives from the flag.
+    pub env: &'static str,
+    /// The type of the value, with its field in [`Options`].
+    pub kind: Kind,
+    /// The default value.
+    pub default: Fallback,
+    /// The placeholder in the help, if it differs from the default.
+    pub value: &'static str,
+    /// The separator between several values in the environment variable.
+    pub separator: char,
+    /// The shortest useful duration. A shorter value is raised to it, with a warning.
+    pub least: Duration,
+    /// True if a reload can change the option.
+    pub reloads: bool,
+    /// Checks the value.
+    pub check: fn(&Options) -> Result<(), Problem>,
+    /// Checks an object in a list of definitions.
+    pub definition: fn(&str) -> Result<(), Wrong>,
+    /// An example of a definition, for the error about a wrong value.
+    pub example: &'static str,
+    /// The description of the flag.
+    pub help: &'static str,
+    /// The description of the key, if it differs from that of the flag.
+    pub key_help: &'static str,
+}
+
+/// The type of an option's value, with its field in [`Options`].
+#[derive(Debug)]
+pub enum Kind {
+    /// A string.
+    Text(fn(&mut Options) -> &mut String),
+    /// A secret string, which is never shown.
+    Secret(fn(&mut Options) -> &mut Secret),
+    /// A number. Zero means "not set".
+    Number(fn(&mut Options) -> &mut i64),
+    /// A number of at least 1.
+    Count(fn(&mut Options) -> &mut i64),
+    /// A number of bytes.
+    Bytes(fn(&mut Options) -> &mut i64),
+    /// A switch that is off by default.
+    Switch(fn(&mut Options) -> &mut bool),
+    /// A switch that is on by default. The flag turns it off. The last source that sets it counts.
+    Choice(fn(&mut Options) -> &mut Option<bool>),
+    /// A duration in Go's notation. Zero means "not set".
+    Time(fn(&mut Options) -> &mut Duration),
+    /// A list of strings. The values of all sources are joined.
+    List(fn(&mut Options) -> &mut Vec<String>),
+    /// A list of definitions. Each definition is a string or, in files, an object, which is kept as JSON. The values of
+    /// all sources are joined.
+    Definitions(fn(&mut Options) -> &mut Vec<String>),
+    /// A map of strings. The values of all sources are joined.
+    Tags(fn(&mut Options) -> &mut Tags),
+    /// The path of a configuration file or directory. Files cannot set this option.
+    Source,
+    /// An option without an effect. It has none in Serf either.
+    Ignored,
+}
+
+/// The default of an option.
+#[derive(Clone, Copy, Debug)]
+pub enum Fallback {
+    /// The default is empty, zero or off.
+    Nothing,
+    /// The default is this value, in the notation of the flag.
+    Is(&'static str),
+    /// The default is this number of bytes.
+    Limit(usize),
+    /// The default comes from the timing profile. The text is the value in `lan`.
+    Profile(&'static str),
+}
+
+/// The default values for the columns of a row.
+const ROW: Entry = Entry {
+    key: "",
+    flag: "",
+    env: "",
+    kind: Kind::Ignored,
+    default: Fallback::Nothing,
+    value: "",
+    separator: ',',
+    least: Duration::ZERO,
+    reloads: false,
+    check: |_| Ok(()),
+    definition: |_| Ok(()),
+    example: "",
+    help: "",
+    key_help: "",
+};
+
+/// The Rust type for each kind of option.
+macro_rules! place {
+    (Text) => { String };
+    (Secret) => { Secret };
+    (Number) => { i64 };
+    (Count) => { i64 };
+    (Bytes) => { i64 };
+    (Switch) => { bool };
+    (Choice) => { Option<bool> };
+    (Time) => { Duration };
+    (List) => { Vec<String> };
+    (Definitions) => { Vec<String> };
+    (Tags) => { Tags };
+}
+
+/// Declares [`Options`] and [`TABLE`] from rows of the form `KIND KEY: "HELP" { COLUMN: VALUE, ... }`.
+macro_rules! options {
+    ($($kind:ident $($key:ident)?: $help:literal { $($column:ident: $cell:expr),* })*) => {
+        /// The options of one source, or the merged options of all sources.
+        #[derive(Clone, Debug, Default, PartialEq)]
+        pub struct Options {
+            $($(#[doc = $help] pub $key: place!($kind),)?)*
+        }
+
+        /// All options. Do not reorder them: the configuration fingerprint and the order of errors depend on it.
+        pub const TABLE: &[Entry] = &[$(Entry {
+            $(key: stringify!($key),)?
+            kind: Kind::$kind $((|options| &mut options.$key))?,
+            help: $help,
+            $($column: $cell,)*
+            ..ROW
+        }),*];
+    };
+}
+
+options! {
+    Text bind: "Address and port to listen on for gossip (UDP and TCP). Write IPv6 addresses as ::1, [::1]
+        or [::1]:7946."
+        { flag: "bind", default: Is("0.0.0.0:7946") }
+    Text interface: "Network interface to listen on for gossip, such as eth0. If -bind is also set, the
+        interface must have that address."
+        { flag: "iface", value: "<interface>" }
+    Text advertise: "Address that other members use to reach this node, if it differs from -bind. The port
+        defaults to 7946."
+        { flag: "advertise", value: "<address>" }
+    Text advertise_site: "Private address that other hosts in the same site use to reach this node. It
+        appears in their DNS answers, templates and Prometheus targets. Gossip falls back to it if the
+        advertised address is unreachable. Requires -site-tag. The port defaults to that of -bind."
+        { flag: "advertise-site", value: "<address>", check: |o| match o.site_tag.is_empty() && !o.advertise_site.is_empty() {
+            true => Err("advertise_site requires site_tag, the tag that names each host's site".into()),
+            false => Ok(()),
+        } }
+    Text via: "Address of the gateway (relay) to use if this host is behind NAT or a firewall. By default,
+        the agent detects whether it needs a gateway and picks one. Use 'none' to never use a gateway."
+        { flag: "via", value: "<address>" }
+    Switch gateway: "Act as a gateway: relay traffic to members behind NAT or a firewall (guests). All
+        members must be able to reach this host."
+        { flag: "gateway", check: |o| match o.gateway && !["", NO_GATEWAY].contains(&&*o.via) {
+            true => Err("-via cannot be used with -gateway: a gateway must be directly reachable".into()),
+            false => Ok(()),
+        } }
+    Text gateway_ports: "Port range that a gateway allocates to its guests. Each guest gets one port, for
+        both UDP and TCP."
+        { default: Is("17946-18145"), value: "<first>-<last>", check: |o| guest_ports(&o.gateway_ports).map(drop) }
+    Bytes gateway_rate: "Maximum number of bytes per second that a gateway relays to each guest."
+        { default: Limit(GATEWAY_RATE) }
+    Source: "JSON config file to load. Can be repeated."
+        { flag: "config-file", value: "<path>" }
+    Source: "Directory of config files. The agent loads all .json files in alphabetical order. Can be
+        repeated."
+        { flag: "config-dir", value: "<path>" }
+    Text discover: "Discover members with mDNS. Agents on the same network that use the same cluster name
+        join each other."
+        { flag: "discover", value: "<cluster>" }
+    Text mdns_interface: "Network interface for mDNS. Defaults to -iface."
+        { flag: "mdns-iface", value: "<interface>" }
+    Switch mdns_disable_ipv4: "Do not use mDNS over IPv4."
+        { flag: "mdns-disable-ipv4" }
+    Switch mdns_disable_ipv6: "Do not use mDNS over IPv6."
+        { flag: "mdns-disable-ipv6" }
+    Time replay_window: "Protect against replay attacks by rejecting packets whose timestamp differs from
+        the local clock by more than this. Requires encryption, synchronized clocks, and the same value on
+        all members. Not compatible with Serf members."
+        { flag: "replay-window", value: "<duration>", least: SHORTEST_WINDOW }
+    Secret encrypt_key: "Key that encrypts all traffic between members: 16, 24 or 32 bytes in base64.
+        Generate one with 'fyrd keygen'."
+        { flag: "encrypt", env: "FYRD_ENCRYPT_KEY", value: "<key>" }
+    Text label: "Cluster label, sent with every message. The agent drops messages with a different or
+        missing label, which keeps clusters apart even if they share a key. Not compatible with Serf members."
+        { flag: "label", value: "<name>", check: |o| Ok(limits::check_label(&o.label)?) }
+    Text encrypt_key_file: "File that contains the encryption key. Unlike -encrypt, this keeps the key out
+        of the process list."
+        { flag: "encrypt-file", value: "<path>" }
+    Text keyring_file: "JSON file that contains the encryption keys. The agent updates it when the keys
+        change."
+        { flag: "keyring-file", value: "<path>" }
+    Definitions event_handlers: "Script to run on events: SCRIPT for all events, or EVENTS=SCRIPT, as in
+        member-join,user:deploy=./run.sh. Can be repeated."
+        { flag: "event-handler", value: "<handler>", separator: '\n', reloads: true,
+            key_help: "Scripts to run on events. Each is a string, SCRIPT or EVENTS=SCRIPT, or an object with the keys
+                command, on, of, at, once, timeout and about.",
+            definition: |text| HandlerSpec::read(text, Shell::System).map(drop),
+            example: "[\"member-join=/etc/fyrd/joined.sh\"]" }
+    Text handler_dir: "Directory of event handlers. Each script's file name or header comment selects its
+        events."
+        { flag: "handler-dir", value: "<path>" }
+    Text handler_shell: "How to run event handlers: 'system' uses sh -c (cmd /C on Windows); 'none' runs the
+        program directly, without expanding anything. With 'none', arguments follow POSIX quoting rules on
+        Unix, and are passed unchanged on Windows."
+        { flag: "handler-shell", default: Is("system"), reloads: true }
+    Text handler_order: "How to schedule handlers for member and user events: 'sequential' runs one script
+        at a time, in order; 'independent' gives each handler its own queue, so that a slow handler does
+        not delay the others. Query handlers are not affected."
+        { flag: "handler-order", default: Is("sequential"), reloads: true }
+    Definitions templates: "Render a config file from the member list. The agent renders the template src
+        to the file dst, and runs the command whenever dst changes. Can be repeated."
+        { flag: "template", value: "<src>:<dst>[:<command>]", separator: '\n', reloads: true,
+            key_help: "Config files to render from the member list. Each is a string, SRC:DST or SRC:DST:COMMAND, or an
+                object with the keys src, dst, command, check, min, wait, mode and timeout.",
+            definition: template, example: "[{\"src\": \"/etc/fyrd/web.cfg.j2\", \"dst\": \"/var/lib/fyrd/web.cfg\"}]" }
+    Definitions checks: "Health checks, as objects with the keys name, command, interval, timeout, fall and
+        rise. While a check fails, the host is not ready, and load balancers that Fyrd manages stop using
+        it."
+        { separator: '\n', reloads: true, definition: |text| checks::Spec::read(text).map(drop),
+            example: "[{\"name\": \"web\", \"command\": \"curl -fsS http://127.0.0.1/\"}]" }
+    List start_join: "Address of a member to join at startup. Can be repeated. The agent exits if none of
+        them answers. Use exec=COMMAND to join the addresses that a command prints."
+        { flag: "join", value: "<address>" }
+    List retry_join: "Like -join, but keep retrying until a member answers. Each attempt resolves names and
+        runs exec=COMMAND again. Can be repeated."
+        { flag: "retry-join", value: "<address>" }
+    Time reconnect_interval: "Interval between attempts to reconnect to a failed member."
+        { default: Profile("30s") }
+    Time reconnect_timeout: "How long a failed member stays in the member list."
+        { default: Profile("24h") }
+    Time tombstone_timeout: "How long a member that has left stays in the member list."
+        { default: Profile("24h") }
+    Time retry_interval: "Interval between -retry-join attempts."
+        { flag: "retry-interval", default: Is("30s"), least: SHORTEST_INTERVAL }
+    Number retry_max_attempts: "Number of -retry-join retries before the agent gives up and exits. 0 retries
+        forever."
+        { flag: "retry-max", default: Is("0") }
+    Switch replay_on_join: "On joining, replay the cluster's recent user events."
+        { flag: "replay" }
+    Text log_level: "Minimum log level: trace, debug, info, warn or err."
+        { flag: "log-level", default: Is("info"), reloads: true }
+    Text log_format: "Log format: text (as in Serf), or json for one object per line. In the systemd
+        journal, text lines use the journal's priorities and timestamps."
+        { flag: "log-format", default: Is("text"), check: |o| Form::parse(&o.log_format).map(drop) }
+    Text log_file: "Also write the log to this file. SIGHUP reopens it."
+        { flag: "log-file", value: "<path>" }
+    Text node_name: "Name of this node. Must be unique in the cluster. Defaults to the hostname."
+        { flag: "node", value: "<hostname>", check: |o| Ok(limits::check_name(&o.node_name)?) }
+    Text profile: "Timing profile for gossip and failure detection: lan, wan, local, or the path of a TOML
+        file."
+        { flag: "profile", default: Is("lan") }
+    Text site_tag: "Tag that names each host's site (datacenter or region), such as 'dc' for -tag dc=east.
+        Use it with -profile=wan: failure detection within a site then uses the faster lan timing."
+        { flag: "site-tag", value: "<tag>" }
+    Text site_profile: "Timing profile for failure detection within a site."
+        { default: Is("lan") }
+    Count protocol: "Serf protocol version to speak, from 2 to 5. Needed only to work with old
+        versions of Serf."
+        { flag: "protocol", default: Is("5"), check: |o| Ok(limits::check_protocol(o.protocol).map(drop)?) }
+    Text snapshot_path: "Directory in which the agent saves its state. After a restart, it uses this snapshot
+        to rejoin the cluster and to avoid replaying old events."
+        { flag: "snapshot", value: "<path>" }
+    Switch rejoin_after_leave: "Rejoin the cluster from the snapshot even after a graceful leave."
+        { flag: "rejoin" }
+    Choice enable_compression: "Do not compress messages to other members."
+        { flag: "disable-compression", key_help: "Compress messages to other members." }
+    Text role: "Deprecated: use -tag role=<role>."
+        { flag: "role", value: "<role>", reloads: true }
+    Text rpc_addr: "Address to listen on for RPC, which the other fyrd commands use: IP:PORT or unix:PATH."
+        { flag: "rpc-addr", default: Is("127.0.0.1:7373") }
+    Text rpc_socket: "Path of a Unix socket that gives root and the socket's group full RPC access. If set,
+        TCP clients without the token have read-only access."
+        { value: "<path>" }
+    Count rpc_max_clients: "Maximum number of concurrent RPC clients, subject to the open file limit."
+        { default: Is("4096") }
+    Count rpc_max_subscriptions: "Maximum number of concurrent event streams and queries per RPC client."
+        { default: Is("128") }
+    Secret rpc_auth: "Token that RPC clients must present." {}
+    Text http_addr: "Address to listen on for HTTP: IP:PORT or unix:PATH. Serves the web UI, Prometheus
+        metrics and a read-only API for health, members and events."
+        { flag: "http-addr", value: "<address>" }
+    Text http_token_file: "File that contains the token that HTTP clients must present."
+        { flag: "http-token-file", value: "<path>" }
+    List http_hosts: "DNS name under which clients open the HTTP server. Without a token, the server rejects
+        other names, to prevent DNS rebinding. IP addresses and names without a dot always work. Can be
+        repeated."
+        { flag: "http-host", value: "<name>" }
+    Text dns_addr: "Address to listen on for DNS service discovery (UDP and TCP): IP:PORT."
+        { flag: "dns-addr", value: "<address>" }
+    Text dns_zone: "DNS zone in which members are published."
+        { flag: "dns-zone", default: Is("fyrd") }
+    Time dns_ttl: "TTL of DNS answers."
+        { default: Is("1s"), least: SHORTEST_TTL }
+    Text dns_ready: "Readiness threshold from 0 to 1, such as 0.5. If a smaller fraction of the members
+        behind a name is ready, DNS returns all of them except drained ones."
+        { default: Is("0"), value: "<fraction>" }
+    Count dns_addresses: "Maximum number of addresses in a DNS answer, chosen at random. By default, all are
+        returned." {}
+    Tags tags: "Set a tag on this node, such as role=web. Tags are visible to all members. Can be repeated."
+        { flag: "tag", value: "<key>=<value>", reloads: true }
+    Text tags_file: "JSON file that stores this node's tags. The agent updates it when tags change. Cannot
+        be used with -tag."
+        { flag: "tags-file", value: "<path>" }
+    Switch enable_syslog: "Also write the log to syslog."
+        { flag: "syslog" }
+    Text syslog_facility: "Syslog facility."
+        { default: Is(syslog::DEFAULT_FACILITY) }
+    Time broadcast_timeout: "Maximum time to wait for a leave or force-leave to be broadcast."
+        { flag: "broadcast-timeout", default: Profile("5s"), least: SHORTEST_INTERVAL }
+    Time handler_timeout: "Maximum run time of an event handler. 0 means no limit."
+        { reloads: true }
+    Switch leave_on_terminate: "Leave the cluster gracefully on SIGTERM."
+        { reloads: true }
+    Switch skip_leave_on_interrupt: "Do not leave the cluster on SIGINT."
+        { reloads: true }
+    Switch disable_coordinates: "Disable the network coordinates that 'fyrd rtt' uses to estimate round-trip
+        times." {}
+    Switch disable_name_resolution: "Keep running after a node name conflict, even if most members side with
+        the other node." {}
+    Text statsite_addr: "Address of a statsite server to send metrics to (TCP)." {}
+    Text statsd_addr: "Address of a StatsD server to send metrics to (UDP)." {}
+    Bytes user_event_size_limit: "Maximum encoded size of a user event."
+        { default: Limit(limits::USER_EVENT_SIZE), check: |o| {
+            Ok(limits::check_user_event_size(bytes(o.user_event_size_limit))?)
+        } }
+    Bytes query_size_limit: "Maximum encoded size of a query."
+        { default: Limit(limits::QUERY_SIZE) }
+    Bytes query_response_size_limit: "Maximum encoded size of a query response."
+        { default: Limit(limits::QUERY_RESPONSE_SIZE) }
+    Ignored: "Ignored by the agent. Editors use it to find the schema." { key: "$schema" }
+    Ignored: "Ignored. Accepted for compatibility with Serf." { key: "validate_node_names" }
+    Ignored: "Ignored. Accepted for compatibility with Serf." { key: "msgpackusenewtimeformat" }
+}
+
+/// The value of `via` with which the agent uses no gateway.
+pub const NO_GATEWAY: &str = "none";
+
+/// The default for `gateway_rate`, the traffic of each guest in bytes a second. A guest of a busy cluster of
+/// thousands of members needs less than a tenth of it.
+const GATEWAY_RATE: usize = 1 << 20;
+
+/// Reads the ports for guests.
+///
+/// # Errors
+/// When the text is neither a port nor a range of ports.
+pub fn guest_ports(text: &str) -> Result<RangeInclusive<u16>, Problem> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.trim().parse(), last.trim().parse()) {
+        (Ok(first), Ok(last)) if 0 < first && first <= last => Ok(first..=last),
+        _ => Err(format!(
+            "gateway_ports is {}, must be a port range such as 17946-18145",
+            go::quote(text)
+        )
+        .into()),
+    }
+}
+
+fn template(text: &str) -> Result<(), Wrong> {
+    crate::templates::Spec::read(text).map(drop)
+}
+
+/// The shortest replay window. Clocks with NTP differ by a fraction of it, and packets take less time to arrive.
+const SHORTEST_WINDOW: Duration = Duration::from_secs(5);
+
+/// The shortest interval. A shorter interval would keep the agent busy.
+const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest time for which DNS answers may be cached. DNS counts whole seconds, and with 0, resolvers would pass on
+/// every question.
+const SHORTEST_TTL: Duration = Duration::from_secs(1);
+
+impl Options {
+    /// The default options.
+    pub fn defaults() -> Result<Options, Problem> {
+        let mut options = Options::default();
+        for entry in TABLE {
+            match (entry.default, &entry.kind) {
+                (Is(text), _) => entry.read(&mut options, "default", text)?,
+                (Limit(bytes), Kind::Bytes(place)) => {
+                    *place(&mut options) = i64::try_from(bytes).unwrap_or(i64::MAX);
+                }
+                _ => {}
+            }
+        }
+        Ok(options)
+    }
+
+    /// Reads the options from environment variables. Empty variables are ignored, except that an empty key is an error.
+    pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Result<Options, Problem> {
+        let mut options = Options::default();
+        for entry in TABLE {
+            let Some((name, text)) = entry
+                .variable()
+                .and_then(|name| Some((name.clone(), variable(&name)?)))
+            else {
+                continue;
+            };
+            entry.refuse_empty(&name, &text)?;
+            for text in entry.texts(&text) {
+                entry
+                    .read(&mut options, &name, &text)
+                    .map_err(|error| match error {
+                        ValueError::Unnamed(problem) => problem.about(&name),
+                        ValueError::Named(problem) => problem,
+                    })?;
+            }
+        }
+        Ok(options)
+    }
+
+    /// Merges the options `over` into these options. Values that are set in `over` replace the values here.
+    pub fn merge(&mut self, mut over: Options) {
+        let over = &mut over;
+        for entry in TABLE {
+            let is_said = match &entry.kind {
+                Kind::Text(place) => !place(over).is_empty(),
+                Kind::Secret(place) => !place(over).is_empty(),
+                Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => *place(over) != 0,
+                Kind::Switch(place) => *place(over),
+                Kind::Choice(place) => place(over).is_some(),
+                Kind::Time(place) => !place(over).is_zero(),
+                Kind::List(place) | Kind::Definitions(place) => {
+                    place(self).append(place(over));
+                    false
+                }
+                Kind::Tags(place) => {
+                    place(self).append(place(over));
+                    false
+                }
+                Kind::Source | Kind::Ignored => false,
+            };
+            if is_said {
+                entry.kind.swap(self, over);
+            }
+        }
+    }
+
+    /// Merges the environment and the flags into the options from files. A key file takes precedence over a key in the
+    /// environment, because other programs can see the environment of the agent's process.
+    pub fn merge_last(&mut self, mut environment: Options, flags: &Options) {
+        let named = [&*self, &environment, flags];
+        if named.iter().any(|said| !said.encrypt_key_file.is_empty()) {
+            environment.encrypt_key = Secret::default();
+        }
+        self.merge(environment);
+        self.merge(flags.clone());
+    }
+
+    /// A warning if the environment and the files have different keys. The key in the environment then counts.
+    pub fn other_key(&self, environment: &Options, flags: &Options) -> Option<String> {
+        let (own, other) = (&self.encrypt_key, &environment.encrypt_key);
+        let has_file = [self, environment, flags]
+            .iter()
+            .any(|said| !said.encrypt_key_file.is_empty());
+        if has_file || own.is_empty() || other.is_empty() || !flags.encrypt_key.is_empty() {
+            return None;
+        }
+        let name = |secret: &Secret| match read_key(secret) {
+            Ok(key) => key.fingerprint().to_string(),
+            Err(_) => "invalid".to_owned(),
+        };
+        let (own, other) = (name(own), name(other));
+        (own != other).then(|| {
+            format!(
+                "Warning: FYRD_ENCRYPT_KEY ({other}) differs from encrypt_key in the configuration ({own}); \
+                 using FYRD_ENCRYPT_KEY"
+            )
+        })
+    }
+
+    /// Takes the values of `new` for all options that a reload can change.
+    pub fn reload(&mut self, mut new: Options) {
+        for entry in TABLE.iter().filter(|entry| entry.reloads) {
+            entry.kind.swap(self, &mut new);
+        }
+    }
+
+    /// The keys of options that differ in `new` and only change at a start. Both arguments must be without secrets.
+    pub fn only_at_a_start(&self, new: &Options) -> Vec<&'static str> {
+        self.differs(new, |entry| !entry.reloads)
+    }
+
+    /// The keys of options that differ in `new` and change with a reload.
+    pub fn changed_by_reload(&self, new: &Options) -> Vec<&'static str> {
+        self.differs(new, |entry| entry.reloads)
+    }
+
+    fn differs(&self, new: &Options, concerns: impl Fn(&&Entry) -> bool) -> Vec<&'static str> {
+        let differs = TABLE.iter().filter(concerns).filter(|entry| {
+            let (mut changed, mut new) = (self.clone(), new.clone());
+            entry.kind.swap(&mut changed, &mut new);
+            changed != *self
+        });
+        differs.map(|entry| entry.key).collect()
+    }
+
+    /// A hash of each secret. By comparing hashes, a reload sees whether a secret has changed.
+    pub fn secret_marks(&self, hasher: &impl BuildHasher) -> Vec<(&'static str, u64)> {
+        let mut options = self.clone();
+        let secrets = TABLE.iter().filter_map(|entry| match entry.kind {
+            Kind::Secret(place) => Some((entry.key, hasher.hash_one(place(&mut options).expose()))),
+            _ => None,
+        });
+        secrets.collect()
+    }
+
+    /// These options without secrets.
+    pub fn without_secrets(mut self) -> Options {
+        for entry in TABLE {
+            if let Kind::Secret(place) = entry.kind {
+                take(place(&mut self));
+            }
+        }
+        self
+    }
+
+    /// True if there are secrets.
+    pub fn has_secrets(&self) -> bool {
+        *self != self.clone().without_secrets()
+    }
+
+    /// Checks each option, and returns the first error.
+    pub fn check(&mut self) -> Result<(), Problem> {
+        self.mistakes().into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Checks each option, and returns all errors.
+    pub fn mistakes(&mut self) -> Vec<Problem> {
+        let mut mistakes = Vec::new();
+        for entry in TABLE {
+            if let Kind::Bytes(place) = entry.kind {
+                let (key, limit) = (entry.key, *place(self));
+                if limit < 0 {
+                    let text = format!("{key} is {limit}, must be a number of bytes, or 0 for the default");
+                    mistakes.push(text.into());
+                    continue;
+                }
+            }
+            mistakes.extend((entry.check)(self).err());
+        }
+        mistakes
+    }
+
+    /// Raises durations that are too short to the shortest useful value. `tell` is called for each of them.
+    pub fn lengthen(&mut self, tell: impl Fn(&str, Duration)) {
+        for entry in TABLE {
+            if let Kind::Time(place) = entry.kind
+                && (1..entry.least.as_nanos()).contains(&place(self).as_nanos())
+            {
+                *place(self) = entry.least;
+                tell(&entry.name_in_warnings(), entry.least);
+            }
+        }
+    }
+}
+
+impl Entry {
+    /// Sets the option from a text in the notation of its flag. `name` is the name of the flag or variable, for errors.
+    pub fn read(&self, options: &mut Options, name: &str, text: &str) -> Result<(), ValueError> {
+        let named = |reason: String| ValueError::Named(format!("{name}={text}: {reason}").into());
+        let number = || {
+            go::parse_integer(text).map_err(|e| match e {
+                NumberError::Syntax => named(format!("{e}; it must be a number")),
+                NumberError::Range => named(e.to_string()),
+            })
+        };
+        let boolean = || go::parse_boolean(text).map_err(|e| named(format!("{e}; it must be true or false")));
+        match &self.kind {
+            Kind::Text(place) => *place(options) = text.to_owned(),
+            Kind::Secret(place) => *place(options) = Secret::new(text.to_owned()),
+            Kind::Number(place) | Kind::Bytes(place) => *place(options) = number()?,
+            Kind::Count(place) => *place(options) = number()?.max(0),
+            Kind::Switch(place) => *place(options) = boolean()?,
+            Kind::Choice(place) => *place(options) = boolean()?.then_some(false),
+            Kind::Time(_) if text.is_empty() => {}
+            Kind::Time(place) => *place(options) = parse_time(text, || format!("{name}={text}"))?,
+            Kind::List(place) | Kind::Definitions(place) => place(options).push(text.to_owned()),
+            Kind::Tags(place) => {
+                let tag = text.split_once('=').filter(|(name, _)| !name.is_empty());
+                let invalid = || ValueError::Unnamed(format!("Invalid tag: '{text}'").into());
+                let (name, value) = tag.ok_or_else(invalid)?;
+                place(options).insert(name.to_owned(), value.to_owned());
+            }
+            Kind::Source | Kind::Ignored => {}
+        }
+        Ok(())
+    }
+
+    /// The name of the option's environment variable: `FYRD_` and the flag, or the key if there is no flag.
+    pub fn variable(&self) -> Option<String> {
+        if matches!(self.kind, Kind::Ignored) {
+            return None;
+        }
+        if !self.env.is_empty() {
+            return Some(self.env.to_owned());
+        }
+        let name = if self.flag.is_empty() { self.key } else { self.flag };
+        Some(format!("FYRD_{}", name.to_uppercase().replace('-', "_")))
+    }
+
+    /// Splits the text of the environment variable into values. The text may be JSON, as in a file. If it contains a
+    /// line break, each line is a value, and a value may then contain the separator. A single value may end with a line
+    /// break, because variables are often filled from a file.
+    pub fn texts(&self, text: &str) -> Vec<String> {
+        let texts: Vec<String> = if !self.is_repeatable() {
+            vec![text.trim_end_matches(['\r', '\n']).to_owned()]
+        } else if let Some(texts) = self.texts_of_json(text) {
+            texts
+        } else if text.contains('\n') {
+            text.lines().map(|line| line.trim().to_owned()).collect()
+        } else {
+            let texts = text.split(self.separator);
+            texts.map(|text| text.trim().to_owned()).collect()
+        };
+        texts.into_iter().filter(|text| !text.is_empty()).collect()
+    }
+
+    /// The values in a JSON text: a list, a definition, or an object of tags.
+    fn texts_of_json(&self, text: &str) -> Option<Vec<String>> {
+        let text_of = |value: Value| match value {
+            Value::String(text) => text,
+            other => other.to_string(),
+        };
+        match (serde_json::from_str(text).ok()?, &self.kind) {
+            (Value::Array(items), _) => Some(items.into_iter().map(text_of).collect()),
+            (object @ Value::Object(_), Kind::Definitions(_)) => Some(vec![object.to_string()]),
+            (Value::Object(tags), Kind::Tags(_)) => {
+                let tag = |(key, value)| format!("{key}={}", text_of(value));
+                Some(tags.into_iter().map(tag).collect())
+            }
+            _ => None,
+        }
+    }
+
+    /// True if the option takes several values.
+    pub fn is_repeatable(&self) -> bool {
+        matches!(
+            self.kind,
+            Kind::List(_) | Kind::Definitions(_) | Kind::Tags(_) | Kind::Source
+        )
+    }
+
+    /// Fails if the text of a key is empty, because an empty key would silently turn encryption off. The usual cause is
+    /// an unset variable, or a secret that could not be fetched.
+    pub fn refuse_empty(&self, name: &str, text: &str) -> Result<(), Problem> {
+        let gives_keys = matches!(self.key, "encrypt_key" | "encrypt_key_file" | "keyring_file");
+        if gives_keys && text.trim().is_empty() {
+            return Err(format!(
+                "{name} is empty, it must be {}; omit it to run without encryption",
+                self.value
+            )
+            .into());
+        }
+        Ok(())
+    }
+
+    /// The description of the key.
+    pub fn help_of_key(&self) -> &'static str {
+        if self.key_help.is_empty() {
+            self.help
+        } else {
+            self.key_help
+        }
+    }
+
+    /// The placeholder in the help.
+    pub fn placeholder(&self) -> &'static str {
+        match self.default {
+            Is(text) | Profile(text) => text,
+            Fallback::Nothing | Limit(_) => self.value,
+        }
+    }
+
+    /// The option's name in Serf's warnings, which is the name of Go's field, such as `RetryInterval`.
+    pub fn name_in_warnings(&self) -> String {
+        let words = self.key.split('_');
+        let capital =
+            |word: &str| word.get(..1).unwrap_or_default().to_uppercase() + word.get(1..).unwrap_or_default();
+        words.map(capital).collect()
+    }
+}
+
+impl Kind {
+    /// Swaps the values of this option between `a` and `b`.
+    fn swap(&self, a: &mut Options, b: &mut Options) {
+        match self {
+            Kind::Text(place) => swap(place(a), place(b)),
+            Kind::Secret(place) => swap(place(a), place(b)),
+            Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => swap(place(a), place(b)),
+            Kind::Switch(place) => swap(place(a), place(b)),
+            Kind::Choice(place) => swap(place(a), place(b)),
+            Kind::Time(place) => swap(place(a), place(b)),
+            Kind::List(place) | Kind::Definitions(place) => swap(place(a), place(b)),
+            Kind::Tags(place) => swap(place(a), place(b)),
+            Kind::Source | Kind::Ignored => {}
+        }
+    }
+}
+
+/// Parses the encryption key. Quotes around the key are removed, because files with environment variables, such as
+/// those for containers, often have them.
+pub fn read_key(text: &Secret) -> Result<Key, KeyError> {
+    Key::parse(without_quotes(text.expose()))
+}
+
+/// Converts a limit in bytes. [`Options::check`] must have accepted it.
+pub fn bytes(limit: i64) -> usize {
+    usize::try_from(limit).unwrap_or_default()
+}
+
+/// Parses a duration. Refuses a negative duration, with which Serf would wait for ever or not at all. `said`
+/// returns the user's text, for the error.
+pub(super) fn parse_time(text: &str, said: impl FnOnce() -> String) -> Result<Duration, ValueError> {
+    let time: go::Duration = text.parse().map_err(ValueError::Unnamed)?;
+    match u64::try_from(time.nanos) {
+        Ok(nanos) => Ok(Duration::from_nanos(nanos)),
+        Err(_) => Err(ValueError::Named(
+            format!("{} must not be negative", said()).into(),
+        )),
+    }
+}
+
+/// The reason why a text is not a valid value. The words are Serf's where Serf has the same error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ValueError {
+    /// This error text names the option.
+    Named(Problem),
+    /// This error text does not name the option.
+    Unnamed(Problem),
+}
+
+impl From<ValueError> for Problem {
+    fn from(error: ValueError) -> Problem {
+        let (ValueError::Named(problem) | ValueError::Unnamed(problem)) = error;
+        problem
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::scripts::environment::SECRET_VARIABLES;
+
+    #[test]
+    fn every_option_has_a_unique_name() {
+        let columns: [fn(&Entry) -> String; 3] = [
+            |row| row.key.to_owned(),
+            |row| row.flag.to_owned(),
+            |row| row.variable().unwrap_or_default(),
+        ];
+        for name in columns {
+            let names: Vec<String> = TABLE.iter().map(name).filter(|name| !name.is_empty()).collect();
+            assert_eq!(
+                names.iter().collect::<BTreeSet<_>>().len(),
+                names.len(),
+                "{names:?}"
+            );
+        }
+        for entry in TABLE {
+            assert!(!entry.key.is_empty() || !entry.flag.is_empty(), "{entry:?}");
+            assert!(entry.help.ends_with('.') && entry.help.len() > 10, "{entry:?}");
+            let takes_a_value = !matches!(entry.kind, Kind::Switch(_) | Kind::Choice(_) | Kind::Ignored);
+            if !entry.flag.is_empty() {
+                assert_eq!(!entry.placeholder().is_empty(), takes_a_value, "{entry:?}");
+            }
+            let has_time = matches!(entry.kind, Kind::Time(_));
+            assert!(has_time || entry.least.is_zero(), "{entry:?}");
+            let has_bytes = matches!(entry.kind, Kind::Bytes(_));
+            assert_eq!(has_bytes, matches!(entry.default, Limit(_)), "{entry:?}");
+        }
+    }
+
+    #[test]
+    fn scripts_do_not_inherit_secret_variables() {
+        let secret = TABLE.iter().filter(|entry| matches!(entry.kind, Kind::Secret(_)));
+        for variable in secret.filter_map(Entry::variable) {
+            assert!(SECRET_VARIABLES.contains(&variable.as_str()), "{variable}");
+        }
+    }
+
+    /// The rows of the table in docs/serf-reference.md: flags, keys, and the default.
+    fn rows_of_serf() -> Vec<(Vec<&'static str>, Vec<&'static str>, &'static str)> {
+        let (_, table) =
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/serf-reference.md"))
+                .unwrap()
+                .leak()
+                .split_once("### Flags and config keys\n")
+                .unwrap();
+        let names = |cell: &'static str| -> Vec<&str> {
+            let quoted = cell.split('`').skip(1).step_by(2);
+            quoted.filter_map(|text| text.split_whitespace().next()).collect()
+        };
+        let rows = table.lines().skip_while(|line| !line.starts_with("|---")).skip(1);
+        rows.take_while(|line| line.starts_with('|'))
+            .map(|line| {
+                let cells: Vec<&str> = line.split('|').map(str::trim).collect();
+                let default = cells[4]
+                    .trim_matches('`')
+                    .split_whitespace()
+                    .next()
+                    .unwrap_or_default();
+                (names(cells[1]), names(cells[2]), default)
+            })
+            .collect()
+    }
+
+    /// Entries that are not in Serf's table: Fyrd's own options, the key for IPv6, which the table
+    /// abbreviates, and the two without effect.
+    const NOT_SERFS: [&str; 33] = [
+        "advertise_site",
+        "via",
+        "gateway",
+        "gateway_ports",
+        "gateway_rate",
+        "mdns_disable_ipv6",
+        "replay_window",
+        "label",
+        "encrypt_key_file",
+        "handler_dir",
+        "handler_shell",
+        "handler_order",
+        "templates",
+        "checks",
+        "log_format",
+        "log_file",
+        "site_tag",
+        "site_profile",
+        "rpc_socket",
+        "rpc_max_clients",
+        "rpc_max_subscriptions",
+        "http_addr",
+        "http_token_file",
+        "http_hosts",
+        "dns_addr",
+        "dns_zone",
+        "dns_ttl",
+        "dns_ready",
+        "dns_addresses",
+        "handler_timeout",
+        "$schema",
+        "validate_node_names",
+        "msgpackusenewtimeformat",
+    ];
+
+    #[test]
+    fn serfs_options_exist_with_serfs_defaults() {
+        let mut seen = std::collections::BTreeSet::new();
+        for (flags, keys, default) in rows_of_serf() {
+            for flag in flags.iter().filter_map(|flag| flag.strip_prefix('-')) {
+                let entry = TABLE.iter().find(|entry| entry.flag == flag).expect(flag);
+                let key = entry.key.replacen("mdns_", "mdns.", 1);
+                assert!(keys.is_empty() || keys.contains(&key.as_str()), "-{flag}: {key}");
+            }
+            for key in keys.iter().filter(|key| !key.starts_with("disable_ipv")) {
+                let key = key.replacen("mdns.", "mdns_", 1);
+                let entry = TABLE.iter().find(|entry| entry.key == key).expect(&key);
+                let has = match entry.default {
+                    Fallback::Nothing => String::new(),
+                    Is(text) | Profile(text) => text.to_owned(),
+                    Limit(bytes) => bytes.to_string(),
+                };
+                // Options that are on or off, and those whose default is determined elsewhere.
+                let serfs = match default {
+                    "false" | "on" | "{}" | "hostname" | "-iface" => "",
+                    "0.0.0.0" => "0.0.0.0:7946",
+                    other => other,
+                };
+                assert!(
+                    has.eq_ignore_ascii_case(serfs),
+                    "{key}: {has}, but in Serf {default}"
+                );
+                seen.insert(key);
+            }
+        }
+        let rest = TABLE
+            .iter()
+            .map(|entry| entry.key)
+            .filter(|key| !seen.contains(*key));
+        let rest: Vec<&str> = rest.filter(|key| !key.is_empty()).collect();
+        assert_eq!(rest, NOT_SERFS);
+    }
+
+    /// A valid value for the flag that is not the default.
+    fn text_for(entry: &Entry) -> &'static str {
+        match entry.kind {
+            Kind::Switch(_) | Kind::Choice(_) => "true",
+            Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => "4",
+            Kind::Time(_) => "7s",
+            Kind::Tags(_) => "a=b",
+            _ => "x",
+        }
+    }
+
+    /// Options with only this one set, to a value that is not the default.
+    fn with(entry: &Entry) -> Options {
+        let text = text_for(entry);
+        let mut options = Options::default();
+        entry.read(&mut options, "", text).unwrap();
+        options
+    }
+
+    #[test]
+    fn options_are_read_merged_and_reloaded_as_the_table_says() {
+        let mut reloaded = Vec::new();
+        for entry in TABLE {
+            let said = with(entry);
+            let has_value = !matches!(entry.kind, Kind::Source | Kind::Ignored);
+            assert_eq!(said != Options::default(), has_value, "{entry:?}");
+            let mut merged = Options::default();
+            merged.merge(said.clone());
+            assert_eq!(merged, said, "{entry:?}");
+            merged.merge(Options::default());
+            assert_eq!(merged, said, "{entry:?}");
+            let mut running = Options::default();
+            running.reload(said.clone());
+            assert_eq!(running == said, entry.reloads || !has_value, "{entry:?}");
+            if entry.reloads {
+                reloaded.push(entry.key);
+            }
+            let is_secret = matches!(entry.kind, Kind::Secret(_));
+            assert_eq!(said.clone().without_secrets() == said, !is_secret, "{entry:?}");
+        }
+        let expected = [
+            "event_handlers",
+            "handler_shell",
+            "handler_order",
+            "templates",
+            "checks",
+            "log_level",
+            "role",
+            "tags",
+            "handler_timeout",
+            "leave_on_terminate",
+            "skip_leave_on_interrupt",
+        ];
+        assert_eq!(reloaded, expected);
+    }
+
+    #[test]
+    fn every_option_can_come_from_the_environment() {
+        for entry in TABLE
+            .iter()
+            .filter(|entry| !matches!(entry.kind, Kind::Source | Kind::Ignored))
+        {
+            let name = entry.variable().unwrap();
+            let text = text_for(entry);
+            let found = Options::from_environment(|asked| (asked == name).then(|| text.to_owned()));
+            assert_eq!(found, Ok(with(entry)), "{name}");
+            if !matches!(entry.key, "encrypt_key" | "encrypt_key_file" | "keyring_file") {
+                let found = Options::from_environment(|asked| (asked == name).then(String::new));
+                assert_eq!(found, Ok(Options::default()), "{name}");
+            }
+        }
+        assert_eq!(Options::from_environment(|_| None), Ok(Options::default()));
+    }
+
+    #[test]
+    fn variables_can_contain_lists_and_errors_name_the_variable() {
+        let read = |name: &str, text: &str| {
+            Options::from_environment(|asked| (asked == name).then(|| text.to_owned()))
+        };
+        let text = str::to_string;
+        let expected = Options {
+            retry_join: vec![text("10.0.0.1"), text("seeds:7946")],
+            ..Options::default()
+        };
+        assert_eq!(read("FYRD_RETRY_JOIN", "10.0.0.1, seeds:7946,"), Ok(expected));
+        let expected = Options {
+            event_handlers: vec![text("member-join,member-leave=a.sh"), text("b.sh; c.sh")],
+            ..Options::default()
+        };
+        assert_eq!(
+            read(
+                "FYRD_EVENT_HANDLER",
+                "member-join,member-leave=a.sh\nb.sh; c.sh\n"
+            ),
+            Ok(expected)
+        );
+        let expected = Options {
+            tags: Tags::from([(text("role"), text("web")), (text("dc"), text("eu=1"))]),
+            ..Options::default()
+        };
+        assert_eq!(read("FYRD_TAG", "role=web,dc=eu=1"), Ok(expected.clone()));
+        assert_eq!(
+            read("FYRD_TAG", "{\"role\": \"web\", \"dc\": \"eu=1\"}"),
+            Ok(expected)
+        );
+        let check = text("{\"command\":\"a, b\",\"name\":\"a\"}");
+        let expected = Options {
+            checks: vec![check.clone(), check.clone()],
+            ..Options::default()
+        };
+        assert_eq!(
+            read("FYRD_CHECKS", &format!("[{check},\n {check}]")),
+            Ok(expected)
+        );
+        for (name, bad, error) in [
+            ("FYRD_TAG", "role=web,eu", "FYRD_TAG: Invalid tag: 'eu'"),
+            (
+                "FYRD_REPLAY",
+                "perhaps",
+                "FYRD_REPLAY=perhaps: parse error; it must be true or false",
+            ),
+            (
+                "FYRD_RETRY_INTERVAL",
+                "5",
+                "FYRD_RETRY_INTERVAL: time: missing unit in duration \"5\"",
+            ),
+            (
+                "FYRD_HANDLER_TIMEOUT",
+                "-5s",
+                "FYRD_HANDLER_TIMEOUT=-5s must not be negative",
+            ),
+        ] {
+            assert_eq!(read(name, bad), Err(error.into()));
+        }
+    }
+
+    #[test]
+    fn invalid_values_are_refused_with_the_name_of_the_option() {
+        let read = |key: &str, text: &str| {
+            let entry = TABLE.iter().find(|entry| entry.key == key).unwrap();
+            let read = entry.read(&mut Options::default(), "-it", text);
+            Problem::from(read.unwrap_err()).to_string()
+        };
+        assert_eq!(read("retry_interval", "-5s"), "-it=-5s must not be negative");
+        assert_eq!(
+            read("retry_interval", "5"),
+            "time: missing unit in duration \"5\""
+        );
+        assert_eq!(read("protocol", "x"), "-it=x: parse error; it must be a number");
+        assert_eq!(
+            read("enable_syslog", "maybe"),
+            "-it=maybe: parse error; it must be true or false"
+        );
+        assert_eq!(read("tags", "=x"), "Invalid tag: '=x'");
+    }
+}

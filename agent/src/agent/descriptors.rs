@@ -1,0 +1,56 @@
+//! Raises the open file limit, and shares the descriptors between gossip and RPC clients.
+
+use tracing::warn;
+
+use crate::rpc::server::Limits;
+use fyrd_runtime::driver::{DIALS_MAX, STREAMS_MAX};
+
+/// The number of descriptors that are reserved for gossip, independent of the number of RPC clients. They suffice for
+/// [`STREAMS_MAX`] inbound and [`DIALS_MAX`] outbound streams together.
+const DESCRIPTORS_FOR_GOSSIP: usize = STREAMS_MAX + DIALS_MAX;
+
+/// Raises the system's limit as far as needed. Then lowers the number of RPC clients if the descriptors do not suffice,
+/// because gossip has a reserved share.
+pub fn share(mut limits: Limits) -> Limits {
+    let Some(allowed) = system::raise() else {
+        return limits;
+    };
+    let rest = allowed.saturating_sub(DESCRIPTORS_FOR_GOSSIP).max(LEAST_CLIENTS);
+    if rest < limits.clients {
+        warn!(
+            target: "agent",
+            "Limiting RPC clients to {rest} instead of {} (rpc_max_clients): the open file limit is {allowed}",
+            limits.clients
+        );
+        limits.clients = rest;
+    }
+    limits
+}
+
+/// The least number of RPC clients, even if there are very few descriptors.
+const LEAST_CLIENTS: usize = 16;
+
+#[cfg(unix)]
+mod system {
+    use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
+
+    /// The number of descriptors that the agent requests, if its limit is lower and the system allows more.
+    const DESCRIPTORS_WANTED: rlim_t = 16_384;
+
+    /// Raises the soft limit of open files towards the hard limit, as Go's runtime does. Returns the new limit.
+    pub fn raise() -> Option<usize> {
+        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+        let wanted = hard.min(DESCRIPTORS_WANTED);
+        let is_raised = soft < wanted && setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).is_ok();
+        // The type of the limit depends on the system.
+        Some(usize::try_from(if is_raised { wanted } else { soft }).unwrap_or(usize::MAX))
+    }
+}
+
+#[cfg(not(unix))]
+mod system {
+    /// Always `None`, because this system has no such limit.
+    pub fn raise() -> Option<usize> {
+        None
+    }
+}

@@ -1,0 +1,94 @@
+//! The agent's DNS server, with its options.
+
+use std::net::SocketAddr;
+
+use tokio::task::spawn_local;
+use tracing::info;
+
+use crate::agent::Agent;
+use crate::agent::config::options::{Options, bytes};
+use crate::dns::{self, Sockets, Zone};
+use crate::rpc::dial::UNIX_PREFIX;
+use fyrd_runtime::address;
+use fyrd_runtime::members::ready::parse_share;
+use fyrd_runtime::problem::Problem;
+
+/// The address and zone of the DNS server.
+#[derive(Debug)]
+pub struct Naming {
+    addr: SocketAddr,
+    zone: Zone,
+}
+
+impl Naming {
+    /// Reads the options for DNS. `None` if no address for DNS is given.
+    pub fn of(options: &Options) -> Result<Option<Naming>, Problem> {
+        if options.dns_addr.is_empty() {
+            return Ok(None);
+        }
+        let text = &options.dns_addr;
+        if text.starts_with(UNIX_PREFIX) {
+            return Err(format!("Invalid DNS address: {text} is a path, must be IP:PORT").into());
+        }
+        let addr = address::parse(text, None).map_err(|problem| problem.about("Invalid DNS address"))?;
+        let share = parse_share(&options.dns_ready).ok_or_else(|| {
+            let text = &options.dns_ready;
+            format!("dns_ready is {text:?}, must be a fraction from 0 to 1, such as 0.5")
+        })?;
+        let zone = Zone::new(&options.dns_zone, options.dns_ttl)?
+            .with_share(share)
+            .with_addresses(bytes(options.dns_addresses));
+        Ok(Some(Naming { addr, zone }))
+    }
+
+    /// A warning for operators, if there is a reason.
+    pub fn warning(&self) -> Option<String> {
+        let open = !self.addr.ip().to_canonical().is_loopback();
+        open.then(|| {
+            format!(
+                "Warning: anyone who can reach {} can look up the names, tags and addresses of all members over DNS",
+                self.addr
+            )
+        })
+    }
+
+    /// The address at which the server listens.
+    pub fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Opens the DNS port.
+    pub async fn listen(self) -> Result<Named, Problem> {
+        let sockets = Sockets::bind(self.addr).await?;
+        info!(target: "agent", "Serving DNS on {}", self.addr);
+        Ok(Named {
+            sockets,
+            addr: self.addr,
+            zone: self.zone,
+        })
+    }
+}
+
+/// An open DNS port. It answers no questions yet.
+#[derive(Debug)]
+pub struct Named {
+    sockets: Sockets,
+    addr: SocketAddr,
+    zone: Zone,
+}
+
+impl Named {
+    /// Starts to answer questions with the data of this agent.
+    pub fn serve(self, agent: &Agent) {
+        // `0.0.0.0` means all addresses, and clients cannot send a question there.
+        let zone = match self.addr.ip().is_unspecified() {
+            true => self.zone.served_by(agent.0.driver.watch_address()),
+            false => self.zone.served_at(self.addr.ip().to_canonical()),
+        };
+        let zone = match &agent.0.site_tag {
+            Some(tag) => zone.at_site_of(&agent.0.name, tag),
+            None => zone,
+        };
+        spawn_local(dns::serve(self.sockets, agent.clone(), zone));
+    }
+}

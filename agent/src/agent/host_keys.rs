@@ -1,0 +1,59 @@
+//! The RPC command `hosts`: lists and changes host keys, and makes recovery tokens.
+
+use crate::rpc::types::{HostReport, HostsRequest, HostsResponse};
+use fyrd_runtime::hosts::{Exclusion, Hosts, ListedHost, away};
+use fyrd_runtime::problem::Problem;
+
+/// `address` is the gossip address of this agent.
+pub(super) async fn serve(
+    hosts: &Hosts,
+    address: &str,
+    request: HostsRequest,
+) -> Result<HostsResponse, Problem> {
+    if !request.trust.is_empty() {
+        hosts.trust(&request.trust).await?;
+    }
+    if request.renew {
+        hosts.renew().await?;
+    }
+    if let Some(seconds) = request.grant {
+        hosts
+            .grant(&request.tokens, std::time::Duration::from_secs(seconds))
+            .await?;
+    }
+    let tokens = match request.tokens.is_empty() {
+        true => Default::default(),
+        false => away::tokens(hosts, address, request.tokens).await?,
+    };
+    let exclusion = Exclusion {
+        without: request.without.into_iter().collect(),
+        since: request.since,
+        trusted: request.admit.into_iter().collect(),
+    };
+    let listing = hosts
+        .list(Some(&exclusion).filter(|_| !exclusion.since.is_empty()))
+        .await?;
+    let usable = hosts.trusted().await?;
+    let report = |host: ListedHost| {
+        let (confirmed_by, confirmed_on) = host.confirmed.unwrap_or_default();
+        HostReport {
+            confirmed_by,
+            confirmed_on,
+            day: host.day,
+            fingerprint: host.key.map(|key| key.fingerprint()).unwrap_or_default(),
+            has_left: host.has_left,
+            is_own: host.is_own,
+            is_usable: host.is_own || usable.contains_key(&host.name),
+            last_seen: host.last_seen,
+            name: host.name,
+            remark: host.remark,
+            state: host.state.as_str().to_owned(),
+        }
+    };
+    Ok(HostsResponse {
+        hosts: listing.hosts.into_iter().map(report).collect(),
+        problems: listing.problems,
+        revocations: listing.revocations,
+        tokens,
+    })
+}

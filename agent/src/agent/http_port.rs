@@ -1,0 +1,128 @@
+//! The agent's HTTP port, and the data that its clients can read.
+
+use tokio::task::spawn_local;
+use tracing::info;
+
+use crate::agent::config::files;
+use crate::agent::config::options::Options;
+use crate::agent::partial_view::Outlook;
+use crate::agent::{Agent, telemetry};
+use crate::http::{self, Figures, Gate};
+use crate::listen::Listener;
+use crate::rpc::dial::UNIX_PREFIX;
+use fyrd_core::node::Node;
+use fyrd_runtime::address;
+use fyrd_runtime::clock;
+use fyrd_runtime::driver::SEALED_BY_ONE_KEY;
+use fyrd_runtime::members::ready::{Reason, is_drained};
+use fyrd_runtime::problem::Problem;
+
+/// The address of the HTTP port, with the rules for admitting clients.
+#[derive(Debug)]
+pub struct Exposure {
+    addr: String,
+    gate: Gate,
+}
+
+impl Exposure {
+    /// Reads the options for HTTP. `None` if HTTP is off.
+    pub fn of(options: &Options) -> Result<Option<Exposure>, Problem> {
+        let addr = &options.http_addr;
+        if addr.is_empty() {
+            return Ok(None);
+        }
+        let file = &options.http_token_file;
+        let token = (!file.is_empty()).then(|| files::read_token(file)).transpose()?;
+        Ok(Some(Exposure {
+            addr: addr.clone(),
+            gate: Gate::new(token, options.http_hosts.clone()),
+        }))
+    }
+
+    /// A warning for operators, if there is a reason.
+    pub fn warning(&self) -> Option<String> {
+        let open = !self.gate.has_token() && !http::is_local(&self.addr);
+        open.then(|| {
+            format!(
+                "Warning: anyone who can reach {} can read members, tags and events; set -http-token-file=PATH to \
+                 require a token",
+                self.addr
+            )
+        })
+    }
+
+    /// Opens the HTTP port.
+    pub async fn listen(self) -> Result<Exposed, Problem> {
+        let Exposure { addr, gate } = self;
+        let listener = match addr.strip_prefix(UNIX_PREFIX) {
+            Some(path) => Listener::unix(path)?,
+            None => {
+                let addr = address::parse(&addr, None).map_err(|e| format!("listen tcp: {e}"))?;
+                Listener::tcp(addr).await?
+            }
+        };
+        info!(target: "agent", "Serving HTTP on {addr}");
+        Ok(Exposed { listener, gate })
+    }
+}
+
+/// An open HTTP port. It answers no requests yet.
+pub struct Exposed {
+    listener: Listener,
+    gate: Gate,
+}
+
+impl Exposed {
+    /// Starts to answer requests with the data of this agent.
+    pub fn serve(self, agent: &Agent) {
+        spawn_local(http::serve(self.listener, agent.clone(), self.gate));
+    }
+}
+
+impl http::Backend for Agent {
+    async fn figures(&self) -> Option<Figures> {
+        let shared = &*self.0;
+        telemetry::fetch(&shared.telemetry, &shared.driver).await.ok()?;
+        let me = shared.name.clone();
+        let read = move |node: &Node| {
+            (
+                Outlook::of(node),
+                node.status_of(&me),
+                is_drained(node.tags()),
+                (node.missed_events(), node.late_events()),
+                node.guest_counts(clock::now()),
+            )
+        };
+        let (outlook, status, is_drained, (missed_events, late_events), guests) =
+            shared.driver.read(read).await.ok()?;
+        let mut unready = outlook.unready(&shared.this_run, status);
+        if shared.checks.is_booting() {
+            unready.push(Reason::Other("this host's web servers have not started yet"));
+        }
+        Some(Figures {
+            unready,
+            checks: shared.checks.reports(),
+            is_drained,
+            name: shared.name.clone(),
+            profile: shared.this_run.profile.clone(),
+            started: shared.this_run.at,
+            uptime: shared.this_run.uptime(),
+            stats: outlook.stats,
+            reachability: outlook.reachability?,
+            missed_events,
+            late_events,
+            guests: (shared.guest_ports > 0).then_some(guests),
+            totals: shared.telemetry.totals(),
+            counters: shared.driver.counters(),
+            rejected_senders: shared.driver.rejected_senders(),
+            keys: shared.driver.keys().await.ok()?,
+            key_is_worn: shared.driver.sealed_by_all() >= SEALED_BY_ONE_KEY,
+            host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),
+            handlers: shared.handlers.figures().into_iter().collect(),
+            templates: shared.template_figures(),
+            snapshot: shared.snapshot.as_ref().map(|watch| watch.status()),
+            memory: telemetry::memory(),
+            sites: self.sites().await,
+        })
+    }
+}

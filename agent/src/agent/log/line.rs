@@ -1,0 +1,143 @@
+//! Log lines, and the outputs that get them besides the console.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use chrono::{DateTime, Local, NaiveDateTime, Timelike};
+
+use crate::agent::log::output_thread::Carrier;
+use crate::go::{self, printable};
+use fyrd_runtime::problem::Problem;
+
+/// The format for the time of a line.
+pub const TIME: &str = "%Y/%m/%d %H:%M:%S";
+
+/// The maximum number of lines that wait for an output.
+const RECORDS_MAX: usize = 4096;
+
+/// The level of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum Level {
+    Trace,
+    Debug,
+    Info,
+    Warn,
+    Err,
+}
+
+impl Level {
+    /// Parses the name of a level. Case does not matter.
+    pub fn parse(name: &str) -> Result<Level, Problem> {
+        let upper = name.to_uppercase();
+        let all = [Level::Trace, Level::Debug, Level::Info, Level::Warn, Level::Err];
+        let valid = "Valid log levels are: [TRACE DEBUG INFO WARN ERR]";
+        all.into_iter()
+            .find(|level| level.as_str() == upper)
+            .ok_or_else(|| format!("Invalid log level: {upper}. {valid}").into())
+    }
+
+    /// The name of the level in log lines.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Level::Trace => "TRACE",
+            Level::Debug => "DEBUG",
+            Level::Info => "INFO",
+            Level::Warn => "WARN",
+            Level::Err => "ERR",
+        }
+    }
+}
+
+impl From<&tracing::Level> for Level {
+    fn from(level: &tracing::Level) -> Level {
+        match *level {
+            tracing::Level::TRACE => Level::Trace,
+            tracing::Level::DEBUG => Level::Debug,
+            tracing::Level::INFO => Level::Info,
+            tracing::Level::WARN => Level::Warn,
+            tracing::Level::ERROR => Level::Err,
+        }
+    }
+}
+
+/// A line of the log, without indentation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogLine {
+    /// The time at which the line was logged.
+    pub at: DateTime<Local>,
+    /// The level of the line.
+    pub level: Level,
+    /// The whole line: `2026/11/20 17:47:07 [INFO] serf: text`
+    pub text: Arc<str>,
+}
+
+impl LogLine {
+    /// Creates a line with the current time. Control characters are escaped, because names, tags and payloads come from
+    /// other members.
+    pub fn new(level: Level, target: &str, text: &str) -> LogLine {
+        let at = Local::now();
+        let text = printable::entry(text);
+        // Some texts end with a line break, which does not belong to the line.
+        let text = text.strip_suffix('\n').unwrap_or(&text);
+        let text = with_time(at, |time| {
+            format!("{time} [{}] {target}: {text}", level.as_str()).into()
+        });
+        LogLine { at, level, text }
+    }
+
+    /// A line without text. It writes nothing, but wakes the thread of an output.
+    pub fn empty() -> LogLine {
+        LogLine {
+            at: Local::now(),
+            level: Level::Info,
+            text: Arc::default(),
+        }
+    }
+
+    /// The text without time and level, because the system's log adds its own.
+    pub fn message(&self) -> &str {
+        self.text.split_once("] ").map_or(&*self.text, |(_, text)| text)
+    }
+}
+
+/// Passes the formatted time to `make`. The time is formatted only once a second, because there may be thousands of
+/// lines.
+fn with_time<T>(at: DateTime<Local>, make: impl FnOnce(&str) -> T) -> T {
+    thread_local! {
+        static LAST: RefCell<Option<(NaiveDateTime, String)>> = const { RefCell::new(None) };
+    }
+    let second = at.naive_local().with_nanosecond(0);
+    LAST.with_borrow_mut(|last| {
+        let known = last.take().filter(|(of, _)| Some(*of) == second);
+        let text = known.map_or_else(|| at.format(TIME).to_string(), |(_, text)| text);
+        let made = make(&text);
+        *last = second.map(|second| (second, text));
+        made
+    })
+}
+
+/// An output besides the console.
+pub type Sink = Carrier<LogLine>;
+
+/// Starts a thread that passes lines to `deliver`. This output also gets the lines from before the start has succeeded.
+pub fn sink(deliver: impl FnMut(LogLine) + Send + 'static) -> Result<Sink, Problem> {
+    Carrier::start("system-log", RECORDS_MAX, |_| 1, deliver).map_err(|error| go::os_error(&error).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::{Duration, TimeZone};
+
+    use super::*;
+
+    #[test]
+    fn each_line_has_the_time_of_its_own_second() {
+        let at = Local.timestamp_opt(1_795_000_000, 0).single().expect("a time");
+        for millis in [0, 999, 1000, 1001, 61_000, 0] {
+            let at = at + Duration::milliseconds(millis);
+            let expected = at.format(TIME).to_string();
+            assert_eq!(with_time(at, str::to_owned), expected, "after {millis} ms");
+        }
+    }
+}

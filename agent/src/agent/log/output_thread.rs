@@ -1,0 +1,120 @@
+//! Threads for outputs that may block, such as a pipe whose reader sleeps, a stopped terminal, or a log
+//! daemon that hangs. The agent's own thread, which handles gossip, never waits for an output.
+
+use std::io;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use fyrd_runtime::queue;
+
+/// Passes items to a thread, in order. If too many items are waiting, further items are dropped. A notice
+/// with their number follows once there is room again.
+#[derive(Debug)]
+pub struct Carrier<T> {
+    /// The queue for the thread; `None` after the end.
+    items: Option<queue::Sender<T>>,
+    /// Closed once the thread has processed all items.
+    done: mpsc::Receiver<()>,
+}
+
+impl<T: Send + 'static> Carrier<T> {
+    /// Starts a thread that calls `carry` for each item. Items with a total weight of up to `capacity` wait for it.
+    /// Fails if the system cannot start a thread.
+    pub fn start(
+        name: &str,
+        capacity: usize,
+        weigh: fn(&T) -> usize,
+        mut carry: impl FnMut(T) + Send + 'static,
+    ) -> io::Result<Carrier<T>> {
+        let (items, mut waiting) = queue::weighed(capacity, weigh);
+        let (ended, done) = mpsc::channel();
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            while let Some(item) = waiting.blocking_recv() {
+                carry(item);
+            }
+            drop::<mpsc::Sender<()>>(ended);
+        })?;
+        let items = Some(items);
+        Ok(Carrier { items, done })
+    }
+
+    /// Queues an item. If items were dropped before, `notice` creates an item with their number, which is queued first.
+    pub fn give(&self, item: T, notice: impl FnOnce(u64) -> T) {
+        let Some(items) = &self.items else { return };
+        let lost = items.take_lost();
+        if lost > 0 && items.offer(notice(lost)) == queue::Offered::Lost {
+            // The notice was dropped too, and must not be counted as a lost item.
+            items.take_lost();
+            items.add_lost(lost);
+        }
+        items.offer(item);
+    }
+
+    /// Stops accepting items. Waits until all are processed, but not longer than `patience`.
+    pub fn finish(&mut self, patience: Duration) {
+        self.items = None;
+        let _ = self.done.recv_timeout(patience);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+    use std::time::Instant;
+
+    use super::*;
+
+    const CAPACITY: usize = 64 * 1024;
+
+    #[test]
+    fn a_stalled_output_loses_lines_and_does_not_block_the_caller() {
+        let (go, wait) = mpsc::channel::<()>();
+        let carried = Arc::new(Mutex::new(Vec::new()));
+        let output = Arc::clone(&carried);
+        let carry = move |line| {
+            let _ = wait.recv();
+            output.lock().unwrap().push(line);
+        };
+        let mut carrier = Carrier::start("test", CAPACITY, String::len, carry).unwrap();
+        let notice = |lost| format!("{lost} were lost");
+        let line = "x".repeat(1024);
+        // The capacity, the lines that the thread may have taken meanwhile, and a hundred more.
+        let given = 2 * CAPACITY / line.len() + 100;
+        for _ in 0..given {
+            carrier.give(line.clone(), notice);
+        }
+        assert!(carried.lock().unwrap().is_empty());
+        drop(go);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while carrier.items.as_ref().unwrap().waiting() > 0 {
+            assert!(Instant::now() < deadline);
+            std::thread::yield_now();
+        }
+        carrier.give("the end".to_owned(), notice);
+        carrier.finish(Duration::from_secs(60));
+        let carried = carried.lock().unwrap();
+        assert_eq!(carried.last().unwrap(), "the end");
+        let (shown, others): (Vec<_>, Vec<_>) = carried.iter().partition(|it| **it == line);
+        // The last notice comes before the end. Earlier ones follow if the thread has made room in between.
+        let notices = &others[..others.len() - 1];
+        assert!(!notices.is_empty());
+        let number = |notice: &&String| notice.split(' ').next().unwrap().parse::<usize>().unwrap();
+        let lost: usize = notices.iter().map(number).sum();
+        assert_eq!(shown.len() + lost, given);
+        assert!(lost >= 100, "{lost}");
+    }
+
+    #[test]
+    fn the_agent_ends_although_an_output_is_stalled() {
+        let (go, wait) = mpsc::channel::<()>();
+        let carry = move |_| {
+            let _ = wait.recv();
+        };
+        let mut carrier = Carrier::start("test", CAPACITY, String::len, carry).unwrap();
+        carrier.give("a line".to_owned(), |_| String::new());
+        let before = Instant::now();
+        carrier.finish(Duration::from_millis(20));
+        assert!(before.elapsed() < Duration::from_secs(10));
+        drop(go);
+    }
+}

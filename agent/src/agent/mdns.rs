@@ -1,0 +1,417 @@
+//! Finds other members on the same network by multicast DNS (mDNS, RFC 6762, with RFC 6763 records). The protocol is
+//! Serf's, so agents of Fyrd and Serf find each other (docs/serf-reference.md#mdns-discovery).
+//!
+//! At its start and every minute, an agent sends a query. It reports the answers to its node, which joins unknown
+//! members. Queries from other agents arrive at a socket in the multicast group. The answer goes only to the agent that
+//! asks.
+
+mod records;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::rc::Rc;
+use std::time::Duration;
+
+use rand::TryRng;
+use rand::rngs::SysRng;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, error};
+
+use super::Agent;
+use crate::go;
+use fyrd_core::node::Input;
+use fyrd_runtime::problem::Problem;
+use records::{PACKET_MAX, Reply, Round, Service};
+
+const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
+const PORT: u16 = 5353;
+
+/// The interval between questions.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Half of the pause after the first question, if that question could not be sent.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+
+/// The time to wait for answers to a question.
+const LISTEN_TIME: Duration = Duration::from_secs(1);
+
+/// The pause after an error of a socket.
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
+
+/// The maximum number of answers that wait to be processed.
+const REPLIES_MAX: usize = 64;
+
+/// The maximum number of answers that the agent sends in a second. Honest agents do not cause more.
+const ANSWERS_PER_SECOND: u32 = 200;
+
+/// The maximum number of links for IPv6.
+const LINKS_MAX: usize = 32;
+
+/// The options of the discovery.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The only interface to use; `None` for all interfaces.
+    pub interface: Option<String>,
+    /// True to use IPv4.
+    pub ipv4: bool,
+    /// True to use IPv6.
+    pub ipv6: bool,
+}
+
+impl Settings {
+    /// Fails if the discovery could not start on any host with these settings.
+    pub fn check(&self) -> Result<(), Problem> {
+        if !self.ipv4 && !self.ipv6 {
+            return Err("mDNS needs IPv4 or IPv6, and both are disabled".into());
+        }
+        Service::new(&self.cluster, "", "", Ipv4Addr::UNSPECIFIED.into(), 0).map(drop)
+    }
+}
+
+/// A discovery with open sockets.
+#[derive(Debug)]
+pub struct Discovery {
+    settings: Settings,
+    service: Rc<Service>,
+    /// Sockets in the multicast group, which receive questions.
+    group: Vec<UdpSocket>,
+    /// Sockets that send questions, with their destinations.
+    askers: Vec<(UdpSocket, Vec<SocketAddr>)>,
+}
+
+impl Discovery {
+    /// Opens the sockets. `addr` is the node's address for other members.
+    pub fn open(settings: &Settings, node: &str, addr: SocketAddr) -> Result<Discovery, Problem> {
+        let host = gethostname::gethostname().to_string_lossy().into_owned();
+        let service = Service::new(&settings.cluster, node, &host, addr.ip(), addr.port())?;
+        let links = Links::find(settings.interface.as_deref())?;
+        let mut discovery = Discovery {
+            settings: settings.clone(),
+            service: Rc::new(service),
+            group: Vec::new(),
+            askers: Vec::new(),
+        };
+        let mut reasons = Vec::new();
+        for (wanted, open) in [
+            (settings.ipv4, Links::open_v4 as fn(&Links) -> io::Result<_>),
+            (settings.ipv6, Links::open_v6),
+        ] {
+            match wanted.then(|| open(&links)) {
+                None => {}
+                Some(Ok((group, asker, targets))) => {
+                    discovery.group.push(group);
+                    discovery.askers.push((asker, targets));
+                }
+                Some(Err(error)) => reasons.push(go::os_error(&error)),
+            }
+        }
+        for reason in &reasons {
+            debug!(target: "agent.mdns", "one address family is unavailable: {reason}");
+        }
+        if discovery.group.is_empty() {
+            let reasons = if reasons.is_empty() {
+                "both IPv4 and IPv6 are disabled".to_string()
+            } else {
+                reasons.join("; ")
+            };
+            return Err(format!("No multicast listeners could be started: {reasons}").into());
+        }
+        Ok(discovery)
+    }
+
+    /// Like [`Discovery::open`]. If the host has no address yet, the sockets are opened once it has one.
+    pub(super) fn open_or_wait(
+        settings: &Settings,
+        node: &str,
+        addr: SocketAddr,
+    ) -> Result<Discovery, Problem> {
+        match Discovery::open(settings, node, addr) {
+            Err(_) if addr.ip().is_unspecified() => Ok(Discovery {
+                settings: settings.clone(),
+                service: Rc::new(Service::new(&settings.cluster, "", "", addr.ip(), 0)?),
+                group: Vec::new(),
+                askers: Vec::new(),
+            }),
+            opened => opened,
+        }
+    }
+
+    /// Answers questions, asks for other members and joins them. Runs until the agent ends.
+    pub(super) async fn run(self, agent: Agent) {
+        let (settings, mut address) = (self.settings.clone(), agent.0.driver.watch_address());
+        let mut discovery = Some(self).filter(|discovery| !discovery.group.is_empty());
+        loop {
+            let serve = async {
+                match discovery.take() {
+                    Some(discovery) => discovery.serve(&agent).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = serve => return,
+                changed = address.changed() => if changed.is_err() { return },
+            }
+            // The new address may be on a link whose multicast group the old sockets have not joined.
+            let opened = Discovery::open(&settings, &agent.0.name, address.borrow().local);
+            discovery = opened
+                .inspect_err(
+                    |problem| error!(target: "agent.mdns", "Error restarting mDNS listener: {problem}"),
+                )
+                .ok();
+        }
+    }
+
+    async fn serve(self, agent: &Agent) {
+        let mut listeners = JoinSet::new();
+        let (replies, mut heard) = mpsc::channel(REPLIES_MAX);
+        let mut askers = Vec::new();
+        for (socket, targets) in self.askers {
+            let socket = Rc::new(socket);
+            listeners.spawn_local(listen(
+                Rc::clone(&socket),
+                Rc::clone(&self.service),
+                replies.clone(),
+            ));
+            askers.push((socket, targets));
+        }
+        for socket in self.group {
+            listeners.spawn_local(listen(Rc::new(socket), Rc::clone(&self.service), replies.clone()));
+        }
+        let mut pause = FIRST_PAUSE;
+        loop {
+            let begin = Instant::now();
+            let asked = poll(&self.service, &askers, &mut heard, agent).await;
+            // After a failure, the pause is shorter than a minute, because the host's network may still be starting.
+            pause = if asked {
+                POLL_INTERVAL
+            } else {
+                (2 * pause).min(POLL_INTERVAL)
+            };
+            sleep_until(begin + pause).await;
+        }
+    }
+}
+
+/// Sends the question, collects answers, and passes the found members to the node. Returns false if the question could
+/// not be sent.
+async fn poll(
+    service: &Service,
+    askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)],
+    heard: &mut mpsc::Receiver<Reply>,
+    agent: &Agent,
+) -> bool {
+    // The ID does not matter, because answers are recognised by their content.
+    let id = SysRng.try_next_u32().unwrap_or_default() as u16;
+    let Some(query) = service.query(id) else {
+        return false;
+    };
+    let asked = send_all(askers, &query).await;
+    let end = Instant::now() + LISTEN_TIME;
+    let mut round = Round::default();
+    loop {
+        tokio::select! {
+            Some(reply) = heard.recv() => {
+                let (found, questions) = round.learn(reply);
+                let found = found.into_iter().map(|addr| agent.0.seeker.home.enter(addr)).collect();
+                // An error means that the node has ended.
+                let _ = agent.0.driver.tell(Input::Discovered(found)).await;
+                for question in questions {
+                    let _ = send_all(askers, &question).await;
+                }
+            }
+            () = sleep_until(end) => return asked,
+        }
+    }
+}
+
+/// Sends a question to all destinations. Returns false if none of them could be reached. Often one address family has
+/// no route, so that is not logged.
+async fn send_all(askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)], packet: &[u8]) -> bool {
+    let (mut sent, mut reasons) = (0, Vec::new());
+    for (socket, targets) in askers {
+        for target in targets {
+            match socket.send_to(packet, target).await {
+                Ok(_) => sent += 1,
+                Err(error) => reasons.push(format!("write udp {target}: {}", go::os_error(&error))),
+            }
+        }
+    }
+    let reasons = reasons.join("; ");
+    if sent == 0 {
+        error!(target: "agent.mdns", "Failed to poll for new hosts: {reasons}");
+    } else if !reasons.is_empty() {
+        debug!(target: "agent.mdns", "Failed to poll for new hosts: {reasons}");
+    }
+    sent > 0
+}
+
+/// Answers questions and passes on answers. Runs until the discovery ends.
+async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Sender<Reply>) {
+    let mut packet = vec![0; PACKET_MAX];
+    let (mut second, mut answered) = (Instant::now(), 0);
+    while !replies.is_closed() {
+        let (len, from) = match socket.recv_from(&mut packet).await {
+            Ok(received) => received,
+            Err(error) => {
+                debug!(target: "agent.mdns", "failed to receive: {}", go::os_error(&error));
+                sleep(ERROR_PAUSE).await;
+                continue;
+            }
+        };
+        let packet = packet.get(..len).unwrap_or_default();
+        if let Some(answer) = service.answer(packet) {
+            if second.elapsed() >= Duration::from_secs(1) {
+                (second, answered) = (Instant::now(), 0);
+            }
+            answered += 1;
+            if answered <= ANSWERS_PER_SECOND {
+                // If the answer is lost, the other agent asks again in a minute.
+                let _ = socket.try_send_to(&answer, from);
+            }
+        } else if let Some(reply) = service.read_reply(from, packet) {
+            // If there is no room, the same answer comes again in a minute.
+            let _ = replies.try_send(reply);
+        }
+    }
+}
+
+/// The network links of this host that multicast uses.
+struct Links {
+    /// The address of the only link to use for IPv4; `None` for the default link.
+    v4: Option<Ipv4Addr>,
+    /// True if that link has IPv4.
+    has_v4: bool,
+    /// The links to use for IPv6.
+    v6: Vec<u32>,
+}
+
+/// The sockets of one address family: a socket in the multicast group, a socket for questions, and the destinations of
+/// the questions.
+type Opened = (UdpSocket, UdpSocket, Vec<SocketAddr>);
+
+impl Links {
+    fn find(interface: Option<&str>) -> Result<Links, Problem> {
+        let all = if_addrs::get_if_addrs().map_err(|e| go::os_error(&e))?;
+        let mut links = Links {
+            v4: None,
+            has_v4: interface.is_none(),
+            v6: Vec::new(),
+        };
+        for one in all
+            .iter()
+            .filter(|one| interface.is_none_or(|name| one.name == name))
+        {
+            match (one.ip(), one.index) {
+                (IpAddr::V4(ip), _) if interface.is_some() => {
+                    links.v4.get_or_insert(ip);
+                    links.has_v4 = true;
+                }
+                (IpAddr::V6(ip), Some(index))
+                    if (ip.is_unicast_link_local() || interface.is_some())
+                        && !links.v6.contains(&index)
+                        && links.v6.len() < LINKS_MAX =>
+                {
+                    links.v6.push(index);
+                }
+                _ => {}
+            }
+        }
+        Ok(links)
+    }
+
+    fn open_v4(&self) -> io::Result<Opened> {
+        if !self.has_v4 {
+            return Err(io::Error::other("the interface has no IPv4 address"));
+        }
+        let group = shared_socket(Domain::IPV4)?;
+        // A socket that is bound to the group's address receives only the group's packets. Windows does not allow such
+        // an address.
+        let bind = if cfg!(windows) {
+            Ipv4Addr::UNSPECIFIED
+        } else {
+            GROUP_V4
+        };
+        group.bind(&SocketAddr::from((bind, PORT)).into())?;
+        // By default, Linux passes a group's packets to all its sockets, regardless of their link.
+        #[cfg(target_os = "linux")]
+        group.set_multicast_all_v4(self.v4.is_none())?;
+        group.join_multicast_v4(&GROUP_V4, &self.v4.unwrap_or(Ipv4Addr::UNSPECIFIED))?;
+        let asker = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
+        if let Some(ip) = &self.v4 {
+            asker.set_multicast_if_v4(ip)?;
+        }
+        asker.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
+        let targets = vec![SocketAddr::from((GROUP_V4, PORT))];
+        Ok((into_tokio(group)?, into_tokio(asker)?, targets))
+    }
+
+    fn open_v6(&self) -> io::Result<Opened> {
+        let group = shared_socket(Domain::IPV6)?;
+        group.set_only_v6(true)?;
+        group.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
+        #[cfg(target_os = "linux")]
+        group.set_multicast_all_v6(false)?;
+        let mut targets = Vec::new();
+        let mut last = io::Error::other("no interface has an IPv6 link-local address");
+        for index in &self.v6 {
+            match group.join_multicast_v6(&GROUP_V6, *index) {
+                Ok(()) => targets.push(SocketAddrV6::new(GROUP_V6, PORT, 0, *index).into()),
+                Err(error) => last = error,
+            }
+        }
+        if targets.is_empty() {
+            return Err(last);
+        }
+        let asker = Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
+        asker.set_only_v6(true)?;
+        asker.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)).into())?;
+        Ok((into_tokio(group)?, into_tokio(asker)?, targets))
+    }
+}
+
+/// Creates a socket for the group's port. All mDNS programs of a host share this port.
+fn shared_socket(domain: Domain) -> io::Result<Socket> {
+    let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
+    socket.set_reuse_address(true)?;
+    #[cfg(unix)]
+    socket.set_reuse_port(true)?;
+    Ok(socket)
+}
+
+fn into_tokio(socket: Socket) -> io::Result<UdpSocket> {
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn without_any_family_there_is_no_discovery() {
+        let mut settings = Settings {
+            cluster: "c".to_string(),
+            interface: None,
+            ipv4: false,
+            ipv6: false,
+        };
+        let addr = "10.0.0.1:7946".parse().unwrap();
+        assert_eq!(
+            Discovery::open(&settings, "n", addr).unwrap_err().to_string(),
+            "No multicast listeners could be started: both IPv4 and IPv6 are disabled"
+        );
+        settings.ipv4 = true;
+        settings.interface = Some("nosuch".to_string());
+        assert_eq!(
+            Discovery::open(&settings, "n", addr).unwrap_err().to_string(),
+            "No multicast listeners could be started: the interface has no IPv4 address"
+        );
+    }
+}

@@ -1,0 +1,195 @@
+//! The agent: configuration, start, reload, shutdown, logging, signals.
+//!
+//! [`config`] reads the options, [`setup`] checks them, and [`run`] runs the agent until it exits. RPC clients reach
+//! the agent through [`Agent`].
+
+mod backend;
+mod boot;
+mod checking;
+mod cleanup;
+pub mod config;
+mod descriptors;
+mod dns_port;
+mod event_loop;
+mod host_keys;
+mod http_port;
+pub mod log;
+pub mod mdns;
+mod orders;
+mod own_address;
+mod partial_view;
+mod ping;
+mod profile_check;
+mod reload;
+mod rotation;
+mod seeds;
+pub mod service_manager;
+pub mod setup;
+mod shutdown;
+pub mod signals;
+mod silence;
+mod source;
+mod startup;
+mod stats;
+mod survey;
+mod tags;
+pub mod telemetry;
+mod this_run;
+pub mod validate;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tracing::{error, info};
+
+pub use startup::{run, run_on};
+pub(crate) use stats::uptime;
+pub use survey::read_report;
+
+use crate::agent::log::console::Console;
+use crate::checks::Checks;
+use crate::events::handlers::Handlers;
+use crate::events::hub::Hub;
+use crate::rpc::server::Limits;
+use crate::secret::Secret;
+use fyrd_core::serf::{Answer, Command, QueryParams};
+use fyrd_runtime::driver::{CommandError, Handle, QueryAnswers, Stopped};
+use fyrd_runtime::hosts::Hosts;
+use fyrd_runtime::members::ready::is_drained;
+use fyrd_runtime::members::sites::Sites;
+use fyrd_runtime::problem::Problem;
+
+use fyrd_runtime::seeds::Seeker;
+use fyrd_runtime::snapshot::Watch;
+
+/// The error for requests to an agent that is about to end.
+const STOPPED: &str = "Serf is shutting down";
+
+/// A running agent. Clones refer to the same agent.
+#[derive(Clone, Debug)]
+pub struct Agent(Rc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    driver: Handle,
+    /// Publishes events to the subscribers of streams.
+    hub: Rc<Hub>,
+    /// Gives monitors access to the log.
+    console: Console,
+    handlers: Rc<Handlers>,
+    checks: Checks,
+    telemetry: telemetry::Metrics,
+    name: String,
+    rpc_auth: Secret,
+    /// The token for the agent's own event handlers, if there is a socket for orders.
+    handlers_token: Option<Secret>,
+    /// A warning if strangers have rights at the RPC port.
+    rpc_warning: Option<String>,
+    this_run: this_run::ThisRun,
+    places: Places,
+    templates: crate::templates::Keeper,
+    rpc_limits: Limits,
+    tags: tags::OwnTags,
+    encrypted: bool,
+    /// The keys of hosts; `None` without encryption, and if this host has no key pair.
+    hosts: Option<Arc<Hosts>>,
+    /// The number of ports that this gateway has for guests. 0 if this host is no gateway.
+    guest_ports: usize,
+    /// The cluster's label; empty if it has none.
+    label: String,
+    seeker: Seeker,
+    /// True once the agent has left the cluster.
+    left: Cell<bool>,
+    /// The state of the snapshot, if there is one.
+    snapshot: Option<Watch>,
+    /// The tag that names the site of a host, if there is one.
+    site_tag: Option<String>,
+    silent_sites: silence::SilentSites,
+    /// The fingerprint of the options in force.
+    configuration: Cell<u32>,
+    /// True if the configuration takes this host out of service at each start.
+    starts_drained: Cell<bool>,
+}
+
+/// The addresses at which the agent can be reached.
+#[derive(Debug)]
+struct Places {
+    /// The address for RPC clients, as configured.
+    rpc: String,
+    /// The address for HTTP clients, as configured; empty if HTTP is off.
+    http: String,
+    /// The address for DNS clients, as configured; empty if DNS is off.
+    dns: String,
+}
+
+impl Shared {
+    /// The state and statistics of each template, by its output file.
+    fn template_figures(&self) -> Vec<(String, crate::http::TemplateFigures)> {
+        let reports = self.templates.reports().into_iter();
+        reports
+            .map(|(name, report)| {
+                let figures = crate::http::TemplateFigures {
+                    is_current: report.trouble.is_none(),
+                    failed: report.failed,
+                    since: report.since,
+                    reason: report.reason,
+                    written: report.written,
+                    failures: report.failures,
+                };
+                (name, figures)
+            })
+            .collect()
+    }
+}
+
+impl Agent {
+    /// Updates the values that the agent derives from its options. Call this when the options in force have changed.
+    fn note_configuration(&self, options: &config::options::Options) {
+        self.0.configuration.set(config::fingerprint::of(options));
+        self.0.starts_drained.set(is_drained(&options.tags));
+    }
+
+    /// Leaves the cluster. Returns when the node has left.
+    pub async fn leave_cluster(&self) -> Result<(), Problem> {
+        info!(target: "agent", "requesting graceful leave from Serf");
+        let result = self.command(Command::Leave).await;
+        match &result {
+            Ok(()) => self.0.left.set(true),
+            Err(reason) => error!(target: "agent", "failed to leave: {reason}"),
+        }
+        result
+    }
+
+    /// True if this agent has left the cluster.
+    pub fn has_left(&self) -> bool {
+        self.0.left.get()
+    }
+
+    /// The sites. `None` if no tag names them, or if the node has ended.
+    async fn sites(&self) -> Option<Sites> {
+        let tag = self.0.site_tag.clone()?;
+        self.0.driver.read(move |node| Sites::of(node, &tag)).await.ok()
+    }
+
+    async fn ask(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
+        let asked = self.0.driver.query(params).await;
+        asked.map_err(|error| match error {
+            CommandError::Refused(reason) => reason.into(),
+            CommandError::Stopped(_) => STOPPED.into(),
+        })
+    }
+
+    async fn command(&self, command: Command) -> Result<(), Problem> {
+        done(self.0.driver.command(command).await)
+    }
+}
+
+/// Converts the answer to a command that returns no data.
+fn done(answer: Result<Answer, Stopped>) -> Result<(), Problem> {
+    match answer {
+        Ok(Answer::Failed(reason)) => Err(reason.into()),
+        Ok(_) => Ok(()),
+        Err(Stopped) => Err(STOPPED.into()),
+    }
+}

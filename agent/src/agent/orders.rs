@@ -1,0 +1,103 @@
+//! Decides who may control the agent over RPC.
+
+use crate::agent::config::options::Options;
+use crate::rpc::dial::{SYSTEM_ORDERS_SOCKET, UNIX_PREFIX};
+use crate::secret::Secret;
+use fyrd_keys::Key;
+use fyrd_runtime::address;
+use fyrd_runtime::problem::Problem;
+
+/// The path of the socket for orders, if there is one. There is none if `rpc_addr` names the same file, which only its
+/// owner can use.
+pub(super) fn socket(options: &Options) -> Option<String> {
+    let path = |text: &str| text.strip_prefix(UNIX_PREFIX).unwrap_or(text).to_owned();
+    let socket = path(&options.rpc_socket);
+    (!socket.is_empty() && socket != path(&options.rpc_addr)).then_some(socket)
+}
+
+/// Creates a token for event handlers. They need it because they may run programs for Serf, which only know TCP.
+pub(super) fn make_token() -> Result<Secret, Problem> {
+    let token = Key::random().map_err(|error| format!("Error reading random data: {error}"))?;
+    Ok(Secret::new(token.to_text().to_string()))
+}
+
+/// A warning if strangers have rights at the RPC port. `is_encrypted` is true if the agent has keys, because RPC
+/// clients can list them.
+pub(super) fn warning(
+    rpc_addr: &str,
+    socket: Option<&str>,
+    has_token: bool,
+    is_encrypted: bool,
+) -> Option<String> {
+    let addr = address::parse(rpc_addr, None).ok().filter(|_| !has_token)?;
+    match (addr.ip().is_loopback(), socket) {
+        (false, None) => Some(format!(
+            "Anyone who can reach {rpc_addr} can control this agent and the cluster: set rpc_auth to require a token"
+        )),
+        (false, Some(_)) => Some(format!(
+            "Anyone who can reach {rpc_addr} can read members, tags and statistics: set rpc_auth to require a token"
+        )),
+        (true, None) if is_encrypted => Some(if cfg!(unix) {
+            format!(
+                "Any user on this host can read the encryption key and control the cluster: set \"rpc_socket\": \
+                 \"{SYSTEM_ORDERS_SOCKET}\" in the configuration to restrict this to root and the agent's group"
+            )
+        } else {
+            "Any user on this host can read the encryption key and control the cluster: set rpc_auth in 00-rpc.json \
+             in the service's directory, where commands run by administrators will find it"
+                .to_owned()
+        }),
+        (true, _) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socket_that_rpc_addr_names_is_no_second_one() {
+        let socket = |rpc_addr: &str, rpc_socket: &str| {
+            socket(&Options {
+                rpc_addr: rpc_addr.to_owned(),
+                rpc_socket: rpc_socket.to_owned(),
+                ..Options::default()
+            })
+        };
+        assert_eq!(socket("127.0.0.1:7373", ""), None);
+        assert_eq!(socket("127.0.0.1:7373", "/a"), Some("/a".to_owned()));
+        assert_eq!(socket("127.0.0.1:7373", "unix:/a"), Some("/a".to_owned()));
+        assert_eq!(socket("unix:/a", "/a"), None);
+        assert_eq!(socket("unix:/a", "/b"), Some("/b".to_owned()));
+    }
+
+    #[test]
+    fn strangers_with_rights_are_named() {
+        let warning = |addr: &str, socket: Option<&str>, has_token, is_encrypted| {
+            let warning = warning(addr, socket, has_token, is_encrypted).unwrap_or_default();
+            warning.split(':').next().unwrap_or_default().to_owned()
+        };
+        let local = "127.0.0.1:7373";
+        let key = "Any user on this host can read the encryption key and control the cluster";
+        assert_eq!(warning(local, None, false, true), key);
+        assert_eq!(warning(local, None, false, false), "");
+        assert_eq!(warning(local, None, true, true), "");
+        assert_eq!(warning(local, Some("/a"), false, true), "");
+        assert_eq!(warning("unix:/a", None, false, true), "");
+        assert_eq!(warning("10.0.0.1:7373", Some("/a"), true, true), "");
+        assert_eq!(
+            warning("10.0.0.1:7373", None, false, true),
+            "Anyone who can reach 10.0.0.1"
+        );
+        assert_ne!(
+            super::warning("10.0.0.1:7373", None, false, true),
+            super::warning("10.0.0.1:7373", Some("/a"), false, true)
+        );
+    }
+
+    #[test]
+    fn each_token_is_new() {
+        let (one, other) = (make_token().unwrap(), make_token().unwrap());
+        assert!(one != other && one.expose().len() > 40);
+    }
+}

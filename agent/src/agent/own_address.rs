@@ -1,0 +1,71 @@
+//! Chooses the agent's first address, and lets an agent without one wait.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tracing::warn;
+
+use super::config::options::NO_GATEWAY;
+use super::setup::{self, Setup};
+use fyrd_runtime::address::local::Scope;
+use fyrd_runtime::driver::Patience;
+use fyrd_runtime::problem::Problem;
+
+/// The interval at which a waiting agent looks for an address before its first join.
+const POLL: Duration = Duration::from_millis(250);
+
+/// Sets the address that the node announces first. `remembers` is true if the snapshot has members. Returns the address
+/// to bind to.
+pub(super) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, Problem> {
+    let has_gateway = setup.via.as_deref().is_some_and(|via| via != NO_GATEWAY);
+    let patience = if has_gateway || remembers || !setup.retry_join.is_empty() {
+        Patience::Waits
+    } else if setup.start_join.is_empty() {
+        Patience::None
+    } else {
+        Patience::Seeds
+    };
+    let interface = setup.interface.as_deref();
+    if let Some(name) = interface.filter(|_| patience != Patience::Waits && setup.bind.ip().is_unspecified())
+    {
+        (setup.bind, _) = setup::address_on(setup.bind, name)?;
+    }
+    setup
+        .driver
+        .follow((setup.bind, interface), setup.advertise, patience)
+}
+
+/// An agent that has started before its host has an address.
+pub(super) struct Offline(Scope, SocketAddr);
+
+impl Offline {
+    /// `None` if the host has an address. Otherwise the seeds of `-join` become seeds of `-retry-join`, because the first
+    /// attempt must not end the agent.
+    pub fn detect(setup: &mut Setup) -> Option<Offline> {
+        let offline = Offline(setup.driver.scope.clone()?, setup.bind);
+        if !offline.lasts() {
+            return None;
+        }
+        match &offline.0 {
+            Scope::Interface(name) => {
+                warn!(target: "agent", "The interface '{name}' has no address yet; waiting for one")
+            }
+            _ => {
+                warn!(target: "agent", "This host has no IP address yet; waiting for one (or set -bind or -advertise)")
+            }
+        }
+        setup.retry_join.append(&mut setup.start_join);
+        Some(offline)
+    }
+
+    fn lasts(&self) -> bool {
+        self.0.list(self.1.ip(), None).is_ok_and(|list| list.is_empty())
+    }
+
+    /// Waits for an address, so that no attempt to join is used up before.
+    pub async fn wait(self) {
+        while self.lasts() {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Runs the diagnostic pings of `fyrd ping`.
+
+mod verdict;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::STOPPED;
+use crate::rpc::types::{PingRequest, PingResult};
+use fyrd_core::endpoint::{PingError, PingReport, PingTarget, Route, TcpResult};
+use fyrd_core::node::Node;
+use fyrd_core::serf::MemberStatus;
+use fyrd_runtime::driver::Handle;
+use fyrd_runtime::problem::Problem;
+
+/// The number of members that `-all` pings at the same time. Each takes a TCP connection.
+const AT_ONCE: usize = 64;
+
+pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<PingResult>, Problem> {
+    let targets = if request.all {
+        driver.read(live_peers).await.map_err(|_| STOPPED)?
+    } else if request.address.is_empty() {
+        vec![PingTarget::Member(request.node)]
+    } else {
+        let address: Result<SocketAddr, _> = request.address.parse();
+        vec![PingTarget::Address(
+            address.map_err(|_| "Address must be an IP address with a port")?,
+        )]
+    };
+    let (mut targets, mut running, mut results) = (targets.into_iter(), JoinSet::new(), Vec::new());
+    loop {
+        for target in targets.by_ref().take(AT_ONCE - running.len()) {
+            let driver = driver.clone();
+            running.spawn_local(async move { driver.ping(target).await });
+        }
+        match running.join_next().await {
+            Some(Ok(Ok(Ok(report)))) => results.push(result(&report)),
+            // The member was reaped meanwhile.
+            Some(Ok(Ok(Err(PingError::UnknownMember(_))))) if request.all => {}
+            Some(Ok(Ok(Err(error)))) => return Err(error.to_string().into()),
+            Some(_) => return Err(STOPPED.into()),
+            None => break,
+        }
+    }
+    results.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(results)
+}
+
+fn live_peers(node: &Node) -> Vec<PingTarget> {
+    let members = node.members().into_iter();
+    let peers =
+        members.filter(|member| member.status == MemberStatus::Alive && *member.name != *node.local_name());
+    peers
+        .map(|member| PingTarget::Member(member.name.to_string()))
+        .collect()
+}
+
+fn result(report: &PingReport) -> PingResult {
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let (path, gateway) = match &report.route {
+        Route::Inside => ("inside", None),
+        Route::Gateway(name) => ("gateway", name.as_deref()),
+        _ => ("direct", None),
+    };
+    let tcp = match report.tcp {
+        TcpResult::Answered(time) => Some(micros(time)),
+        _ => None,
+    };
+    let seen = verdict::Seen {
+        udp: report.udp.is_some(),
+        full_udp: report.full_udp.is_some(),
+        tcp: report.tcp,
+        is_relayed: report.through.is_some(),
+    };
+    let faults = verdict::faults(&seen);
+    PingResult {
+        address: report.to.to_string(),
+        encrypted: report.is_encrypted,
+        full_size: report.full_size as u64,
+        full_udp: report.full_udp.map(micros),
+        gateway: gateway.unwrap_or_default().to_owned(),
+        labelled: report.has_label,
+        name: report.name.as_deref().unwrap_or_default().to_owned(),
+        path: path.to_owned(),
+        problems: faults.into_iter().map(|fault| fault.explain(report)).collect(),
+        tcp,
+        through: report.through.as_deref().unwrap_or_default().to_owned(),
+        tunnelled: report.is_tunnelled,
+        udp: report.udp.map(micros),
+    }
+}

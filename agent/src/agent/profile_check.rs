@@ -1,0 +1,111 @@
+//! Warns if this agent has joined a cluster that runs another timing profile.
+//!
+//! Mixed profiles work together, but a `lan` member of a `wan` cluster suspects distant members that are healthy. The
+//! agent asks the first few members that it meets for their reports, directly and once, so the cost does not depend on
+//! the size of the cluster. Serf and older releases do not report their timing, and cause no warning.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::Agent;
+use fyrd_core::serf::{Member, QueryUpdateKind};
+use fyrd_core::swim::profile::Profile;
+use fyrd_core::wire::ext::Request;
+use fyrd_runtime::members::probe_timing::ProbeTiming;
+
+/// The number of members that are asked for their profile after a start. More than one, because some may run Serf.
+const PROFILES_ASKED: usize = 3;
+
+/// The delay before a member is asked. It only answers once gossip has told it about this agent.
+const DELAY: Duration = Duration::from_secs(3);
+
+/// The state of the check, which runs once after each start.
+#[derive(Debug, Default)]
+pub(super) struct ProfileCheck {
+    asked: usize,
+    has_warned: Rc<Cell<bool>>,
+}
+
+impl ProfileCheck {
+    /// Takes note of members that have joined. Call this within a `LocalRuntime`.
+    pub(super) fn note_joined(&mut self, agent: &Agent, members: &[Arc<Member>]) {
+        let others = members.iter().filter(|member| *member.name != agent.0.name);
+        for member in others.take(PROFILES_ASKED - self.asked) {
+            self.asked += 1;
+            let (agent, name) = (agent.clone(), Arc::clone(&member.name));
+            let has_warned = Rc::clone(&self.has_warned);
+            spawn_local(async move {
+                sleep(DELAY).await;
+                if let Some(warning) = compare(&agent, &name).await
+                    && !has_warned.replace(true)
+                {
+                    warn!(target: "agent", "{warning}");
+                }
+            });
+        }
+    }
+}
+
+/// A warning if the member reports other timing than this agent's.
+async fn compare(agent: &Agent, name: &str) -> Option<String> {
+    let driver = &agent.0.driver;
+    let own = driver.read(|node| ProbeTiming::of(node.profile())).await.ok()?;
+    let mut answers = driver.ask(name, Request::Report.encode()).await.ok()?;
+    loop {
+        if let QueryUpdateKind::Response { payload, .. } = answers.recv().await? {
+            return warning(name, ProbeTiming::in_report(&payload)?, own);
+        }
+    }
+}
+
+fn warning(name: &str, theirs: ProbeTiming, own: ProbeTiming) -> Option<String> {
+    (theirs != own).then(|| {
+        format!(
+            "{name} uses {}, but this agent uses {}. The faster profile may mark healthy members as failed: set \
+             the same -profile on all members",
+            describe(theirs),
+            describe(own)
+        )
+    })
+}
+
+fn describe(timing: ProbeTiming) -> String {
+    let has_timing = |name: &&str| Profile::builtin(name).is_some_and(|it| ProbeTiming::of(&it) == timing);
+    match ["lan", "wan", "local"].into_iter().find(has_timing) {
+        Some(name) => format!("the {name} profile"),
+        None => format!(
+            "a custom profile (probe_interval {}ms, probe_timeout {}ms)",
+            timing.interval_ms, timing.timeout_ms
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_reported_timing_that_differs_causes_a_warning() {
+        let lan = ProbeTiming::of(&Profile::builtin("lan").unwrap());
+        let said = |report: &str| warning("n2", ProbeTiming::in_report(report.as_bytes())?, lan);
+        for report in [
+            "version=0.1.0",
+            "probe=1000,500",
+            "probe=",
+            "probe=1,x",
+            "probe=1,2,3",
+        ] {
+            assert_eq!(said(report), None, "{report}");
+        }
+        let wan = said("version=0.1.0 probe=5000,3000 host=x").unwrap();
+        assert!(wan.starts_with("n2 uses the wan profile, but this agent uses the lan profile."));
+        let custom = said("probe=2000,700").unwrap();
+        assert!(custom.contains("a custom profile (probe_interval 2000ms, probe_timeout 700ms)"));
+    }
+}

@@ -1,0 +1,313 @@
+//! The reload at SIGHUP (docs/serf-reference.md#signals). It reads the files again and applies the options that can
+//! change at run time. For other changed options, it logs that they need a restart.
+//!
+//! A reload only changes tags that have changed in the configuration since the last load. So tags that were set by
+//! command stay; Serf discards them. After an error in a file, nothing changes.
+
+use std::cell::{Ref, RefCell};
+use std::hash::RandomState;
+use std::path::Path;
+use std::rc::Rc;
+
+use tokio::sync::Notify;
+use tracing::{info, warn};
+
+use super::service_manager::{self, News, SERVING};
+use crate::agent::config::files;
+use crate::agent::config::files::Sources;
+use crate::agent::config::options::{Options, read_key};
+use crate::agent::log::console::{Console, Level};
+use crate::agent::{Agent, checking, setup};
+use crate::checks;
+use crate::rpc::server::Backend;
+use fyrd_core::serf::{Tags, tags};
+use fyrd_runtime::driver::KeyStore;
+use fyrd_runtime::problem::Problem;
+
+/// Reloads the configuration. It keeps the sources of the options and their current values.
+#[derive(Debug)]
+pub(super) struct Reload {
+    paths: Vec<String>,
+    /// The files of the last successful load.
+    sources: RefCell<Sources>,
+    /// The options from the command line, without secrets.
+    flags: Options,
+    /// The options in force, without secrets. Their tags come from the configuration, not from commands.
+    in_force: RefCell<Options>,
+    /// Hashes of the secrets that the agent started with.
+    secrets: Marks,
+    protocol: u8,
+    wanted: Notify,
+}
+
+/// Hashes of secrets. They show whether a secret has changed, without keeping it in memory.
+#[derive(Debug)]
+struct Marks {
+    hasher: RandomState,
+    marks: Vec<(&'static str, u64)>,
+    /// The keys of secrets from the command line. These override all other sources, so a reload cannot change them.
+    by_flag: Vec<&'static str>,
+}
+
+impl Marks {
+    fn of(options: &Options, flags: &Options) -> Marks {
+        let hasher = RandomState::new();
+        let marks = options.secret_marks(&hasher);
+        let none = Options::default().secret_marks(&hasher);
+        let by_flag = flags.secret_marks(&hasher).into_iter();
+        let by_flag = by_flag.filter(|mark| !none.contains(mark)).map(|(key, _)| key);
+        Marks {
+            by_flag: by_flag.collect(),
+            hasher,
+            marks,
+        }
+    }
+
+    /// The keys of secrets that differ from the secrets at the start.
+    fn changed(&self, options: &Options) -> Vec<&'static str> {
+        let now = options.secret_marks(&self.hasher);
+        let pairs = now.into_iter().zip(&self.marks);
+        let changed = pairs.filter(|(now, before)| now != *before);
+        let keys = changed.map(|((key, _), _)| key);
+        keys.filter(|key| !self.by_flag.contains(key)).collect()
+    }
+}
+
+/// A change of tags, in the form of the `tags` command.
+#[derive(Debug, Default, PartialEq)]
+struct TagChange {
+    set: Tags,
+    delete: Vec<String>,
+}
+
+impl Reload {
+    /// Creates the value from the options with which the agent starts.
+    pub fn new(
+        paths: &[String],
+        sources: Sources,
+        flags: Options,
+        in_force: Options,
+        protocol: u8,
+    ) -> Reload {
+        Reload {
+            paths: paths.to_vec(),
+            sources: RefCell::new(sources),
+            secrets: Marks::of(&in_force, &flags),
+            flags: flags.without_secrets(),
+            in_force: RefCell::new(in_force.without_secrets()),
+            protocol,
+            wanted: Notify::new(),
+        }
+    }
+
+    /// The options in force, without secrets.
+    pub fn in_force(&self) -> Ref<'_, Options> {
+        self.in_force.borrow()
+    }
+
+    /// Lets the key store read the configured key again, so that it knows the key of the next start.
+    pub fn follow_configured_key(&self, store: &KeyStore) {
+        if self.secrets.by_flag.contains(&"encrypt_key") {
+            return;
+        }
+        let (paths, flags) = (self.paths.clone(), self.flags.clone());
+        store.follow_configuration(move || {
+            // A pipe cannot be read twice.
+            let is_on_disk = |path: &String| Path::new(path).is_file() || Path::new(path).is_dir();
+            if !paths.iter().all(is_on_disk) {
+                return None;
+            }
+            let (options, _) = files::read_options(&paths, &flags).ok()?;
+            let text = match &options.encrypt_key_file {
+                path if is_on_disk(path) => files::read_secret(path).ok()?,
+                _ => options.encrypt_key,
+            };
+            read_key(&text).ok()
+        });
+    }
+
+    /// Requests a reload. Several waiting requests cause only one reload.
+    pub fn request(&self) {
+        self.wanted.notify_one();
+    }
+
+    /// Reloads the configuration at each request. Never returns.
+    pub async fn serve(self: Rc<Self>, agent: Agent, console: Console) {
+        loop {
+            self.wanted.notified().await;
+            service_manager::tell(News::Reloading);
+            console.headline("Reloading configuration...");
+            let reloaded = self.reload(&agent, &console).await;
+            if let Err(problem) = &reloaded {
+                console.error(&problem.to_string());
+                console.error("Failed to reload configs");
+                problem.advice().iter().for_each(|advice| console.hint(advice));
+            }
+            if let Some(warning) = agent.0.driver.key_store().reload().await.warning {
+                console.warning(&format!("Warning: {warning}"));
+            }
+            service_manager::tell(News::Ready(match reloaded {
+                Ok(()) => SERVING,
+                Err(_) => "Serving with the previous configuration: the reload failed",
+            }));
+        }
+    }
+
+    /// Reloads the configuration. All options are checked before any of them changes.
+    async fn reload(&self, agent: &Agent, console: &Console) -> Result<(), Problem> {
+        console.reopen_file();
+        let read = files::read_options(&self.paths, &self.flags);
+        let (mut options, sources) = read.inspect_err(|problem| {
+            let causes = problem.causes().iter();
+            causes.for_each(|cause| warn!(target: "agent", "{cause}"));
+        })?;
+        sources.remarks.iter().for_each(|remark| console.warning(remark));
+        sources.can_follow(&self.sources.borrow())?;
+        setup::check(&mut options, console)?;
+        let level = Level::parse(&options.log_level)?;
+        // Refuses options with which the next start would fail, perhaps on all hosts at once.
+        options.check()?;
+        setup::profile(&options)?;
+        setup::site(&options)?;
+        let checks = checks::Spec::parse_all(&options.checks)?;
+        let (change, tags) = self.tag_change(agent, &options.tags, !checks.is_empty()).await?;
+        let secrets = self.secrets.changed(&options);
+        let options = options.without_secrets();
+        let others = self.in_force().only_at_a_start(&options);
+        for key in others.into_iter().chain(secrets) {
+            console.warning(&format!(
+                "Warning: '{key}' has changed in the configuration, but takes effect only after a restart"
+            ));
+        }
+        let mut next = self.in_force().clone();
+        next.reload(options);
+        let handlers = setup::handlers(&next)?;
+        let order = setup::handler_order(&next)?;
+        let templates = setup::templates(&next)?;
+
+        console.set_level(level);
+        let timeout = setup::handler_timeout(&next);
+        agent.0.handlers.replace(handlers, order, timeout);
+        // The checks get the new tags first, because new checks run at once.
+        agent.0.checks.learn_tags(&tags);
+        agent.0.checks.replace(checks);
+        agent.0.checks.tell(agent);
+        agent.0.templates.replace(templates, agent);
+        let before = self.in_force.replace(next);
+        self.sources.replace(sources);
+        agent.note_configuration(&self.in_force());
+        let taken = before.changed_by_reload(&self.in_force());
+        match taken.is_empty() {
+            true => info!(target: "agent", "Configuration reloaded: no reloadable setting has changed"),
+            false => info!(target: "agent", "Configuration reloaded, applied: {}", taken.join(", ")),
+        }
+        if change != TagChange::default()
+            && let Err(reason) = agent.set_tags(change.set, change.delete).await
+        {
+            console.error(&format!("Failed to update tags: {reason}"));
+            self.in_force.borrow_mut().tags = before.tags;
+        }
+        Ok(())
+    }
+
+    /// The change of the node's tags, and the tags that result from it.
+    async fn tag_change(
+        &self,
+        agent: &Agent,
+        configured: &Tags,
+        has_checks: bool,
+    ) -> Result<(TagChange, Tags), Problem> {
+        if agent.0.tags.file().is_some() && !configured.is_empty() {
+            return Err(setup::TAGS_AND_TAGS_FILE.into());
+        }
+        let read = agent.0.driver.read(|node| node.tags().clone()).await;
+        let current = read.map_err(|e| e.to_string())?;
+        let change = difference(&self.in_force().tags, configured, &current);
+        let mut next = checking::without_unready(&current);
+        next.retain(|name, _| !change.delete.contains(name));
+        next.extend(change.set.clone());
+        let room = match has_checks {
+            true => checking::check_room(&next),
+            false => tags::write(&next, self.protocol).map(drop).map_err(Problem::from),
+        };
+        room.map_err(|problem| problem.about("Failed to update tags"))?;
+        Ok((change, next))
+    }
+}
+
+/// The change of tags that leads from the configuration `old` to `new`. If a tag was removed from the configuration,
+/// but a command has changed its value, the tag stays.
+fn difference(old: &Tags, new: &Tags, current: &Tags) -> TagChange {
+    let changed = |(name, value): &(&String, &String)| old.get(*name) != Some(*value);
+    let gone =
+        |(name, value): &(&String, &String)| !new.contains_key(*name) && current.get(*name) == Some(*value);
+    TagChange {
+        set: new
+            .iter()
+            .filter(changed)
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect(),
+        delete: old.iter().filter(gone).map(|(name, _)| name.clone()).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::secret::Secret;
+
+    fn tags(text: &str) -> Tags {
+        text.split_whitespace()
+            .filter_map(|pair| pair.split_once('='))
+            .map(|(name, value)| (name.to_string(), value.to_string()))
+            .collect()
+    }
+
+    #[test]
+    fn a_key_of_the_command_line_is_not_reported_as_changed() {
+        let key = |text: &str| Options {
+            encrypt_key: Secret::new(text.to_owned()),
+            ..Options::default()
+        };
+        let (none, a, b) = (key(""), key("a"), key("b"));
+        for (in_force, flags, now, changed) in [
+            (&a, &a, &none, false),
+            (&a, &a, &b, false),
+            (&a, &none, &a, false),
+            (&a, &none, &b, true),
+            (&none, &none, &a, true),
+        ] {
+            let expected: &[&str] = if changed { &["encrypt_key"] } else { &[] };
+            assert_eq!(Marks::of(in_force, flags).changed(now), expected);
+        }
+    }
+
+    #[test]
+    fn a_reload_changes_only_tags_that_differ_in_the_configuration() {
+        // The old configuration, the new one, and the current tags; the tags to set, and to delete.
+        #[rustfmt::skip]
+        let table = [
+            ("", "", "x=1", "", ""),
+            ("a=1", "a=1", "a=1 x=1", "", ""),
+            ("a=1", "a=1", "a=9", "", ""),
+            ("a=1", "a=1", "", "", ""),
+            ("a=1", "a=2", "a=1", "a=2", ""),
+            ("a=1", "a=2", "a=9", "a=2", ""),
+            ("a=1", "a=1 b=1", "a=1", "b=1", ""),
+            ("a=1 b=1", "b=1", "a=1 b=1 x=1", "", "a"),
+            ("a=1", "", "a=9", "", ""),
+            ("a=1", "b=", "a=1", "b=", "a"),
+        ];
+        for (old, new, current, set, delete) in table {
+            let expected = TagChange {
+                set: tags(set),
+                delete: delete.split_whitespace().map(str::to_string).collect(),
+            };
+            assert_eq!(
+                difference(&tags(old), &tags(new), &tags(current)),
+                expected,
+                "{old} -> {new}, now {current}"
+            );
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Performs the RPC requests about rotations. A rotation belongs to the connection that has started it, and ends with it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fyrd_keys::{Cipher, Key};
+use tracing::info;
+
+use super::Agent;
+use crate::rpc::server::key_response;
+use crate::rpc::types::{
+    RotateAction, RotateEvent, RotateRequest, RotateResponse, RotateWithoutResponse, RotationPrimary,
+    RotationStage, StopCause,
+};
+use fyrd_core::rotation::{Cause, Command, Doubts, Plan, Primary, Progress, Stage, Step, Stop};
+use fyrd_runtime::hosts::lead::{Rotation, Wishes};
+use fyrd_runtime::hosts::{Exclusion, away};
+use fyrd_runtime::problem::Problem;
+
+/// The time for which a request waits for progress. The server notices only between two requests that a client is gone.
+const POLL_TIME: Duration = Duration::from_millis(200);
+
+/// The error if the agent keeps no keys of hosts.
+pub(super) const NO_HOST_KEYS: &str =
+    "This agent keeps no host keys, because it has no keyring_file or cannot write to that file's directory";
+
+const NOT_STARTED: &str =
+    "no rotation was started on this connection, or the agent has restarted: start the rotation again";
+
+/// Performs the action of a `rotate` request, and waits a moment for progress.
+pub(super) async fn rotate(
+    agent: &Agent,
+    slot: &mut Option<Rotation>,
+    request: RotateRequest,
+) -> Result<RotateResponse, Problem> {
+    let (driver, hosts) = (&agent.0.driver, agent.0.hosts.as_ref());
+    let timeout = Duration::from_nanos(request.timeout);
+    let members = request.members.iter().cloned().collect();
+    let command = match request.action {
+        RotateAction::Start => {
+            info!(target: "agent", "Initiating key rotation");
+            *slot = None;
+            *slot = Some(Rotation::start(driver, hosts, Plan::Ordinary { skip: members }, timeout).await?);
+            None
+        }
+        RotateAction::Exclude => {
+            info!(target: "agent", "Initiating key rotation without {}", request.without.join(", "));
+            let exclusion = Exclusion {
+                without: request.without.into_iter().collect(),
+                since: request.since,
+                trusted: request.admit.into_iter().collect(),
+            };
+            let wishes = Wishes {
+                chosen: Some((members, exclusion)),
+                cipher: cipher(&request.cipher)?,
+            };
+            *slot = None;
+            *slot =
+                Some(Rotation::start_exclusive(driver, hosts.ok_or(NO_HOST_KEYS)?, wishes, timeout).await?);
+            None
+        }
+        RotateAction::Withdraw => {
+            let plan = Plan::Withdrawal {
+                fingerprint: request.key.to_string(),
+                is_forced: request.force,
+            };
+            *slot = None;
+            *slot = Some(Rotation::start(driver, hosts, plan, timeout).await?);
+            None
+        }
+        RotateAction::Switch => {
+            let old: Result<Vec<Key>, _> = request.old.iter().map(|text| Key::parse(text)).collect();
+            let fallback = Some(&request.fallback).filter(|text| !text.is_empty());
+            Some(Command::Switch {
+                new: Key::parse(&request.key)?,
+                old: old?,
+                fallback: fallback.map(|text| Key::parse(text)).transpose()?,
+            })
+        }
+        RotateAction::Finish => Some(Command::Finish),
+        RotateAction::Wait => None,
+    };
+    let rotation = slot.as_mut().ok_or(NOT_STARTED)?;
+    if let Some(command) = command {
+        rotation.command(command).await?;
+    }
+    let mut response = rotation
+        .progress(POLL_TIME)
+        .await?
+        .map(response)
+        .unwrap_or_default();
+    if let (RotateEvent::Done, Ok(leading)) = (response.event, rotation.leading()) {
+        response.key = leading.key.to_text();
+    }
+    Ok(response)
+}
+
+/// Takes one step of a rotation that the client drives itself, as the CLI of older releases does.
+pub(super) async fn take_step(
+    agent: &Agent,
+    slot: &mut Option<Rotation>,
+    step: &str,
+    mut members: Vec<String>,
+) -> Result<RotateWithoutResponse, Problem> {
+    let (driver, hosts) = (&agent.0.driver, agent.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?);
+    let mut answer = RotateWithoutResponse::default();
+    let step = match step {
+        "begin" => {
+            *slot = None;
+            *slot = Some(Rotation::start_exclusive(driver, hosts, Wishes::default(), Duration::ZERO).await?);
+            members = vec![agent.0.name.to_string()];
+            Step::Install
+        }
+        "seal" => {
+            let leading = slot.as_ref().ok_or(NOT_STARTED)?.leading()?;
+            answer.texts =
+                away::seal(hosts, leading, &driver.address().announced.to_string(), members).await?;
+            return Ok(answer);
+        }
+        step => Step::parse(step).ok_or_else(|| format!("unknown rotation step '{step}'"))?,
+    };
+    let rotation = slot.as_mut().ok_or(NOT_STARTED)?;
+    if !rotation.is_stepwise() {
+        return Err("the rotation on this connection advances automatically".into());
+    }
+    info!(target: "agent", "Rotating the key (hosts: {}): {}", members.len(), step.as_str());
+    let members = members.into_iter().collect();
+    rotation.command(Command::Step { step, members }).await?;
+    loop {
+        match rotation.progress(POLL_TIME).await? {
+            Some(Progress::Stepped(doubts)) => answer.doubts = texts(doubts),
+            Some(Progress::Stopped(Stop {
+                cause: Cause::Rival(leader),
+                ..
+            })) => return Err(format!("another rotation, led by {leader}, is in progress").into()),
+            Some(Progress::Done { .. } | Progress::Stopped(_)) => return Err("the rotation has ended".into()),
+            _ => continue,
+        }
+        return Ok(answer);
+    }
+}
+
+fn cipher(name: &str) -> Result<Option<Cipher>, Problem> {
+    match name {
+        "" => Ok(None),
+        "aes256gcm" => Ok(Some(Cipher::Aes256Gcm)),
+        "chacha20poly1305" => Ok(Some(Cipher::ChaCha20Poly1305)),
+        _ => Err(format!("unknown cipher '{name}': must be aes256gcm or chacha20poly1305").into()),
+    }
+}
+
+fn response(progress: Progress) -> RotateResponse {
+    let mut response = RotateResponse::default();
+    response.event = match progress {
+        Progress::Began(stage) => {
+            note_stage(&mut response, stage);
+            RotateEvent::Began
+        }
+        Progress::Waiting(doubts) => {
+            response.doubts = texts(doubts);
+            RotateEvent::Waiting
+        }
+        Progress::Surveyed(report) => {
+            response.survey = key_response(report, true);
+            RotateEvent::Surveyed
+        }
+        Progress::Switched => RotateEvent::Switched,
+        Progress::Done { members, older } => {
+            (response.members, response.older) = (members as u64, older.into_iter().collect());
+            RotateEvent::Done
+        }
+        Progress::Stopped(stop) => {
+            note_stop(&mut response, stop);
+            RotateEvent::Stopped
+        }
+        _ => RotateEvent::None,
+    };
+    response
+}
+
+fn note_stage(response: &mut RotateResponse, stage: Stage) {
+    response.stage = match stage {
+        Stage::Install => RotationStage::Install,
+        Stage::Use => RotationStage::Use,
+        Stage::Remove(key) => {
+            response.removes = key.map(|key| key.to_string()).unwrap_or_default();
+            RotationStage::Remove
+        }
+        Stage::Withdraw => RotationStage::Withdraw,
+        _ => RotationStage::Survey,
+    };
+}
+
+fn note_stop(response: &mut RotateResponse, stop: Stop) {
+    if let Some(stage) = stop.stage {
+        note_stage(response, stage);
+    }
+    (response.cause, response.reason) = match stop.cause {
+        Cause::Timeout => (StopCause::Timeout, String::new()),
+        Cause::Refused => (StopCause::Refused, String::new()),
+        Cause::Rival(leader) => (StopCause::Rival, leader),
+        Cause::Invalid(reason) => (StopCause::Error, reason),
+        _ => (
+            StopCause::Error,
+            "the rotation timed out waiting for the command to continue".to_owned(),
+        ),
+    };
+    response.primary = match stop.primary {
+        Primary::Unchanged => RotationPrimary::Unchanged,
+        Primary::Restored => RotationPrimary::Restored,
+        Primary::New => RotationPrimary::New,
+        _ => RotationPrimary::Mixed,
+    };
+    (response.members, response.holders) = (stop.members as u64, stop.holders as u64);
+    response.doubts = texts(stop.doubts);
+}
+
+fn texts(doubts: Doubts) -> BTreeMap<String, String> {
+    doubts
+        .into_iter()
+        .map(|(name, doubt)| (name, doubt.to_string()))
+        .collect()
+}

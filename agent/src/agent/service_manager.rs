@@ -1,0 +1,247 @@
+//! Notifies a service manager (systemd, `Type=notify`) when the agent is ready, reloading or stopping, and feeds its
+//! watchdog. Without the variable `NOTIFY_SOCKET`, nothing is sent.
+
+use std::time::Duration;
+
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+use super::Agent;
+use crate::agent::partial_view::Outlook;
+use crate::checks::BOOTING;
+use crate::go::printable;
+use fyrd_core::serf::Tags;
+use fyrd_runtime::driver::Handle;
+use fyrd_runtime::members::ready::{DRAIN, is_drained};
+
+/// The status of a running agent without trouble.
+pub(super) const SERVING: &str = "Serving";
+
+/// The interval at which the status is updated.
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A notification for the service manager.
+#[cfg_attr(
+    not(unix),
+    expect(dead_code, reason = "other systems have no such service manager")
+)]
+pub(super) enum News<'a> {
+    /// The agent serves gossip and RPC. This does not depend on a successful join, or the first agent of a cluster
+    /// would never be ready.
+    Ready(&'a str),
+    /// The text that `systemctl status` shows.
+    Status(&'a str),
+    /// The agent reads its configuration again. `Ready` follows this notification.
+    Reloading,
+    /// The agent ends.
+    Stopping,
+}
+
+/// Sends a notification. Errors are ignored, because the agent also works without a service manager.
+#[cfg(unix)]
+pub(super) fn tell(news: News<'_>) {
+    use sd_notify::NotifyState;
+    let _ = match news {
+        News::Ready(status) => sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]),
+        News::Status(status) => sd_notify::notify(&[NotifyState::Status(status)]),
+        News::Reloading => match NotifyState::monotonic_usec_now() {
+            Ok(now) => sd_notify::notify(&[NotifyState::Reloading, now]),
+            Err(error) => Err(error),
+        },
+        News::Stopping => sd_notify::notify(&[NotifyState::Stopping]),
+    };
+}
+
+/// The function to call when the agent is ready: after its start and after each reload. The code for the Windows
+/// service sets it, to notify its manager.
+#[cfg(not(unix))]
+pub static ON_READY: std::sync::OnceLock<Box<dyn Fn() + Send + Sync>> = std::sync::OnceLock::new();
+
+/// Calls [`ON_READY`] if the agent is ready. Other notifications are dropped, because this system has no such service
+/// manager.
+#[cfg(not(unix))]
+pub(super) fn tell(news: News<'_>) {
+    if let (News::Ready(_), Some(on_ready)) = (news, ON_READY.get()) {
+        on_ready();
+    }
+}
+
+/// Feeds the watchdog, if there is one, for as long as the network loop answers. Call this within a `LocalRuntime`.
+pub(super) fn feed_watchdog(driver: Handle) {
+    let Some(patience) = watchdog() else {
+        return;
+    };
+    spawn_local(async move {
+        while driver.read(|_| ()).await.is_ok() {
+            alive();
+            sleep(patience / 2).await;
+        }
+    });
+}
+
+/// Keeps the status up to date with the agent's trouble: why the host is out of service, why the agent may not know all
+/// members, which sites are silent, and which templates are not written. Call this within a `LocalRuntime`.
+pub(super) fn show_trouble(agent: Agent) {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return;
+    }
+    spawn_local(async move {
+        let mut is_shown = false;
+        loop {
+            sleep(STATUS_INTERVAL).await;
+            let read = agent
+                .0
+                .driver
+                .read(|node| (Outlook::of(node), node.tags().clone()));
+            let Ok((outlook, tags)) = read.await else {
+                return;
+            };
+            let doubts = outlook.doubts(&agent.0.this_run);
+            let trouble = trouble(
+                &agent.0.checks.failing(),
+                &tags,
+                &doubts,
+                agent.0.silent_sites.remark(),
+                &unwritten(&agent, &doubts),
+            );
+            if let Some(trouble) = &trouble {
+                tell(News::Status(trouble));
+            } else if is_shown {
+                tell(News::Status(SERVING));
+            }
+            is_shown = trouble.is_some();
+        }
+    });
+}
+
+/// The templates whose files do not match the cluster, with the reasons. While the agent may not know all
+/// members, only failed templates are listed, because `doubts` already explain the waiting templates.
+fn unwritten(agent: &Agent, doubts: &[String]) -> Vec<String> {
+    let reports = agent.0.templates.reports().into_iter();
+    reports
+        .filter(|(_, report)| report.failed || doubts.is_empty())
+        .filter_map(|(file, report)| Some(format!("{file}: {}", report.reason?)))
+        .collect()
+}
+
+/// The status text for an agent in trouble; `None` if there is no trouble.
+fn trouble(
+    failing: &[String],
+    tags: &Tags,
+    doubts: &[String],
+    silence: Option<String>,
+    unwritten: &[String],
+) -> Option<String> {
+    let mut reasons = Vec::new();
+    if let Some(reason) = tags.get(DRAIN).filter(|_| is_drained(tags)) {
+        reasons.push(format!("it is drained ({})", printable::word(reason)));
+    }
+    let (booting, failing): (Vec<&str>, Vec<&str>) = failing
+        .iter()
+        .map(String::as_str)
+        .partition(|name| *name == BOOTING);
+    if !booting.is_empty() {
+        reasons.push("its web servers have not started yet".to_owned());
+    }
+    if !failing.is_empty() {
+        reasons.push(format!("checks are failing ({})", failing.join(", ")));
+    }
+    let mut notes = Vec::new();
+    if !doubts.is_empty() {
+        notes.push(format!(
+            "may have an incomplete member list: {}",
+            doubts.join("; ")
+        ));
+    }
+    notes.extend(silence.map(|silence| printable::word(&silence).into_owned()));
+    if !unwritten.is_empty() {
+        // Line breaks are escaped, because they would begin another message to the service manager.
+        notes.push(format!(
+            "cannot apply a template: {}",
+            printable::word(&unwritten.join("; "))
+        ));
+    }
+    let notes = (!notes.is_empty()).then(|| notes.join("; and "));
+    match (reasons.join(" and "), notes) {
+        (reasons, notes) if reasons.is_empty() => notes.map(|notes| format!("{SERVING}, but {notes}")),
+        (reasons, None) => Some(format!("This host is out of service: {reasons}")),
+        (reasons, Some(notes)) => Some(format!(
+            "This host is out of service: {reasons}; the agent {notes}"
+        )),
+    }
+}
+
+#[cfg(unix)]
+fn watchdog() -> Option<Duration> {
+    sd_notify::watchdog_enabled()
+}
+
+#[cfg(unix)]
+fn alive() {
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+}
+
+#[cfg(not(unix))]
+fn watchdog() -> Option<Duration> {
+    None
+}
+
+#[cfg(not(unix))]
+fn alive() {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_names_why_the_host_is_out_of_service() {
+        let drained = |reason: &str| Tags::from([(DRAIN.to_owned(), reason.to_owned())]);
+        let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        for (failing, tags, doubts, expected) in [
+            (&[][..], drained("no"), &[][..], None),
+            (
+                &[],
+                drained("no"),
+                &["a", "b"],
+                Some("Serving, but may have an incomplete member list: a; b"),
+            ),
+            (
+                &["web", "disk"],
+                Tags::new(),
+                &[],
+                Some("This host is out of service: checks are failing (web, disk)"),
+            ),
+            (
+                &["web"],
+                drained("new disk"),
+                &["a"],
+                Some(
+                    "This host is out of service: it is drained (new disk) and checks are failing (web); the \
+                     agent may have an incomplete member list: a",
+                ),
+            ),
+        ] {
+            assert_eq!(
+                trouble(&texts(failing), &tags, &texts(doubts), None, &[]).as_deref(),
+                expected
+            );
+        }
+        let silence = Some("has lost contact with all hosts of site west (2 hosts)".to_owned());
+        assert_eq!(
+            trouble(&[], &Tags::new(), &[], silence, &[]).as_deref(),
+            Some("Serving, but has lost contact with all hosts of site west (2 hosts)")
+        );
+        let unwritten = texts(&["a.conf: check: exit status 1\nSTOPPING=1"]);
+        for (failing, expected) in [
+            (&[][..], "Serving, but"),
+            (
+                &["web"],
+                "This host is out of service: checks are failing (web); the agent",
+            ),
+        ] {
+            let said = trouble(&texts(failing), &Tags::new(), &[], None, &unwritten).unwrap_or_default();
+            let rest = r"cannot apply a template: a.conf: check: exit status 1\nSTOPPING=1";
+            assert_eq!(said, format!("{expected} {rest}"), "in one line");
+        }
+    }
+}

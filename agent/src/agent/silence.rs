@@ -1,0 +1,68 @@
+//! Reports a site that has become silent as a whole in one line, beside the events for each of its members. Also
+//! warns of site names that look like typos.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::Agent;
+use fyrd_runtime::members::sites::lookalike_warnings;
+
+/// The interval at which the agent looks for silent sites.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// The silent sites, with the number of their hosts.
+#[derive(Debug, Default)]
+pub(super) struct SilentSites(RefCell<BTreeMap<String, usize>>);
+
+impl SilentSites {
+    /// A remark about the silent sites for the agent's status; `None` if there are none.
+    pub(super) fn remark(&self) -> Option<String> {
+        let sites = self.0.borrow();
+        let named = sites
+            .iter()
+            .map(|(name, hosts)| format!("{name} ({hosts} hosts)"));
+        let named: Vec<String> = named.collect();
+        (!named.is_empty()).then(|| format!("has lost contact with all hosts of site {}", named.join(", ")))
+    }
+
+    /// Replaces the silent sites, and logs the differences.
+    fn replace(&self, tag: &str, silent: BTreeMap<String, usize>) {
+        let old = self.0.replace(silent);
+        let new = self.0.borrow();
+        for (name, hosts) in new.iter().filter(|(name, _)| !old.contains_key(*name)) {
+            warn!(target: "agent", "Site {tag}={name} is silent: all {hosts} of its hosts have failed");
+        }
+        for name in old.keys().filter(|name| !new.contains_key(*name)) {
+            info!(target: "agent", "Site {tag}={name} is no longer silent");
+        }
+    }
+}
+
+/// Follows the sites until the agent ends. Call this within a `LocalRuntime`.
+pub(super) fn watch(agent: Agent) {
+    if agent.0.site_tag.is_none() {
+        return;
+    }
+    spawn_local(async move {
+        let (mut seen, mut warned) = (None, Vec::new());
+        while let Ok(version) = agent.0.driver.read(|node| node.members_version()).await {
+            if seen.replace(version) != Some(version)
+                && let Some(sites) = agent.sites().await
+            {
+                let silent = sites.silent().map(|site| (site.name.clone(), site.members.len()));
+                agent.0.silent_sites.replace(&sites.tag, silent.collect());
+                let warnings = lookalike_warnings(sites.list.iter().map(|site| site.name.as_str()));
+                for warning in warnings.iter().filter(|warning| !warned.contains(*warning)) {
+                    warn!(target: "agent", "{warning}");
+                }
+                warned = warnings;
+            }
+            sleep(LOOK).await;
+        }
+    });
+}

@@ -1,0 +1,687 @@
+//! Starts the agent: settings, sockets, node, RPC, and the first join.
+
+use std::cell::Cell;
+use std::io::{self, Write};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::LocalOptions;
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, spawn_local};
+use tracing::{info, warn};
+
+use super::event_loop::EventLoop;
+use super::mdns::Discovery;
+use super::own_address::{self, Offline};
+use super::reload::Reload;
+use super::seeds::resolve_seed;
+use super::service_manager::{self, News, SERVING};
+use super::setup::{self, Setup};
+use super::shutdown::{self, FAILED, Running};
+use super::signals::{Signal, Signals, Source};
+use super::tags::OwnTags;
+use crate::agent::config::files;
+use crate::agent::config::options::{NO_GATEWAY, Options};
+use crate::agent::dns_port::Named;
+use crate::agent::http_port::Exposed;
+use crate::agent::log::console::Console;
+use crate::agent::log::form::Form;
+use crate::agent::this_run::ThisRun;
+use crate::agent::{Agent, Places, Shared, checking, descriptors, event_loop, orders, silence, telemetry};
+use crate::checks::Checks;
+use crate::events::folder::Folder;
+use crate::events::handlers::Handlers;
+use crate::go::{self, printable};
+use crate::listen::Listener;
+use crate::rpc::dial::UNIX_PREFIX;
+use crate::rpc::server;
+use crate::scripts::environment::WayIn;
+#[cfg(target_os = "linux")]
+use crate::scripts::orphans;
+use fyrd_core::endpoint::NatMode;
+use fyrd_core::node::Input;
+use fyrd_core::serf::{RetryJoin, Seeds};
+use fyrd_runtime::address::{self, DEFAULT_PORT};
+use fyrd_runtime::driver::{Driver, Handle, Sockets};
+use fyrd_runtime::hosts::{Hosts, Identity};
+use fyrd_runtime::members::ready::is_drained;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::seeds::Seeker;
+use fyrd_runtime::snapshot::{Past, Watch};
+
+/// The interval at which the name of the gateway is looked up.
+const GATEWAY_LOOK_UP: Duration = Duration::from_secs(60);
+
+/// The same interval until the name has first led to an address.
+const GATEWAY_RETRY: Duration = Duration::from_secs(2);
+
+/// The time that other threads get to finish when the agent ends.
+const THREAD_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Runs an agent and returns its exit code. The options come from the files at `paths` and from `flags`.
+pub fn run(paths: &[String], flags: Options) -> u8 {
+    let code = run_on(Console::stdout(), Source::Process, paths, flags);
+    code.unwrap_or(FAILED)
+}
+
+/// Runs an agent with this console and this source of signals. If the agent could not start, the result is the error,
+/// which is already printed on the console.
+pub fn run_on(console: Console, signals: Source, paths: &[String], flags: Options) -> Result<u8, Problem> {
+    console.receive_log();
+    let ended = start(paths, flags, signals, &console);
+    let mut for_programs = String::new();
+    if let Err(problem) = &ended {
+        console.error(&problem.to_string());
+        let causes = problem.causes();
+        causes.iter().for_each(|cause| console.hint(cause));
+        problem.advice().iter().for_each(|advice| console.hint(advice));
+        if !console.is_for_people() {
+            for_programs = causes
+                .iter()
+                .map(|cause| printable::lines(cause).into_owned() + "\n")
+                .collect();
+        }
+    }
+    console.finish();
+    // The causes go to standard error, because programs compare standard output with Serf's. They are written last and
+    // in one piece, because both outputs may be the same file. If this fails, there is no other place for them.
+    let _ = io::stderr().write_all(for_programs.as_bytes());
+    ended
+}
+
+fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -> Result<u8, Problem> {
+    let (mut options, sources) = files::read_options(paths, &flags)?;
+    console.set_form(Form::parse(&options.log_format)?);
+    sources.remarks.iter().for_each(|remark| console.warning(remark));
+    if matches!(signals, Source::Manager(_)) {
+        sources.check_for_service()?;
+        #[cfg(windows)]
+        for warning in super::config::permissions::warnings(paths, &options) {
+            console.warning(&format!("Warning: {warning}"));
+        }
+    }
+    let hidden = sources.hidden.clone();
+    let explain = |problem: Problem| problem.with_causes(hidden.clone());
+    setup::check(&mut options, console).map_err(explain)?;
+    setup::name_of_each_host(&options)
+        .iter()
+        .for_each(|warning| console.warning(warning));
+    let in_force = options.clone();
+    let (tags_file, keyring_file) = (options.tags_file.clone(), options.keyring_file.clone());
+    setup::open_logs(&options, console).map_err(explain)?;
+    setup::clean_up(&options);
+    let causes = || {
+        [
+            files::cause_in_tags(&tags_file),
+            files::cause_in_keyring(&keyring_file),
+        ]
+    };
+    let setup = Setup::make(options, console)
+        .map_err(|problem| explain(problem.with_causes(causes().into_iter().flatten())))?;
+    let reload = Reload::new(paths, sources, flags, in_force, setup.node().protocol);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        // This runtime replaces a `LocalSet`, which costs two system calls each time that a task wakes up.
+        .build_local(LocalOptions::default())
+        .map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
+    let ended = runtime.block_on(async {
+        // The start needs much memory. Boxing its future frees that memory before the agent begins its long life.
+        let started = Box::pin(begin(setup, reload, signals, console)).await?;
+        match started {
+            Started::Runs(running) => Ok(shutdown::watch(*running, console).await),
+            Started::Ended(code) => Ok(code),
+        }
+    });
+    // The timeout keeps the lookup of a name at silent servers from delaying the end. It cannot damage files, because
+    // files are always replaced as a whole.
+    runtime.shutdown_timeout(THREAD_PATIENCE);
+    ended
+}
+
+/// The result of a start.
+enum Started {
+    Runs(Box<Running>),
+    /// The agent has already ended with this exit code.
+    Ended(u8),
+}
+
+/// Starts all parts of the agent, in order.
+async fn begin(
+    mut setup: Setup,
+    reload: Reload,
+    signals: Source,
+    console: &Console,
+) -> Result<Started, Problem> {
+    let mut signals =
+        Signals::new(signals).map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
+    info!(target: "agent", "Serf agent starting");
+    let Some(parts) = open(&mut setup, &reload, &mut signals, console).await? else {
+        return Ok(Started::Ended(FAILED));
+    };
+    let offline = Offline::detect(&mut setup);
+    let running = launch(parts, &mut setup, reload, signals, console).await?;
+    join(running, &setup, offline, console).await
+}
+
+/// The parts of an agent whose files and sockets are open, and which do not run yet.
+struct Parts {
+    agent: Agent,
+    driver: Driver,
+    rpc: Listener,
+    exposed: Option<Exposed>,
+    named: Option<Named>,
+    discovery: Option<Discovery>,
+}
+
+/// Opens the snapshot and all sockets. Returns `None` if a signal has ended the start.
+async fn open(
+    setup: &mut Setup,
+    reload: &Reload,
+    signals: &mut Signals,
+    console: &Console,
+) -> Result<Option<Parts>, Problem> {
+    let past = Past::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
+        format!(
+            "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot: failed to open \
+             snapshot: {error}"
+        )
+    })?;
+    let watch = past.watch.clone();
+    let remembers = past.remembers_living();
+    let has_foreign_snapshot = past.is_foreign;
+    setup.driver.past = past;
+    let Some(checks) = checking::start(setup, signals, || reload.request()).await? else {
+        return Ok(None);
+    };
+    let encrypted = setup.driver.keyring.is_some();
+    let keyring_file = setup.driver.keyring_file.clone();
+    let (driver, handle) = create(setup, remembers)
+        .await
+        .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
+    let node = setup.node();
+    let identity = Identity {
+        name: &node.name,
+        label: &setup.driver.label,
+        has_foreign_snapshot,
+    };
+    let hosts = encrypted
+        .then(|| Hosts::open(keyring_file.as_deref(), identity, &handle))
+        .flatten();
+    let discovery = setup.discover.as_ref();
+    let discovery = discovery
+        .map(|settings| Discovery::open_or_wait(settings, &node.name, node.socket()))
+        .transpose()
+        .map_err(|problem| problem.about("Error starting mDNS listener"))?;
+    let rpc = listen_for_rpc(&setup.rpc_addr, setup.rpc_socket.as_deref())
+        .await
+        .map_err(|problem| problem.about("Error starting RPC listener"))?;
+    let exposed = listen_for_http(setup, console).await?;
+    let named = listen_for_dns(setup, console).await?;
+    let agent = make_agent(
+        setup,
+        &handle,
+        (encrypted, hosts),
+        checks,
+        watch,
+        remembers,
+        console,
+    )?;
+    Ok(Some(Parts {
+        agent,
+        driver,
+        rpc,
+        exposed,
+        named,
+        discovery,
+    }))
+}
+
+/// Starts the tasks of all parts, and tells the service manager that the agent serves.
+async fn launch(
+    parts: Parts,
+    setup: &mut Setup,
+    reload: Reload,
+    signals: Signals,
+    console: &Console,
+) -> Result<Running, Problem> {
+    let Parts {
+        agent,
+        driver,
+        rpc,
+        exposed,
+        named,
+        discovery,
+    } = parts;
+    let handle = agent.0.driver.clone();
+    agent.note_configuration(&reload.in_force());
+    if let Some(folder) = setup.handler_dir.take() {
+        // The path must be absolute, because commands show it to users in other working directories.
+        let folder = std::path::absolute(&folder).unwrap_or(folder);
+        // The handlers are ready before the join, which causes the first events.
+        let handlers = &agent.0.handlers;
+        handlers.take_folder(&folder, Folder::read(&folder));
+        spawn_local(Rc::clone(handlers).follow(folder));
+    }
+    let (events, finish_events) = start_listeners(&agent, setup).await?;
+    #[cfg(target_os = "linux")]
+    spawn_local(orphans::reap());
+    let driver = spawn_local(driver.run());
+    reload.follow_configured_key(handle.key_store());
+    spawn_local(handle.clone().maintain_keys());
+    if let Some(hosts) = &agent.0.hosts {
+        spawn_local(Arc::clone(hosts).learn());
+        spawn_local(Arc::clone(hosts).serve_rotations());
+    }
+    console.headline("Starting Serf agent RPC...");
+    warn_of_strangers(&agent, &setup.rpc_addr);
+    let rpc = spawn_local(server::serve(rpc, agent.clone()));
+    if let Some(exposed) = exposed {
+        exposed.serve(&agent);
+    }
+    if let Some(named) = named {
+        named.serve(&agent);
+    }
+    if let Some(discovery) = discovery {
+        spawn_local(discovery.run(agent.clone()));
+    }
+    banner(setup, agent.0.encrypted, console);
+    let joining = format!("Serving; joining {}", setup.start_join.join(", "));
+    service_manager::tell(News::Ready(match setup.start_join.len() {
+        0 => SERVING,
+        _ => &joining,
+    }));
+    agent
+        .0
+        .templates
+        .replace(std::mem::take(&mut setup.templates), &agent);
+    agent.0.checks.tell(&agent);
+    service_manager::feed_watchdog(agent.0.driver.clone());
+    service_manager::show_trouble(agent.clone());
+    silence::watch(agent.clone());
+    Ok(Running {
+        agent,
+        driver,
+        rpc,
+        signals,
+        reload: Rc::new(reload),
+        events,
+        finish_events,
+    })
+}
+
+/// Performs the first join, and ends the start.
+async fn join(
+    mut running: Running,
+    setup: &Setup,
+    offline: Option<Offline>,
+    console: &Console,
+) -> Result<Started, Problem> {
+    if let Some(ended) = first_join(setup, &mut running, console).await {
+        shutdown::close(running).await;
+        return ended.map(Started::Ended);
+    }
+    console.plain("");
+    console.headline("Log data will now stream in as it occurs:\n");
+    console.open_gate();
+    service_manager::tell(News::Status(SERVING));
+    if let Some(site) = &setup.site
+        && !setup.node().tags.contains_key(site.tag())
+    {
+        warn!(target: "agent", "This host has no {} tag, so it is not part of any site (-site-tag)", site.tag());
+    }
+    spawn_local(name_seeds(running.agent.0.driver.clone(), seeds(setup), offline));
+    spawn_local(Rc::clone(&running.reload).serve(running.agent.clone(), console.clone()));
+    spawn_local(summarise_log(console.clone()));
+    Ok(Started::Runs(Box::new(running)))
+}
+
+/// Logs who else can command the agent. Access from other hosts causes a warning. Access for all users of this host is
+/// Serf's default, and only a remark.
+fn warn_of_strangers(agent: &Agent, rpc_addr: &str) {
+    let Some(warning) = &agent.0.rpc_warning else {
+        return;
+    };
+    if address::parse(rpc_addr, None).is_ok_and(|addr| addr.ip().is_loopback()) {
+        info!(target: "agent.ipc", "{warning}");
+    } else {
+        warn!(target: "agent.ipc", "{warning}");
+    }
+}
+
+/// Logs summaries of suppressed lines for as long as the agent runs.
+async fn summarise_log(console: Console) {
+    let held_back = console.held_back();
+    loop {
+        held_back.notified().await;
+        while console.summarise() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
+
+/// Opens the gossip sockets and creates the node.
+async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), Problem> {
+    // The address to announce is chosen first, so that no socket is opened if there is none.
+    let bind = own_address::choose(setup, remembers)?;
+    let config = &mut setup.driver;
+    let sockets = Sockets::open(bind)
+        .await
+        .map_err(|e| Problem::from(e).about("Failed to create memberlist"))?;
+    if config.keyring.is_some() {
+        forbid_core_dumps();
+    } else {
+        if address::is_public(config.node.addr.ip()) {
+            warn!(target: "memberlist", "Binding to public address without encryption!");
+        }
+        warn!(target: "agent", "Gossip is not encrypted: anyone who can reach this host can join, read and forge \
+            messages (set -encrypt or -keyring-file)");
+    }
+    config.is_draining = is_drained(&config.node.tags);
+    config.site = setup.site.clone();
+    config.inside = setup.inside.take();
+    config.nat_mode = match (&setup.gateway, setup.via.as_deref()) {
+        (Some(limits), _) => NatMode::Gateway(limits.clone()),
+        (None, None) => NatMode::Auto,
+        (None, Some(NO_GATEWAY)) => NatMode::Off,
+        (None, Some(_)) => NatMode::Guest(None),
+    };
+    let (driver, handle) = Driver::new(sockets, config)?;
+    if let (NatMode::Guest(_), Some(gateway)) = (&config.nat_mode, setup.via.take()) {
+        spawn_local(find_gateway(handle.clone(), gateway));
+    }
+    Ok((driver, handle))
+}
+
+/// Tells the node the address of its gateway, and later each new address to which the gateway's name leads.
+/// Ends with the node.
+async fn find_gateway(driver: Handle, gateway: String) {
+    let (mut known, mut is_missing) = (None, false);
+    loop {
+        let found = resolve_seed(&gateway, DEFAULT_PORT).await;
+        let was_missing = std::mem::replace(&mut is_missing, found.is_err());
+        match found.map(|targets| targets.first().map(|target| target.addr)) {
+            Ok(addr) if addr == known => {}
+            Ok(addr) => {
+                known = addr;
+                if driver.tell(Input::Via(addr)).await.is_err() {
+                    return;
+                }
+            }
+            Err(problem) if !was_missing => {
+                warn!(target: "agent", "Failed to resolve the gateway {gateway}: {problem}");
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(if known.is_some() {
+            GATEWAY_LOOK_UP
+        } else {
+            GATEWAY_RETRY
+        })
+        .await;
+    }
+}
+
+/// Performs a start up to the first socket, without writing any file. With this, a check of the configuration finds
+/// every error that a start would find.
+pub(super) fn rehearse(mut options: Options) -> Result<(), Problem> {
+    let console = Console::new(Box::new(io::sink()));
+    setup::check(&mut options, &console)?;
+    let mut setup = Setup::make(options, &console)?;
+    if !setup.checks.is_empty() {
+        checking::check_room(&setup.node().tags)?;
+    }
+    let may_remember = setup.snapshot.is_some();
+    own_address::choose(&mut setup, may_remember)?;
+    setup.driver.check()
+}
+
+/// Disables core dumps of the agent, because they would contain the keys. Scripts can raise the limit again for
+/// themselves.
+#[cfg(unix)]
+fn forbid_core_dumps() {
+    use nix::sys::resource::{Resource, getrlimit, setrlimit};
+    let forbidden =
+        getrlimit(Resource::RLIMIT_CORE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_CORE, 0, hard));
+    if let Err(error) = forbidden {
+        warn!(target: "agent", "Failed to disable core dumps, which would contain the encryption keys: {}", error.desc());
+    }
+}
+
+/// Does nothing, because this system writes no core dumps by default.
+#[cfg(not(unix))]
+fn forbid_core_dumps() {}
+
+fn make_agent(
+    setup: &mut Setup,
+    driver: &Handle,
+    (encrypted, hosts): (bool, Option<Arc<Hosts>>),
+    checks: Checks,
+    watch: Option<Watch>,
+    remembers: bool,
+    console: &Console,
+) -> Result<Agent, Problem> {
+    let named = !setup.start_join.is_empty() || !setup.retry_join.is_empty();
+    let seeks = named || setup.discover.is_some() || remembers;
+    let socket = Some(&setup.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
+    let token = setup
+        .rpc_socket
+        .as_ref()
+        .map(|_| orders::make_token())
+        .transpose()?;
+    let rpc_warning = orders::warning(
+        &setup.rpc_addr,
+        setup.rpc_socket.as_deref(),
+        !setup.rpc_auth.is_empty(),
+        encrypted,
+    );
+    let handlers = Handlers::new(
+        driver.clone(),
+        setup.node().name.clone(),
+        WayIn::new(socket.cloned(), token.clone()),
+    );
+    handlers.replace(
+        std::mem::take(&mut setup.handlers),
+        setup.handler_order,
+        setup.handler_timeout,
+    );
+    let node = setup.node();
+    Ok(Agent(Rc::new(Shared {
+        driver: driver.clone(),
+        hub: Rc::default(),
+        console: console.clone(),
+        handlers: Rc::new(handlers),
+        checks,
+        telemetry: telemetry::Metrics::new(&setup.telemetry),
+        name: node.name.clone(),
+        rpc_auth: setup.rpc_auth.clone(),
+        handlers_token: token,
+        rpc_warning,
+        this_run: ThisRun::now(seeks, named, node.profile.name.clone()),
+        places: Places {
+            rpc: setup.rpc_addr.clone(),
+            http: setup.http_addr.clone(),
+            dns: setup.dns_addr.clone(),
+        },
+        templates: Default::default(),
+        rpc_limits: descriptors::share(setup.rpc_limits),
+        tags: OwnTags::new(
+            driver.clone(),
+            node.name.clone(),
+            setup.tags_file.clone(),
+            watch.clone(),
+        ),
+        encrypted,
+        hosts,
+        guest_ports: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
+        label: setup.driver.label.clone(),
+        seeker: Seeker {
+            driver: driver.clone(),
+            port: node.bind_port,
+            home: setup.driver.home,
+            resolve_seed: |seed, port| Box::pin(async move { resolve_seed(&seed, port).await }),
+        },
+        left: Cell::new(false),
+        snapshot: watch,
+        site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
+        silent_sites: Default::default(),
+        configuration: Default::default(),
+        starts_drained: Default::default(),
+    })))
+}
+
+/// Starts the subscribers of the node's events. Call this before the driver runs, because the first event is the node's
+/// own join. Returns the event loop, and the sender that ends it.
+async fn start_listeners(
+    agent: &Agent,
+    setup: &Setup,
+) -> Result<(JoinHandle<()>, oneshot::Sender<()>), Problem> {
+    let shared = &agent.0;
+    let node = &shared.driver;
+    if let Ok(events) = node.subscribe(telemetry::EVENT_QUEUE).await {
+        spawn_local(telemetry::run(shared.telemetry.clone(), node.clone(), events));
+    }
+    let (finish_events, finish) = oneshot::channel();
+    let event_loop = EventLoop::new(&setup.node().profile.serf, agent.clone());
+    let events = node
+        .subscribe(event_loop::EVENT_QUEUE)
+        .await
+        .map_err(|stopped| format!("Failed to start the Serf agent: {stopped}"))?;
+    let events = spawn_local(event_loop.run(events, finish));
+    if let Ok(asked) = node.subscribe_look_ups().await {
+        spawn_local(shared.seeker.clone().look_up_for_node(asked));
+    }
+    Ok((events, finish_events))
+}
+
+/// Gives the node its seeds once the host has an address.
+async fn name_seeds(driver: Handle, seeds: Seeds, offline: Option<Offline>) {
+    if let Some(offline) = offline {
+        offline.wait().await;
+    }
+    // An error means that the node has ended. The agent then ends, too.
+    let _ = driver.tell(Input::Seeds(seeds)).await;
+}
+
+/// The seeds that the node continues to join after the start.
+fn seeds(setup: &Setup) -> Seeds {
+    Seeds {
+        joined: setup.start_join.clone(),
+        retry: (!setup.retry_join.is_empty()).then(|| RetryJoin {
+            names: setup.retry_join.clone(),
+            every: setup.retry_interval,
+            max: setup.retry_max,
+        }),
+    }
+}
+
+async fn listen_for_rpc(text: &str, socket: Option<&str>) -> Result<Listener, Problem> {
+    let listener = match text.strip_prefix(UNIX_PREFIX) {
+        Some(path) => Listener::unix(path)?,
+        None => listen_by_tcp(text).await?,
+    };
+    match socket {
+        Some(path) => listener.with_orders_at(path),
+        None => Ok(listener),
+    }
+}
+
+async fn listen_by_tcp(text: &str) -> Result<Listener, Problem> {
+    let listening = match address::parse(text, None) {
+        Ok(addr) => Listener::tcp(addr).await,
+        Err(problem) => Err(problem.about("listen tcp")),
+    };
+    listening.map_err(|problem| {
+        problem.with_advice(
+            "Another agent may be using this address. Choose a different one with -rpc-addr=IP:PORT or \
+             -rpc-addr=unix:PATH.",
+        )
+    })
+}
+
+async fn listen_for_http(setup: &mut Setup, console: &Console) -> Result<Option<Exposed>, Problem> {
+    let Some(exposure) = setup.exposure.take() else {
+        return Ok(None);
+    };
+    if let Some(warning) = exposure.warning() {
+        console.warning(&warning);
+    }
+    let listening = exposure.listen().await;
+    listening
+        .map(Some)
+        .map_err(|problem| problem.about("Error starting HTTP listener"))
+}
+
+async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<Named>, Problem> {
+    let Some(naming) = setup.naming.take() else {
+        return Ok(None);
+    };
+    if let Some(warning) = naming.warning() {
+        console.warning(&warning);
+    }
+    let listening = naming.listen().await;
+    listening.map(Some).map_err(|problem| {
+        problem.about("Error starting DNS listener").with_advice(
+            "Another program may be using this port, and ports below 1024 need CAP_NET_BIND_SERVICE. Choose a \
+             different one with -dns-addr=IP:PORT.",
+        )
+    })
+}
+
+fn banner(setup: &Setup, encrypted: bool, console: &Console) {
+    console.headline("Serf agent running!");
+    let node = setup.node();
+    console.detail(&format!("                  Node name: '{}'", node.name));
+    console.detail(&format!("                  Bind addr: '{}'", setup.bind));
+    if let Some(addr) = setup.advertise {
+        console.detail(&format!("Advertise addr: '{addr}'"));
+    }
+    console.detail(&format!("                   RPC addr: '{}'", setup.rpc_addr));
+    console.detail(&format!("                  Encrypted: {encrypted}"));
+    let label = &setup.driver.label;
+    if !label.is_empty() {
+        console.detail(&format!("                      Label: '{label}'"));
+    }
+    console.detail(&format!(
+        "                   Snapshot: {}",
+        setup.snapshot.is_some()
+    ));
+    console.detail(&format!("                    Profile: {}", node.profile.name));
+    console.detail(&format!("Message Compression Enabled: {}", node.compress));
+    if let Some(settings) = &setup.discover {
+        console.detail(&format!("               mDNS cluster: {}", settings.cluster));
+    }
+}
+
+/// Joins the members of `start_join`. Returns a result if the agent ends here, because the join failed or a signal
+/// came.
+async fn first_join(setup: &Setup, running: &mut Running, console: &Console) -> Option<Result<u8, Problem>> {
+    if setup.start_join.is_empty() {
+        return None;
+    }
+    let replay = setup.node().replay;
+    console.headline(&format!("Joining cluster...(replay: {replay})"));
+    let agent = running.agent.clone();
+    let joining = agent.0.seeker.join_seeds(&setup.start_join, replay);
+    tokio::pin!(joining);
+    loop {
+        tokio::select! {
+            joined = &mut joining => match joined {
+                Ok(joined) => {
+                    let contacted = joined.contacted;
+                    console.detail(&format!("Join completed. Synced with {contacted} initial agents"));
+                    return None;
+                }
+                Err(error) => return Some(Err(error.into())),
+            },
+            signal = running.signals.next() => {
+                console.headline(&format!("Caught signal: {}", signal.as_str()));
+                if signal != Signal::Hangup {
+                    return Some(Ok(FAILED));
+                }
+                // The reload itself runs after the start.
+                running.reload.request();
+            }
+        }
+    }
+}

@@ -1,0 +1,475 @@
+//! The statistics for `info`. All values are strings. Clients rely on every key (docs/serf-reference.md#commands).
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use chrono::{DateTime, SecondsFormat, Utc};
+
+use super::Shared;
+use crate::agent::partial_view::Outlook;
+use crate::checks::{self, State as CheckState};
+use crate::rpc::server::{Group, Pairs, Text};
+use fyrd_core::node::{Node, Reach, Reachability};
+use fyrd_core::serf::Stats;
+use fyrd_core::time::Time;
+use fyrd_runtime::clock;
+use fyrd_runtime::driver::{DriverCounters, Handle, OwnChange, ROTATE, SEALED_BY_ONE_KEY};
+use fyrd_runtime::members::reach;
+use fyrd_runtime::snapshot::{State, Status};
+
+/// All groups of statistics.
+pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
+    let Shared { driver, handlers, .. } = agent;
+    let ports = agent.guest_ports;
+    let read = driver.read(move |node| (Outlook::of(node), node.tags().clone(), gateway(node, ports)));
+    let (read, keys) = tokio::join!(read, driver.keys());
+    if agent.snapshot.is_some() {
+        // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
+        let _ = driver.settled().await;
+    }
+    let (outlook, tags, gateway) = read.unwrap_or_default();
+    let stats = outlook.stats;
+    let mut groups = Pairs::from_iter([
+        ("agent", group([("name", agent.name.clone().into())])),
+        ("runtime", runtime()),
+        ("serf", serf(&stats, agent.encrypted)),
+        ("tags", texts(tags)),
+        ("event_handlers", texts(handlers.scripts())),
+        ("fyrd", fyrd(agent, outlook.reachability.as_ref())),
+    ]);
+    if let Ok(Some(keys)) = keys {
+        let mut group = encryption(driver.sealed_by_primary(), driver.sealed_by_all());
+        group.add("cipher", text(keys.cipher));
+        group.add("primary_key", text(keys.fingerprint));
+        group.add("held_back", held_back(driver).await.into());
+        let status = driver.key_store().status().await;
+        group.add("source", status.source.into());
+        for (name, text) in [
+            ("stored_keyring", status.stored),
+            ("restart_warning", status.warning),
+        ] {
+            if let Some(text) = text {
+                group.add(name, text.into());
+            }
+        }
+        if let Some(warning) = &agent.rpc_warning {
+            group.add("rpc_warning", warning.clone().into());
+        }
+        groups.add("encryption", group);
+    }
+    let counters = driver.counters();
+    // Adds a group unless it is empty, because Serf does not have these groups.
+    let mut add_filled = |name, group: Group| {
+        if !group.is_empty() {
+            groups.add(name, group);
+        }
+    };
+    add_filled("gateway", gateway);
+    add_filled("handlers", texts(handlers.figures()));
+    add_filled("checks", agent.checks.reports().iter().map(check).collect());
+    add_filled("site_links", driver.read(dead_links).await.unwrap_or_default());
+    add_filled("refused", refused(&counters, &stats));
+    add_filled("templates", texts(agent.templates.reports()));
+    let others = [counters.datagrams_mislabelled, counters.streams_mislabelled];
+    if !agent.label.is_empty() || others != [0, 0] {
+        groups.add("label", label(&agent.label, others));
+    }
+    let doubts = outlook.doubts(&agent.this_run);
+    if !doubts.is_empty() {
+        groups.add("doubts", group([("warning", doubts.join("; ").into())]));
+    }
+    if stats.isolated
+        && outlook
+            .reachability
+            .as_ref()
+            .and_then(Reachability::obstacle)
+            .is_none()
+    {
+        let warning = "several members do not answer, and few or no others are in contact: this host may be \
+            isolated, and its member list out of date";
+        groups.add("isolation", group([("warning", warning.into())]));
+    }
+    if stats.accused > 0 {
+        let warning = format!(
+            "other members get no answers from this host ({} times in the last 3 minutes): they may be \
+             unable to reach its address, or it is overloaded",
+            stats.accused
+        );
+        groups.add("accused", group([("warning", warning.into())]));
+    }
+    if let Some(watch) = &agent.snapshot {
+        groups.add("snapshot", snapshot(&watch.status()));
+    }
+    groups
+}
+
+/// The sites that this host reaches only through relays.
+fn dead_links(node: &Node) -> Group {
+    let links = node.dead_links().into_iter();
+    texts(
+        links
+            .map(|link| (link.site, format!("down; relayed through {}", link.relay)))
+            .collect(),
+    )
+}
+
+/// The facts that matter most to operators and that Serf does not report.
+fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
+    let (run, places) = (&agent.this_run, &agent.places);
+    let mut group = group([
+        ("started", time_of_day(run.at)),
+        ("uptime", uptime(run.uptime()).into()),
+        ("profile", run.profile.clone().into()),
+        ("gossip_addr", text(agent.driver.address().local)),
+        ("rpc_addr", places.rpc.clone().into()),
+    ]);
+    if let Some(state) = reachability {
+        group.add("reached", reach::describe(state, clock::now()).into());
+    }
+    if !places.http.is_empty() {
+        group.add("http_addr", places.http.clone().into());
+    }
+    if !places.dns.is_empty() {
+        group.add("dns_addr", places.dns.clone().into());
+    }
+    if let Some(path) = agent.tags.file() {
+        group.add("tags_file", path.to_owned().into());
+    }
+    if let Some(reason) = agent.tags.unsaved_drain() {
+        group.add("drain_unsaved", reason.into());
+    }
+    if agent.starts_drained.get() {
+        group.add("starts_drained", "true".into());
+    }
+    group
+}
+
+/// On a gateway: its guests, and its ports for them. On a guest: its gateway, and the address that it announces. Empty on
+/// other hosts.
+fn gateway(node: &Node, ports: usize) -> Group {
+    if ports > 0 {
+        let counts = node.guest_counts(clock::now());
+        return group([
+            ("guests", text(counts.active)),
+            ("guests_spare", text(counts.spare)),
+            ("guests_departed", text(counts.departed)),
+            ("ports", text(ports)),
+            ("ports_taken", text(node.allocated_ports().count())),
+        ]);
+    }
+    let Some((gateway, is_waiting)) = node.via() else {
+        return Group::default();
+    };
+    let mut group = Group::default();
+    if let Some(addr) = gateway {
+        group.add("addr", text(addr));
+    }
+    if is_waiting {
+        let warning = "the gateway has not allocated a port for this host yet, so no other host can reach it; see the log for \
+             the reason";
+        group.add("warning", warning.into());
+    } else {
+        group.add("announced_addr", text(node.address()));
+    }
+    if let Reach::Relayed {
+        spare: Some(spare), ..
+    } = node.reachability().reach
+    {
+        group.add("spare_addr", text(spare.address));
+    }
+    group
+}
+
+/// The number of packets and messages that this agent has refused, by reason.
+fn refused(counters: &DriverCounters, stats: &Stats) -> Group {
+    let figures = [
+        ("datagrams_malformed", counters.datagrams_refused),
+        ("datagrams_stale", counters.datagrams_stale),
+        ("datagrams_undecryptable", counters.datagrams_undecryptable),
+        ("messages", stats.refused_messages),
+        ("streams_over_cap", counters.streams_over_cap),
+        ("streams_refused", counters.streams_refused),
+        ("streams_yielded", counters.streams_yielded),
+    ];
+    let there = figures.into_iter().filter(|(_, count)| *count > 0);
+    there.map(|(name, count)| (name.into(), text(count))).collect()
+}
+
+/// The fingerprints of the keys that the agent holds back from other members.
+async fn held_back(driver: &Handle) -> String {
+    let keys = driver.change_own_keys(OwnChange::List).await;
+    let held = keys.into_iter().flatten().flatten().filter(|key| key.is_held);
+    let held: Vec<String> = held
+        .map(|key| {
+            format!(
+                "{}{}",
+                key.fingerprint,
+                if key.locks { " (installed by hand)" } else { "" }
+            )
+        })
+        .collect();
+    if held.is_empty() {
+        "none".to_owned()
+    } else {
+        held.join(", ")
+    }
+}
+
+/// The number of packets that the primary key has sealed since the start. `own` counts this agent's packets, and `all`
+/// those of all members together, because a key's limit applies to all of them.
+fn encryption(own: u64, all: u64) -> Group {
+    let mut group = group([("sealed_by_primary", text(own)), ("sealed_by_all", text(all))]);
+    if all >= SEALED_BY_ONE_KEY {
+        let warning = format!("the primary key is nearing its safe limit of encrypted packets; {ROTATE}");
+        group.add("warning", warning.into());
+    }
+    group
+}
+
+/// The cluster's label, and the numbers of packets and streams that came with another label.
+fn label(own: &str, [packets, streams]: [u64; 2]) -> Group {
+    group([
+        ("name", own.to_owned().into()),
+        ("discarded_packets", text(packets)),
+        ("discarded_streams", text(streams)),
+    ])
+}
+
+/// The name of a check, and a text with its state, the time since then, the duration of the last run, and for a failure
+/// the reason and the output.
+fn check(report: &checks::Report) -> (Text, Text) {
+    let state = match report.state {
+        CheckState::Pending => "pending",
+        CheckState::Passing => "passing",
+        CheckState::Failing => "failing",
+    };
+    let since = time_of_day(report.since);
+    let mut text = format!("{state} since {since}, last run {:.3}s", report.seconds);
+    let (first, last) = (report.first_line.as_str(), report.last_line.as_str());
+    for said in [report.failure.as_deref().unwrap_or_default(), first] {
+        if !said.is_empty() {
+            text += &format!(": {said}");
+        }
+    }
+    if last != first {
+        text += &format!(" … {last}");
+    }
+    (report.name.clone().into(), text.into())
+}
+
+/// The state of the snapshot.
+fn snapshot(status: &Status) -> Group {
+    let mut group = group([
+        ("path", text(status.path.display())),
+        ("bytes", text(status.bytes)),
+        ("records", text(status.records)),
+        ("flushes", text(status.flushes)),
+        ("failures", text(status.failures)),
+        // If the disk is slow or fails, these clocks lag behind the node's.
+        ("event_time", text(status.durable.event)),
+        ("member_time", text(status.durable.member)),
+        ("query_time", text(status.durable.query)),
+    ]);
+    if let Some(at) = status.last_flush {
+        group.add("last_flush", time_of_day(at));
+    }
+    let state = match &status.state {
+        State::Recording => "recording",
+        State::Degraded { since, reason } => {
+            group.add("degraded_since", time_of_day(*since));
+            group.add("reason", reason.clone().into());
+            "degraded"
+        }
+    };
+    group.add("state", state.into());
+    group
+}
+
+/// Formats a duration in days, hours, minutes and seconds.
+pub fn uptime(time: Duration) -> String {
+    let seconds = time.as_secs();
+    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    match (days, hours, minutes) {
+        (0, 0, 0) => format!("{seconds}s"),
+        (0, 0, _) => format!("{minutes}m{}s", seconds % 60),
+        (0, ..) => format!("{hours}h{minutes}m"),
+        _ => format!("{days}d{hours}h{minutes}m"),
+    }
+}
+
+/// Formats a time of day in UTC, to the second.
+fn time_of_day(at: Time) -> Text {
+    let at = DateTime::<Utc>::from(clock::time_of_day(at));
+    at.to_rfc3339_opts(SecondsFormat::Secs, true).into()
+}
+
+/// Facts about the process. The keys are the names of Go's runtime, because clients know them.
+fn runtime() -> Group {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "x86" => "386",
+        other => other,
+    };
+    let os = if std::env::consts::OS == "macos" {
+        "darwin"
+    } else {
+        std::env::consts::OS
+    };
+    // Read only once, because the system keeps this number in files.
+    static CPUS: OnceLock<usize> = OnceLock::new();
+    let cpus = CPUS.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from));
+    let tasks = tokio::runtime::Handle::try_current().map_or(0, |handle| handle.metrics().num_alive_tasks());
+    group([
+        ("arch", arch.into()),
+        ("cpu_count", text(cpus)),
+        ("goroutines", text(tasks)),
+        ("max_procs", text(cpus)),
+        ("os", os.into()),
+        ("version", concat!("fyrd", env!("CARGO_PKG_VERSION")).into()),
+    ])
+}
+
+fn serf(stats: &Stats, encrypted: bool) -> Group {
+    group([
+        ("coordinate_resets", text(stats.coordinate_resets)),
+        (
+            "encrypted",
+            if encrypted { "true".into() } else { "false".into() },
+        ),
+        ("event_queue", text(stats.event_queue)),
+        ("event_time", text(stats.event_time)),
+        ("failed", text(stats.failed)),
+        ("health_score", text(stats.health_score)),
+        ("intent_queue", text(stats.intent_queue)),
+        ("left", text(stats.left)),
+        ("member_time", text(stats.member_time)),
+        ("members", text(stats.members)),
+        ("query_queue", text(stats.query_queue)),
+        ("query_time", text(stats.query_time)),
+    ])
+}
+
+fn group<const N: usize>(pairs: [(&'static str, Text); N]) -> Group {
+    pairs
+        .into_iter()
+        .map(|(key, value)| (key.into(), value))
+        .collect()
+}
+
+/// Converts texts to a group. This is for names that are known only at run time.
+fn texts<T: ToString>(named: BTreeMap<String, T>) -> Group {
+    let named = named.into_iter();
+    named.map(|(name, value)| (name.into(), text(value))).collect()
+}
+
+fn text(value: impl ToString) -> Text {
+    Cow::Owned(value.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fyrd_core::serf::memory::Marks;
+    use serde_json::Value;
+
+    /// The group as clients see it.
+    fn seen(group: Group) -> Value {
+        serde_json::to_value(group).unwrap()
+    }
+
+    #[test]
+    fn a_degraded_snapshot_shows_its_time_and_reason() {
+        let status = Status {
+            path: "/var/lib/fyrd".into(),
+            state: State::Degraded {
+                since: clock::from_unix(Time::ZERO),
+                reason: "no space left on device".to_owned(),
+            },
+            durable: Marks {
+                event: 5,
+                ..Marks::default()
+            },
+            bytes: 7,
+            records: 3,
+            flushes: 2,
+            failures: 1,
+            last_flush: None,
+        };
+        assert_eq!(
+            seen(snapshot(&status)),
+            serde_json::json!({
+                "bytes": "7", "records": "3", "flushes": "2", "failures": "1", "path": "/var/lib/fyrd",
+                "event_time": "5", "member_time": "0", "query_time": "0",
+                "state": "degraded", "degraded_since": "1970-01-01T00:00:00Z", "reason": "no space left on \
+                    device",
+            })
+        );
+        let well = Status {
+            state: State::Recording,
+            ..status
+        };
+        let seen = seen(snapshot(&well));
+        assert_eq!(
+            (&seen["state"], &seen["reason"]),
+            (&"recording".into(), &Value::Null)
+        );
+    }
+
+    #[test]
+    fn a_key_that_is_used_too_often_is_reported() {
+        let fresh = seen(encryption(9, SEALED_BY_ONE_KEY - 1));
+        let expected = serde_json::json!({"sealed_by_primary": "9", "sealed_by_all": "2147483647"});
+        assert_eq!(fresh, expected);
+        let worn = seen(encryption(9, SEALED_BY_ONE_KEY));
+        let warning = worn["warning"].as_str().unwrap();
+        assert!(warning.ends_with("with `fyrd keys rotate`"), "{warning}");
+    }
+
+    #[test]
+    fn an_uptime_is_shown_in_its_largest_units() {
+        for (seconds, expected) in [
+            (0, "0s"),
+            (61, "1m1s"),
+            (3600, "1h0m"),
+            (86_399, "23h59m"),
+            (90_061, "1d1h1m"),
+        ] {
+            assert_eq!(uptime(Duration::from_secs(seconds)), expected);
+        }
+    }
+
+    #[test]
+    fn all_documented_keys_of_the_statistics_exist() {
+        let keys = |group: &Value| {
+            group
+                .as_object()
+                .unwrap()
+                .keys()
+                .cloned()
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        assert_eq!(
+            keys(&seen(runtime())),
+            "arch cpu_count goroutines max_procs os version"
+        );
+        let stats = Stats {
+            members: 3,
+            health_score: 1,
+            ..Stats::default()
+        };
+        let seen = seen(serf(&stats, true));
+        assert_eq!(
+            ["members", "health_score", "encrypted"].map(|key| &seen[key]),
+            ["3", "1", "true"]
+        );
+        assert_eq!(
+            keys(&seen),
+            "coordinate_resets encrypted event_queue event_time failed health_score intent_queue left \
+             member_time members query_queue query_time"
+        );
+    }
+}

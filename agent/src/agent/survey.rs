@@ -1,0 +1,207 @@
+//! Collects the members' reports: version, health, uptime, and the fingerprint of the configuration. The whole cluster
+//! is only asked when a client wants to see the reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::Agent;
+use crate::rpc::client::SURVEY_TIME_MAX;
+use crate::rpc::types::MemberReport;
+use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams, QueryUpdateKind};
+use fyrd_core::time::Time;
+use fyrd_core::wire::ext::Request;
+use fyrd_runtime::clock;
+use fyrd_runtime::members::report::{KeysAtRestart, host_of};
+
+/// The maximum size of a report.
+const ANSWER_MAX: usize = 256;
+
+/// The maximum size of all names that a query can list as its receivers. If there are more, the query goes to all
+/// members.
+const NAMES_MAX: usize = 600;
+
+/// Parses an answer and fills in the report. Unknown words are ignored.
+pub fn read_report(payload: &[u8], report: &mut MemberReport) {
+    let text = payload.get(..ANSWER_MAX.min(payload.len())).unwrap_or_default();
+    let text = String::from_utf8_lossy(text);
+    for (key, value) in text
+        .split_ascii_whitespace()
+        .filter_map(|word| word.split_once('='))
+    {
+        match key {
+            "version" => report.version = value.to_owned(),
+            "commit" => report.commit = value.to_owned(),
+            "config" => report.config = value.to_owned(),
+            "coordinate" => {
+                let parts: Result<_, _> = value.split(',').map(str::parse).collect();
+                report.coordinate = parts.unwrap_or_default();
+            }
+            "health" => report.health = value.parse().unwrap_or_default(),
+            "keys" => report.keys = value.to_owned(),
+            "uptime" => report.uptime = value.parse().unwrap_or_default(),
+            _ => {}
+        }
+    }
+    // Released agents do not report on their keys, but only those with a keyring file have a host key.
+    if report.keys.is_empty() && host_of(payload).is_some() {
+        KeysAtRestart::Kept.as_str().clone_into(&mut report.keys);
+    }
+}
+
+/// The reports so far, by the member's name.
+type Reports = BTreeMap<Arc<str>, MemberReport>;
+
+/// Collects the reports of the members in this list that are alive. The result has an entry for each member, in the
+/// same order.
+pub(super) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
+    let is_here =
+        |member: &&Arc<Member>| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
+    let here = members.iter().filter(is_here);
+    let asked: BTreeSet<Arc<str>> = here.map(|member| Arc::clone(&member.name)).collect();
+    let mut reports = Reports::new();
+    // After the timeout, the reports so far count.
+    let _ = timeout(SURVEY_TIME_MAX, ask(agent, &asked, &mut reports)).await;
+    let names: Vec<Arc<str>> = members.iter().map(|member| Arc::clone(&member.name)).collect();
+    let since = move |node: &fyrd_core::node::Node| -> Vec<Option<Time>> {
+        names.iter().map(|name| node.since(name)).collect()
+    };
+    let since = agent.0.driver.read(since).await.unwrap_or_default();
+    let now = clock::now();
+    let since = since.into_iter().chain(std::iter::repeat(None));
+    let reports = members.iter().zip(since).map(|(member, since)| {
+        let report = reports.remove(&member.name).unwrap_or_default();
+        let age = since.map_or(0, |since| now.since(since).as_secs());
+        // The member may have restarted while this agent was away. So its status cannot be older than its uptime.
+        let longest = if report.version.is_empty() {
+            age
+        } else {
+            report.uptime
+        };
+        MemberReport {
+            age: age.min(longest),
+            ..report
+        }
+    });
+    reports.collect()
+}
+
+/// Asks these members for their reports. Returns when all have answered, or when the query ends. The node repeats it
+/// for silent members, and ends it early if only members that run Serf are left.
+async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, reports: &mut Reports) {
+    if asked.is_empty() {
+        return;
+    }
+    let filter_nodes = match fits(asked) {
+        true => asked.iter().map(|name| name.to_string()).collect(),
+        false => Vec::new(),
+    };
+    let params = QueryParams {
+        name: PING_QUERY.to_owned(),
+        payload: Request::Report.encode(),
+        filter_nodes,
+        request_ack: true,
+        ..QueryParams::default()
+    };
+    let mut answers = match agent.ask(params).await {
+        Ok(answers) => answers,
+        Err(reason) => {
+            return warn!(target: "agent", "Failed to request reports from the members: {reason}");
+        }
+    };
+    let mut open = asked.clone();
+    while !open.is_empty() {
+        let (from, payload) = match answers.recv().await {
+            Some(QueryUpdateKind::Ack { from }) => (from, None),
+            Some(QueryUpdateKind::Response { from, payload }) => (from, Some(payload)),
+            Some(QueryUpdateKind::Done) | None => return,
+        };
+        let Some(name) = asked.get(from.as_str()) else {
+            continue;
+        };
+        let report = reports.entry(Arc::clone(name)).or_default();
+        report.answered = true;
+        if let Some(payload) = payload {
+            read_report(&payload, report);
+            open.remove(name);
+        }
+    }
+}
+
+/// True if a query can list all these names as its receivers.
+fn fits(names: &BTreeSet<Arc<str>>) -> bool {
+    const AROUND: usize = 5;
+    names.iter().map(|name| name.len() + AROUND).sum::<usize>() <= NAMES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use fyrd_core::wire::WireCoordinate;
+
+    use super::*;
+    use fyrd_runtime::members::report::Report;
+
+    #[test]
+    fn an_answer_is_read_as_it_was_written() {
+        let answer = Report {
+            commit: Some("0123456789abcdef"),
+            config: Some(0xab),
+            health: 3,
+            uptime: Duration::from_millis(61_500),
+            coordinate: Some(WireCoordinate {
+                adjustment: -0.000_002,
+                error: 0.5,
+                height: 0.000_011,
+                vec: [0.25, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, -1.5],
+            }),
+            keys: KeysAtRestart::Unsaved,
+            host: "x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=".parse().ok(),
+        };
+        let (mut report, text) = (MemberReport::default(), answer.to_string());
+        read_report(text.as_bytes(), &mut report);
+        assert!(text.contains(" commit=0123456789ab host=x25519:"), "{text}");
+        assert_eq!(report.commit, "0123456789ab");
+        assert_eq!(report.version, env!("CARGO_PKG_VERSION"));
+        assert_eq!(
+            (report.health, report.uptime, report.config.as_str()),
+            (3, 61, "000000ab")
+        );
+        assert_eq!(report.keys, "unsaved");
+        assert_eq!(report.coordinate, [11, -2, 250_000, 0, 0, 0, 0, 0, 0, -1_500_000]);
+    }
+
+    #[test]
+    fn a_released_agent_is_known_to_keep_its_keys_only_if_it_has_a_host_key() {
+        let host = " host=x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+        for (more, expected) in [("", ""), (host, "kept")] {
+            let mut report = MemberReport::default();
+            read_report(format!("version=0.1.0 health=0{more}").as_bytes(), &mut report);
+            assert_eq!(report.keys, expected);
+        }
+    }
+
+    #[test]
+    fn any_survey_answer_can_be_read() {
+        let mut report = MemberReport::default();
+        read_report(b"\xff= new=1 health=x uptime version=2.0", &mut report);
+        assert_eq!((report.version.as_str(), report.health), ("2.0", 0));
+        let mut flood = b"version=".to_vec();
+        flood.resize(1 << 20, b'9');
+        read_report(&flood, &mut report);
+        assert_eq!(report.version.len(), ANSWER_MAX - "version=".len());
+    }
+
+    #[test]
+    fn a_survey_query_names_a_few_members_or_none() {
+        let names = |count: usize| {
+            (0..count)
+                .map(|i| format!("web-{i:04}.example.com").into())
+                .collect()
+        };
+        assert!(fits(&names(20)) && !fits(&names(40)));
+    }
+}

@@ -1,0 +1,206 @@
+//! `drain`: takes a host out of service, and puts it back.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Command;
+
+use super::{Failure, Terminal, flags, rpc};
+use crate::go::printable::word;
+use fyrd_runtime::members::ready::{DRAIN, MAINTENANCE, UNREADY, drain_for};
+
+/// The time that a server gets to pass its checks after a restart.
+const START: Duration = Duration::from_secs(60);
+
+/// The time in which balancers stop sending requests, and servers finish the requests that are running.
+const WAIT: Duration = Duration::from_secs(5);
+
+type Stats = BTreeMap<String, BTreeMap<String, String>>;
+
+pub(super) fn define() -> Command {
+    Command::new("drain")
+        .about("Take this host out of service, or put it back")
+        .long_about(
+            "Take this host out of service for maintenance. Load balancers and DNS names that Fyrd manages \
+             stop using the host, but the agent remains a member. The command returns once the change has \
+             reached the cluster and -wait has elapsed, so that requests in flight can finish.\n\n\
+             With -off, the agent runs the host's health checks and puts the host back in service when they \
+             pass. If they do not pass within -timeout, the command lists the failing checks and fails. The \
+             drain still ends, but the host stays out of service until the checks pass.\n\n\
+             A drain is stored in the tag 'drain', so it also works with a Serf agent. It survives a \
+             restart if the agent has a snapshot or a tags file; otherwise the command prints a warning.",
+        )
+        .after_help(
+            "# Restart a web server without dropping requests\n\
+             fyrd drain && systemctl restart nginx && fyrd drain -off",
+        )
+        .override_usage("drain [options]")
+        .args([
+            flags::boolean("off", "Put the host back in service."),
+            flags::string(
+                "reason",
+                MAINTENANCE,
+                "Reason for the drain, shown in the member list.",
+            ),
+            flags::duration(
+                "wait",
+                "5s",
+                "Time to wait for load balancers to react and for requests in flight to finish.",
+            ),
+        ])
+        .args([flags::duration(
+            "timeout",
+            "60s",
+            "With -off: time to wait for the checks to pass. 0 skips the checks and puts the host back at \
+             once.",
+        )])
+        .args(rpc::arguments())
+}
+
+pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
+    let flags = flags::parse(define(), words)?;
+    if !flags.words().is_empty() {
+        return Err(Failure::Usage(Some(
+            "drain takes no arguments. To give a reason, use -reason=TEXT.",
+        )));
+    }
+    let is_off = flags.boolean("off") == Some(true);
+    if is_off && flags.string("reason").is_some() {
+        return Err(Failure::Usage(Some("-reason cannot be used with -off.")));
+    }
+    let time = |name: &str, usual| match flags.duration(name).map(|time| u64::try_from(time.nanos)) {
+        None => Ok(usual),
+        Some(Ok(nanos)) => Ok(Duration::from_nanos(nanos)),
+        Some(Err(_)) => Err(Failure::error(format!("Error: -{name} must not be negative"))),
+    };
+    let (wait, timeout) = (time("wait", WAIT)?, time("timeout", START)?);
+    let reason = drain_for(flags.string("reason").unwrap_or_default());
+    rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+        let (changed, failure) = match is_off {
+            true if timeout.is_zero() => (
+                client.tags(BTreeMap::new(), vec![DRAIN.to_owned()]).await,
+                "Error setting tags",
+            ),
+            true => (
+                client.end_drain(timeout).await,
+                "Error putting this host into service",
+            ),
+            false => (
+                client
+                    .tags(BTreeMap::from([(DRAIN.to_owned(), reason)]), Vec::new())
+                    .await,
+                "Error setting tags",
+            ),
+        };
+        changed.map_err(rpc::failed(failure))?;
+        let stats = client
+            .stats()
+            .await
+            .map_err(rpc::failed("Error querying agent"))?;
+        if is_off {
+            terminal.line(back(&stats));
+            warn_if_unsaved(terminal, &stats);
+            if stats
+                .get("fyrd")
+                .is_some_and(|figures| figures.contains_key("starts_drained"))
+            {
+                terminal.help(
+                    "Warning: the configuration sets the tag 'drain', so this host will be drained again \
+                     when the agent restarts; remove the tag from the configuration\n",
+                );
+            }
+            return Ok(());
+        }
+        terminal.line("The cluster knows that this host is drained");
+        if !warn_if_unsaved(terminal, &stats)
+            && let Some(warning) = forgets(&stats)
+        {
+            terminal.help(&format!("Warning: {warning}\n"));
+        }
+        tokio::time::sleep(wait).await;
+        Ok(())
+    })
+}
+
+/// Warns if the agent could not save the last change of the drain. Returns true if it has warned.
+pub(super) fn warn_if_unsaved(terminal: &mut Terminal<'_>, stats: &Stats) -> bool {
+    let reason = stats.get("fyrd").and_then(|group| group.get("drain_unsaved"));
+    if let Some(reason) = reason {
+        terminal.help(&format!(
+            "Warning: this change could not be saved and will be lost when the agent restarts ({}). Fix the \
+             disk, then run the command again\n",
+            word(reason)
+        ));
+    }
+    reason.is_some()
+}
+
+/// The message after the end of a drain.
+fn back(stats: &Stats) -> String {
+    match stats.get("tags").and_then(|tags| tags.get(UNREADY)) {
+        None => "This host is in service".to_owned(),
+        Some(failing) => format!("This host is not drained, but checks fail: {}", word(failing)),
+    }
+}
+
+/// The reason why a restart of the agent ends the drain; `None` if the drain survives it.
+fn forgets(stats: &Stats) -> Option<&'static str> {
+    let figure = |group: &str, key: &str| stats.get(group).and_then(|figures| figures.get(key));
+    if !stats.contains_key("fyrd") {
+        return Some("this is a Serf agent; unless it has a tags file, the drain ends when it restarts");
+    }
+    if figure("fyrd", "tags_file").is_some() {
+        return None;
+    }
+    match figure("snapshot", "state").map(String::as_str) {
+        Some("recording") => None,
+        Some(_) => Some("the snapshot is not being written, so the drain may end when the agent restarts"),
+        None => Some("this agent has neither a snapshot nor a tags file, so the drain ends when it restarts"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stats(figures: &[(&str, &str, &str)]) -> Stats {
+        let mut stats = Stats::new();
+        for (group, key, value) in figures {
+            let group = stats.entry((*group).to_owned()).or_default();
+            group.insert((*key).to_owned(), (*value).to_owned());
+        }
+        stats
+    }
+
+    #[test]
+    fn a_drain_that_ends_with_the_agent_is_told() {
+        let fyrd = ("fyrd", "profile", "lan");
+        for (figures, expected) in [
+            (&[("agent", "name", "a")][..], Some("this is a Serf agent")),
+            (&[fyrd], Some("neither a snapshot nor a tags file")),
+            (&[fyrd, ("fyrd", "tags_file", "/a")], None),
+            (&[fyrd, ("snapshot", "state", "recording")], None),
+            (
+                &[fyrd, ("snapshot", "state", "degraded")],
+                Some("is not being written"),
+            ),
+        ] {
+            let warning = forgets(&stats(figures));
+            let fits = match expected {
+                Some(text) => warning.is_some_and(|warning| warning.contains(text)),
+                None => warning.is_none(),
+            };
+            assert!(fits, "{figures:?}: {warning:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_whose_checks_fail_is_not_called_in_service() {
+        assert_eq!(back(&stats(&[])), "This host is in service");
+        assert_eq!(
+            back(&stats(&[("tags", "unready", "web,disk")])),
+            "This host is not drained, but checks fail: web,disk"
+        );
+    }
+}

@@ -1,0 +1,758 @@
+//! `keys`: changes or lists the encryption keys of all members.
+//!
+//! The command has two forms. The form with flags and its output are Serf's. The form with subcommands is Fyrd's: it
+//! shows fingerprints, and accepts a fingerprint instead of a key if a member holds that key.
+
+mod guard;
+mod held;
+mod here;
+mod hosts;
+mod missed;
+mod names;
+mod offline;
+mod progress;
+mod recipients;
+mod restart;
+mod rotate;
+mod survey;
+mod withdraw;
+mod without;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use clap::{Arg, Command};
+use fyrd_keys::{Key, KeyError};
+use serde::Serialize;
+use zeroize::Zeroizing;
+
+use super::flags::Flags;
+use super::info::Format;
+use super::{FAILED, Failure, Terminal, WrongWord, flags, rpc, table};
+use crate::go::printable::word;
+use crate::rpc::client::{Client, ClientError, KeyOperation};
+use crate::rpc::types::{KeyResponse, Member};
+use fyrd_runtime::problem::Problem;
+use survey::Survey;
+
+pub(super) fn define() -> Command {
+    Command::new("keys")
+        .about("Manage the cluster's encryption keys")
+        .long_about(
+            "Manage the encryption keys of the whole cluster.\n\n\
+             install\tAdd a key to every member's keyring.\n\
+             use\tMake an installed key the primary key.\n\
+             remove\tRemove an old key. Refuses if that could lock out a member, even one that is down.\n\
+             list\tList the installed keys and how many members have each.\n\
+             rotate\tReplace the current key: install a new key, use it, and remove the old one. Generates \
+             the new key unless you supply one.\n\n\
+             All keys in a keyring decrypt; the primary key encrypts. Keys are shown by fingerprint, and \
+             you can refer to an installed key by its fingerprint. A command fails unless every live \
+             member confirms it. It is safe to run a failed command again.\n\n\
+             A rotation waits for all members to confirm each step. If a member is down, the rotation stops \
+             safely and prints the command that resumes it.\n\n\
+             An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
+             'remove' and 'rotate' warn about members that would lose them.\n\n\
+             Each host also has its own key pair, the host key. Fyrd uses host keys to lock out a stolen \
+             host (-without) and to deliver a new key to hosts that were offline (-offline). Host keys \
+             require an agent with -keyring-file. These subcommands manage them:\n\n\
+             hosts\tList the known host keys, and check that 'rotate -without' would reach every live \
+             host.\n\
+             trust\tAccept the new host key of a reinstalled host, or readmit a host that was locked out.\n\
+             renew\tReplace this host's host key.\n\
+             token\tPrint a recovery token for a host that missed a rotation. Pass it to 'install -here' on \
+             that host.\n\n\
+             With -here, a subcommand applies only to the local agent, so you can distribute a new key over \
+             SSH instead of gossip. Finish each step on all hosts before you start the next:\n\n\
+             install -here\tRead the new key from standard input. The key is 'held back' (hidden from other \
+             members) until the last step.\n\
+             use -here\tMake the new key the primary key.\n\
+             remove -here\tRemove all other keys. To cancel the change instead, pass the new key's \
+             fingerprint.\n\n\
+             'install -here' also accepts a recovery token, and then performs all three steps at once.",
+        )
+        .after_help(
+            "# Rotate the key in one command\n\
+             fyrd keys rotate\n\
+             # Rotate it step by step\n\
+             key=$(fyrd keygen)\n\
+             fyrd keys install \"$key\"\n\
+             fyrd keys use \"$key\"\n\
+             fyrd keys list\n\
+             fyrd keys remove OLD_FINGERPRINT\n\
+             # Lock out a stolen host\n\
+             fyrd keys rotate -without=laptop-7",
+        )
+        .override_usage(
+            "keys [options]...\n\
+             keys install|use|remove [options] key\n\
+             keys list [options]\n\
+             keys rotate [options] [key]\n\
+             keys hosts|renew [options]\n\
+             keys trust fingerprint\n\
+             keys token name...",
+        )
+        .args(general_flags())
+        .args(rotation_flags().map(|arg| arg.help_heading("Options for rotate")))
+        .args(serf_flags().map(|arg| arg.help_heading("Serf-compatible options")))
+        .args(rpc::arguments())
+}
+
+fn general_flags() -> [Arg; 5] {
+    [
+        flags::boolean(
+            "force",
+            "With 'use' and 'remove': proceed even if members would be locked out.",
+        ),
+        flags::string(
+            "format",
+            "text",
+            "With 'list' and 'hosts': output format, text or json.",
+        ),
+        flags::boolean("here", "Change or list only the local agent's keys."),
+        flags::boolean(
+            "print",
+            "With 'list' and 'rotate': print the keys themselves, not just their fingerprints.",
+        ),
+        flags::duration(
+            "timeout",
+            "30s",
+            "Time to wait for missing members in each step of 'rotate', or when 'remove' cancels an \
+             unfinished rotation.",
+        ),
+    ]
+}
+
+fn rotation_flags() -> [Arg; 6] {
+    [
+        flags::string(
+            "cipher",
+            "aes256gcm",
+            "Cipher of the generated key: aes256gcm or chacha20poly1305. Defaults to chacha20poly1305 if the \
+             cluster already uses it.",
+        ),
+        flags::list(
+            "old",
+            "<key>",
+            "Old key to remove. Required if the keyring has several old keys. Can be repeated.",
+        ),
+        flags::duration(
+            "offline",
+            "<duration>",
+            "Do not wait for failed members. If they return within this time, such as 336h, they fetch the \
+             new key automatically. Hosts that return later need the recovery tokens that the command \
+             prints.",
+        ),
+        flags::list(
+            "without",
+            "<name>",
+            "Lock out this host, for example because it was stolen. It does not receive the new key. Can be \
+             repeated.",
+        ),
+        flags::string(
+            "since",
+            "<date>",
+            "With -without: date of the theft, such as 2026-03-01. Hosts first seen on or after this date \
+             are also locked out. Defaults to a week ago.",
+        ),
+        flags::list(
+            "trust",
+            "<name>",
+            "With -without: give the new key to this host even if -since would lock it out. Can be repeated.",
+        ),
+    ]
+}
+
+fn serf_flags() -> [Arg; 4] {
+    [
+        flags::string("install", "<key>", "Like 'install', with Serf's output."),
+        flags::string(
+            "use",
+            "<key>",
+            "Like 'use', with Serf's output. Does not check first that all members have the key.",
+        ),
+        flags::string("remove", "<key>", "Like 'remove', with Serf's output."),
+        flags::boolean(
+            "list",
+            "Like 'list', with Serf's output, which shows the keys themselves.",
+        ),
+    ]
+}
+
+pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
+    let (flags, words) = read(words)?;
+    if let Some((operation, wording)) = operation(&flags)? {
+        return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+            if let KeyOperation::Remove(word) = &operation
+                && withdraw::withdraw(terminal, &mut client, word, &flags).await?
+            {
+                return Ok(());
+            }
+            run_flag(terminal, &mut client, operation, &wording, flags.is_set("force")).await
+        });
+    }
+    if flags.is_set("here") {
+        return here::run(terminal, &flags, &words);
+    }
+    if let Some(request) = hosts::read(&words)? {
+        return hosts::run(terminal, &flags, request);
+    }
+    let (verb, key) = verb(&words)?;
+    if offline::duration(&flags)?.is_some() && (verb != Verb::Rotate || !flags.list("without").is_empty()) {
+        return Err(Failure::Usage(Some(
+            "-offline can only be used with 'rotate', and not with -without: an offline host may be the \
+             stolen one.",
+        )));
+    }
+    if let Some(wishes) = without::Wishes::of(&flags)? {
+        if verb != Verb::Rotate || key.is_some() {
+            return Err(Failure::Usage(Some(
+                "-without can only be used with 'rotate', and without a key argument: it generates the new \
+                 key.",
+            )));
+        }
+        return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+            without::rotate(terminal, &mut client, &wishes).await
+        });
+    }
+    if verb == Verb::Rotate {
+        let wishes = rotate::Wishes::of(&flags, key)?;
+        return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+            rotate::rotate(terminal, &mut client, &wishes).await
+        });
+    }
+    rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+        run_word(terminal, &mut client, verb, key, &flags).await
+    })
+}
+
+/// Splits the command line into flags and words. In Fyrd's form, flags may also stand after words.
+fn read(words: &[OsString]) -> Result<(Flags, Vec<OsString>), Failure> {
+    let is_serfs_form = operation(&flags::parse_front(define(), words)?)?.is_some();
+    let read = match is_serfs_form {
+        // Flags end at the first word.
+        true => (flags::parse(define(), words)?, Vec::new()),
+        false => flags::parse_between(define, words)?,
+    };
+    if read.0.is_set("here") && operation(&read.0)?.is_some() {
+        return Err(Failure::Usage(Some(
+            "-install, -use, -remove and -list apply to all members. Use -here with a subcommand, as in: \
+             keys install -here",
+        )));
+    }
+    Ok(read)
+}
+
+/// The first word of the command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verb {
+    Install,
+    Use,
+    Remove,
+    List,
+    Rotate,
+}
+
+/// Reads the verb, and the key if one is given.
+fn verb(words: &[OsString]) -> Result<(Verb, Option<Zeroizing<String>>), Failure> {
+    const VERBS: &[&str] = &[
+        "install", "use", "remove", "list", "rotate", "hosts", "trust", "renew", "token",
+    ];
+    let first = words.first();
+    let mut words = words.iter();
+    let verb = match words.next().and_then(|word| word.to_str()) {
+        Some("install") => Verb::Install,
+        Some("use") => Verb::Use,
+        Some("remove") => Verb::Remove,
+        Some("list") => Verb::List,
+        Some("rotate") => Verb::Rotate,
+        _ => return Err(WrongWord::of(first, VERBS)),
+    };
+    let key = words.next().map(|word| rpc::text_word(word)).transpose()?;
+    let has_key = key.as_ref().is_some_and(|key| !key.is_empty());
+    match verb {
+        Verb::List if key.is_some() => return Err(Failure::Usage(Some("list takes no key."))),
+        Verb::Install | Verb::Use | Verb::Remove if !has_key => {
+            return Err(Failure::Usage(Some("A key must be specified.")));
+        }
+        _ if words.next().is_some() => {
+            return Err(Failure::Usage(Some("Too many command line arguments.")));
+        }
+        _ => {}
+    }
+    Ok((verb, key.filter(|key| !key.is_empty()).map(Zeroizing::new)))
+}
+
+/// The texts that the command prints before and after an operation.
+#[derive(Clone, Copy, Debug)]
+struct Wording {
+    start: &'static str,
+    success: &'static str,
+    failure: &'static str,
+}
+
+const INSTALL: Wording = Wording {
+    start: "Installing key on all members...",
+    success: "Successfully installed key!",
+    failure: "Error installing key",
+};
+const USE: Wording = Wording {
+    start: "Changing primary key on all members...",
+    success: "Successfully changed primary key!",
+    failure: "Error changing primary key",
+};
+const REMOVE: Wording = Wording {
+    start: "Removing key on all members...",
+    success: "Successfully removed key!",
+    failure: "Error removing key",
+};
+const LIST: Wording = Wording {
+    start: "Asking all members for installed keys...",
+    success: "Keys gathered, listing cluster keys...",
+    failure: "Failed to gather member keys",
+};
+
+/// Runs the form with flags, with Serf's output.
+async fn run_flag(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    operation: KeyOperation,
+    wording: &Wording,
+    force: bool,
+) -> Result<(), Failure> {
+    terminal.line(format!("==> {}", wording.start));
+    let operation = with_key(client, operation).await.map_err(|problem| {
+        terminal.line("");
+        Failure::Error(problem.about(wording.failure))
+    })?;
+    if let KeyOperation::Remove(text) = &operation
+        && !force
+        && let Ok(key) = Key::parse(text)
+    {
+        check_removal(terminal, client, &key).await?;
+    }
+    let cuts_off = operation.cuts_off();
+    let response = perform(terminal, client, operation, wording).await?;
+    terminal.line(format!("==> {}", wording.success));
+    if cuts_off {
+        missed::tell(terminal, client, &response).await;
+        restart::warn(terminal, client).await;
+    }
+    if let Some(keys) = response.keys {
+        let nodes = response.num_nodes;
+        let rows: Vec<Zeroizing<String>> = keys
+            .iter()
+            .map(|(key, count)| Zeroizing::new(format!("{} | [{count}/{nodes}]", key.as_str())))
+            .collect();
+        print_table(terminal, &rows);
+    }
+    Ok(())
+}
+
+/// Replaces a fingerprint in an operation by its key. Without this, members would take the fingerprint for a key: it is
+/// valid base64 but too short, and members accept the removal of such a text without an error.
+async fn with_key(client: &mut Client, operation: KeyOperation) -> Result<KeyOperation, Problem> {
+    let (KeyOperation::Use(text) | KeyOperation::Remove(text)) = &operation else {
+        return Ok(operation);
+    };
+    if !matches!(Key::parse(text), Err(KeyError::AesSize)) {
+        return Ok(operation);
+    }
+    let survey = Survey::take(client, KeyOperation::List).await?;
+    let key = survey.find(text)?.to_text();
+    Ok(match operation {
+        KeyOperation::Use(_) => KeyOperation::Use(key),
+        _ => KeyOperation::Remove(key),
+    })
+}
+
+/// Performs the operation on all members, and prints the errors of those that refused.
+async fn perform(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    operation: KeyOperation,
+    wording: &Wording,
+) -> Result<KeyResponse, Failure> {
+    let cuts_off = operation.cuts_off();
+    let (mut response, error) = client.keys(operation).await.map_err(|error| {
+        terminal.line("");
+        rpc::failed(wording.failure)(error)
+    })?;
+    if error.is_empty() {
+        return Ok(response);
+    }
+    held::show(terminal, &held::take_from(&mut response.messages));
+    let failures: Vec<String> = response
+        .messages
+        .iter()
+        .map(|(node, text)| format!("failed: |{node}|{text}"))
+        .collect();
+    if !failures.is_empty() {
+        terminal.line(table::columns(&failures));
+    }
+    terminal.line("");
+    // The members that answered have changed their keys, so the other ones are cut off.
+    if cuts_off && response.num_resp > response.num_err && response.num_resp < response.num_nodes {
+        missed::tell(terminal, client, &response).await;
+    }
+    Err(rpc::failed(wording.failure)(ClientError::Refused(error)))
+}
+
+/// Runs the form with words.
+async fn run_word(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    verb: Verb,
+    word: Option<Zeroizing<String>>,
+    flags: &Flags,
+) -> Result<(), Failure> {
+    let wording = match verb {
+        Verb::Install => &INSTALL,
+        Verb::Use => &USE,
+        Verb::Remove => &REMOVE,
+        Verb::List | Verb::Rotate => &LIST,
+    };
+    if Format::of(flags)? == Format::Json {
+        if verb != Verb::List {
+            return Err(Failure::Usage(Some(
+                "-format can only be used with 'list' and 'hosts'.",
+            )));
+        }
+        return list_as_json(terminal, client, flags.is_set("print")).await;
+    }
+    if let (Verb::Remove, Some(word)) = (verb, &word)
+        && withdraw::withdraw(terminal, client, word, flags).await?
+    {
+        return Ok(());
+    }
+    terminal.line(format!("==> {}", wording.start));
+    let operation = match (verb, word) {
+        (Verb::List | Verb::Rotate, _) | (_, None) => KeyOperation::List,
+        (Verb::Install, Some(word)) => {
+            let key = Key::parse(&word).map_err(rpc::failed(wording.failure))?;
+            KeyOperation::Install(key.to_text())
+        }
+        (_, Some(word)) => {
+            let survey = Survey::take(client, KeyOperation::List)
+                .await
+                .map_err(rpc::failed(wording.failure))?;
+            let key = survey.find(&word).map_err(rpc::failed(wording.failure))?;
+            if !flags.is_set("force") {
+                object(terminal, client, verb, &key, &survey).await?;
+            }
+            match verb {
+                Verb::Use => KeyOperation::Use(key.to_text()),
+                _ => KeyOperation::Remove(key.to_text()),
+            }
+        }
+    };
+    let is_list = verb == Verb::List;
+    let response = perform(terminal, client, operation, wording).await?;
+    terminal.line(format!("==> {}", wording.success));
+    if is_list {
+        list(terminal, response, flags.is_set("print"));
+    } else if verb != Verb::Install {
+        missed::tell(terminal, client, &response).await;
+    }
+    tell_absent(terminal, client)
+        .await
+        .map_err(rpc::failed(wording.failure))?;
+    if matches!(verb, Verb::Use | Verb::Remove) {
+        restart::warn(terminal, client).await;
+    }
+    Ok(())
+}
+
+/// The output of `keys list -format=json`.
+#[derive(Serialize)]
+struct JsonKeys<'a> {
+    keys: Vec<JsonKey<'a>>,
+    /// The keys that members hold back.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    held_back: Vec<held::HeldKey>,
+    /// The number of members that were asked.
+    members: i64,
+    /// The errors that members reported, by the member's name.
+    errors: BTreeMap<&'a str, &'a str>,
+    /// The members that were not asked, with their status, by name.
+    not_asked: BTreeMap<&'a str, &'a str>,
+    /// The reason why the list may be incomplete; empty if it is complete.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    error: &'a str,
+}
+
+#[derive(Serialize)]
+struct JsonKey<'a> {
+    fingerprint: Option<String>,
+    cipher: Option<String>,
+    /// The number of members that hold the key.
+    members: i64,
+    /// True if any member encrypts with the key; null if the agent does not report that.
+    primary: Option<bool>,
+    /// The number of members that encrypt with the key; null likewise.
+    primary_members: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'a str>,
+}
+
+async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: bool) -> Result<(), Failure> {
+    let failed = rpc::failed(LIST.failure);
+    let (mut response, error) = client.keys(KeyOperation::List).await.map_err(&failed)?;
+    let held_back = held::take_from(&mut response.messages);
+    let members = client.members().await.map_err(&failed)?;
+    let keys = response.keys.iter().flatten().map(|(text, count)| {
+        let (key, users) = (Key::parse(text).ok(), users(&response, text));
+        JsonKey {
+            fingerprint: key.as_ref().map(|key| key.fingerprint().to_string()),
+            cipher: key.as_ref().map(|key| key.cipher().to_string()),
+            members: *count,
+            primary: users.map(|users| users > 0),
+            primary_members: users,
+            key: print.then_some(text.as_str()),
+        }
+    });
+    let absent = members.iter().filter(|member| is_absent(member));
+    let all = JsonKeys {
+        keys: keys.collect(),
+        held_back,
+        members: response.num_nodes,
+        errors: response
+            .messages
+            .iter()
+            .map(|(node, text)| (node.as_str(), text.as_str()))
+            .collect(),
+        not_asked: absent
+            .map(|member| (member.name.as_str(), member.status.as_str()))
+            .collect(),
+        error: &error,
+    };
+    // The buffer is large enough from the start. Growing it would leave a copy of the keys in memory.
+    let mut json = Zeroizing::new(Vec::with_capacity(JSON_ROOM));
+    let written = serde_json::to_writer_pretty(&mut *json, &all);
+    written.map_err(|error| Failure::error(format!("Encoding error: {error}")))?;
+    terminal.raw(json.as_slice());
+    match error.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Exit(FAILED)),
+    }
+}
+
+/// The size of the buffer for JSON. A full keyring takes less.
+const JSON_ROOM: usize = 64 * 1024;
+
+/// True for a member that is not alive but may come back.
+fn is_absent(member: &Member) -> bool {
+    !["alive", "left"].contains(&member.status.as_str())
+}
+
+/// The number of members that encrypt with a key; `None` if the agent is Serf's, which does not report it.
+fn users(response: &KeyResponse, key: &str) -> Option<i64> {
+    let mut primary = response.primary_keys.as_ref()?.iter();
+    let found = primary.find(|(text, _)| text.as_str() == key);
+    Some(found.map_or(0, |(_, users)| *users))
+}
+
+/// Prints the keys by fingerprint. The primary key is marked only on a terminal, because scripts read the columns.
+fn list(terminal: &mut Terminal<'_>, mut response: KeyResponse, print: bool) {
+    let nodes = response.num_nodes;
+    let rows: Vec<Zeroizing<String>> = response
+        .keys
+        .iter()
+        .flatten()
+        .map(|(text, count)| {
+            let mut row = Zeroizing::new(match Key::parse(text) {
+                Ok(key) => format!("{}|{}|[{count}/{nodes}]", key.fingerprint(), key.cipher()),
+                Err(_) => format!("?|unknown|[{count}/{nodes}]"),
+            });
+            let mark = match users(&response, text).filter(|_| terminal.is_screen()) {
+                None | Some(0) => String::new(),
+                Some(users) if users == nodes => "|primary".to_owned(),
+                Some(users) => format!("|primary on {users} of {nodes}"),
+            };
+            if print {
+                // The row gets its room first. Growing it later would leave a copy of the key in memory.
+                row.reserve_exact(text.len() + 1 + mark.len());
+                row.push('|');
+                row.push_str(text);
+            }
+            row.push_str(&mark);
+            row
+        })
+        .collect();
+    print_table(terminal, &rows);
+    held::show(terminal, &held::take_from(&mut response.messages));
+    for (node, text) in &response.messages {
+        terminal.line(format!("{}: {}", word(node), word(text)));
+    }
+}
+
+fn print_table(terminal: &mut Terminal<'_>, rows: &[Zeroizing<String>]) {
+    let rows: Vec<&str> = rows.iter().map(|row| row.as_str()).collect();
+    terminal.line("");
+    terminal.line(Zeroizing::new(table::columns(&rows)).as_str());
+}
+
+/// Names the members that were not asked: they are not alive but may come back.
+async fn tell_absent(terminal: &mut Terminal<'_>, client: &mut Client) -> Result<(), ClientError> {
+    let absent: Vec<String> = client
+        .members()
+        .await?
+        .iter()
+        .filter(|member| is_absent(member))
+        .map(|member| format!("not asked: |{}|{}", member.name, member.status))
+        .collect();
+    if !absent.is_empty() {
+        terminal.line("");
+        terminal.line(table::columns(&absent));
+    }
+    Ok(())
+}
+
+async fn check_removal(terminal: &mut Terminal<'_>, client: &mut Client, key: &Key) -> Result<(), Failure> {
+    let survey = match Survey::take(client, KeyOperation::List).await {
+        Ok(survey) => survey,
+        Err(error) => {
+            terminal.line("");
+            return Err(rpc::failed(REMOVE.failure)(error));
+        }
+    };
+    object(terminal, client, Verb::Remove, key, &survey).await
+}
+
+/// Fails if removing or using the key could cut a member off.
+async fn object(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    verb: Verb,
+    key: &Key,
+    survey: &Survey,
+) -> Result<(), Failure> {
+    let silent = survey.silent(client).await;
+    let (objections, advice, failure) = match verb {
+        Verb::Use => (
+            guard::objections_to_use(key, survey, &silent),
+            guard::use_advice(key),
+            USE.failure,
+        ),
+        _ => (
+            guard::objections_to_removal(key, survey, &silent),
+            guard::removal_advice(key),
+            REMOVE.failure,
+        ),
+    };
+    if objections.is_empty() {
+        let used = guard::still_used(key, survey).filter(|_| verb == Verb::Remove);
+        return used.map_or(Ok(()), |why| Err(Failure::error(format!("\n{failure}: {why}"))));
+    }
+    terminal.line(table::columns(&objections));
+    terminal.line("");
+    Err(Failure::error(format!("{failure}: {advice}")))
+}
+
+/// The operation that the flags of Serf's form ask for, if any. A flag with an empty value counts as not given.
+fn operation(flags: &Flags) -> Result<Option<(KeyOperation, Wording)>, Failure> {
+    let key = |name| {
+        flags
+            .string(name)
+            .filter(|key| !key.is_empty())
+            .map(|key| Zeroizing::new(key.to_owned()))
+    };
+    let mut chosen = Vec::new();
+    chosen.extend(key("install").map(|key| (KeyOperation::Install(key), INSTALL)));
+    chosen.extend(key("use").map(|key| (KeyOperation::Use(key), USE)));
+    chosen.extend(key("remove").map(|key| (KeyOperation::Remove(key), REMOVE)));
+    chosen.extend(flags.is_set("list").then_some((KeyOperation::List, LIST)));
+    if chosen.len() > 1 {
+        return Err(Failure::error(
+            "Only one of -install, -use, -remove, or -list allowed".to_owned(),
+        ));
+    }
+    Ok(chosen.pop())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::flags::FlagError;
+    use super::*;
+
+    fn words(words: &[&str]) -> Vec<OsString> {
+        words.iter().map(OsString::from).collect()
+    }
+
+    fn choose(line: &[&str]) -> Result<Option<String>, Failure> {
+        let chosen = operation(&flags::parse(define(), &words(line)).unwrap())?;
+        Ok(chosen.map(|(operation, _)| format!("{operation:?}")))
+    }
+
+    #[test]
+    fn one_operation_at_most() {
+        assert_eq!(choose(&["-list"]), Ok(Some("List".into())));
+        assert_eq!(
+            choose(&["-use=abc", "-install="]),
+            Ok(Some("Use([hidden])".into()))
+        );
+        for line in [[].as_slice(), &["-install="], &["-list=false"]] {
+            assert_eq!(choose(line), Ok(None));
+            let (_, rest) = read(&words(line)).unwrap();
+            assert_eq!(verb(&rest).unwrap_err(), Failure::Usage(None));
+        }
+        let problem = "Only one of -install, -use, -remove, or -list allowed";
+        assert_eq!(
+            choose(&["-list", "-remove=x"]),
+            Err(Failure::Error(problem.into()))
+        );
+    }
+
+    #[test]
+    fn a_key_for_this_agent_alone_goes_to_no_other() {
+        for line in [
+            ["-install=abc", "-here"].as_slice(),
+            &["-here", "-list"],
+            &["list", "-here", "-install=abc"],
+        ] {
+            assert!(
+                matches!(read(&words(line)), Err(Failure::Usage(Some(_)))),
+                "{line:?}"
+            );
+        }
+        assert!(read(&words(&["install", "-here"])).is_ok());
+    }
+
+    #[test]
+    fn flags_may_stand_among_the_words() {
+        for line in [
+            ["-timeout=5s", "rotate", "abc"].as_slice(),
+            &["rotate", "-timeout=5s", "abc"],
+            &["rotate", "abc", "-timeout", "5s"],
+            &["-timeout=5s", "--", "rotate", "abc"],
+        ] {
+            let (flags, rest) = read(&words(line)).unwrap();
+            assert!(flags.duration("timeout").is_some(), "{line:?}");
+            let (found, key) = verb(&rest).unwrap();
+            assert_eq!((found, key.unwrap().as_str()), (Verb::Rotate, "abc"), "{line:?}");
+        }
+        // As with Serf, the words after the first one are ignored.
+        let (flags, rest) = read(&words(&["-list", "junk", "-nosuch"])).unwrap();
+        assert!(flags.is_set("list") && rest.is_empty());
+        assert!(matches!(
+            read(&words(&["rotate", "-nosuch"])),
+            Err(Failure::Flags(FlagError::Unknown(_)))
+        ));
+    }
+
+    #[test]
+    fn words_are_checked() {
+        for (line, problem) in [
+            (["list", "abc"].as_slice(), "list takes no key."),
+            (&["install"], "A key must be specified."),
+            (&["remove", ""], "A key must be specified."),
+            (&["use", "a", "b"], "Too many command line arguments."),
+            (&["rotate", "a", "b"], "Too many command line arguments."),
+        ] {
+            assert_eq!(verb(&words(line)).unwrap_err(), Failure::Usage(Some(problem)));
+        }
+        assert_eq!(verb(&words(&["rotate"])).unwrap(), (Verb::Rotate, None));
+        assert!(matches!(verb(&words(&["junk"])), Err(Failure::Word(_))));
+        assert_eq!(verb(&[]).unwrap_err(), Failure::Usage(None));
+    }
+}

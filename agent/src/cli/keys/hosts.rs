@@ -1,0 +1,281 @@
+//! `keys hosts`, `trust`, `renew` and `token`: manage host keys and recovery tokens.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use serde::Serialize;
+
+use super::missed::some;
+use crate::cli::flags::Flags;
+use crate::cli::info::Format;
+use crate::cli::{Failure, Terminal, rpc, table};
+use crate::go;
+use crate::go::printable::word;
+use crate::rpc::client::Client;
+use crate::rpc::types::{HostReport, HostsRequest, HostsResponse, Member};
+use fyrd_runtime::hosts::Exclusion;
+
+/// A host may have been started by the thief if its key was learned this many days ago or later.
+const YOUNG_DAYS: u64 = 7;
+
+/// Reads the subcommand and its arguments. `None` if it is another subcommand.
+pub(super) fn read(words: &[OsString]) -> Result<Option<HostsRequest>, Failure> {
+    let mut request = HostsRequest::default();
+    let usage = |text| Err(Failure::Usage(Some(text)));
+    match (words.first().and_then(|word| word.to_str()), words) {
+        (Some("hosts"), [_]) => {}
+        (Some("renew"), [_]) => request.renew = true,
+        (Some("hosts" | "renew"), _) => return usage("'hosts' and 'renew' take no arguments."),
+        (Some("trust"), [_, fingerprint]) if !fingerprint.is_empty() => {
+            request.trust = rpc::text_word(fingerprint)?
+        }
+        (Some("trust"), _) => {
+            return usage("'trust' requires the fingerprint of a host key; see 'keys hosts'.");
+        }
+        (Some("token"), [_, names @ ..]) if !names.is_empty() => {
+            request.tokens = names
+                .iter()
+                .map(|name| rpc::text_word(name))
+                .collect::<Result<_, _>>()?;
+        }
+        (Some("token"), _) => return usage("'token' requires at least one host name; see 'keys hosts'."),
+        _ => return Ok(None),
+    }
+    Ok(Some(request))
+}
+
+pub(super) fn run(terminal: &mut Terminal<'_>, flags: &Flags, request: HostsRequest) -> Result<(), Failure> {
+    let is_json = Format::of(flags)? == Format::Json;
+    if is_json && request != HostsRequest::default() {
+        return Err(Failure::Usage(Some(
+            "-format can only be used with 'list' and 'hosts'.",
+        )));
+    }
+    let failed = match &request {
+        HostsRequest { renew: true, .. } => "Error renewing the host key",
+        HostsRequest { tokens, .. } if !tokens.is_empty() => "Error creating a recovery token",
+        _ => "Error reading host keys",
+    };
+    rpc::with_agent(flags, terminal, async |terminal, mut client| {
+        let answer = client.hosts(request.clone()).await.map_err(rpc::failed(failed))?;
+        let own = answer
+            .hosts
+            .iter()
+            .find(|host| host.is_own && !host.state.is_empty());
+        if request.renew || !request.tokens.is_empty() {
+            // An older agent ignores the fields that it does not know.
+            let own = own.ok_or_else(|| {
+                Failure::error(format!("{failed}: the agent is too old. Upgrade and restart it"))
+            })?;
+            if request.renew {
+                terminal.line(format!(
+                    "==> The new host key is {}. The agent will announce it to all other hosts.",
+                    own.fingerprint
+                ));
+            }
+            print_tokens(terminal, &answer.tokens);
+            return Ok(());
+        }
+        if !is_json {
+            terminal.line(table::cells(&answer.hosts.iter().map(row).collect::<Vec<_>>()));
+        }
+        if is_json || terminal.is_screen() {
+            let members = client.members().await.map_err(rpc::failed(failed))?;
+            let readiness = Readiness::of(&answer, &members);
+            match is_json {
+                true => {
+                    terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?)
+                }
+                false => readiness.show(terminal),
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Prints recovery tokens, each below the name of its host.
+pub(super) fn print_tokens(terminal: &mut Terminal<'_>, tokens: &BTreeMap<String, String>) {
+    if tokens.is_empty() {
+        return;
+    }
+    terminal
+        .line("==> On each host, pass its recovery token to 'fyrd keys install -here' on standard input:");
+    for (name, token) in tokens {
+        terminal.line(format!("\n{}:\n{token}", word(name)));
+    }
+    terminal.line("");
+}
+
+/// Lists the revoked host keys on stderr, so that an operator can undo those of a thief.
+pub(super) async fn tell_revocations(terminal: &mut Terminal<'_>, client: &mut Client) {
+    // The agent may keep no host keys.
+    let answer = client.hosts(HostsRequest::default()).await.unwrap_or_default();
+    if !answer.revocations.is_empty() {
+        terminal.help(&format!(
+            "Revoked host keys ('fyrd keys trust FINGERPRINT' undoes a revocation):\n    {}\n",
+            answer.revocations.join("\n    ")
+        ));
+    }
+}
+
+/// The day of the theft, if the operator names none.
+pub(super) fn default_since() -> String {
+    (chrono::Utc::now().date_naive() - chrono::Days::new(YOUNG_DAYS)).to_string()
+}
+
+/// The state of a host's key, even if the agent is too old to report it.
+pub(super) fn state(host: &HostReport) -> &str {
+    match host.state.as_str() {
+        "" if host.is_usable => "trusted",
+        "" if host.fingerprint.is_empty() => "no-key",
+        "" => "changed",
+        state => state,
+    }
+}
+
+fn row(host: &HostReport) -> Vec<String> {
+    let confirmed = (!host.confirmed_by.is_empty()).then(|| confirmation(host));
+    let remarks: Vec<String> = Some(host.remark.clone())
+        .filter(|remark| !remark.is_empty())
+        .into_iter()
+        .chain(confirmed)
+        .collect();
+    vec![
+        host.name.clone(),
+        host.day.clone(),
+        host.fingerprint.clone(),
+        remarks.join("; "),
+    ]
+}
+
+/// Says who has confirmed the key of a host.
+pub(super) fn confirmation(host: &HostReport) -> String {
+    match host.confirmed_by == host.name {
+        true => format!("renewed on {}", host.confirmed_on),
+        false => format!("confirmed on {} by {}", host.confirmed_on, host.confirmed_by),
+    }
+}
+
+/// Whether `keys rotate -without` would reach all live hosts today. This is also the output of `-format=json`.
+#[derive(Debug, Serialize)]
+struct Readiness<'a> {
+    ready: bool,
+    problems: &'a [String],
+    /// The live hosts that would need `-trust` or `-since`.
+    young: Vec<String>,
+    /// The live members without a host key.
+    without_key: Vec<String>,
+    revocations: &'a [String],
+    hosts: Vec<JsonHost<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct JsonHost<'a> {
+    name: &'a str,
+    status: &'a str,
+    state: &'a str,
+    own: bool,
+    fingerprint: Option<&'a str>,
+    known_since: Option<&'a str>,
+    last_seen: Option<&'a str>,
+    confirmed_by: Option<&'a str>,
+    confirmed_on: Option<&'a str>,
+    remark: Option<&'a str>,
+}
+
+impl<'a> Readiness<'a> {
+    fn of(answer: &'a HostsResponse, members: &'a [Member]) -> Readiness<'a> {
+        let statuses: BTreeMap<&str, &str> = members
+            .iter()
+            .map(|member| (&*member.name, &*member.status))
+            .collect();
+        let filled = |text: &'a String| Some(text.as_str()).filter(|text| !text.is_empty());
+        let json = |host: &'a HostReport| JsonHost {
+            name: &host.name,
+            status: statuses.get(&*host.name).copied().unwrap_or(if host.has_left {
+                "left"
+            } else {
+                "offline"
+            }),
+            state: state(host),
+            own: host.is_own,
+            fingerprint: filled(&host.fingerprint),
+            known_since: filled(&host.day),
+            last_seen: filled(&host.last_seen),
+            confirmed_by: filled(&host.confirmed_by),
+            confirmed_on: filled(&host.confirmed_on),
+            remark: filled(&host.remark),
+        };
+        let hosts: Vec<JsonHost<'a>> = answer.hosts.iter().map(json).collect();
+        let live = || hosts.iter().filter(|host| host.status == "alive" && !host.own);
+        let usual = Exclusion {
+            since: default_since(),
+            ..Exclusion::default()
+        };
+        let is_young = |host: &&JsonHost<'_>| {
+            host.state == "trusted" && !usual.admits(host.name, host.known_since.unwrap_or_default())
+        };
+        let young: Vec<String> = live().filter(is_young).map(|host| host.name.to_owned()).collect();
+        let without_key = live().filter(|host| host.state == "no-key");
+        Readiness {
+            ready: answer.problems.is_empty()
+                && young.is_empty()
+                && live().all(|host| host.state == "trusted"),
+            problems: &answer.problems,
+            without_key: without_key.map(|host| host.name.to_owned()).collect(),
+            young,
+            revocations: &answer.revocations,
+            hosts,
+        }
+    }
+
+    fn show(&self, terminal: &mut Terminal<'_>) {
+        if self.ready {
+            return terminal.line("\n==> A rotation after a theft would reach all live hosts today.");
+        }
+        terminal.line("\n==> A rotation after a theft would not reach all live hosts today:");
+        for problem in self.problems {
+            terminal.line(format!("    {problem}"));
+        }
+        for (names, reason) in [
+            (
+                &self.young,
+                "first seen less than a week ago; would need -trust or -since",
+            ),
+            (
+                &self.without_key,
+                "no host key; would need the new key installed manually",
+            ),
+        ] {
+            if !names.is_empty() {
+                terminal.line(format!("    {}: {reason}", some(names, ", ")));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_subcommand_checks_its_arguments() {
+        let read = |words: &[&str]| read(&words.iter().map(OsString::from).collect::<Vec<_>>());
+        let request = |words| read(words).unwrap().unwrap();
+        assert_eq!(request(&["hosts"]), HostsRequest::default());
+        assert_eq!(request(&["trust", "12ab"]).trust, "12ab");
+        assert_eq!(request(&["token", "a", "b"]).tokens, ["a", "b"]);
+        assert!(request(&["renew"]).renew);
+        assert_eq!(read(&["list"]), Ok(None));
+        for wrong in [
+            &["trust"][..],
+            &["trust", ""],
+            &["trust", "a", "b"],
+            &["hosts", "a"],
+            &["renew", "a"],
+            &["token"],
+        ] {
+            assert!(matches!(read(wrong), Err(Failure::Usage(Some(_)))), "{wrong:?}");
+        }
+    }
+}

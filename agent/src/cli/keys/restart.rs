@@ -1,0 +1,107 @@
+//! Names the members that will lose a key change at their next restart.
+
+use std::collections::BTreeMap;
+
+use super::super::Terminal;
+use super::names::some;
+use crate::go::printable::word;
+use crate::rpc::client::Client;
+use crate::rpc::types::{Member, MemberReport, MembersFilteredRequest};
+use fyrd_runtime::members::report::KeysAtRestart;
+
+/// Asks the live members whether they keep their keys, and warns on stderr about those that do not or cannot tell.
+/// Call this last: a Serf agent closes the connection at this request.
+pub(super) async fn warn(terminal: &mut Terminal<'_>, client: &mut Client) {
+    // The keys have changed already, so errors of these requests do not fail the command.
+    let members = client.members().await.unwrap_or_default();
+    let reports = match client.members_long(MembersFilteredRequest::default()).await {
+        Ok((reports, _)) => reports,
+        Err(_) => members
+            .into_iter()
+            .map(|member| (member, MemberReport::default()))
+            .collect(),
+    };
+    for warning in warnings(&reports) {
+        terminal.help(&format!("Warning: {warning}\n"));
+    }
+}
+
+/// One warning for each cause.
+fn warnings(reports: &[(Member, MemberReport)]) -> Vec<String> {
+    let mut names: BTreeMap<Option<KeysAtRestart>, Vec<String>> = BTreeMap::new();
+    for (member, report) in reports.iter().filter(|(member, _)| member.status == "alive") {
+        let group = names.entry(KeysAtRestart::parse(&report.keys)).or_default();
+        group.push(word(&member.name).into_owned());
+    }
+    let warning = |(cause, mut names): (Option<KeysAtRestart>, Vec<String>)| {
+        names.sort();
+        let names = some(&names, " and ");
+        let (why, advice) = match cause {
+            Some(KeysAtRestart::Kept) => return None,
+            Some(KeysAtRestart::NoStorage) => (
+                "no snapshot and no keyring file",
+                "Put the current key in the configuration ('fyrd keys list -print' shows it), and add \
+                 -snapshot to persist future changes.",
+            ),
+            Some(KeysAtRestart::Unsaved) => (
+                "the keyring cannot be written to the snapshot",
+                "Free up space or repair the disk. The agent keeps retrying, and 'fyrd info' shows a warning \
+                 until it succeeds.",
+            ),
+            Some(KeysAtRestart::Reconfigured) => (
+                "the configured key has changed since the agent started",
+                "Put the current key in the configuration ('fyrd keys list -print' shows it).",
+            ),
+            Some(KeysAtRestart::FileChanged) => (
+                "another program has changed the keyring file",
+                "Stop that program from overwriting the file, then run 'fyrd keys use' with the current key.",
+            ),
+            None => {
+                return Some(format!(
+                    "cannot tell whether {names} will keep this change after a restart (Serf, an older Fyrd, \
+                     or no answer). On hosts without a keyring file, put the current key in the \
+                     configuration ('fyrd keys list -print' shows it)."
+                ));
+            }
+        };
+        Some(format!(
+            "{names} will lose this change at the next restart: {why}. {advice}"
+        ))
+    };
+    names.into_iter().rev().filter_map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn live_members_that_lose_the_key_are_named_by_cause() {
+        let report = |(name, status, keys): (&str, &str, &str)| {
+            let member = Member {
+                name: name.to_owned(),
+                status: status.to_owned(),
+                ..Member::default()
+            };
+            let report = MemberReport {
+                keys: keys.to_owned(),
+                ..MemberReport::default()
+            };
+            (member, report)
+        };
+        let reports = [
+            ("a", "alive", "kept"),
+            ("b", "failed", ""),
+            ("d", "alive", "no-storage"),
+            ("c", "alive", "no-storage"),
+            ("e", "alive", ""),
+            ("f", "alive", "of-a-later-version"),
+        ]
+        .map(report);
+        assert!(warnings(&reports[..2]).is_empty());
+        let all = warnings(&reports);
+        assert_eq!(all.len(), 2, "{all:?}");
+        assert!(all[0].starts_with("c and d will lose this change at the next restart: no snapshot"));
+        assert!(all[1].starts_with("cannot tell whether e and f will keep"));
+    }
+}

@@ -1,0 +1,224 @@
+//! Chooses the keys of a rotation from the command's options and the keys that members hold.
+
+use std::time::Duration;
+
+use fyrd_keys::{Cipher, Key};
+use rand::TryRng;
+use zeroize::Zeroizing;
+
+use super::super::super::Failure;
+use super::super::super::flags::Flags;
+use super::super::survey::{Survey, name};
+use super::super::{offline, progress};
+use fyrd_runtime::problem::Problem;
+
+/// The options of a rotation, from the command line.
+pub struct Wishes {
+    /// The new key or its fingerprint. Without it, a key is generated.
+    pub new: Option<Zeroizing<String>>,
+    /// The old keys or their fingerprints. The user must name them if members hold several keys.
+    pub old: Vec<Zeroizing<String>>,
+    /// The cipher of the new key.
+    pub cipher: Option<Cipher>,
+    /// Prints the new key at the end.
+    pub print: bool,
+    pub timeout: Duration,
+    /// With `-offline`, the time for which failed members can fetch the new key.
+    pub offline: Option<Duration>,
+}
+
+impl Wishes {
+    pub fn of(flags: &Flags, new: Option<Zeroizing<String>>) -> Result<Wishes, Failure> {
+        let cipher = cipher(flags)?;
+        if cipher.is_some() && new.is_some() {
+            return Err(Failure::error(
+                "Error: -cipher applies only to a generated key; omit either -cipher or the key".to_owned(),
+            ));
+        }
+        Ok(Wishes {
+            new,
+            old: flags.list("old").into_iter().map(Zeroizing::new).collect(),
+            cipher,
+            print: flags.is_set("print"),
+            timeout: progress::timeout(flags),
+            offline: offline::duration(flags)?,
+        })
+    }
+}
+
+/// Reads the flag `-cipher`.
+pub fn cipher(flags: &Flags) -> Result<Option<Cipher>, Failure> {
+    match flags.string("cipher") {
+        None => Ok(None),
+        Some("aes256gcm") => Ok(Some(Cipher::Aes256Gcm)),
+        Some("chacha20poly1305") => Ok(Some(Cipher::ChaCha20Poly1305)),
+        Some(other) => Err(Failure::error(format!(
+            "Error: Unknown cipher '{other}'; must be aes256gcm or chacha20poly1305"
+        ))),
+    }
+}
+
+/// The keys of a rotation.
+pub(super) struct Choice {
+    pub new: Key,
+    /// The keys to remove at the end.
+    pub old: Vec<Key>,
+    /// The other keys that members hold. They stay.
+    pub kept: Vec<Key>,
+    /// The key that the cluster can return to. It exists only if members hold exactly one key besides the new
+    /// one.
+    pub fallback: Option<Key>,
+}
+
+/// Chooses the keys.
+pub(super) fn choose(survey: &Survey, wishes: &Wishes) -> Result<Choice, Problem> {
+    let known: Vec<&Key> = survey
+        .keys
+        .iter()
+        .filter_map(|listed| listed.key.as_ref())
+        .collect();
+    if known.len() != survey.keys.len() {
+        return Err("members have a key of an unknown type; use a newer version of fyrd".into());
+    }
+    let new = match (&wishes.new, known.as_slice()) {
+        (Some(word), _) => survey.find(word)?,
+        (None, [only]) => generate(wishes.cipher, only.cipher())?,
+        (None, several) => {
+            let names: Vec<String> = several.iter().map(|key| name(key)).collect();
+            return Err(format!(
+                "members have {} keys, {}, possibly from an unfinished rotation: specify the key to keep (or \
+                 its fingerprint), or remove the others first",
+                names.len(),
+                names.join(" and ")
+            )
+            .into());
+        }
+    };
+    let others: Vec<Key> = known.into_iter().filter(|key| **key != new).cloned().collect();
+    let old = if wishes.old.is_empty() {
+        if others.len() > 1 {
+            let names: Vec<String> = others.iter().map(name).collect();
+            return Err(format!(
+                "members have {} other keys, {}: specify which to remove with -old",
+                names.len(),
+                names.join(" and ")
+            )
+            .into());
+        }
+        others.clone()
+    } else {
+        let found: Result<Vec<Key>, _> = wishes.old.iter().map(|word| survey.find(word)).collect();
+        let found = found?;
+        let not_held = found.iter().find(|key| survey.holders(key) == 0);
+        // If members hold none but these keys, an earlier run has already completed the rotation.
+        if let Some(key) = not_held
+            && others.iter().any(|other| !found.contains(other))
+        {
+            let names: Vec<String> = others.iter().map(name).collect();
+            return Err(format!(
+                "no member has {}, the key given with -old; members have {}",
+                name(key),
+                names.join(" and ")
+            )
+            .into());
+        }
+        found
+    };
+    if old.contains(&new) {
+        return Err(format!("{} cannot be both the new key and an old one", name(&new)).into());
+    }
+    let fallback = match others.as_slice() {
+        [only] if survey.all_hold(only) => Some(only.clone()),
+        _ => None,
+    };
+    let kept = others.into_iter().filter(|key| !old.contains(key)).collect();
+    Ok(Choice {
+        new,
+        old,
+        kept,
+        fallback,
+    })
+}
+
+/// Generates a key. If the user names no cipher, the key is for AES-256-GCM, which Serf's agents understand. If the
+/// cluster already uses ChaCha20-Poly1305, it keeps that cipher.
+fn generate(wanted: Option<Cipher>, present: Cipher) -> Result<Key, Problem> {
+    let cipher = wanted.unwrap_or(match present {
+        Cipher::ChaCha20Poly1305 => Cipher::ChaCha20Poly1305,
+        _ => Cipher::Aes256Gcm,
+    });
+    Key::generate(cipher, |bytes| rand::rngs::SysRng.try_fill_bytes(bytes))
+        .map_err(|error| format!("reading random data: {error}").into())
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::super::super::survey::tests::{K1, K2, K3, survey};
+    use super::*;
+
+    pub fn wishes(new: Option<&str>, old: &[&str]) -> Wishes {
+        let owned = |text: &&str| Zeroizing::new((*text).to_owned());
+        Wishes {
+            new: new.as_ref().map(owned),
+            old: old.iter().map(owned).collect(),
+            cipher: None,
+            print: false,
+            offline: None,
+            timeout: Duration::from_secs(30),
+        }
+    }
+
+    pub fn keys(texts: &[&str]) -> Vec<Key> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn the_new_and_the_old_keys_are_chosen() {
+        let one = [(K1, 3)];
+        let two = [(K1, 3), (K2, 3)];
+        let three = [(K1, 3), (K2, 3), (K3, 3)];
+        #[rustfmt::skip]
+        let table = [
+            (&one[..], wishes(Some(K2), &[]), Ok((&[K1][..], Some(K1)))),
+            (&two, wishes(Some(K2), &[]), Ok((&[K1], Some(K1)))),
+            (&[(K2, 3)], wishes(Some(K2), &[]), Ok((&[], None))),
+            (&[(K1, 2), (K2, 3)], wishes(Some(K2), &[]), Ok((&[K1], None))),
+            (&three, wishes(Some(K2), &[K1, K3]), Ok((&[K1, K3], None))),
+            (&two, wishes(None, &[]), Err("specify the key to keep")),
+            (&three, wishes(Some(K2), &[]), Err("specify which to remove with -old")),
+            (&two, wishes(Some(K2), &[K2]), Err("cannot be both")),
+            (&two, wishes(Some(K2), &[K3]), Err("no member has")),
+            (&[(K2, 3)], wishes(Some(K2), &[K1]), Ok((&[K1], None))),
+            (&[("rot13:AAAA", 3)], wishes(Some(K2), &[]), Err("of an unknown type")),
+        ];
+        for (held, wishes, expected) in table {
+            match (choose(&survey(held, 3, &[]), &wishes), expected) {
+                (Ok(choice), Ok((old, fallback))) => {
+                    assert_eq!(choice.new, K2.parse().unwrap());
+                    assert_eq!(choice.old, keys(old));
+                    assert_eq!(choice.fallback, fallback.map(|key| key.parse().unwrap()));
+                }
+                (Err(problem), Err(part)) => assert!(problem.to_string().contains(part), "{problem}"),
+                (found, expected) => panic!("{:?} instead of {expected:?}", found.err()),
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_is_generated_when_none_is_given() {
+        for (held, cipher, expected) in [
+            (K2, None, Cipher::Aes256Gcm),
+            (K3, None, Cipher::ChaCha20Poly1305),
+            (K1, Some(Cipher::ChaCha20Poly1305), Cipher::ChaCha20Poly1305),
+            (K3, Some(Cipher::Aes256Gcm), Cipher::Aes256Gcm),
+        ] {
+            let wishes = Wishes {
+                cipher,
+                ..wishes(None, &[])
+            };
+            let choice =
+                choose(&survey(&[(held, 3)], 3, &[]), &wishes).unwrap_or_else(|text| panic!("{text}"));
+            assert_eq!((choice.new.cipher(), choice.old), (expected, keys(&[held])));
+        }
+    }
+}

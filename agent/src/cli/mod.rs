@@ -1,0 +1,652 @@
+//! The command line: finds the command and runs it. Each command has a file with its flags, help, action and
+//! output.
+//!
+//! Results and errors of a command go to stdout. Only requested help and errors of the flag parser go to
+//! stderr (docs/serf-reference.md#the-dispatcher).
+
+pub mod flags;
+pub mod help;
+
+mod agent;
+mod drain;
+mod event;
+mod force_leave;
+mod handlers;
+mod info;
+mod join;
+mod keygen;
+mod keys;
+mod leave;
+mod members;
+mod monitor;
+mod owner;
+mod ping;
+mod plural;
+mod progress;
+mod query;
+mod reachability;
+mod render;
+mod rpc;
+mod rtt;
+mod service;
+#[cfg(windows)]
+mod service_directory;
+mod simulate;
+mod snapshot;
+mod table;
+mod tags;
+mod terminal;
+mod validate;
+mod version;
+mod wait;
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use clap::{Arg, Command};
+
+use crate::go::{self, printable};
+use crate::nearest::nearest;
+use flags::FlagError;
+use fyrd_runtime::problem::Problem;
+pub use terminal::{Terminal, has_pipe};
+
+/// The exit code of a command that failed.
+const FAILED: u8 = 1;
+/// The exit code if the command line has no known command.
+const NO_COMMAND: u8 = 127;
+
+/// An entry in the table of commands.
+struct Subcommand {
+    /// Returns the command's name, texts and flags.
+    define: fn() -> Command,
+    /// Runs the command with the words after its name.
+    run: fn(&mut Terminal<'_>, &[OsString]) -> Result<(), Failure>,
+}
+
+/// All commands, in the order of the help.
+const SUBCOMMANDS: &[Subcommand] = &[
+    Subcommand {
+        define: agent::define,
+        run: agent::run,
+    },
+    Subcommand {
+        define: drain::define,
+        run: drain::run,
+    },
+    Subcommand {
+        define: event::define,
+        run: event::run,
+    },
+    Subcommand {
+        define: force_leave::define,
+        run: force_leave::run,
+    },
+    Subcommand {
+        define: handlers::define,
+        run: handlers::run,
+    },
+    Subcommand {
+        define: info::define,
+        run: info::run,
+    },
+    Subcommand {
+        define: join::define,
+        run: join::run,
+    },
+    Subcommand {
+        define: keygen::define,
+        run: keygen::run,
+    },
+    Subcommand {
+        define: keys::define,
+        run: keys::run,
+    },
+    Subcommand {
+        define: leave::define,
+        run: leave::run,
+    },
+    Subcommand {
+        define: members::define,
+        run: members::run,
+    },
+    Subcommand {
+        define: monitor::define,
+        run: monitor::run,
+    },
+    Subcommand {
+        define: owner::define,
+        run: owner::run,
+    },
+    Subcommand {
+        define: ping::define,
+        run: ping::run,
+    },
+    Subcommand {
+        define: query::define,
+        run: query::run,
+    },
+    Subcommand {
+        define: reachability::define,
+        run: reachability::run,
+    },
+    Subcommand {
+        define: render::define,
+        run: render::run,
+    },
+    Subcommand {
+        define: rtt::define,
+        run: rtt::run,
+    },
+    Subcommand {
+        define: service::define,
+        run: service::run,
+    },
+    Subcommand {
+        define: simulate::define,
+        run: simulate::run,
+    },
+    Subcommand {
+        define: snapshot::define,
+        run: snapshot::run,
+    },
+    Subcommand {
+        define: tags::define,
+        run: tags::run,
+    },
+    Subcommand {
+        define: validate::define,
+        run: validate::run,
+    },
+    Subcommand {
+        define: version::define,
+        run: version::run,
+    },
+    Subcommand {
+        define: wait::define,
+        run: wait::run,
+    },
+];
+
+/// The result of a command that did not succeed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// An error for the user; exit code 1.
+    Error(Problem),
+    /// Wrong arguments: the usage, and an error if there is one; exit code 1.
+    Usage(Option<&'static str>),
+    /// An unknown subcommand: the usage, and a suggestion; exit code 1.
+    Word(WrongWord),
+    /// Wrong flags: the usage; exit code 1.
+    Flags(FlagError),
+    /// The command has already printed its output. The process exits with this exit code.
+    Exit(u8),
+}
+
+impl Failure {
+    fn error(problem: impl Into<Problem>) -> Failure {
+        Failure::Error(problem.into())
+    }
+}
+
+/// An unknown subcommand, and the valid ones.
+#[derive(Debug, PartialEq, Eq)]
+pub struct WrongWord {
+    word: String,
+    known: &'static [&'static str],
+}
+
+impl WrongWord {
+    /// The error for a command whose first word must be one of `known`. If the word is missing, only the usage is
+    /// printed.
+    fn of(word: Option<&OsString>, known: &'static [&'static str]) -> Failure {
+        match word {
+            None => Failure::Usage(None),
+            Some(word) => Failure::Word(WrongWord {
+                word: word.to_string_lossy().into_owned(),
+                known,
+            }),
+        }
+    }
+
+    fn tell(&self, terminal: &mut Terminal<'_>) {
+        let word = go::quote(&self.word);
+        match nearest(&self.word, self.known.iter().copied()) {
+            Some(meant) => correct(&format!("unknown subcommand {word}"), &go::quote(meant), terminal),
+            None => terminal.hint(&format!(
+                "unknown subcommand {word}; must be one of {}",
+                self.known.join(", ")
+            )),
+        }
+    }
+}
+
+impl From<FlagError> for Failure {
+    fn from(error: FlagError) -> Failure {
+        Failure::Flags(error)
+    }
+}
+
+/// Runs a command line and returns the exit code. The first argument is the program's name.
+pub fn run(arguments: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
+    let code = dispatch(arguments.get(1..).unwrap_or_default(), terminal);
+    // A command fails if its output could not be written.
+    if terminal.finish() { code } else { code.max(FAILED) }
+}
+
+/// The definitions of all commands, for documentation and shell completion.
+pub fn commands() -> Vec<Command> {
+    let define = |subcommand: &Subcommand| (subcommand.define)();
+    SUBCOMMANDS.iter().map(define).collect()
+}
+
+/// The name by which the program was called, which is `serf` for a link of this name.
+pub fn program_name(arguments: &[OsString]) -> String {
+    let path = arguments.first().map(Path::new);
+    let stem = path.and_then(|path| {
+        if cfg!(windows) {
+            path.file_stem()
+        } else {
+            path.file_name()
+        }
+    });
+    stem.filter(|name| !name.is_empty())
+        .unwrap_or(OsStr::new("fyrd"))
+        .to_string_lossy()
+        .into_owned()
+}
+
+fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
+    let mut line = CommandLine::read(words);
+    // Serf looks for these flags everywhere, even after `--` and among payloads.
+    if words.iter().any(|word| word == "-v" || word == "--version") {
+        line = CommandLine {
+            name: Some(version::NAME.as_ref()),
+            flag_before_name: false,
+            ..line
+        };
+    }
+    if terminal.takes_hints() {
+        line = line.meant_by_people(words);
+    }
+    let Some(subcommand) = line.name.and_then(find) else {
+        terminal.help(&help::general_help(terminal.program(), &commands()));
+        if line.help && line.name.is_none() {
+            return 0;
+        }
+        if let Some(name) = line.name.or(words.first().map(OsString::as_os_str)) {
+            tell_unknown(&name.to_string_lossy(), terminal);
+        }
+        return NO_COMMAND;
+    };
+    let define = subcommand.define;
+    if line.help {
+        terminal.help(&format!("{}\n", full_help(&define(), terminal)));
+        return 0;
+    }
+    if line.flag_before_name {
+        terminal.help(&format!(
+            "Invalid flags before the subcommand. If these flags are for\n\
+             the subcommand, please put them after the subcommand.\n\n{}\n",
+            usage(&define(), terminal)
+        ));
+        return FAILED;
+    }
+    let result = (subcommand.run)(terminal, line.rest);
+    // As in Serf, errors go to stdout, where scripts read them. A user of `fyrd members -format=json | jq` only sees
+    // stderr, so the error goes there as well.
+    if let Err(Failure::Error(problem)) = &result
+        && terminal.is_piped()
+        && asks_for_json(line.rest)
+    {
+        terminal.help(&format!("{problem}\n"));
+    }
+    end(result, define, terminal)
+}
+
+fn asks_for_json(words: &[OsString]) -> bool {
+    let words: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
+    let is_format = |word: &str| ["-format", "--format"].contains(&word);
+    let in_one = |word: &str| word.strip_suffix("=json").is_some_and(is_format);
+    words.iter().any(|word| in_one(word))
+        || words
+            .windows(2)
+            .any(|pair| is_format(&pair[0]) && pair[1] == "json")
+}
+
+fn find(name: &OsStr) -> Option<&'static Subcommand> {
+    let mut subcommands = SUBCOMMANDS.iter();
+    subcommands.find(|subcommand| OsStr::new((subcommand.define)().get_name()) == name)
+}
+
+/// Reports an unknown command.
+fn tell_unknown(name: &str, terminal: &mut Terminal<'_>) {
+    let definitions = commands();
+    let meant = nearest(
+        name.trim_start_matches('-'),
+        definitions.iter().map(Command::get_name),
+    );
+    let about = format!("unknown command {}", go::quote(name));
+    match meant {
+        Some(meant) => correct(&about, &go::quote(meant), terminal),
+        None => terminal.hint(&about),
+    }
+}
+
+/// Suggests the nearest flag for an unknown one.
+fn correct_flag(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
+    if let FlagError::Unknown(name) = error
+        && let Some(meant) = nearest(name, definition.get_arguments().filter_map(Arg::get_long))
+    {
+        correct(&format!("unknown flag -{name}"), &format!("-{meant}"), terminal);
+    }
+}
+
+/// Suggests the nearest word. Programs get this line too, because people look for the error in their logs.
+fn correct(about: &str, meant: &str, terminal: &mut Terminal<'_>) {
+    let line = printable::lines(about);
+    terminal.help(&format!("{line}; did you mean {meant}?\n"));
+}
+
+/// Prints a failure and returns the exit code. The definition of the command is only built here, because an agent would
+/// keep it in memory.
+fn end(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Terminal<'_>) -> u8 {
+    match result {
+        Ok(()) => return 0,
+        Err(Failure::Exit(code)) => return code,
+        Err(Failure::Error(problem)) => {
+            terminal.line(problem.to_string());
+            if let Some(advice) = problem.advice() {
+                terminal.hint(advice);
+            }
+        }
+        Err(Failure::Word(wrong)) => {
+            terminal.line(usage(&define(), terminal));
+            wrong.tell(terminal);
+        }
+        Err(Failure::Usage(problem)) => {
+            if let Some(problem) = problem {
+                terminal.line(format!("{problem}\n"));
+            }
+            terminal.line(usage(&define(), terminal));
+            // A person does not see stdout if it is redirected.
+            if let Some(problem) = problem.filter(|_| !terminal.is_screen()) {
+                terminal.hint(problem);
+            }
+        }
+        Err(Failure::Flags(error)) => refuse_flags(&error, &define(), terminal),
+    }
+    FAILED
+}
+
+/// Reports invalid flags. A terminal gets a hint instead of Go's error line.
+fn refuse_flags(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
+    let hint = error.hint(definition).filter(|_| terminal.takes_hints());
+    if let Some(line) = error.line().filter(|_| hint.is_none()) {
+        terminal.help(&format!("{line}\n"));
+        correct_flag(error, definition, terminal);
+    }
+    terminal.line(usage_after(error, definition, terminal));
+    if let Some(hint) = hint {
+        terminal.hint(&format!("\n{hint}"));
+    }
+}
+
+/// The text that follows a flag error: the full help if the user asked for it, otherwise the usage lines.
+fn usage_after(error: &FlagError, definition: &Command, terminal: &Terminal<'_>) -> String {
+    match error {
+        FlagError::Help => full_help(definition, terminal),
+        _ => usage(definition, terminal),
+    }
+}
+
+/// The command's usage lines.
+fn usage(definition: &Command, terminal: &Terminal<'_>) -> String {
+    match has_help(definition, terminal) {
+        true => help::short_help(terminal.program(), definition),
+        false => String::new(),
+    }
+}
+
+fn full_help(definition: &Command, terminal: &Terminal<'_>) -> String {
+    match has_help(definition, terminal) {
+        true => help::command_help(terminal.program(), definition),
+        false => String::new(),
+    }
+}
+
+/// As in Serf, the help of `version` is an empty line, except on a terminal.
+fn has_help(definition: &Command, terminal: &Terminal<'_>) -> bool {
+    definition.get_name() != version::NAME || terminal.takes_hints()
+}
+
+/// The parts of a command line: before, at and after the command's name.
+struct CommandLine<'a> {
+    name: Option<&'a OsStr>,
+    rest: &'a [OsString],
+    help: bool,
+    flag_before_name: bool,
+}
+
+impl<'a> CommandLine<'a> {
+    fn read(words: &'a [OsString]) -> CommandLine<'a> {
+        let mut line = CommandLine {
+            name: None,
+            rest: &[],
+            help: false,
+            flag_before_name: false,
+        };
+        let mut rest = words;
+        while let Some((word, after)) = rest.split_first() {
+            rest = after;
+            let is_flag = word.as_encoded_bytes().starts_with(b"-");
+            if word == "--" {
+                break;
+            } else if ["-h", "-help", "--help"].iter().any(|help| word == help) {
+                line.help = true;
+            } else if line.name.is_none() && is_flag {
+                line.flag_before_name = true;
+            } else if line.name.is_none() && !word.is_empty() {
+                line.name = Some(word);
+                line.rest = after;
+            }
+        }
+        line
+    }
+
+    /// Accepts `help COMMAND` and `-version` as well, which Serf does not have. Call this only on a terminal.
+    fn meant_by_people(mut self, words: &'a [OsString]) -> CommandLine<'a> {
+        if self.name == Some(OsStr::new("help")) {
+            self.help = true;
+            self.name = self.rest.first().map(OsString::as_os_str);
+        } else if words.first().is_some_and(|word| word == "-version") && self.name.is_none() {
+            self.name = Some(version::NAME.as_ref());
+            self.flag_before_name = false;
+        }
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_words(words: &[&str]) -> (u8, String, String) {
+        run_before(false, words)
+    }
+
+    /// The exit code, and the text on stderr of a terminal.
+    fn hints_at(words: &[&str]) -> (u8, String) {
+        let (code, _, err) = run_before(true, words);
+        (code, err)
+    }
+
+    fn run_before(people: bool, words: &[&str]) -> (u8, String, String) {
+        let arguments: Vec<OsString> = ["/usr/bin/serf"]
+            .iter()
+            .chain(words)
+            .map(OsString::from)
+            .collect();
+        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut terminal = Terminal::new(program_name(&arguments), &mut out, &mut err).with_hints(people);
+        let code = run(&arguments, &mut terminal);
+        (
+            code,
+            String::from_utf8(out).unwrap(),
+            String::from_utf8(err).unwrap(),
+        )
+    }
+
+    #[test]
+    fn every_definition_is_sound() {
+        for subcommand in SUBCOMMANDS {
+            (subcommand.define)().debug_assert();
+        }
+        let names: Vec<String> = SUBCOMMANDS
+            .iter()
+            .map(|subcommand| (subcommand.define)().get_name().to_owned())
+            .collect();
+        assert!(names.is_sorted(), "help lists commands by name: {names:?}");
+    }
+
+    #[test]
+    fn no_or_unknown_command_gives_general_help_and_127() {
+        for words in [
+            [].as_slice(),
+            &["bogus"],
+            &["help"],
+            &[""],
+            &["-x"],
+            &["--", "members"],
+            &["-h", "bogus"],
+        ] {
+            let (code, out, err) = run_words(words);
+            assert_eq!((code, out.as_str()), (NO_COMMAND, ""), "{words:?}");
+            assert!(
+                err.starts_with("Usage: serf [--version] [--help] <command> [<args>]\n"),
+                "{err}"
+            );
+            assert!(err.ends_with("\n\n"));
+        }
+    }
+
+    #[test]
+    fn unknown_words_get_a_suggestion() {
+        #[rustfmt::skip]
+        let table: [(&[&str], u8, &str); 12] = [
+            (&["mebers"], 127, "\nunknown command \"mebers\"; did you mean \"members\"?\n"),
+            (&["restart"], 127, "\nunknown command \"restart\"\n"),
+            (&["-h", "bogus"], 127, "\nunknown command \"bogus\"\n"),
+            (&["-verbose"], 127, "\nunknown command \"-verbose\"\n"),
+            (&["help", "mebers"], 127, "\nunknown command \"mebers\"; did you mean \"members\"?\n"),
+            (&["members", "-stauts=alive"], 1, "unknown flag -stauts; did you mean -status?\n"),
+            (&["members", "-nosuch"], 1, "unknown flag -nosuch\n"),
+            (&["agent", "-bnid=::1"], 1, "unknown flag -bnid; did you mean -bind?\n"),
+            (&["query", "-timeout=5", "x"], 1, "invalid value \"5\" for flag -timeout: parse error\n"),
+            (&["keys", "rotat"], 1, "unknown subcommand \"rotat\"; did you mean \"rotate\"?\n"),
+            (&["keys", "x"], 1, "unknown subcommand \"x\"; must be one of install, use, remove, list, rotate, hosts, trust, renew, token\n"),
+            (&["snapshot", "inspekt", "x"], 1, "unknown subcommand \"inspekt\"; did you mean \"inspect\"?\n"),
+        ];
+        for (words, code, end) in table {
+            let (got, err) = hints_at(words);
+            assert!(got == code && err.ends_with(end), "{words:?}: {got} {err}");
+            // Programs get the suggestion too, for their logs.
+            let (_, _, logged) = run_words(words);
+            if end.contains("did you mean") && words[0] != "help" {
+                assert!(logged.ends_with(end.trim_start()), "{words:?}: {logged}");
+            }
+        }
+        for words in [["help", "members"], ["members", "-h"]] {
+            let (code, err) = hints_at(&words);
+            assert!(
+                code == 0 && err.starts_with("Usage: serf members [options]"),
+                "{words:?}: {err}"
+            );
+        }
+        let (code, err) = hints_at(&["help"]);
+        assert!(code == 0 && err.starts_with("Usage: serf [--version]"), "{err}");
+        let (code, err) = hints_at(&["version", "-h"]);
+        assert!(code == 0 && err.starts_with("Usage: serf version"), "{err}");
+        assert_eq!(run_before(true, &["-version"]), run_before(true, &["version"]));
+    }
+
+    #[test]
+    fn a_usage_error_prints_the_usage_lines_but_not_the_help() {
+        let expected = "At least one address to join must be specified.\n\nUsage: serf join [options] address ...\n\n\
+                        Run 'serf join -help' for options and examples.\n";
+        assert_eq!(run_words(&["join"]), (FAILED, expected.to_owned(), String::new()));
+        for words in [
+            ["keys"].as_slice(),
+            &["keys", "install"],
+            &["keys", "x"],
+            &["agent", "-nosuch"],
+        ] {
+            let (code, out, _) = run_words(words);
+            assert!(
+                code == FAILED && out.contains("Usage: serf ") && out.lines().count() < 12,
+                "{out}"
+            );
+        }
+    }
+
+    #[test]
+    fn join_and_validate_explain_a_comma_separated_list() {
+        let (_, err) = hints_at(&["join", "-rpc-addr=unix:no-such-socket", "a,b"]);
+        assert!(err.contains("give each address separately: a b\n"), "{err}");
+        let (_, out, _) = run_words(&["validate", "-bind=127.0.0.1", "-join=127.0.0.1:1,127.0.0.1:2"]);
+        assert!(
+            out.contains("separately: -join=127.0.0.1:1 -join=127.0.0.1:2\n"),
+            "{out}"
+        );
+    }
+
+    #[test]
+    fn help_is_found_before_two_dashes() {
+        assert_eq!(run_words(&["-h"]).0, 0);
+        for words in [
+            ["members", "-h"].as_slice(),
+            &["members", "x", "--help"],
+            &["-help", "-x", "members"],
+        ] {
+            let (code, out, err) = run_words(words);
+            assert_eq!((code, out.as_str()), (0, ""), "{words:?}");
+            assert!(err.starts_with("Usage: serf members [options]\n\n"), "{err}");
+        }
+        assert_eq!(run_words(&["version", "-h"]), (0, String::new(), "\n".to_owned()));
+    }
+
+    #[test]
+    fn flags_before_the_command_are_refused() {
+        let (code, out, err) = run_words(&["-x", "members"]);
+        assert_eq!((code, out.as_str()), (FAILED, ""));
+        assert!(err.starts_with("Invalid flags before the subcommand."), "{err}");
+        assert!(err.contains("\n\nUsage: serf members [options]\n"), "{err}");
+    }
+
+    #[test]
+    fn version_wins_from_anywhere() {
+        let plain = run_words(&["version", "junk", "-x"]);
+        assert_eq!(plain.0, 0);
+        for words in [
+            ["-v"].as_slice(),
+            &["--version"],
+            &["event", "x", "-v"],
+            &["members", "--", "-v", "-h"],
+        ] {
+            assert_eq!(run_words(words), plain, "{words:?}");
+        }
+    }
+
+    #[test]
+    fn flag_errors_go_to_stderr_and_usage_to_stdout() {
+        let (code, out, err) = run_words(&["members", "-nosuch"]);
+        assert_eq!(
+            (code, err.as_str()),
+            (FAILED, "flag provided but not defined: -nosuch\n")
+        );
+        assert!(out.starts_with("Usage: serf members [options]\n"), "{out}");
+        let (code, out, err) = run_words(&["members", "--h"]);
+        assert_eq!((code, err.as_str()), (FAILED, ""));
+        assert!(out.starts_with("Usage: serf members [options]\n"), "{out}");
+    }
+}

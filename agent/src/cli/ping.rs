@@ -1,0 +1,236 @@
+//! `ping`: tests the network path from the agent to another host.
+
+use std::ffi::OsString;
+
+use clap::Command;
+use serde::Serialize;
+
+use super::info::Format;
+use super::progress::Progress;
+use super::{Failure, Terminal, flags, rpc, table};
+use crate::go::printable::word;
+use crate::rpc::client::Client;
+use crate::rpc::types::{PingRequest, PingResult};
+use fyrd_runtime::address;
+use fyrd_runtime::problem::Problem;
+
+/// The exit code if a target answers, but a part of its path is broken.
+const DEGRADED: u8 = 2;
+
+/// The exit code if a target does not answer this host at all.
+const UNREACHABLE: u8 = 3;
+
+pub(super) fn define() -> Command {
+    Command::new("ping")
+        .about("Test the network path to a member or address")
+        .long_about(
+            "Test the path from the agent to another host: UDP, full-size UDP (MTU), TCP, the encryption key \
+             and the label. The output shows the round-trip time, the path taken, and the likely cause of \
+             each failure. The target can be a Serf agent and does not have to be a member. A ping never \
+             causes a join.\n\n\
+             The exit code is 0 if all tests pass, 2 if only some pass, 3 if a target does not answer at \
+             all, and 1 if the tests could not run.",
+        )
+        .after_help(
+            "# Test one member\n\
+             fyrd ping web-1\n\
+             # Find out why a join fails\n\
+             fyrd ping 10.0.0.7:7946\n\
+             # Test every live member\n\
+             fyrd ping -all",
+        )
+        .override_usage("ping [options] name|address")
+        .args([
+            flags::boolean(
+                "all",
+                "Test every live member, and print only those with a problem.",
+            ),
+            Format::argument(),
+        ])
+        .args(rpc::arguments())
+}
+
+pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
+    let flags = flags::parse(define(), words)?;
+    let format = Format::of(&flags)?;
+    let target = match (flags.words(), flags.is_set("all")) {
+        ([target], false) => Some(rpc::text_word(target)?),
+        ([], true) => None,
+        _ => return Err(Failure::Usage(Some("Give one member name or address, or -all."))),
+    };
+    rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+        let request = request(&mut client, target.as_deref()).await?;
+        let progress = Progress::start();
+        let results = progress
+            .wait(terminal, "Waiting for answers", client.ping(request))
+            .await;
+        let mut results = results.map_err(rpc::failed("Error pinging"))?;
+        let (tested, code) = (results.len(), results.iter().map(exit_code).max());
+        results.retain(|result| target.is_some() || !result.problems.is_empty());
+        let json = Json {
+            tested,
+            results: results.iter().map(JsonResult::of).collect(),
+        };
+        format.print(terminal, &json, || {
+            let mut parts: Vec<String> = results.iter().map(describe).collect();
+            if target.is_none() {
+                parts.push(format!(
+                    "Members tested: {tested}, with problems: {}",
+                    results.len()
+                ));
+            }
+            parts.join("\n\n")
+        })?;
+        code.filter(|code| *code != 0)
+            .map_or(Ok(()), |code| Err(Failure::Exit(code)))
+    })
+}
+
+/// A member's name wins over a host name.
+async fn request(client: &mut Client, target: Option<&str>) -> Result<PingRequest, Failure> {
+    let mut request = PingRequest::default();
+    let Some(target) = target else {
+        request.all = true;
+        return Ok(request);
+    };
+    let members = client
+        .members()
+        .await
+        .map_err(rpc::failed("Error retrieving members"))?;
+    if members.iter().any(|member| member.name == target) {
+        target.clone_into(&mut request.node);
+        return Ok(request);
+    }
+    let address = address::parse(target, Some(address::DEFAULT_PORT)).map_err(|reason| {
+        let text = format!(
+            "Error: '{}' is neither a member nor an address: {reason}",
+            word(target)
+        );
+        Failure::Error(Problem::from(text).with_advice("'fyrd members' lists the names of the members."))
+    })?;
+    request.address = address.to_string();
+    Ok(request)
+}
+
+fn is_answered(result: &PingResult) -> bool {
+    result.udp.is_some() || result.tcp.is_some()
+}
+
+fn exit_code(result: &PingResult) -> u8 {
+    match (result.problems.is_empty(), is_answered(result)) {
+        (true, _) => 0,
+        (false, true) => DEGRADED,
+        (false, false) => UNREACHABLE,
+    }
+}
+
+/// Whether the key or the label is `ok`, a `mismatch`, `unknown` or `none`. Any answer proves both.
+fn check(result: &PingResult, kind: &str, is_set: bool) -> &'static str {
+    match (is_answered(result), is_set) {
+        _ if result.problems.iter().any(|problem| problem.kind == kind) => "mismatch",
+        (_, false) => "none",
+        (true, true) => "ok",
+        (false, true) => "unknown",
+    }
+}
+
+fn millis(micros: Option<u64>) -> Option<f64> {
+    micros.map(|micros| micros as f64 / 1000.0)
+}
+
+fn describe(result: &PingResult) -> String {
+    let time = |micros| millis(micros).map_or("no answer".to_owned(), |time| format!("ok, {time:.2} ms"));
+    let mut path = match (result.path.as_str(), result.gateway.as_str()) {
+        ("gateway", "") => "through a gateway".to_owned(),
+        ("gateway", name) => format!("through gateway {name}"),
+        ("inside", _) => "direct, to its inside address".to_owned(),
+        (path, _) => path.to_owned(),
+    };
+    if result.tunnelled {
+        path += "; UDP is tunnelled over TCP to this host's gateway";
+    }
+    if !result.through.is_empty() {
+        path += &format!("; UDP works only through member {}", result.through);
+    }
+    let rows = [
+        ("path".to_owned(), path),
+        ("UDP".to_owned(), time(result.udp)),
+        (format!("UDP, {} bytes", result.full_size), time(result.full_udp)),
+        ("TCP".to_owned(), time(result.tcp)),
+        (
+            "key".to_owned(),
+            check(result, "key", result.encrypted).to_owned(),
+        ),
+        (
+            "label".to_owned(),
+            check(result, "label", result.labelled).to_owned(),
+        ),
+    ];
+    let rows = table::cells(&rows.map(|(name, value)| vec![name, value]));
+    let mut lines = vec![match result.name.as_str() {
+        "" => word(&result.address).into_owned(),
+        name => format!("{} at {}", word(name), word(&result.address)),
+    }];
+    lines.extend(rows.lines().map(|row| format!("  {row}")));
+    lines.extend(
+        result
+            .problems
+            .iter()
+            .map(|problem| word(&problem.advice).into_owned()),
+    );
+    lines.join("\n")
+}
+
+#[derive(Serialize)]
+struct Json<'a> {
+    tested: usize,
+    results: Vec<JsonResult<'a>>,
+}
+
+#[derive(Serialize)]
+struct JsonResult<'a> {
+    name: Option<&'a str>,
+    address: &'a str,
+    path: &'a str,
+    gateway: Option<&'a str>,
+    tunnelled: bool,
+    through: Option<&'a str>,
+    udp_ms: Option<f64>,
+    full_udp_ms: Option<f64>,
+    full_udp_bytes: u64,
+    tcp_ms: Option<f64>,
+    key: &'static str,
+    label: &'static str,
+    problems: Vec<JsonProblem<'a>>,
+}
+
+#[derive(Serialize)]
+struct JsonProblem<'a> {
+    kind: &'a str,
+    advice: &'a str,
+}
+
+impl<'a> JsonResult<'a> {
+    fn of(result: &'a PingResult) -> JsonResult<'a> {
+        let named = |name: &'a String| Some(name.as_str()).filter(|name| !name.is_empty());
+        let problems = result.problems.iter().map(|problem| JsonProblem {
+            kind: &problem.kind,
+            advice: &problem.advice,
+        });
+        JsonResult {
+            name: named(&result.name),
+            address: &result.address,
+            path: &result.path,
+            gateway: named(&result.gateway),
+            tunnelled: result.tunnelled,
+            through: named(&result.through),
+            udp_ms: millis(result.udp),
+            full_udp_ms: millis(result.full_udp),
+            full_udp_bytes: result.full_size,
+            tcp_ms: millis(result.tcp),
+            key: check(result, "key", result.encrypted),
+            label: check(result, "label", result.labelled),
+            problems: problems.collect(),
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! The parts that all commands for an agent share: flags, environment variables, the connection, and small pieces of
+//! output.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Arg;
+use serde::Serialize;
+use zeroize::Zeroizing;
+
+use super::flags::{self, Flags};
+use super::{Failure, Terminal};
+use crate::go::printable;
+use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_LIMIT};
+use crate::rpc::dial::{ORDERS_SOCKET, SYSTEM_ORDERS_SOCKET, UNIX_PREFIX, dial};
+use fyrd_runtime::problem::Problem;
+
+const DEFAULT_ADDRESS: &str = "127.0.0.1:7373";
+
+/// The default time limit for requests that the agent can answer at once.
+const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The heading of the flags below in the help.
+const HEADING: &str = "RPC options";
+
+/// The flags `-rpc-addr`, `-rpc-auth` and `-rpc-timeout`.
+pub(super) fn arguments() -> [Arg; 3] {
+    [
+        flags::string(
+            "rpc-addr",
+            DEFAULT_ADDRESS,
+            "RPC address of the agent: HOST:PORT or unix:PATH. Can also be set with SERF_RPC_ADDR or \
+             FYRD_RPC_ADDR. If no address is set, the socket /run/fyrd/rpc.sock is tried first.",
+        ),
+        flags::string(
+            "rpc-auth",
+            "<token>",
+            "RPC auth token, if the agent requires one. Can also be set with SERF_RPC_AUTH or FYRD_RPC_AUTH.",
+        ),
+        flags::duration(
+            "rpc-timeout",
+            "10s",
+            "Timeout for RPC requests; 0 disables it. Does not apply to joins, leaves, or changes to tags or \
+             keys.",
+        ),
+    ]
+    .map(|arg| arg.help_heading(HEADING))
+}
+
+/// Connects to the agent that the flags or the environment name, and runs `action` with the connection.
+pub(super) fn with_agent(
+    flags: &Flags,
+    terminal: &mut Terminal<'_>,
+    action: impl AsyncFnOnce(&mut Terminal<'_>, Client) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::error(format!("Error starting the runtime: {error}")))?;
+    let result = runtime.block_on(async {
+        let client = connect(flags)
+            .await
+            .map_err(failed("Error connecting to Serf agent"))?;
+        action(terminal, client).await
+    });
+    // A thread that still looks up a name must not delay the exit.
+    runtime.shutdown_background();
+    result
+}
+
+async fn connect(flags: &Flags) -> Result<Client, ClientError> {
+    let address = setting(flags, "rpc-addr", ["SERF_RPC_ADDR", "FYRD_RPC_ADDR"]);
+    let token = setting(flags, "rpc-auth", ["SERF_RPC_AUTH", "FYRD_RPC_AUTH"])
+        .map(Zeroizing::new)
+        .unwrap_or_default();
+    let patience = match flags
+        .duration("rpc-timeout")
+        .map(|limit| u64::try_from(limit.nanos))
+    {
+        None => Some(DEFAULT_PATIENCE),
+        Some(Ok(0) | Err(_)) => None,
+        Some(Ok(nanos)) => Some(Duration::from_nanos(nanos)),
+    };
+    let socket = match Path::new(SYSTEM_ORDERS_SOCKET).exists() {
+        true => SYSTEM_ORDERS_SOCKET,
+        false => ORDERS_SOCKET,
+    };
+    #[cfg(windows)]
+    let is_default = address.is_none() && token.is_empty();
+    let mut client = match address {
+        Some(address) => Client::connect(&reachable(&address), patience).await?,
+        None => match dial(&format!("{UNIX_PREFIX}{socket}"), DIAL_AND_WRITE_LIMIT).await {
+            Ok(stream) => Client::over(stream, patience).await?,
+            // The socket does not exist, or this user has no access to it.
+            Err(_) => Client::connect(DEFAULT_ADDRESS, patience).await?,
+        },
+    };
+    if !token.is_empty() {
+        client.auth(token).await?;
+    }
+    #[cfg(windows)]
+    if let Some(token) = is_default.then(super::service_directory::token).flatten() {
+        // The agent at the default address may not be the service, and need no token.
+        let _ = client.auth(token).await;
+    }
+    Ok(client)
+}
+
+/// The value of a setting. It comes from the flag, or else from the first variable that is set and not empty.
+/// An empty flag counts as given. The agent reads the second variable for the same setting, so that commands
+/// in a container need no variable of their own.
+fn setting(flags: &Flags, flag: &str, variables: [&str; 2]) -> Option<String> {
+    let from_environment = |variable| {
+        let value = std::env::var_os(variable)?;
+        let value = value.to_string_lossy();
+        // A variable that was filled from a file may end with a line break.
+        let value = value.trim_end_matches(['\r', '\n']);
+        (!value.is_empty()).then(|| value.to_owned())
+    };
+    let given = flags.string(flag).map(str::to_owned);
+    given.or_else(|| variables.into_iter().find_map(from_environment))
+}
+
+/// The address at which a client reaches an agent that listens at `address`. If the agent listens at all addresses,
+/// that is the loopback address.
+fn reachable(address: &str) -> String {
+    match address.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_unspecified() => {
+            let ip: IpAddr = match address.ip() {
+                IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+            };
+            SocketAddr::new(ip, address.port()).to_string()
+        }
+        _ => address.to_owned(),
+    }
+}
+
+/// Warns on stderr if the agent may not know all members. Otherwise, an incomplete list could pass for a small cluster.
+pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) {
+    // Without statistics, there is nothing to warn of: the agent is Serf's, or about to end.
+    let Ok(stats) = client.stats().await else { return };
+    if let Some(warning) = stats.get("doubts").and_then(|doubts| doubts.get("warning")) {
+        let warning = printable::lines(warning);
+        terminal.help(&format!(
+            "Warning: the member list may be incomplete: {warning}\n"
+        ));
+    }
+}
+
+/// Returns a function that puts the command's text before an error: `PREFIX: ERROR`.
+pub(super) fn failed<E: Into<Problem>>(prefix: &'static str) -> impl Fn(E) -> Failure {
+    move |error| Failure::Error(error.into().about(prefix))
+}
+
+/// Prints a value as one line of JSON.
+pub(super) fn json_line(terminal: &mut Terminal<'_>, value: &impl Serialize) -> Result<(), Failure> {
+    let line = serde_json::to_string(value);
+    terminal.json(&line.map_err(|error| Failure::error(format!("Encoding error: {error}")))?);
+    Ok(())
+}
+
+/// The number of answers after which a query ends (`-wait`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// The query ends when its time is over.
+    Time,
+    /// The query ends when all live members that match it have answered.
+    All,
+    /// The query ends after this number of answers.
+    Some(usize),
+}
+
+impl Wait {
+    pub(super) fn argument(help: &'static str) -> Arg {
+        flags::string("wait", "all|<n>", help)
+    }
+
+    pub(super) fn of(flags: &Flags) -> Result<Wait, Failure> {
+        match flags.string("wait").unwrap_or_default() {
+            "" => Ok(Wait::Time),
+            "all" => Ok(Wait::All),
+            text => match text.parse() {
+                Ok(number) if number > 0 => Ok(Wait::Some(number)),
+                _ => Err(Failure::error(format!(
+                    "Error: -wait={text}: must be 'all' or a positive number"
+                ))),
+            },
+        }
+    }
+
+    /// True if the query needs no further answers. `awaited` are the live members that match the query.
+    pub(super) fn is_over(self, answered: &BTreeSet<String>, awaited: &BTreeSet<String>) -> bool {
+        match self {
+            Wait::Time => false,
+            Wait::All => awaited.is_subset(answered),
+            Wait::Some(number) => answered.len() >= number,
+        }
+    }
+}
+
+/// Reads a word that must be UTF-8, such as a name.
+pub(super) fn text_word(word: &OsStr) -> Result<String, Failure> {
+    word.to_str()
+        .map(str::to_owned)
+        .ok_or_else(|| Failure::error(format!("Error: Not valid UTF-8: {}", word.to_string_lossy())))
+}
+
+/// The bytes of a payload. They are exactly the bytes of the word if the system allows it.
+pub(super) fn payload(word: Option<&OsString>) -> Vec<u8> {
+    let Some(word) = word else { return Vec::new() };
+    #[cfg(unix)]
+    return std::os::unix::ffi::OsStrExt::as_bytes(word.as_os_str()).to_vec();
+    #[cfg(not(unix))]
+    return word.to_string_lossy().into_owned().into_bytes();
+}
+
+/// Parses words of the form `KEY=VALUE`, which are split at the first `=`. If a key is repeated, its last value counts.
+pub(super) fn key_values(words: &[String]) -> Result<std::collections::BTreeMap<String, String>, Failure> {
+    words
+        .iter()
+        .map(|word| match word.split_once('=') {
+            Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+            _ => Err(Failure::error(format!("Error: Invalid tag: '{word}'"))),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_on_all_addresses_is_reached_on_this_host() {
+        for (listens, reached) in [
+            ("0.0.0.0:7373", "127.0.0.1:7373"),
+            ("[::]:7373", "[::1]:7373"),
+            ("10.0.0.1:7373", "10.0.0.1:7373"),
+            ("unix:/run/a", "unix:/run/a"),
+        ] {
+            assert_eq!(reachable(listens), reached);
+        }
+    }
+
+    #[test]
+    fn wait_takes_all_or_a_number() {
+        let wait = |word: &str| {
+            let command = clap::Command::new("try").arg(Wait::argument(""));
+            Wait::of(&flags::parse(command, &[word.into()]).unwrap())
+        };
+        assert_eq!(wait("-wait="), Ok(Wait::Time));
+        assert_eq!(wait("-wait=all"), Ok(Wait::All));
+        assert_eq!(wait("-wait=2"), Ok(Wait::Some(2)));
+        for wrong in ["-wait=0", "-wait=-1", "-wait=some"] {
+            assert!(matches!(wait(wrong), Err(Failure::Error(_))), "{wrong}");
+        }
+        let set = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect::<BTreeSet<_>>()
+        };
+        assert!(Wait::All.is_over(&set(&["a", "b", "gone"]), &set(&["a", "b"])));
+        assert!(!Wait::All.is_over(&set(&["a", "gone"]), &set(&["a", "b"])));
+        assert!(Wait::Some(1).is_over(&set(&["a"]), &set(&["a", "b"])));
+        assert!(!Wait::Time.is_over(&set(&["a"]), &set(&["a"])));
+    }
+
+    #[test]
+    fn tags_split_at_the_first_equals_sign() {
+        let tags = key_values(&["a=b=c".into(), "x=".into(), "a=d".into()]).unwrap();
+        assert_eq!(
+            tags.into_iter().collect::<Vec<_>>(),
+            [("a".into(), "d".into()), ("x".into(), String::new())]
+        );
+        let error = key_values(&["foo".into()]).unwrap_err();
+        assert_eq!(error, Failure::Error("Error: Invalid tag: 'foo'".into()));
+    }
+}

@@ -1,0 +1,105 @@
+//! Prepares the configuration directory of a Windows service. Every user can create files in ProgramData, and the
+//! service would run the handlers that they name as SYSTEM.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+use fyrd_keys::{Key, access};
+use serde::Deserialize;
+use zeroize::Zeroizing;
+
+use crate::agent::config::files::SERVICE_TOKEN_FILE;
+use crate::agent::config::permissions::writable_in;
+use fyrd_runtime::problem::Problem;
+
+/// The service's default configuration directory.
+pub fn default() -> Option<PathBuf> {
+    env::var_os("ProgramData").map(|data| Path::new(&data).join("Fyrd"))
+}
+
+/// The RPC token that `service install` has generated, if this user can read it.
+pub fn token() -> Option<Zeroizing<String>> {
+    #[derive(Deserialize)]
+    struct TokenFile {
+        rpc_auth: Zeroizing<String>,
+    }
+    let text = Zeroizing::new(fs::read(default()?.join(SERVICE_TOKEN_FILE)).ok()?);
+    Some(serde_json::from_slice::<TokenFile>(&text).ok()?.rpc_auth)
+}
+
+/// Creates or checks the directory. Returns notes for the operator.
+pub fn prepare(config: &Path) -> Result<Vec<String>, Problem> {
+    let exists = config.try_exists().map_err(failed("look for", config))?;
+    let is_default = default().is_some_and(|default| default.as_os_str().eq_ignore_ascii_case(config));
+    match exists {
+        true => check_owner(config)?,
+        false => fs::create_dir_all(config).map_err(failed("create", config))?,
+    }
+    // Another existing directory may hold the files of other programs.
+    if is_default || !exists {
+        access::administrators_only(config).map_err(failed("restrict access to", config))?;
+        // Only now can no user add a file any more.
+        check_tree(config)?;
+    }
+    let mut notes = Vec::from_iter(writable_in(config));
+    notes.extend(env::current_exe().ok().and_then(|binary| writable_in(&binary)));
+    if is_default && is_unconfigured(config)? {
+        write_token(&config.join(SERVICE_TOKEN_FILE))?;
+        notes.push(format!(
+            "Only administrators can control the agent. Commands read its RPC token from \
+             {SERVICE_TOKEN_FILE}."
+        ));
+    }
+    Ok(notes)
+}
+
+fn failed<'a>(what: &'a str, path: &'a Path) -> impl Fn(io::Error) -> Problem + 'a {
+    move |error| format!("{what} {}: {error}", path.display()).into()
+}
+
+/// An owner can always change the permissions back.
+fn check_owner(path: &Path) -> Result<(), Problem> {
+    if access::is_trusted(path).map_err(failed("find the owner of", path))? {
+        return Ok(());
+    }
+    Err(format!(
+        "{} belongs neither to you nor to the administrators, so its owner could run programs as SYSTEM. Check its \
+         content, then delete it or run: icacls \"{0}\" /setowner *S-1-5-32-544 /T",
+        path.display()
+    )
+    .into())
+}
+
+fn check_tree(root: &Path) -> Result<(), Problem> {
+    check_owner(root)?;
+    let mut directories = vec![root.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory).map_err(failed("read", &directory))? {
+            let entry = entry.map_err(failed("read", &directory))?;
+            check_owner(&entry.path())?;
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                directories.push(entry.path());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Programs of an existing installation know no token, so only a new one gets it.
+fn is_unconfigured(directory: &Path) -> Result<bool, Problem> {
+    let mut entries = fs::read_dir(directory)
+        .map_err(failed("read", directory))?
+        .flatten();
+    Ok(!entries.any(|entry| {
+        entry
+            .path()
+            .extension()
+            .is_some_and(|end| end.eq_ignore_ascii_case("json"))
+    }))
+}
+
+fn write_token(file: &Path) -> Result<(), Problem> {
+    let token = Key::random().map_err(|error| format!("Error reading random data: {error}"))?;
+    let text = Zeroizing::new(["{\"rpc_auth\": \"", &token.to_text(), "\"}\r\n"].concat());
+    fs::write(file, text.as_bytes()).map_err(failed("write", file))
+}

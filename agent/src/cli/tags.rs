@@ -1,0 +1,52 @@
+//! `tags`: changes the agent's tags while it runs.
+
+use std::ffi::OsString;
+
+use clap::Command;
+
+use super::{Failure, Terminal, drain, flags, rpc};
+use fyrd_runtime::members::ready::DRAIN;
+
+pub(super) fn define() -> Command {
+    Command::new("tags")
+        .about("Change the agent's tags")
+        .long_about(
+            "Change the tags of the running agent and broadcast them to the cluster. Deletions are applied \
+             first.\n\n\
+             Changes are lost when the agent restarts, unless it runs with -tags-file.",
+        )
+        .after_help("fyrd tags -set role=web -set version=1.4.2 -delete canary")
+        .override_usage("tags [options] ...\ntags [-set key=value]... [-delete key]...")
+        .args(rpc::arguments())
+        .arg(flags::list(
+            "set",
+            "<key>=<value>",
+            "Add or update a tag. Can be repeated.",
+        ))
+        .arg(flags::list(
+            "delete",
+            "<key>",
+            "Delete a tag, if it exists. Can be repeated.",
+        ))
+}
+
+pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
+    let flags = flags::parse(define(), words)?;
+    let (set, delete) = (flags.list("set"), flags.list("delete"));
+    if set.is_empty() && delete.is_empty() {
+        return Err(Failure::Usage(None));
+    }
+    rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+        let set = rpc::key_values(&set)?;
+        let is_about_drain = set.keys().chain(&delete).any(|name| name == DRAIN);
+        client
+            .tags(set, delete)
+            .await
+            .map_err(rpc::failed("Error setting tags"))?;
+        terminal.line("Successfully updated agent tags");
+        if is_about_drain && let Ok(stats) = client.stats().await {
+            drain::warn_if_unsaved(terminal, &stats);
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,695 @@
+//! Runs event handlers, which are scripts.
+//!
+//! Scripts for member and user events run one after the other: in the order of the events and, for one event, in the
+//! order of the configuration. Serf does the same, and scripts that share a file rely on it. With
+//! [`Order::Independent`], each handler has a queue of its own.
+//!
+//! A query does not wait for earlier events. Its scripts run in the order of the configuration, and the first output is
+//! the answer. Different queries run at the same time, but each handler takes one query at a time.
+//!
+//! A slow script delays neither gossip nor streams. A limited number of events waits for each handler; further events
+//! are dropped, counted and logged.
+
+mod queue;
+mod stored;
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Mutex, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep;
+use tracing::{debug, error, info, warn};
+
+use super::environment;
+use super::filter::kind;
+use super::folder::{self, Folder, Ignored};
+use super::once::{LeftToOthers, View};
+use super::quorum::RollCall;
+use super::spec::HandlerSpec;
+use crate::go;
+use crate::scripts::environment::WayIn;
+use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
+use crate::scripts::survivor;
+use fyrd_core::serf::{Answer, Command, Event, Member, MemberEventKind, STREAM_ANSWER_MAX, Tags};
+use fyrd_core::time::Time;
+use fyrd_runtime::clock;
+use fyrd_runtime::driver::Handle;
+use fyrd_runtime::pace::Pace;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::snapshot::{HandlerId, Stage};
+use queue::{Job, Line};
+pub use stored::Reserved;
+use stored::Stored;
+
+/// The maximum number of member and user events that wait for one event handler. The limit for queries is the
+/// same. Further events are dropped and counted. A full queue is some minutes' work for a script that takes a
+/// fraction of a second.
+const HANDLER_QUEUE: usize = 1024;
+
+/// The number of bytes that the log shows from the end of a script's output. Serf has the same limit. The
+/// answer to a query is the whole output, up to [`STREAM_ANSWER_MAX`].
+pub const HANDLER_OUTPUT: usize = 8 * 1024;
+
+/// The minimum time between two log lines about dropped events of one handler.
+const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The number of output lines that each get a log line. All further output lines share one log line.
+const SHOWN_LINES: usize = 100;
+
+/// The interval at which the agent reads the folder of handlers.
+const FOLDER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The order in which scripts for member and user events run (`handler_order`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Order {
+    /// All handlers together run one script at a time.
+    #[default]
+    Sequential,
+    /// Each handler runs one script at a time.
+    Independent,
+}
+
+impl Order {
+    /// Parses the setting.
+    pub fn parse(text: &str) -> Result<Order, Problem> {
+        match text {
+            "" | "sequential" => Ok(Order::Sequential),
+            "independent" => Ok(Order::Independent),
+            _ => Err(format!(
+                "Invalid handler order: '{text}'. It must be sequential (one script at a time, in event order) or \
+                 independent (a separate queue for each handler)"
+            )
+            .into()),
+        }
+    }
+}
+
+/// The event handlers of an agent.
+#[derive(Debug)]
+pub struct Handlers {
+    surroundings: Rc<Surroundings>,
+    active: RefCell<Active>,
+    /// Files in the folder of handlers that cannot run.
+    ignored: RefCell<Vec<Ignored>>,
+    /// True once no more events are accepted. Changes of the folder then have no effect.
+    finished: Cell<bool>,
+    /// The tasks that run scripts: one for each queue, and one for each query.
+    workers: RefCell<JoinSet<()>>,
+}
+
+/// The handlers of the current configuration, in its order.
+#[derive(Debug, Default)]
+struct Active {
+    order: Order,
+    /// The common queue of sequential handlers. It survives reloads, so events keep their order.
+    common: Option<Line>,
+    handlers: Vec<(Rc<Handler>, Line)>,
+}
+
+/// The state that all scripts share.
+#[derive(Debug)]
+struct Surroundings {
+    node: Handle,
+    name: String,
+    way_in: WayIn,
+    /// This node's tags, from the last event about itself.
+    tags: RefCell<Tags>,
+    time_limit: Cell<Option<Duration>>,
+    roll_call: RollCall,
+    view: RefCell<View>,
+    /// Turns `true` when running scripts must end.
+    stop: watch::Sender<bool>,
+    /// Empty without a snapshot.
+    stored: OnceCell<Stored>,
+    /// True once stored runs are left to the next agent.
+    is_suspended: Cell<bool>,
+}
+
+/// A handler with its queue counters and statistics.
+#[derive(Debug)]
+struct Handler {
+    spec: HandlerSpec,
+    id: HandlerId,
+    /// Locked while the handler runs for a query.
+    query_turn: Mutex<()>,
+    events_waiting: Cell<usize>,
+    queries_waiting: Cell<usize>,
+    running: Cell<u64>,
+    done: Cell<u64>,
+    failed: Cell<u64>,
+    ended: Cell<u64>,
+    dropped: Cell<u64>,
+    unsent: Cell<u64>,
+    failing_since: Cell<Option<Time>>,
+    drops_told: Pace,
+    /// Recent events that another host handles.
+    left_to_others: LeftToOthers,
+}
+
+/// The counters of a handler.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HandlerFigures {
+    /// Events that wait for the handler.
+    pub queued: u64,
+    /// Scripts that are running.
+    pub running: u64,
+    /// Runs that succeeded.
+    pub done: u64,
+    /// Runs that failed.
+    pub failed: u64,
+    /// Runs that the agent ended, because of the timeout or its own shutdown, and runs that the last shutdown interrupted.
+    pub ended: u64,
+    /// Events that were dropped because too many were waiting.
+    pub dropped: u64,
+    /// Answers that could not be sent.
+    pub unsent: u64,
+    /// The time of the first failure since the last success; `None` if the last run succeeded.
+    pub failing_since: Option<Time>,
+}
+
+impl std::fmt::Display for HandlerFigures {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let HandlerFigures {
+            queued,
+            running,
+            done,
+            failed,
+            ended,
+            dropped,
+            unsent,
+            failing_since: _,
+        } = self;
+        write!(
+            f,
+            "queued={queued} running={running} done={done} failed={failed} ended={ended} dropped={dropped} \
+             unsent={unsent}"
+        )
+    }
+}
+
+impl Handlers {
+    /// Creates an empty set of handlers for the node `name`. Commands in scripts reach the agent by `way_in`.
+    pub fn new(node: Handle, name: String, way_in: WayIn) -> Handlers {
+        Handlers {
+            surroundings: Rc::new(Surroundings {
+                node,
+                name,
+                way_in,
+                tags: RefCell::default(),
+                time_limit: Cell::new(None),
+                roll_call: RollCall::default(),
+                view: RefCell::default(),
+                stop: watch::Sender::new(false),
+                stored: OnceCell::new(),
+                is_suspended: Cell::new(false),
+            }),
+            active: RefCell::default(),
+            ignored: RefCell::default(),
+            finished: Cell::default(),
+            workers: RefCell::default(),
+        }
+    }
+
+    /// Replaces the handlers of the configuration, beginning with the next event. Call this within a `LocalRuntime`.
+    /// Unchanged handlers keep their waiting events, and removed handlers still process theirs. Handlers in the folder
+    /// stay.
+    pub fn replace(&self, mut specs: Vec<HandlerSpec>, order: Order, time_limit: Option<Duration>) {
+        self.surroundings.time_limit.set(time_limit);
+        specs.extend(self.specs(|spec| spec.file.is_some()));
+        self.arrange(specs, order);
+    }
+
+    /// Follows the folder of handlers, beginning at once, until [`Handlers::finish`] is called.
+    pub async fn follow(self: Rc<Self>, folder: PathBuf) {
+        let mut waited = 0;
+        while !self.finished.get() {
+            let path = folder.clone();
+            // An error means that the runtime ends.
+            let Ok(read) = spawn_blocking(move || Folder::read(&path)).await else {
+                return;
+            };
+            // An incomplete file may lack its conditions, so the old handler gets the events until the file is
+            // complete.
+            if read.as_ref().is_ok_and(|read| read.is_changing) && waited < folder::QUIET_PATIENCE {
+                waited += 1;
+            } else if !self.finished.get() {
+                waited = 0;
+                self.take_folder(&folder, read);
+            }
+            sleep(FOLDER_INTERVAL).await;
+        }
+    }
+
+    /// Sets the handlers of the folder, which follow those of the configuration. If the folder cannot be read, the old
+    /// handlers stay.
+    pub fn take_folder(&self, path: &Path, read: io::Result<Folder>) {
+        let Folder {
+            handlers, ignored, ..
+        } = read.unwrap_or_else(|error| Folder {
+            handlers: self.specs(|spec| spec.file.is_some()),
+            ignored: vec![Ignored {
+                path: path.to_owned(),
+                reason: format!("the directory cannot be read: {}", go::os_error(&error)),
+            }],
+            is_changing: false,
+        });
+        let known = self.ignored.replace(ignored.clone());
+        for Ignored { path, reason } in ignored.iter().filter(|ignored| !known.contains(ignored)) {
+            warn!(target: "agent", "Ignoring handler {}: {reason}", path.display());
+        }
+        if handlers == self.specs(|spec| spec.file.is_some()) {
+            return;
+        }
+        let mut specs = self.specs(|spec| spec.file.is_none());
+        let count = handlers.len();
+        specs.extend(handlers);
+        let order = self.active.borrow().order;
+        self.arrange(specs, order);
+        info!(target: "agent", "Handlers in {}: {count}", path.display());
+    }
+
+    /// The definitions of the current handlers that `wanted` selects.
+    fn specs(&self, wanted: impl Fn(&HandlerSpec) -> bool) -> Vec<HandlerSpec> {
+        let active = self.active.borrow();
+        let specs = active.handlers.iter().map(|(handler, _)| &handler.spec);
+        specs.filter(|spec| wanted(spec)).cloned().collect()
+    }
+
+    fn arrange(&self, specs: Vec<HandlerSpec>, order: Order) {
+        let mut old = self.active.take();
+        let keeps_lines = old.order == order;
+        let common = match order {
+            Order::Sequential => Some(old.common.take().unwrap_or_else(|| self.open_line())),
+            Order::Independent => None,
+        };
+        let mut handlers = Vec::with_capacity(specs.len());
+        for spec in specs {
+            let place = old.handlers.iter().position(|(handler, _)| handler.spec == spec);
+            let (handler, line) = match place.map(|place| old.handlers.remove(place)) {
+                Some((handler, line)) => (handler, keeps_lines.then_some(line)),
+                None => {
+                    self.spawn(tell_mistake(spec.clone()));
+                    (Rc::new(Handler::new(spec)), None)
+                }
+            };
+            let line = line.unwrap_or_else(|| {
+                let line = common.clone().unwrap_or_else(|| self.open_line());
+                if handler.spec.rule.once.is_some() {
+                    self.open_owner_line(line)
+                } else {
+                    line
+                }
+            });
+            handlers.push((handler, line));
+        }
+        self.active.replace(Active {
+            order,
+            common,
+            handlers,
+        });
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let mut workers = self.workers.borrow_mut();
+        while workers.try_join_next().is_some() {}
+        workers.spawn_local(task);
+    }
+
+    /// Updates this node's tags from a member event, for scripts that start later.
+    pub fn learn_tags(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
+        let me = |member: &&Arc<Member>| *member.name == *self.surroundings.name;
+        if let (MemberEventKind::Join | MemberEventKind::Update, Some(member)) =
+            (kind, members.iter().find(me))
+        {
+            self.surroundings.tags.replace(member.tags.clone());
+        }
+    }
+
+    /// Queues a member event or user event for every handler whose conditions match. `reserved` are its stored runs.
+    pub fn handle(&self, event: &Arc<Event>, mut reserved: Reserved) {
+        if let Event::Member {
+            kind: MemberEventKind::Failed,
+            members,
+        } = &**event
+        {
+            for (handler, line) in &self.active.borrow().handlers {
+                let events = handler.left_to_others.take_over_from(members).into_iter();
+                let jobs = events.map(|event| Job::new(Rc::clone(handler), event, None));
+                jobs.for_each(|job| job.enqueue(&self.surroundings, line));
+            }
+        }
+        for (handler, line, event) in self.wanting(event) {
+            let stored = reserved.take(&handler);
+            Job::new(handler, event, stored).enqueue(&self.surroundings, &line);
+        }
+        // A reload may have removed a handler while the event was held for coalescing.
+        self.cancel(reserved);
+    }
+
+    /// The handlers whose conditions match, each with its queue and its part of the event. A handler is listed once
+    /// for each of its filters that matches.
+    fn wanting(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Line, Arc<Event>)> {
+        let (active, tags) = (self.active.borrow(), self.surroundings.tags.borrow());
+        let wanting = active.handlers.iter().flat_map(|(handler, line)| {
+            let matching = handler.spec.filters.iter().filter(|filter| filter.matches(event));
+            let part = handler.spec.rule.part_of(event, &tags);
+            matching.filter_map(move |_| Some((Rc::clone(handler), line.clone(), part.clone()?)))
+        });
+        wanting.collect()
+    }
+
+    /// Runs the handlers of a query one after the other. Then the asker is told that they have finished, unless
+    /// the query `is_streamed` to an RPC client, which may answer at any time.
+    pub fn handle_query(&self, query: &Arc<Event>, is_streamed: bool) {
+        let Event::Query { ltime, id, .. } = **query else {
+            return;
+        };
+        let wanting = self.wanting(query).into_iter().map(|(handler, ..)| handler);
+        let chain: Vec<_> = wanting
+            .filter(|handler| handler.has_room_for(&handler.queries_waiting))
+            .collect();
+        let (surroundings, query) = (Rc::clone(&self.surroundings), Arc::clone(query));
+        self.spawn(async move {
+            for handler in chain {
+                let _turn = handler.query_turn.lock().await;
+                let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
+                handler.run(&surroundings, job, &handler.queries_waiting).await;
+            }
+            if !is_streamed {
+                // An error means that the node has stopped.
+                let _ = surroundings.node.finish_query((ltime, id)).await;
+            }
+        });
+    }
+
+    /// Keeps the node's current members, for events that are handled after the node has ended.
+    pub async fn keep_view(&self) {
+        View::update(&self.surroundings.view, &self.surroundings.node).await;
+    }
+
+    /// Stops accepting events, and waits until the queued events are handled or `patience` completes. After `patience`,
+    /// running scripts are ended and waiting events are dropped.
+    pub async fn finish(&self, patience: impl Future<Output = ()>) {
+        self.finished.set(true);
+        let waiting: Vec<Rc<Handler>> = self.active.take().handlers.into_iter().map(|(h, _)| h).collect();
+        let mut workers = self.workers.take();
+        let done = async { while workers.join_next().await.is_some() {} };
+        tokio::select! {
+            () = done => return,
+            () = patience => {}
+        }
+        let sum = |count: fn(&Handler) -> u64| waiting.iter().map(|handler| count(handler)).sum::<u64>();
+        let (running, dropped) = (sum(|h| h.running.get()), sum(Handler::waiting));
+        let fate = match self.surroundings.is_suspended.get() {
+            true => "are dropped, except user events, which run after the restart",
+            false => "are dropped",
+        };
+        warn!(target: "agent", "Stopping event handlers (running: {running}, queued events: {dropped}); queued \
+            events {fate}");
+        self.surroundings.stop.send_replace(true);
+        while workers.join_next().await.is_some() {}
+    }
+
+    /// The definitions of all handlers in their order, each with its mistake if it has one, and the files that cannot
+    /// run.
+    pub async fn definitions(&self) -> (Vec<(HandlerSpec, Option<String>)>, Vec<Ignored>) {
+        let (specs, ignored) = (self.specs(|_| true), self.ignored.borrow().clone());
+        let looked = spawn_blocking(|| {
+            let with_mistake = |spec: HandlerSpec| (spec.mistake(), spec);
+            specs
+                .into_iter()
+                .map(with_mistake)
+                .map(|(mistake, spec)| (spec, mistake))
+                .collect()
+        });
+        // An error means that the runtime ends.
+        (looked.await.unwrap_or_default(), ignored)
+    }
+
+    /// The scripts by filter, for RPC clients (docs/serf-reference.md#commands).
+    pub fn scripts(&self) -> BTreeMap<String, String> {
+        let mut scripts = BTreeMap::new();
+        for (handler, _) in &self.active.borrow().handlers {
+            for filter in &handler.spec.filters {
+                scripts.insert(
+                    format!("{}:{}", filter.event, filter.name),
+                    handler.spec.script.clone(),
+                );
+            }
+        }
+        scripts
+    }
+
+    /// The counters of each handler, by its definition.
+    pub fn figures(&self) -> BTreeMap<String, HandlerFigures> {
+        let mut figures = BTreeMap::new();
+        for (handler, _) in &self.active.borrow().handlers {
+            let mut key = handler.spec.text.clone();
+            while figures.contains_key(&key) {
+                key.push_str(" (again)");
+            }
+            figures.insert(key, handler.figures());
+        }
+        figures
+    }
+}
+
+impl Handler {
+    fn new(spec: HandlerSpec) -> Handler {
+        Handler {
+            id: stored::identify(&spec),
+            spec,
+            query_turn: Mutex::default(),
+            events_waiting: Cell::default(),
+            queries_waiting: Cell::default(),
+            running: Cell::default(),
+            done: Cell::default(),
+            failed: Cell::default(),
+            ended: Cell::default(),
+            dropped: Cell::default(),
+            unsent: Cell::default(),
+            failing_since: Cell::default(),
+            drops_told: Pace::new(DROP_LOG_INTERVAL),
+            left_to_others: LeftToOthers::default(),
+        }
+    }
+
+    /// Reserves room for one more event. Returns false, and counts the event as dropped, if too many are waiting.
+    fn has_room_for(&self, waiting: &Cell<usize>) -> bool {
+        if waiting.get() < HANDLER_QUEUE {
+            waiting.update(|waiting| waiting + 1);
+            return true;
+        }
+        count(&self.dropped);
+        if self.drops_told.allows(Instant::now()) {
+            warn!(
+                target: "agent",
+                "Script '{}' is falling behind: its queue of {HANDLER_QUEUE} events is full (dropped so far: {})",
+                self.spec.script, self.dropped.get()
+            );
+        }
+        false
+    }
+
+    fn waiting(&self) -> u64 {
+        (self.events_waiting.get() + self.queries_waiting.get()) as u64
+    }
+
+    fn figures(&self) -> HandlerFigures {
+        HandlerFigures {
+            queued: self.waiting(),
+            running: self.running.get(),
+            done: self.done.get(),
+            failed: self.failed.get(),
+            ended: self.ended.get(),
+            dropped: self.dropped.get(),
+            unsent: self.unsent.get(),
+            failing_since: self.failing_since.get(),
+        }
+    }
+
+    /// True if this host handles the event. If a handler runs once, only its owner handles the event.
+    async fn is_turn_of(&self, surroundings: &Surroundings, event: &Arc<Event>) -> bool {
+        if self.spec.rule.once.is_none() {
+            return true;
+        }
+        let Surroundings { node, name, .. } = surroundings;
+        View::update(&surroundings.view, node).await;
+        let owner = surroundings.view.borrow().owner(&self.spec, event);
+        if owner.as_deref() != Some(&**name) {
+            self.left_to_others.note(event, owner);
+            return false;
+        }
+        self.finds_quorum(surroundings).await
+    }
+
+    async fn finds_quorum(&self, surroundings: &Surroundings) -> bool {
+        let Surroundings { node, name, .. } = surroundings;
+        let mut stop = surroundings.stop.subscribe();
+        tokio::select! {
+            found = surroundings.roll_call.finds_quorum(node, name, &self.spec) => found,
+            _ = stop.wait_for(|stop| *stop) => false,
+        }
+    }
+
+    /// Runs the script if the event is still due. Until the script starts, the event counts as `waiting`.
+    async fn run(&self, surroundings: &Surroundings, mut job: Job, waiting: &Cell<usize>) {
+        let is_due = self.is_due(surroundings, &job.event).await;
+        waiting.update(|waiting| waiting - 1);
+        if job.is_postponed(surroundings) {
+            return;
+        }
+        let mut is_interrupted = !is_due && *surroundings.stop.borrow();
+        if is_due {
+            self.running.update(|running| running + 1);
+            is_interrupted = self.invoke(surroundings, &mut job).await;
+            self.running.update(|running| running - 1);
+        }
+        if !is_interrupted {
+            surroundings.forget(job.stored);
+        }
+    }
+
+    async fn is_due(&self, surroundings: &Surroundings, event: &Arc<Event>) -> bool {
+        if *surroundings.stop.borrow() {
+            return false;
+        }
+        // For other events, the task of `open_owner_line` has already found the owner.
+        if matches!(**event, Event::Query { .. }) && !self.is_turn_of(surroundings, event).await {
+            return false;
+        }
+        match &self.spec.file {
+            Some(file) => folder::is_written(file).await,
+            None => true,
+        }
+    }
+
+    /// Returns true if the agent's shutdown has ended the script.
+    async fn invoke(&self, surroundings: &Surroundings, job: &mut Job) -> bool {
+        let event = &*Arc::clone(&job.event);
+        let command = self.spec.script.as_str();
+        // Read at the start of the script, because the tags may have changed while the event waited.
+        let mut variables = environment::variables(event, &surroundings.name, &surroundings.tags.borrow());
+        variables.extend(surroundings.way_in.variables());
+        let script = Script {
+            command,
+            shell: self.spec.shell,
+            variables,
+            input: environment::input(event),
+            time_limit: self.spec.rule.timeout.or(surroundings.time_limit.get()),
+            keep: match event {
+                Event::Query { .. } => Keep::Whole(STREAM_ANSWER_MAX),
+                _ => Keep::Last(HANDLER_OUTPUT),
+            },
+            complaints_apart: false,
+        };
+        let mut stop = surroundings.stop.subscribe();
+        let stopped = async move {
+            // This cannot fail, because the sender lives as long as the handlers.
+            let _ = stop.wait_for(|stop| *stop).await;
+        };
+        let started = |id: Option<u32>| {
+            if job.stored.is_some() {
+                job.store(surroundings, Stage::Started(id.and_then(survivor::identify)));
+            }
+        };
+        let outcome = script::run_and_tell(&script, stopped, started).await;
+        let is_interrupted = outcome.result == Err(Failure::Stopped);
+        self.log_output(event, &outcome);
+        match &outcome.result {
+            Ok(()) => {
+                count(&self.done);
+                self.failing_since.set(None);
+                self.respond(&surroundings.node, event, outcome).await;
+            }
+            Err(failure) => {
+                count(match failure {
+                    Failure::TimeLimit(_) | Failure::Stopped => &self.ended,
+                    _ => &self.failed,
+                });
+                let since = self.failing_since.get().unwrap_or_else(clock::now);
+                self.failing_since.set(Some(since));
+                let said = outcome.last_words();
+                error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
+            }
+        }
+        is_interrupted
+    }
+
+    fn log_output(&self, event: &Event, outcome: &Outcome) {
+        let start = outcome.output.len().saturating_sub(HANDLER_OUTPUT);
+        let shown = script::text(outcome.output.get(start..).unwrap_or_default());
+        // The log accepts this many lines at once. The rest of a long output becomes one line.
+        for line in shown.trim_end().splitn(SHOWN_LINES, '\n') {
+            debug!(target: "agent", "Event '{}' script output: {line}", kind(event));
+        }
+        // The output for a query is the answer, which is not truncated.
+        if !matches!(event, Event::Query { .. }) && outcome.written > HANDLER_OUTPUT as u64 {
+            warn!(
+                target: "agent",
+                "Script '{}' generated {} bytes of output, truncated to {HANDLER_OUTPUT}",
+                self.spec.script, outcome.written
+            );
+        }
+    }
+
+    /// Answers a query with the script's output, unless the output is empty.
+    async fn respond(&self, node: &Handle, event: &Event, outcome: Outcome) {
+        let Event::Query { ltime, id, name, .. } = event else {
+            return;
+        };
+        if outcome.written == 0 {
+            return;
+        }
+        let refused = if outcome.written > STREAM_ANSWER_MAX as u64 {
+            Some(format!(
+                "script '{}' generated {} bytes of output, but a response is limited to {STREAM_ANSWER_MAX}",
+                self.spec.script, outcome.written
+            ))
+        } else {
+            let (ltime, id, payload) = (*ltime, *id, outcome.output);
+            match node.command(Command::Respond { ltime, id, payload }).await {
+                Ok(Answer::Failed(reason)) => Some(reason),
+                _ => None,
+            }
+        };
+        if let Some(reason) = refused {
+            count(&self.unsent);
+            warn!(target: "agent", "Failed to respond to query 'query: {name}': {reason}");
+        }
+    }
+}
+
+/// Warns about a new handler that cannot run, so that operators know before an event is lost.
+async fn tell_mistake(spec: HandlerSpec) {
+    if let Ok(Some(mistake)) = spawn_blocking(move || spec.mistake()).await {
+        warn!(target: "agent", "Invalid event handler: {mistake}");
+    }
+}
+
+fn count(counter: &Cell<u64>) {
+    counter.update(|count| count + 1);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn orders() {
+        assert_eq!(Order::parse(""), Ok(Order::Sequential));
+        assert_eq!(Order::parse("sequential"), Ok(Order::Sequential));
+        assert_eq!(Order::parse("independent"), Ok(Order::Independent));
+        let error = Order::parse("Independent").unwrap_err().to_string();
+        assert!(
+            error.contains("'Independent'") && error.contains("or independent"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,271 @@
+//! Carries the runs of user events over a restart (docs/handlers.md#restarts).
+//!
+//! A run is stored from the arrival of its event until its script has exited. The next agent queues the runs that
+//! had not started, and reports the others.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use super::queue::{Job, Line, Survivor};
+use super::{Handler, Handlers, Surroundings, count};
+use crate::events::label::label;
+use crate::events::once::View;
+use crate::events::spec::HandlerSpec;
+use crate::scripts::survivor;
+use fyrd_core::node::Node;
+use fyrd_core::serf::Event;
+use fyrd_runtime::clock;
+use fyrd_runtime::members::owner::Quorum;
+use fyrd_runtime::snapshot::{Backlog, Edit, HandlerId, Run, RunId, Stage, State, Watch};
+
+/// The longest wait for a script that has outlived the last agent, if its handler has no timeout.
+const SURVIVOR_WAIT: Duration = Duration::from_secs(60);
+
+/// The longest time that a stored run waits for the rejoin before its quorum is counted.
+const REJOIN_WAIT: Duration = Duration::from_secs(60);
+
+/// The interval at which that wait checks the node.
+const REJOIN_POLL: Duration = Duration::from_millis(100);
+
+/// The handlers' part of the snapshot.
+#[derive(Debug)]
+pub(super) struct Stored {
+    backlog: Backlog,
+    watch: Watch,
+}
+
+/// The stored runs of an event that has not been queued yet.
+#[derive(Debug, Default)]
+pub struct Reserved(VecDeque<(Rc<Handler>, RunId)>);
+
+impl Reserved {
+    /// Takes out the next run of this handler.
+    pub(super) fn take(&mut self, handler: &Rc<Handler>) -> Option<RunId> {
+        let place = self.0.iter().position(|(of, _)| Rc::ptr_eq(of, handler))?;
+        self.0.remove(place).map(|(_, id)| id)
+    }
+}
+
+/// Identifies a handler by its command line, so that a new timeout or condition does not cost it its runs.
+pub(super) fn identify(spec: &HandlerSpec) -> HandlerId {
+    HandlerId {
+        digest: Sha256::digest(spec.script.as_bytes()).to_vec(),
+        label: label(&spec.text),
+    }
+}
+
+impl Handlers {
+    /// Stores runs in this snapshot from now on. Returns the runs of the last agent, for [`Handlers::resume`].
+    pub fn store_in(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
+        let stored = self.surroundings.stored.get_or_init(|| Stored {
+            backlog: watch.backlog(),
+            watch: watch.clone(),
+        });
+        stored.backlog.edit(|edit| edit.open())
+    }
+
+    /// Stores a run of this user event for each handler that wants it. A handler with `once` gets one only if this
+    /// host is its owner now, because the next agent cannot tell who the owner was.
+    pub async fn reserve(&self, event: &Arc<Event>) -> Reserved {
+        let surroundings = &self.surroundings;
+        if surroundings.stored.get().is_none() {
+            return Reserved::default();
+        }
+        let mut handlers: Vec<_> = self
+            .wanting(event)
+            .into_iter()
+            .map(|(handler, ..)| handler)
+            .collect();
+        if handlers.iter().any(|handler| handler.spec.rule.once.is_some()) {
+            View::update(&surroundings.view, &surroundings.node).await;
+            let view = surroundings.view.borrow();
+            let is_owner = |spec: &HandlerSpec| view.owner(spec, event).as_ref() == Some(&surroundings.name);
+            handlers.retain(|handler| handler.spec.rule.once.is_none() || is_owner(&handler.spec));
+        }
+        let reserved = surroundings.edit(|edit| {
+            edit.remove_arrival(event);
+            let add = |handler: Rc<Handler>| {
+                let id = edit.add(handler.stored_run(event, handler.first_stage())?)?;
+                Some((handler, id))
+            };
+            handlers.into_iter().filter_map(add).collect()
+        });
+        Reserved(reserved.unwrap_or_default())
+    }
+
+    /// Removes stored runs that will not be queued.
+    pub fn cancel(&self, reserved: Reserved) {
+        let ids = reserved.0.into_iter().map(|(_, id)| id);
+        ids.for_each(|id| self.surroundings.forget(Some(id)));
+    }
+
+    /// Leaves the stored runs that have not started to the next agent: a script that starts during the shutdown may
+    /// be interrupted, and would not be repeated. Returns false, and changes nothing, without a working snapshot.
+    pub fn suspend(&self) -> bool {
+        let stored = self.surroundings.stored.get();
+        if stored.is_some_and(|stored| stored.watch.status().state == State::Recording) {
+            self.surroundings.is_suspended.set(true);
+        }
+        self.surroundings.is_suspended.get()
+    }
+
+    /// Queues the runs of the last agent. Call this before any other event is queued.
+    pub fn resume(&self, runs: Vec<(RunId, Arc<Run>)>) {
+        let (started, waiting): (Vec<_>, Vec<_>) = runs
+            .into_iter()
+            .partition(|(_, run)| matches!(run.stage, Stage::Started(_)));
+        for (id, run) in started {
+            self.report_interrupted(id, &run);
+        }
+        let (mut resumed, mut dropped) = (0, BTreeMap::<&str, usize>::new());
+        for (id, run) in &waiting {
+            let event = Arc::new(run.event());
+            let Some(wanted) = &run.handler else {
+                self.resume_arrival(*id, &event);
+                continue;
+            };
+            let Some((handler, line)) = self.find(wanted, &event) else {
+                *dropped.entry(&wanted.label).or_default() += 1;
+                self.surroundings.forget(Some(*id));
+                continue;
+            };
+            resumed += 1;
+            let job = Job {
+                decided: Some(run.stage.clone()),
+                ..Job::new(handler, event, Some(*id))
+            };
+            job.enqueue(&self.surroundings, &line);
+        }
+        for (label, runs) in dropped {
+            warn!(target: "agent", "Dropping queued runs of handler '{label}', which is no longer configured: {runs}");
+        }
+        if resumed > 0 {
+            info!(target: "agent", "Resuming handler runs that were queued when the agent stopped: {resumed}");
+        }
+    }
+
+    /// Queues an event that the last agent had stored but not yet matched against its handlers. Its owner is unknown,
+    /// so handlers with `once` do not get it.
+    fn resume_arrival(&self, id: RunId, event: &Arc<Event>) {
+        let mut wanting = self.wanting(event);
+        wanting.retain(|(handler, ..)| handler.spec.rule.once.is_none());
+        let ids = self.surroundings.edit(|edit| {
+            edit.remove(id);
+            let runs = wanting
+                .iter()
+                .map(|(handler, ..)| handler.stored_run(event, Stage::Waiting));
+            runs.map(|run| edit.add(run?)).collect::<Vec<_>>()
+        });
+        for ((handler, line, event), id) in wanting.into_iter().zip(ids.unwrap_or_default()) {
+            Job::new(handler, event, id).enqueue(&self.surroundings, &line);
+        }
+    }
+
+    /// Logs and counts a run that the last agent has started and not seen finish. If its script still runs, the
+    /// handler's queue waits for it.
+    fn report_interrupted(&self, id: RunId, run: &Run) {
+        let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
+            return self.surroundings.forget(Some(id));
+        };
+        let found = self.find(wanted, &run.event());
+        let what = format!(
+            "Handler '{}' was running for event '{}' (Lamport time {}) when the agent stopped",
+            wanted.label, run.name, run.ltime
+        );
+        found.iter().for_each(|(handler, _)| count(&handler.ended));
+        let Some(process) = process.clone().filter(survivor::is_running) else {
+            warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
+            if let Some((handler, _)) = found {
+                handler.failing_since.set(Some(clock::now()));
+            }
+            return self.surroundings.forget(Some(id));
+        };
+        let own_limit = found.as_ref().and_then(|(handler, _)| handler.spec.rule.timeout);
+        let limit = own_limit.or(self.surroundings.time_limit.get());
+        let limit = limit.unwrap_or(SURVIVOR_WAIT);
+        warn!(target: "agent", "{what}, and is still running as process {}. Waiting up to {limit:?} for it", process.id);
+        let active = self.active.borrow();
+        let line = active.common.as_ref().or(found.as_ref().map(|(_, line)| line));
+        match line {
+            Some(line) => line.wait_for(Survivor { id, process, limit }),
+            None => self.surroundings.forget(Some(id)),
+        }
+    }
+
+    /// The handler with this command line whose filters match the event.
+    fn find(&self, wanted: &HandlerId, event: &Event) -> Option<(Rc<Handler>, Line)> {
+        let active = self.active.borrow();
+        let same = active.handlers.iter().filter(|(handler, _)| {
+            handler.id.digest == wanted.digest
+                && handler.spec.filters.iter().any(|filter| filter.matches(event))
+        });
+        // Several handlers can share a command line.
+        same.min_by_key(|(handler, _)| handler.id != *wanted).cloned()
+    }
+}
+
+impl Surroundings {
+    fn edit<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> Option<T> {
+        Some(self.stored.get()?.backlog.edit(change))
+    }
+
+    /// Removes a stored run.
+    pub(super) fn forget(&self, id: Option<RunId>) {
+        if let Some(id) = id {
+            self.edit(|edit| edit.remove(id));
+        }
+    }
+
+    /// Waits until the node has met the members of its last run. Alone, it would be its own quorum.
+    pub(super) async fn has_rejoined(&self) -> bool {
+        let rejoined = async {
+            while self.node.read(Node::misses_all).await.unwrap_or(true) {
+                sleep(REJOIN_POLL).await;
+            }
+        };
+        timeout(REJOIN_WAIT, rejoined).await.is_ok()
+    }
+}
+
+impl Handler {
+    /// The stage in which the handler's runs are stored at first.
+    fn first_stage(&self) -> Stage {
+        match self.spec.rule.once {
+            Some(quorum) if quorum != Quorum::None => Stage::NeedsQuorum,
+            _ => Stage::Waiting,
+        }
+    }
+
+    fn stored_run(&self, event: &Event, stage: Stage) -> Option<Run> {
+        let mut run = Run::waiting(event)?;
+        if matches!(stage, Stage::Started(_)) {
+            run.payload = Vec::new();
+        }
+        (run.handler, run.stage) = (Some(self.id.clone()), stage);
+        Some(run)
+    }
+}
+
+impl Job {
+    /// Stores the run in this stage, if it is one of a user event.
+    pub(super) fn store(&mut self, surroundings: &Surroundings, stage: Stage) {
+        let Some(run) = self.handler.stored_run(&self.event, stage) else {
+            return;
+        };
+        surroundings.edit(|edit| match self.stored {
+            Some(id) => edit.replace(id, run),
+            None => self.stored = edit.add(run),
+        });
+    }
+
+    /// True if the run is left to the next agent.
+    pub(super) fn is_postponed(&self, surroundings: &Surroundings) -> bool {
+        self.stored.is_some() && surroundings.is_suspended.get()
+    }
+}

@@ -1,0 +1,135 @@
+//! Checks that a quorum of the members is reachable.
+//!
+//! In a network partition, members are declared failed one by one. For a while, the smaller side still lists most
+//! members of the other side as alive. Therefore an agent asks the members before it runs a handler that needs a
+//! quorum.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tracing::info;
+
+use super::rule::Rule;
+use super::spec::HandlerSpec;
+use fyrd_core::serf::{MemberStatus, PING_QUERY, QueryParams, QueryUpdateKind, Tags};
+use fyrd_runtime::driver::Handle;
+use fyrd_runtime::members::counted;
+use fyrd_runtime::members::owner::Quorum;
+
+/// The time that members get to answer. Half of a large cluster answers within two seconds.
+const ANSWER_TIME: Duration = Duration::from_secs(5);
+
+/// The number of attempts, because answers can get lost.
+const ROLL_CALLS: usize = 2;
+
+/// The time for which answers stay valid. A burst of events needs only one query a second.
+const ANSWERS_VALID: Duration = Duration::from_secs(1);
+
+/// The maximum size of all candidates' names for which the query names the candidates as its receivers. If
+/// the names are longer, the query goes to all members. By default, a query is limited to 1024 bytes.
+const NAMES_MAX: usize = 512;
+
+/// The members that answered the last query, and the time of that query.
+#[derive(Debug, Default)]
+pub(super) struct RollCall(Mutex<Option<(Instant, BTreeSet<String>)>>);
+
+impl RollCall {
+    /// True if enough candidates for the handler answer this agent, whose name is `me`. Always true for a handler
+    /// without a quorum.
+    pub(super) async fn finds_quorum(&self, node: &Handle, me: &str, spec: &HandlerSpec) -> bool {
+        let quorum = spec.rule.once.unwrap_or_default();
+        if quorum == Quorum::None {
+            return true;
+        }
+        // Other handlers of the same event wait here for the lock, and then use the same answers.
+        let mut last = self.0.lock().await;
+        last.take_if(|(asked, _)| asked.elapsed() >= ANSWERS_VALID);
+        let mut calls = 0;
+        loop {
+            let Some(Candidates { alive, total }) = Candidates::read(node, &spec.rule).await else {
+                // The node has ended. Its last list of members named this agent the owner, and must suffice.
+                return true;
+            };
+            let answered = last.as_ref().map(|(_, names)| alive.intersection(names).count());
+            if answered.is_some_and(|count| quorum.is_met(count, total)) {
+                return true;
+            }
+            if !quorum.is_met(alive.len(), total) {
+                return false;
+            }
+            if calls == ROLL_CALLS {
+                let (name, count) = (&spec.name, answered.unwrap_or_default());
+                info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates \
+                    answered");
+                return false;
+            }
+            calls += 1;
+            let asked = Instant::now();
+            let mut names = BTreeSet::from([me.to_owned()]);
+            let is_enough = |count| quorum.is_met(count, total);
+            // After the time limit, the answers so far count.
+            let _ = timeout(ANSWER_TIME, ask(node, &alive, &mut names, is_enough)).await;
+            *last = Some((asked, names));
+        }
+    }
+}
+
+/// The members that count for a handler's quorum.
+struct Candidates {
+    alive: BTreeSet<String>,
+    /// The number of alive and failed members.
+    total: usize,
+}
+
+impl Candidates {
+    async fn read(node: &Handle, rule: &Rule) -> Option<Candidates> {
+        let members = node.read(counted).await.ok()?;
+        let with = |status| {
+            let at = rule.at.as_ref();
+            members
+                .iter()
+                .filter(move |member| member.status == status && at.is_none_or(|at| at.is_in(&member.tags)))
+        };
+        let alive: BTreeSet<String> = with(MemberStatus::Alive)
+            .map(|member| member.name.to_string())
+            .collect();
+        let total = alive.len() + with(MemberStatus::Failed).count();
+        Some(Candidates { alive, total })
+    }
+}
+
+/// Sends a ping query to the members, and collects the names of the candidates that answer until there are enough.
+async fn ask(
+    node: &Handle,
+    candidates: &BTreeSet<String>,
+    names: &mut BTreeSet<String>,
+    is_enough: impl Fn(usize) -> bool,
+) {
+    let few = Some(candidates).filter(|names| names.iter().map(String::len).sum::<usize>() <= NAMES_MAX);
+    // Members acknowledge this query without telling their handlers. Serf's members do the same.
+    let params = QueryParams {
+        name: PING_QUERY.to_owned(),
+        payload: Vec::new(),
+        filter_nodes: few.into_iter().flatten().cloned().collect(),
+        filter_tags: Tags::new(),
+        request_ack: true,
+        relay_factor: 0,
+        timeout: Some(ANSWER_TIME),
+    };
+    let Ok(mut answers) = node.query(params).await else {
+        // An old protocol version has no queries. Members that are listed as alive then count as reachable.
+        names.extend(candidates.iter().cloned());
+        return;
+    };
+    while !is_enough(names.len())
+        && let Some(answer) = answers.recv().await
+    {
+        if let QueryUpdateKind::Ack { from } = answer
+            && candidates.contains(&from)
+        {
+            names.insert(from);
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! The conditions of a handler beyond its events: a tag of the members or of the agent, one host of many, a timeout.
+//! Headers of handler files and objects in `event_handlers` have the same keys.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use regex::Regex;
+
+use super::filter::EventFilter;
+use crate::definition::{Object, Wrong};
+use fyrd_core::serf::{Event, Tags};
+use fyrd_core::{duration, re2};
+use fyrd_runtime::members::owner::Quorum;
+
+/// The keys of an object that defines a handler. A header has the same keys except `command`, because the file itself
+/// is the command.
+const KEYS: [&str; 7] = ["command", "on", "of", "at", "once", "timeout", "about"];
+
+/// The keys of a definition, as written in the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Definition {
+    /// The events, separated by commas.
+    pub on: Option<String>,
+    pub of: Option<String>,
+    pub at: Option<String>,
+    pub once: Option<String>,
+    pub timeout: Option<String>,
+    pub about: Option<String>,
+}
+
+/// A mistake in a definition.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Mistake {
+    /// A key that does not exist.
+    #[error("unknown key '{0}'; valid keys are on, of, at, once, timeout and about")]
+    Key(String),
+    /// An event that does not exist.
+    #[error(
+        "unknown event '{0}'; valid events are member-join, member-leave, member-failed, member-update, member-reap, \
+         user, user:NAME, query, query:NAME, isolated, isolation-over and *"
+    )]
+    Event(String),
+    /// A value that cannot be read.
+    #[error("{key} is '{value}', must be {wanted}")]
+    Value {
+        /// The key with this value.
+        key: &'static str,
+        /// The given value.
+        value: String,
+        /// A description of the right values.
+        wanted: &'static str,
+    },
+    /// The key `of` selects members, but the handler also has events that are not about members.
+    #[error(
+        "'of' applies only to member events: member-join, member-leave, member-failed, member-update or member-reap"
+    )]
+    OfWithoutMembers,
+}
+
+impl Mistake {
+    /// The name of the key that is wrong.
+    fn key(&self) -> &str {
+        match self {
+            Mistake::Key(key) => key,
+            Mistake::Event(_) => "on",
+            Mistake::Value { key, .. } => key,
+            Mistake::OfWithoutMembers => "of",
+        }
+    }
+}
+
+impl From<Mistake> for Wrong {
+    fn from(mistake: Mistake) -> Wrong {
+        Wrong::at(mistake.key(), mistake.to_string())
+    }
+}
+
+/// A tag that a member must have.
+#[derive(Clone, Debug)]
+pub struct Tag {
+    /// The tag's name.
+    pub key: String,
+    /// The tag's value, or a pattern for it.
+    pub value: String,
+    /// The value as a pattern, by the rules of the option `-tag`. `None` if it is not a valid pattern.
+    pattern: Option<Regex>,
+}
+
+impl PartialEq for Tag {
+    fn eq(&self, other: &Tag) -> bool {
+        (&self.key, &self.value) == (&other.key, &other.value)
+    }
+}
+
+impl Eq for Tag {}
+
+/// The conditions under which a handler runs, and its time limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rule {
+    /// Runs only for events of members with this tag.
+    pub of: Option<Tag>,
+    /// Runs only on agents with this tag.
+    pub at: Option<Tag>,
+    /// Runs only on the owner of the handler's name, with this quorum.
+    pub once: Option<Quorum>,
+    /// The handler's own time limit, which replaces the common time limit.
+    pub timeout: Option<Duration>,
+}
+
+impl Tag {
+    fn parse(key: &'static str, text: &str) -> Result<Tag, Mistake> {
+        match text.split_once('=') {
+            Some((name, value)) if !name.trim().is_empty() => Ok(Tag {
+                key: name.trim().to_owned(),
+                value: value.trim().to_owned(),
+                pattern: re2::whole(value.trim()).ok(),
+            }),
+            _ => Err(Mistake::Value {
+                key,
+                value: text.to_owned(),
+                wanted: "a tag such as role=web",
+            }),
+        }
+    }
+
+    /// True if these tags contain a matching tag. An equal text always matches, even if it means something else as a
+    /// pattern, such as `1.2+b3`.
+    pub fn is_in(&self, tags: &Tags) -> bool {
+        let matches = |own: &str| self.pattern.as_ref().is_some_and(|pattern| pattern.is_match(own));
+        tags.get(&self.key)
+            .is_some_and(|own| own.trim() == self.value || matches(own))
+    }
+
+    /// The reason why no member can match although the text is valid.
+    fn doubt(&self, key: &str) -> Option<String> {
+        const QUOTES: [char; 2] = ['"', '\''];
+        let given = format!("{}={}", self.key, self.value);
+        if self.key.starts_with(QUOTES) || (self.value.starts_with(QUOTES) && self.value.ends_with(QUOTES)) {
+            let bare = given.replace(QUOTES, "");
+            return Some(format!(
+                "{key} is '{given}', and the quotes would be matched literally; write {bare}"
+            ));
+        }
+        let error = re2::whole(&self.value).err()?;
+        let is_text = self.value.chars().all(|letter| !"|()[]*".contains(letter));
+        (!is_text).then(|| format!("{key} is '{given}', which is not a valid regular expression: {error}"))
+    }
+}
+
+impl Definition {
+    /// Parses an object of the configuration. Returns its command and the other keys.
+    pub(super) fn read(text: &str) -> Result<(String, Definition), Wrong> {
+        let mut given = Object::read(text, &KEYS)?;
+        let definition = Definition {
+            on: given.text("on")?,
+            of: given.text("of")?,
+            at: given.text("at")?,
+            once: given.word("once")?,
+            timeout: given.text("timeout")?,
+            about: given.text("about")?,
+        };
+        Ok((given.needed("command")?, definition))
+    }
+
+    /// Sets the key of a header line.
+    pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), Mistake> {
+        let place = match key {
+            "on" => &mut self.on,
+            "of" => &mut self.of,
+            "at" => &mut self.at,
+            "once" => &mut self.once,
+            "timeout" => &mut self.timeout,
+            "about" => &mut self.about,
+            _ => return Err(Mistake::Key(key.to_owned())),
+        };
+        *place = Some(value.to_owned());
+        Ok(())
+    }
+
+    /// The event filters. Without the key `on`, the handler gets all events.
+    pub(super) fn filters(&self) -> Result<Vec<EventFilter>, Mistake> {
+        let filters: Vec<EventFilter> = self
+            .on
+            .as_deref()
+            .unwrap_or("*")
+            .split(',')
+            .map(|filter| EventFilter::parse(filter.trim()))
+            .collect();
+        match filters.iter().find(|filter| !filter.is_valid()) {
+            Some(bad) => Err(Mistake::Event(bad.event.clone())),
+            None => Ok(filters),
+        }
+    }
+
+    pub(super) fn rule(&self, filters: &[EventFilter]) -> Result<Rule, Mistake> {
+        let tag = |key, text: &Option<String>| text.as_deref().map(|text| Tag::parse(key, text)).transpose();
+        let value = |key, value: &str, wanted| Mistake::Value {
+            key,
+            value: value.to_owned(),
+            wanted,
+        };
+        let once = match self.once.as_deref() {
+            None | Some("no") => None,
+            Some("yes") => Some(Quorum::None),
+            Some(part) => match Quorum::parse(part) {
+                Some(quorum) if quorum != Quorum::None => Some(quorum),
+                _ => return Err(value("once", part, "yes, half or majority")),
+            },
+        };
+        let timeout = self.timeout.as_deref().map(|text| {
+            let nanos = duration::parse(text)
+                .ok()
+                .and_then(|nanos| u64::try_from(nanos).ok());
+            let limit = nanos.filter(|nanos| *nanos > 0).map(Duration::from_nanos);
+            limit.ok_or_else(|| value("timeout", text, "a duration such as 30s"))
+        });
+        let of = tag("of", &self.of)?;
+        if of.is_some() && !filters.iter().all(EventFilter::is_of_members) {
+            return Err(Mistake::OfWithoutMembers);
+        }
+        Ok(Rule {
+            of,
+            at: tag("at", &self.at)?,
+            once,
+            timeout: timeout.transpose()?,
+        })
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let tag =
+            |key, tag: &Option<Tag>| Some(format!("{key} {}={}", tag.as_ref()?.key, tag.as_ref()?.value));
+        let once = self.once.map(|quorum| match quorum {
+            Quorum::Half => "once (half)".to_owned(),
+            Quorum::Majority => "once (majority)".to_owned(),
+            _ => "once".to_owned(),
+        });
+        let timeout = self.timeout.map(|timeout| format!("timeout {timeout:?}"));
+        let conditions = [tag("of", &self.of), tag("at", &self.at), once, timeout];
+        f.write_str(&conditions.into_iter().flatten().collect::<Vec<_>>().join(", "))
+    }
+}
+
+impl Rule {
+    /// The reason why no event or no agent can match although the definition is valid.
+    pub(super) fn doubt(&self) -> Option<String> {
+        let doubt = |key, tag: &Option<Tag>| tag.as_ref()?.doubt(key);
+        doubt("of", &self.of).or_else(|| doubt("at", &self.at))
+    }
+
+    /// The part of an event that this rule selects on an agent with these tags. `None` if nothing matches.
+    pub fn part_of(&self, event: &Arc<Event>, own_tags: &Tags) -> Option<Arc<Event>> {
+        if self.at.as_ref().is_some_and(|at| !at.is_in(own_tags)) {
+            return None;
+        }
+        let (Some(of), Event::Member { kind, members }) = (&self.of, &**event) else {
+            return Some(Arc::clone(event));
+        };
+        let chosen: Vec<_> = members
+            .iter()
+            .filter(|member| of.is_in(&member.tags))
+            .cloned()
+            .collect();
+        match chosen.len() {
+            0 => None,
+            count if count == members.len() => Some(Arc::clone(event)),
+            _ => Some(Arc::new(Event::Member {
+                kind: *kind,
+                members: chosen,
+            })),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fyrd_core::serf::{Member, MemberEventKind, MemberStatus, RawAddr};
+
+    fn read(keys: &[(&str, &str)]) -> Result<Rule, Mistake> {
+        let mut definition = Definition::default();
+        for (key, value) in keys {
+            definition.set(key, value)?;
+        }
+        definition.rule(&definition.filters()?)
+    }
+
+    #[test]
+    fn mistakes_say_what_would_be_right() {
+        for (keys, expected) in [
+            (&[("onn", "user")][..], "unknown key 'onn'; valid keys are on, of"),
+            (
+                &[("on", "member-fialed")],
+                "unknown event 'member-fialed'; valid events are member-join",
+            ),
+            (
+                &[("once", "always")],
+                "once is 'always', must be yes, half or majority",
+            ),
+            (
+                &[("timeout", "30")],
+                "timeout is '30', must be a duration such as 30s",
+            ),
+            (&[("at", "web")], "at is 'web', must be a tag such as role=web"),
+            (
+                &[("on", "user"), ("of", "role=web")],
+                "'of' applies only to member events",
+            ),
+        ] {
+            let error = read(keys).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
+        let rule = read(&[
+            ("on", "member-failed, member-leave"),
+            ("of", "role=web"),
+            ("once", "half"),
+        ])
+        .unwrap();
+        assert_eq!(rule.once, Some(Quorum::Half));
+    }
+
+    #[test]
+    fn a_handler_gets_the_members_that_it_is_for() {
+        let tags = |role: &str| Tags::from([("role".to_owned(), role.to_owned())]);
+        let member = |name: &str, role: &str| {
+            Arc::new(Member {
+                name: name.into(),
+                addr: RawAddr::V4([127, 0, 0, 1]),
+                port: 1,
+                tags: tags(role),
+                status: MemberStatus::Failed,
+                protocol: [1, 5, 2],
+                delegate: [2, 5, 5],
+            })
+        };
+        let failed = |members| {
+            Arc::new(Event::Member {
+                kind: MemberEventKind::Failed,
+                members,
+            })
+        };
+        let (web, db) = (member("a", "web"), member("b", "db"));
+        let rule = read(&[("on", "member-failed"), ("of", "role=web"), ("at", "role=lb")]).unwrap();
+        let both = failed(vec![web.clone(), db.clone()]);
+        assert_eq!(rule.part_of(&both, &tags("lb")), Some(failed(vec![web])));
+        assert_eq!(
+            rule.part_of(&both, &tags("web")),
+            None,
+            "this is not an agent for it"
+        );
+        assert_eq!(rule.part_of(&failed(vec![db]), &tags("lb")), None);
+    }
+
+    #[test]
+    fn a_tag_is_a_text_or_a_pattern() {
+        let at = |text: &str| read(&[("at", text)]).unwrap().at.unwrap();
+        let tags = |value: &str| Tags::from([("role".to_owned(), value.to_owned())]);
+        for (text, value, is_in) in [
+            ("role = web", "web", true),
+            ("role=web|db", "db", true),
+            ("role=web", "web1", false),
+            ("role=web.*", "web1", true),
+            ("role=1.2+b3", "1.2+b3", true),
+            ("role=c++", "c++", true),
+            ("role=", "", true),
+            ("role=.*", "x", true),
+            ("dc=.*", "x", false),
+        ] {
+            assert_eq!(at(text).is_in(&tags(value)), is_in, "{text}, {value}");
+        }
+        for (text, expected) in [
+            (
+                "\"role=web\"",
+                Some("at is '\"role=web\"', and the quotes would be matched literally; write role=web"),
+            ),
+            (
+                "role='web'",
+                Some("at is 'role='web'', and the quotes would be matched literally; write role=web"),
+            ),
+            (
+                "role=(web|db",
+                Some("at is 'role=(web|db', which is not a valid regular expression: "),
+            ),
+            ("role=c++", None),
+            ("role=web", None),
+        ] {
+            let doubt = read(&[("at", text)]).unwrap().doubt();
+            assert_eq!(doubt.is_some(), expected.is_some(), "{text}: {doubt:?}");
+            assert!(
+                doubt
+                    .unwrap_or_default()
+                    .starts_with(expected.unwrap_or_default())
+            );
+        }
+    }
+}

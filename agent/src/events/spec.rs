@@ -1,0 +1,197 @@
+//! Definitions of handlers: `[FILTERS=]SCRIPT`, objects of the configuration, and files
+//! (docs/serf-reference.md#handler-specifications).
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value};
+
+use super::filter::EventFilter;
+use super::rule::{Definition, Mistake, Rule};
+use crate::definition::Wrong;
+use crate::scripts::program;
+use crate::scripts::shell::{Shell, quoted};
+use fyrd_core::addr::is_windows_path;
+use fyrd_runtime::problem::Problem;
+
+/// The definition of an event handler: a script and its filters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HandlerSpec {
+    /// The definition as the operator wrote it.
+    pub text: String,
+    /// The filters. The script runs once for each filter that matches.
+    pub filters: Vec<EventFilter>,
+    /// The command line.
+    pub script: String,
+    /// The shell for the command line.
+    pub shell: Shell,
+    /// The conditions beyond the events, and the time limit.
+    pub rule: Rule,
+    /// The name by which the members find the handler's owner: the name of its file, or the command line.
+    pub name: String,
+    /// The path of the handler's file, if it comes from a folder. The file may change at any time.
+    pub file: Option<PathBuf>,
+    /// A description for people, on one line.
+    pub about: String,
+    /// A mistake in the definition. The handler runs nevertheless, or never matches.
+    pub doubt: Option<String>,
+}
+
+impl HandlerSpec {
+    /// Parses `[FILTERS=]SCRIPT`, or an object from a configuration file. `shell` runs the script.
+    pub fn parse(text: &str, shell: Shell) -> Result<HandlerSpec, Problem> {
+        // A shell command such as `{ date; cat; }` begins like an object but is not valid JSON.
+        if serde_json::from_str::<Map<String, Value>>(text).is_ok() {
+            return HandlerSpec::read(text, shell)
+                .map_err(|wrong| Problem::from(wrong).about("Invalid event script"));
+        }
+        // A text that begins with a Windows path has no filters, so an equals sign belongs to the script.
+        let (filters, script) = if is_windows_path(text) {
+            ("", text)
+        } else {
+            text.split_once('=').unwrap_or(("", text))
+        };
+        let filters = EventFilter::parse_list(filters);
+        match filters.iter().find(|filter| !filter.is_valid()) {
+            Some(bad) => {
+                let text = format!("Invalid event script: Event '{}' invoking '{script}'", bad.event);
+                Err(Problem::from(text).with_advice(HANDLER))
+            }
+            None => {
+                shell
+                    .check(script)
+                    .map_err(|problem| problem.about(format!("Invalid event script: '{script}'")))?;
+                Ok(HandlerSpec {
+                    text: text.to_string(),
+                    filters,
+                    script: script.to_string(),
+                    shell,
+                    rule: Rule::default(),
+                    name: script.to_string(),
+                    file: None,
+                    about: String::new(),
+                    doubt: None,
+                })
+            }
+        }
+    }
+
+    /// The handler's events, in the notation of filters.
+    pub fn events(&self) -> String {
+        let filter = |filter: &EventFilter| match &*filter.name {
+            "" => filter.event.clone(),
+            name => format!("{}:{name}", filter.event),
+        };
+        self.filters.iter().map(filter).collect::<Vec<_>>().join(",")
+    }
+
+    /// Parses an object of the configuration.
+    pub fn read(text: &str, shell: Shell) -> Result<HandlerSpec, Wrong> {
+        let (script, definition) = Definition::read(text)?;
+        if script.is_empty() {
+            return Err(Wrong::at("command", "command is empty".to_owned()));
+        }
+        let checked = shell.check(&script);
+        checked.map_err(|problem| Wrong::at("command", format!("command: {problem}")))?;
+        let mut spec = HandlerSpec::of_definition(&script, definition)?;
+        spec.shell = shell;
+        Ok(spec)
+    }
+
+    /// The reason why the handler does not work as intended. This reads the program's file, so it can block.
+    pub fn mistake(&self) -> Option<String> {
+        let of_program = || match &self.file {
+            Some(file) => program::trouble_of(file),
+            None => program::trouble(&self.script, self.shell),
+        };
+        self.doubt.clone().or_else(of_program)
+    }
+
+    /// The handler that a file in the folder defines.
+    pub(super) fn of_file(path: &Path, definition: Definition) -> Result<HandlerSpec, Mistake> {
+        let shown = path.to_string_lossy();
+        let mut spec = HandlerSpec::of_definition(&quoted(&shown), definition)?;
+        spec.name = path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        spec.file = Some(path.to_owned());
+        Ok(spec)
+    }
+
+    fn of_definition(script: &str, definition: Definition) -> Result<HandlerSpec, Mistake> {
+        let filters = definition.filters()?;
+        let rule = definition.rule(&filters)?;
+        Ok(HandlerSpec {
+            text: format!(
+                "{}={script}",
+                definition.on.as_deref().unwrap_or("*").replace(' ', "")
+            ),
+            doubt: rule.doubt(),
+            rule,
+            filters,
+            script: script.to_string(),
+            shell: Shell::System,
+            name: script.to_string(),
+            file: None,
+            about: definition.about.unwrap_or_default(),
+        })
+    }
+}
+
+const HANDLER: &str =
+    "A handler is SCRIPT, or FILTERS=SCRIPT, with filters such as member-join, user:deploy or query:load.";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn specifications() {
+        type Entry = (&'static str, &'static str, &'static str);
+        let table: [(&str, &[Entry]); 13] = [
+            ("script.sh", &[("*", "", "script.sh")]),
+            ("{ date; cat; } >>log", &[("*", "", "{ date; cat; } >>log")]),
+            ("=script.sh", &[("*", "", "script.sh")]),
+            ("member-join=a=b", &[("member-join", "", "a=b")]),
+            (
+                "member-join,member-leave=x",
+                &[("member-join", "", "x"), ("member-leave", "", "x")],
+            ),
+            ("user:deploy=x", &[("user", "deploy", "x")]),
+            ("query:=x", &[("query", "", "x")]),
+            ("user:a:b,query=x", &[("user", "a:b", "x"), ("query", "", "x")]),
+            (r"C:\x y\h.cmd a=b", &[("*", "", r"C:\x y\h.cmd a=b")]),
+            (r#""c:/h.exe" a=b"#, &[("*", "", r#""c:/h.exe" a=b"#)]),
+            (r"\\host\share\h a=b", &[("*", "", r"\\host\share\h a=b")]),
+            (r"query:C:\q=C:\h.cmd a=b", &[("query", r"C:\q", r"C:\h.cmd a=b")]),
+            (r"user=D:\h.cmd", &[("user", "", r"D:\h.cmd")]),
+        ];
+        for (text, expected) in table {
+            let spec = HandlerSpec::parse(text, Shell::System).unwrap();
+            let parsed: Vec<_> = spec
+                .filters
+                .iter()
+                .map(|filter| (filter.event.as_str(), filter.name.as_str(), spec.script.as_str()))
+                .collect();
+            assert_eq!(parsed, expected, "{text}");
+        }
+        let bad = [
+            ("foo=bar", "Invalid event script: Event 'foo' invoking 'bar'"),
+            ("FOO=1 ./x", "Invalid event script: Event 'FOO' invoking '1 ./x'"),
+            (
+                "member-join, user=x",
+                "Invalid event script: Event ' user' invoking 'x'",
+            ),
+        ];
+        for (text, expected) in bad {
+            let problem = HandlerSpec::parse(text, Shell::System).unwrap_err();
+            assert_eq!(problem.to_string(), expected);
+        }
+        assert!(HandlerSpec::parse("user=\"x", Shell::System).is_ok());
+        assert_eq!(
+            HandlerSpec::parse("user=\"x", Shell::None).unwrap_err(),
+            "Invalid event script: '\"x': missing closing quote".into()
+        );
+    }
+}

@@ -1,0 +1,17 @@
+//! Messages and formats of the Go runtime, which scripts written for Serf depend on.
+
+mod json;
+mod number;
+pub mod printable;
+mod quote;
+mod repeated;
+mod time;
+mod value;
+
+pub use fyrd_runtime::go::*;
+pub use json::json;
+pub use number::{NumberError, parse_boolean, parse_integer};
+pub use quote::{bytes, quote};
+pub use repeated::repeated_keys;
+pub use time::time;
+pub use value::{json_kind, kind, parse_first, parse_whole, show};

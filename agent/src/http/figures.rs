@@ -1,0 +1,139 @@
+//! The statistics of an agent.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::checks;
+use crate::events::handlers::HandlerFigures;
+use fyrd_core::node::{GuestCounts, Reachability};
+use fyrd_core::serf::Stats;
+use fyrd_core::serf::measures::SerfMeasures;
+use fyrd_core::swim::measures::SwimMeasures;
+use fyrd_core::time::Time;
+use fyrd_runtime::driver::{DriverCounters, KeySummary, Traffic};
+use fyrd_runtime::members::ready::Reason;
+use fyrd_runtime::members::sites::Sites;
+use fyrd_runtime::snapshot;
+
+/// All statistics at one moment.
+#[derive(Clone, Debug)]
+pub struct Figures {
+    /// The node's name.
+    pub name: String,
+    /// The name of the node's timing profile.
+    pub profile: String,
+    /// The time of the agent's start.
+    pub started: Time,
+    /// The time since the start.
+    pub uptime: Duration,
+    /// Facts that the node reports about itself.
+    pub stats: Stats,
+    /// The number of user events that this node has missed. It may have missed more.
+    pub missed_events: u64,
+    /// The number of user events that were delivered after one with a higher Lamport time.
+    pub late_events: u64,
+    /// How members reach this host.
+    pub reachability: Reachability,
+    /// The ports for guests by their use; `None` if this host is no gateway.
+    pub guests: Option<GuestCounts>,
+    /// Counts since the start.
+    pub totals: Totals,
+    /// The driver's counts since the start.
+    pub counters: DriverCounters,
+    /// Hosts from which this node recently rejected packets or streams.
+    pub rejected_senders: Vec<IpAddr>,
+    /// Facts about the keyring; `None` without encryption.
+    pub keys: Option<KeySummary>,
+    /// True if the members have encrypted so much with the primary key that operators should replace it.
+    pub key_is_worn: bool,
+    /// The number of problems that would spoil a rotation after a theft; `None` if this host has no host key.
+    pub host_key_problems: Option<usize>,
+    /// The statistics of each event handler, by its definition.
+    pub handlers: Vec<(String, HandlerFigures)>,
+    /// The statistics of each template, by its output file.
+    pub templates: Vec<(String, TemplateFigures)>,
+    /// The state of the snapshot, if there is one.
+    pub snapshot: Option<snapshot::Status>,
+    /// The size of the address space and the resident memory in bytes, if the system reports them.
+    pub memory: Option<(f64, f64)>,
+    /// The sites, if a tag names them.
+    pub sites: Option<Sites>,
+    /// The agent's own reasons against sending work to this host.
+    pub unready: Vec<Reason>,
+    /// The state of each check.
+    pub checks: Vec<checks::Report>,
+    /// True if an operator has taken this host out of service.
+    pub is_drained: bool,
+}
+
+impl Figures {
+    /// True if this host can take work.
+    pub fn is_ready(&self) -> bool {
+        self.reasons(false).is_empty()
+    }
+
+    /// All reasons against sending work to this host. They contain names of members only if `may_read` is true.
+    pub fn reasons(&self, may_read: bool) -> Vec<String> {
+        let of_agent = self.unready.iter().map(|reason| reason.text(may_read));
+        let failing = self
+            .checks
+            .iter()
+            .filter(|check| check.state == checks::State::Failing);
+        let failing: Vec<&str> = failing.map(|check| check.name.as_str()).collect();
+        let of_checks = (!failing.is_empty()).then(|| format!("failing checks: {}", failing.join(", ")));
+        let of_operator = self.is_drained.then(|| "this host is drained".to_owned());
+        of_agent.chain(of_checks).chain(of_operator).collect()
+    }
+}
+
+/// The state and statistics of a template.
+#[derive(Clone, Debug, Default)]
+pub struct TemplateFigures {
+    /// True if the output file matches the cluster.
+    pub is_current: bool,
+    /// True if an error keeps the file out of date, and false if the agent waits for a safe moment.
+    pub failed: bool,
+    /// The time since which the file is out of date.
+    pub since: Option<Time>,
+    /// The reason why the file is out of date. It does not contain the template's commands, because these may contain
+    /// secrets.
+    pub reason: Option<String>,
+    /// The number of times that the file was written.
+    pub written: u64,
+    /// The number of failures.
+    pub failures: u64,
+}
+
+/// Counts since the start.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    /// Counts of the member list.
+    pub swim: SwimMeasures,
+    /// Counts of events and queries.
+    pub serf: SerfMeasures,
+    /// Counts of the network traffic.
+    pub traffic: Traffic,
+    /// Counts of changes of members.
+    pub members: MemberChanges,
+    /// User events that this node has received.
+    pub user_events: u64,
+    /// The number of times that the agent stopped hearing other members.
+    pub isolations: u64,
+}
+
+/// Counts of changes of members, by kind.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemberChanges {
+    /// Members that joined or came back.
+    pub join: u64,
+    /// Members that left.
+    pub leave: u64,
+    /// Members that failed.
+    pub failed: u64,
+    /// Members that changed their tags or address.
+    pub update: u64,
+    /// Members that the node has forgotten.
+    pub reap: u64,
+    /// Members that came back soon after a failure.
+    pub flap: u64,
+}

@@ -1,0 +1,610 @@
+//! The agent's metrics in the OpenMetrics format. No series describes a single other member, because every agent would
+//! have such a series for every member.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet, text::encode_eof};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::{Registry, Unit};
+
+use super::figures::{Figures, MemberChanges, Totals};
+use super::{handlers, members};
+use crate::checks::State;
+use fyrd_core::node::Site;
+use fyrd_core::node::{Reach, Reachability};
+use fyrd_core::serf::Member;
+use fyrd_core::serf::measures::RoundTrips;
+use fyrd_core::swim::measures::Tally;
+use fyrd_core::time::Time;
+use fyrd_runtime::clock;
+use fyrd_runtime::members::reach;
+use fyrd_runtime::members::sites::count_ready;
+use fyrd_runtime::snapshot;
+
+/// The media type of [`text`].
+pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// Formats the metrics as text.
+pub(super) fn text(figures: Figures, members: &[Arc<Member>]) -> Result<String, fmt::Error> {
+    let mut statuses = BTreeMap::from(["alive", "leaving", "left", "failed"].map(|status| (status, 0)));
+    for member in members {
+        *statuses.entry(member.status.as_str()).or_insert(0) += 1;
+    }
+    let position = members::position(members, &figures.name);
+    let mut own = Registry::with_prefix("fyrd");
+    own.register_collector(Box::new(Own {
+        statuses,
+        position,
+        figures: figures.clone(),
+    }));
+    let mut process = Registry::with_prefix("process");
+    process.register_collector(Box::new(Process(figures)));
+    let mut text = String::new();
+    encode_registry(&mut text, &own)?;
+    encode_registry(&mut text, &process)?;
+    encode_eof(&mut text)?;
+    Ok(text)
+}
+
+#[derive(Debug)]
+struct Own {
+    statuses: BTreeMap<&'static str, i64>,
+    position: Option<usize>,
+    figures: Figures,
+}
+
+#[derive(Debug)]
+struct Process(Figures);
+
+/// The text in the making.
+struct Page<'a>(DescriptorEncoder<'a>);
+
+type Labels<'a> = &'a [(&'a str, &'a str)];
+
+impl Page<'_> {
+    fn gauge(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
+        self.gauges(name, help, [(&[] as Labels<'_>, value)])
+    }
+
+    fn gauges<'a>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Labels<'a>, f64)>,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (labels, value) in values {
+            ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    fn gauge_in(&mut self, unit: Unit, name: &str, help: &str, value: f64) -> fmt::Result {
+        let mut metric = self
+            .0
+            .encode_descriptor(name, help, Some(&unit), MetricType::Gauge)?;
+        let none: Labels<'_> = &[];
+        ConstGauge::new(value).encode(metric.encode_family(&none)?)
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
+        self.counters(name, help, [(&[] as Labels<'_>, value)])
+    }
+
+    fn counters<'a>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Labels<'a>, u64)>,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (labels, value) in values {
+            ConstCounter::new(value).encode(metric.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    /// Adds a histogram. Each bucket counts the values between two bounds, and the last bucket those above all bounds.
+    fn histogram(
+        &mut self,
+        name: &str,
+        help: &str,
+        seconds: f64,
+        count: u64,
+        buckets: impl IntoIterator<Item = (f64, u64)>,
+    ) -> fmt::Result {
+        let mut metric = self
+            .0
+            .encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;
+        let buckets: Vec<_> = buckets.into_iter().collect();
+        metric.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)
+    }
+
+    fn info(&mut self, name: &str, help: &str, labels: Labels<'_>) -> fmt::Result {
+        // Many readers do not know the OpenMetrics type "info". A gauge with the value 1 has the same effect.
+        self.gauges(&format!("{name}_info"), help, [(labels, 1.0)])
+    }
+}
+
+impl Collector for Own {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let page = &mut Page(encoder);
+        self.about(page)?;
+        self.membership(page)?;
+        self.sites(page)?;
+        network(page, &self.figures)?;
+        messages(page, &self.figures.totals)?;
+        self.checks(page)?;
+        self.handlers(page)?;
+        self.templates(page)?;
+        self.host_keys(page)?;
+        self.snapshot(page)
+    }
+}
+
+impl Own {
+    fn about(&self, page: &mut Page<'_>) -> fmt::Result {
+        let Figures { profile, keys, .. } = &self.figures;
+        page.info(
+            "build",
+            "Agent version and timing profile",
+            &[("version", env!("CARGO_PKG_VERSION")), ("profile", profile)],
+        )?;
+        if let Some(keys) = keys {
+            page.gauge(
+                "keyring_keys",
+                "Number of keys in the keyring; all of them decrypt",
+                keys.count as f64,
+            )?;
+            page.info(
+                "primary_key",
+                "The primary key, which encrypts; more than one fingerprint in a cluster means an unfinished rotation",
+                &[
+                    ("fingerprint", &keys.fingerprint.to_string()),
+                    ("cipher", &keys.cipher.to_string()),
+                ],
+            )?;
+        }
+        Ok(())
+    }
+
+    fn membership(&self, page: &mut Page<'_>) -> fmt::Result {
+        let stats = &self.figures.stats;
+        let labels: Vec<_> = self
+            .statuses
+            .iter()
+            .map(|(status, count)| ([("status", *status)], *count as f64))
+            .collect();
+        page.gauges(
+            "members",
+            "Members by status, including this one",
+            labels.iter().map(|(labels, count)| (&labels[..], *count)),
+        )?;
+        page.gauge(
+            "health_score",
+            "Local health score (Lifeguard); 0 is healthy",
+            f64::from(stats.health_score),
+        )?;
+        page.gauge(
+            "isolated",
+            "Whether this agent has lost contact with the other members",
+            f64::from(u8::from(stats.isolated)),
+        )?;
+        reachability(page, &self.figures.reachability)?;
+        page.gauge(
+            "accused",
+            "Reports in the last 3 minutes that this host does not answer; 0 below the warning threshold",
+            stats.accused as f64,
+        )?;
+        page.gauge(
+            "ready",
+            "Whether /readyz reports this host as ready",
+            f64::from(u8::from(self.figures.is_ready())),
+        )?;
+        if let Some(position) = self.position {
+            page.gauge(
+                "peer_position",
+                "Zero-based position among the live members of the same role, sorted by name",
+                position as f64,
+            )?;
+        }
+        let MemberChanges {
+            join,
+            leave,
+            failed,
+            update,
+            reap,
+            flap,
+        } = self.figures.totals.members;
+        page.counters(
+            "member_events",
+            "Member events by type; a flap is a join soon after a failure",
+            [
+                (&[("event", "join")][..], join),
+                (&[("event", "leave")], leave),
+                (&[("event", "failed")], failed),
+                (&[("event", "update")], update),
+                (&[("event", "reap")], reap),
+                (&[("event", "flap")], flap),
+            ],
+        )?;
+        page.counter(
+            "isolations",
+            "Number of times this agent has become isolated",
+            self.figures.totals.isolations,
+        )
+    }
+
+    fn sites(&self, page: &mut Page<'_>) -> fmt::Result {
+        let Some(sites) = &self.figures.sites else {
+            return Ok(());
+        };
+        let labels: Vec<_> = sites
+            .list
+            .iter()
+            .map(|site| [("site", site.name.as_str())])
+            .collect();
+        let mut gauges = |name: &str, help: &str, value: fn(&Site) -> Option<f64>| {
+            let values = labels.iter().zip(&sites.list);
+            let values = values.filter_map(|(label, site)| Some((&label[..], value(site)?)));
+            page.gauges(name, help, values)
+        };
+        gauges(
+            "site_members",
+            "Members by site, excluding those that have left",
+            |site| Some(site.members.len() as f64),
+        )?;
+        gauges("site_ready", "Ready members by site", |site| {
+            Some(count_ready(site) as f64)
+        })?;
+        gauges(
+            "site_rtt_seconds",
+            "Typical round-trip time to the members of a site",
+            |site| site.round_trip.map(|trip| trip.as_secs_f64()),
+        )?;
+        gauges(
+            "site_silent",
+            "Whether all members of a site have failed at once",
+            |site| Some(f64::from(u8::from(site.silent_since.is_some()))),
+        )
+    }
+
+    fn checks(&self, page: &mut Page<'_>) -> fmt::Result {
+        page.gauge(
+            "drained",
+            "Whether an operator has taken this host out of service (fyrd drain)",
+            f64::from(u8::from(self.figures.is_drained)),
+        )?;
+        let checks = &self.figures.checks;
+        if checks.is_empty() {
+            return Ok(());
+        }
+        let labels: Vec<_> = checks
+            .iter()
+            .map(|check| [("check", check.name.as_str())])
+            .collect();
+        let passing = checks
+            .iter()
+            .map(|check| f64::from(u8::from(check.state == State::Passing)));
+        page.gauges(
+            "check_passing",
+            "Whether a health check is passing",
+            labels.iter().map(|label| &label[..]).zip(passing),
+        )?;
+        page.gauges(
+            "check_duration_seconds",
+            "Duration of the last run of a health check",
+            labels
+                .iter()
+                .map(|label| &label[..])
+                .zip(checks.iter().map(|check| check.seconds)),
+        )
+    }
+
+    fn handlers(&self, page: &mut Page<'_>) -> fmt::Result {
+        let handlers = handlers::by_label(&self.figures.handlers);
+        if handlers.is_empty() {
+            return Ok(());
+        }
+        let mut runs = Vec::new();
+        for (name, figures) in &handlers {
+            for (result, count) in [
+                ("done", figures.done),
+                ("failed", figures.failed),
+                ("ended", figures.ended),
+                ("dropped", figures.dropped),
+                ("unsent", figures.unsent),
+            ] {
+                runs.push(([("handler", name.as_str()), ("result", result)], count));
+            }
+        }
+        page.counters(
+            "handler_runs",
+            "Handler runs by result: done, failed, ended (timed out), dropped (queue full), or unsent (response not \
+             sent)",
+            runs.iter().map(|(labels, count)| (&labels[..], *count)),
+        )?;
+        let waiting: Vec<_> = handlers
+            .iter()
+            .map(|(name, figures)| ([("handler", name.as_str())], figures.queued as f64))
+            .collect();
+        page.gauges(
+            "handler_queue_length",
+            "Events queued for a handler",
+            waiting.iter().map(|(labels, count)| (&labels[..], *count)),
+        )
+    }
+
+    fn templates(&self, page: &mut Page<'_>) -> fmt::Result {
+        let templates = &self.figures.templates;
+        if templates.is_empty() {
+            return Ok(());
+        }
+        let mut renders = Vec::new();
+        for (file, figures) in templates {
+            renders.push(([("file", file.as_str()), ("result", "written")], figures.written));
+            renders.push(([("file", file.as_str()), ("result", "failed")], figures.failures));
+        }
+        page.counters(
+            "template_renders",
+            "Template updates by result: written, or failed in rendering, check, write or command",
+            renders.iter().map(|(labels, count)| (&labels[..], *count)),
+        )?;
+        let current: Vec<_> = templates
+            .iter()
+            .map(|(file, figures)| ([("file", file.as_str())], f64::from(u8::from(figures.is_current))))
+            .collect();
+        page.gauges(
+            "template_current",
+            "Whether a template's output file is up to date; 0 if it is held back or failing",
+            current.iter().map(|(labels, is)| (&labels[..], *is)),
+        )
+    }
+
+    fn host_keys(&self, page: &mut Page<'_>) -> fmt::Result {
+        let Some(problems) = self.figures.host_key_problems else {
+            return Ok(());
+        };
+        page.gauge(
+            "host_key_problems",
+            "Host key problems that would break a rotation that excludes a stolen host",
+            problems as f64,
+        )
+    }
+
+    fn snapshot(&self, page: &mut Page<'_>) -> fmt::Result {
+        let Some(status) = &self.figures.snapshot else {
+            return Ok(());
+        };
+        let degraded = matches!(status.state, snapshot::State::Degraded { .. });
+        page.gauge(
+            "snapshot_degraded",
+            "Whether the snapshot is currently not being written",
+            f64::from(u8::from(degraded)),
+        )?;
+        page.counter("snapshot_flushes", "Successful snapshot flushes", status.flushes)?;
+        page.counter(
+            "snapshot_failures",
+            "Number of times snapshot writes have been interrupted",
+            status.failures,
+        )?;
+        page.gauge_in(
+            Unit::Bytes,
+            "snapshot_size",
+            "Size of the snapshot on disk",
+            status.bytes as f64,
+        )?;
+        let at = status.last_flush.map_or(0.0, seconds_since_1970);
+        page.gauge_in(
+            Unit::Seconds,
+            "snapshot_last_flush_timestamp",
+            "Unix time of the last successful snapshot flush; 0 if there was none",
+            at,
+        )
+    }
+}
+
+fn reachability(page: &mut Page<'_>, state: &Reachability) -> fmt::Result {
+    let paths = ["direct", "gateway", "none"].map(|path| [("path", path)]);
+    page.gauges(
+        "reachability",
+        "How members reach this host: 1 for the path in use",
+        paths.iter().map(|labels| {
+            (
+                &labels[..],
+                f64::from(u8::from(labels[0].1 == reach::path(state))),
+            )
+        }),
+    )?;
+    if let Reach::Relayed { spare, .. } = &state.reach {
+        page.gauge(
+            "spare_gateway_ready",
+            "Whether a spare gateway is ready for this guest to fail over to",
+            f64::from(u8::from(spare.is_some())),
+        )?;
+    }
+    Ok(())
+}
+
+fn network(page: &mut Page<'_>, figures: &Figures) -> fmt::Result {
+    let (counters, traffic) = (&figures.counters, &figures.totals.traffic);
+    page.counters(
+        "packets",
+        "UDP packets sent and received, including rejected ones",
+        [
+            (&[("direction", "in")][..], counters.datagrams_received),
+            (&[("direction", "out")], counters.datagrams_sent),
+        ],
+    )?;
+    page.counters(
+        "packet_bytes",
+        "Bytes of UDP packets sent and received",
+        [
+            (&[("direction", "in")][..], bytes(&traffic.udp_received)),
+            (&[("direction", "out")], bytes(&traffic.udp_sent)),
+        ],
+    )?;
+    page.counters(
+        "packets_rejected",
+        "Rejected UDP packets: malformed, with the wrong label, or not decryptable with any key",
+        [
+            (&[("reason", "unreadable")][..], counters.datagrams_refused),
+            (&[("reason", "no_key")], counters.datagrams_undecryptable),
+        ],
+    )?;
+    let senders: Vec<_> = figures.rejected_senders.iter().map(ToString::to_string).collect();
+    let senders: Vec<_> = senders.iter().map(|ip| [("address", ip.as_str())]).collect();
+    page.gauges(
+        "rejected_sender",
+        "Hosts whose packets or streams were rejected in the last ten minutes",
+        senders.iter().map(|labels| (&labels[..], 1.0)),
+    )?;
+    page.counter(
+        "packets_unsent",
+        "UDP packets that this host failed to send",
+        counters.datagrams_unsent,
+    )?;
+    if let Some(guests) = figures.guests {
+        page.gauge(
+            "guests",
+            "Guests (hosts behind NAT) that this gateway relays for",
+            guests.active as f64,
+        )?;
+        page.gauges(
+            "guest_ports",
+            "Allocated ports on this gateway: advertised by a guest, kept as a spare, or reserved for a departed \
+             guest",
+            [
+                (&[("use", "active")][..], guests.active as f64),
+                (&[("use", "spare")][..], guests.spare as f64),
+                (&[("use", "departed")][..], guests.departed as f64),
+            ],
+        )?;
+        page.counter(
+            "guest_bytes",
+            "Bytes of UDP packets relayed to guests",
+            counters.guest_bytes,
+        )?;
+    }
+    page.counters(
+        "streams",
+        "TCP streams by direction and outcome",
+        [
+            (
+                &[("direction", "in"), ("result", "accepted")][..],
+                counters.streams_accepted,
+            ),
+            (
+                &[("direction", "in"), ("result", "unreadable")],
+                counters.streams_refused,
+            ),
+            (
+                &[("direction", "in"), ("result", "too_many")],
+                counters.streams_over_cap,
+            ),
+            (
+                &[("direction", "out"), ("result", "connected")],
+                traffic.tcp_connected,
+            ),
+        ],
+    )?;
+    page.counter(
+        "stream_bytes_sent",
+        "Bytes of messages sent over TCP streams",
+        bytes(&traffic.tcp_sent),
+    )?;
+    page.counter(
+        "messages_rejected",
+        "Messages from members that were refused as invalid or over a limit",
+        figures.stats.refused_messages,
+    )?;
+    page.counter(
+        "events_missed",
+        "User events that this agent missed (a lower bound)",
+        figures.missed_events,
+    )?;
+    page.counter(
+        "events_late",
+        "User events delivered after one with a higher Lamport time",
+        figures.late_events,
+    )
+}
+
+fn messages(page: &mut Page<'_>, totals: &Totals) -> fmt::Result {
+    let (swim, serf) = (&totals.swim, &totals.serf);
+    page.counters(
+        "gossip_messages",
+        "Messages that changed this agent's state",
+        [
+            (&[("kind", "alive")][..], swim.alive),
+            (&[("kind", "suspect")], swim.suspect),
+            (&[("kind", "dead")], swim.dead),
+        ],
+    )?;
+    page.counter(
+        "degraded_probes",
+        "Probes that were slowed down by this node's local health score",
+        swim.degraded_probes,
+    )?;
+    let trips = &serf.round_trips;
+    page.histogram(
+        "probe_rtt",
+        "Round-trip times of direct pings",
+        trips.seconds,
+        trips.count,
+        RoundTrips::BOUNDS
+            .iter()
+            .copied()
+            .chain([f64::INFINITY])
+            .zip(trips.buckets),
+    )?;
+    page.counter("user_events", "User events handled", totals.user_events)?;
+    page.counter("queries", "Queries received", serf.queries)?;
+    page.counters(
+        "query_responses",
+        "Acks and responses received for this node's queries",
+        [
+            (&[("result", "ack")][..], serf.acks),
+            (&[("result", "response")], serf.responses),
+            (&[("result", "duplicate_ack")], serf.duplicate_acks),
+            (&[("result", "duplicate_response")], serf.duplicate_responses),
+        ],
+    )
+}
+
+impl Collector for Process {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let page = &mut Page(encoder);
+        page.gauge_in(
+            Unit::Seconds,
+            "start_time",
+            "Start time of the process, in seconds since the Unix epoch",
+            seconds_since_1970(self.0.started),
+        )?;
+        let Some((all, resident)) = self.0.memory else {
+            return Ok(());
+        };
+        page.gauge_in(
+            Unit::Bytes,
+            "resident_memory",
+            "Resident memory size in bytes",
+            resident,
+        )?;
+        page.gauge_in(Unit::Bytes, "virtual_memory", "Virtual memory size in bytes", all)
+    }
+}
+
+fn bytes(tally: &Tally) -> u64 {
+    // The sizes of packets are integers, and so is their sum.
+    tally.sum as u64
+}
+
+fn seconds_since_1970(at: Time) -> f64 {
+    clock::to_unix(at).since(Time::ZERO).as_secs_f64()
+}

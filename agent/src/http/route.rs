@@ -1,0 +1,441 @@
+//! Maps the path of a request to its answer.
+
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::uri::Authority;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use serde_json::json;
+use tokio::time::{Instant, timeout_at};
+use tracing::warn;
+
+use super::body::Body;
+use super::events::{self, Wanted};
+use super::feed::{Feed, Position};
+use super::figures::Figures;
+use super::gate::{Gate, Refusal};
+use super::members::{self, Filter, ScrapePort};
+use super::params::Params;
+use super::places::Places;
+use super::{Backend, metrics, page, states, text_format};
+use crate::events::source::View;
+use fyrd_core::duration;
+use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
+use fyrd_runtime::pace::Pace;
+
+/// The maximum time that a client may wait for a change of the list of members.
+const HTTP_WAIT: Duration = Duration::from_secs(300);
+
+/// The default time that a client waits for a change. It is shorter than the limit of proxies, which is 60 s
+/// in nginx, and 50 s in Debian's configuration of HAProxy.
+const WAIT: Duration = Duration::from_secs(45);
+
+/// The header that lists the reasons why the member list may be incomplete.
+const DOUBT: HeaderName = HeaderName::from_static("fyrd-doubt");
+
+/// The state that all requests share.
+pub(super) struct Shared<B> {
+    pub(super) backend: B,
+    pub(super) gate: Gate,
+    pub(super) feed: Rc<Feed>,
+    /// Limits the number of event streams and of requests that wait for a change.
+    pub(super) places: Places,
+    /// Limits the log's warnings about members that cannot be scrape targets.
+    pub(super) warnings: Pace,
+}
+
+/// The list of paths, for people who open `/`.
+const INDEX: &str = "\
+/metrics                   Prometheus metrics (OpenMetrics or text/plain)
+/healthz                   liveness: 200 if the agent is responsive
+/readyz                    readiness: 200 if this host can take traffic, otherwise 503 with the reason
+/v1/self                   status of this agent
+/v1/members                member list; filter with name=, status=, role=, tag=KEY=VALUE, ready=true or 0.5;
+                           add coordinates with coordinates=true; long-poll with index= and wait=45s
+/v1/owner                  the member that owns the job named by key=; tag=KEY=VALUE, role=, quorum=half or majority
+/v1/events                 event stream (server-sent events); filter with type=; replay recent events with past=200
+/v1/sd/prometheus          Prometheus scrape targets; set port= or port_tag=; filter as in /v1/members
+";
+
+type Reply = Result<Response<Body>, Failure>;
+
+/// A failed request: the status and the text of the answer.
+struct Failure(StatusCode, String);
+
+impl Failure {
+    fn bad(error: impl std::fmt::Display) -> Failure {
+        Failure(StatusCode::BAD_REQUEST, error.to_string())
+    }
+
+    /// The answer while the agent shuts down.
+    fn gone() -> Failure {
+        Failure(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the agent is shutting down".to_owned(),
+        )
+    }
+}
+
+/// Answers a request.
+pub(super) async fn answer<B: Backend>(
+    request: Request<Incoming>,
+    shared: Rc<Shared<B>>,
+) -> Result<Response<Body>, Infallible> {
+    let reply = match admit(&request, &shared.gate) {
+        Ok(()) => route(&request, &shared).await,
+        Err(problem) => Err(problem),
+    };
+    let mut response = reply.unwrap_or_else(|Failure(status, text)| {
+        let mut response = plain(format!("{text}\n"));
+        *response.status_mut() = status;
+        if status == StatusCode::UNAUTHORIZED {
+            let bearer = HeaderValue::from_static("Bearer");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, bearer);
+        }
+        if status == StatusCode::METHOD_NOT_ALLOWED {
+            let methods = HeaderValue::from_static("GET, HEAD");
+            response.headers_mut().insert(header::ALLOW, methods);
+        }
+        response
+    });
+    for (name, value) in [
+        (header::CACHE_CONTROL, "no-store"),
+        (header::CONTENT_SECURITY_POLICY, "default-src 'none'"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ] {
+        // The page for browsers sets its own policy.
+        let header = response.headers_mut().entry(name);
+        header.or_insert(HeaderValue::from_static(value));
+    }
+    Ok(response)
+}
+
+/// The paths without access control. They reveal nothing about the cluster. Load balancers and supervisors request them
+/// without a token, under any host name or none, and by default with the method OPTIONS (HAProxy).
+const OPEN: [&str; 3] = ["/", "/healthz", "/readyz"];
+
+/// The path without a trailing slash.
+fn path(uri: &Uri) -> &str {
+    match uri.path().trim_end_matches('/') {
+        "" | "*" => "/",
+        path => path,
+    }
+}
+
+fn admit(request: &Request<Incoming>, gate: &Gate) -> Result<(), Failure> {
+    let (method, is_open) = (request.method(), OPEN.contains(&path(request.uri())));
+    let reads = method == Method::GET || method == Method::HEAD;
+    if !(reads || is_open && method == Method::OPTIONS) {
+        return Err(Failure(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "this API is read-only: use GET or HEAD".to_owned(),
+        ));
+    }
+    if is_open { Ok(()) } else { identify(request, gate) }
+}
+
+/// Checks that a client may read the cluster's data.
+fn identify(request: &Request<Incoming>, gate: &Gate) -> Result<(), Failure> {
+    let headers = request.headers();
+    let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+    let hosts: Vec<_> = headers.get_all(header::HOST).iter().collect();
+    let host = match hosts[..] {
+        [host] => host.to_str().ok(),
+        [] => None,
+        _ => return Err(Failure::bad("more than one Host header")),
+    };
+    // A host in the request's first line overrides the header (RFC 9112, 3.2.2).
+    let host = request.uri().authority().map(Authority::as_str).or(host);
+    gate.admit(authorization, host).map_err(|refusal| match refusal {
+        Refusal::Token => Failure(
+            StatusCode::UNAUTHORIZED,
+            "a token is required: send Authorization: Bearer TOKEN".to_owned(),
+        ),
+        Refusal::Host(host) => Failure(
+            StatusCode::FORBIDDEN,
+            format!("the host name {host:?} is not allowed; allow it with -http-host=NAME"),
+        ),
+    })
+}
+
+async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
+    let query = request.uri().query().unwrap_or_default();
+    let params = |known: &[&str]| Params::parse(query, known).map_err(Failure::bad);
+    match path(request.uri()) {
+        "/" if request.method() == Method::OPTIONS => ready(request, shared).await,
+        "/" if page::is_wanted(request.headers()) => Ok(page::response()),
+        "/" => Ok(plain(INDEX)),
+        "/metrics" => {
+            let (figures, view) = (figures(shared).await?, view(shared).await?);
+            let text = metrics::text(figures, &view.members).map_err(|_| Failure::gone())?;
+            let response = if text_format::is_preferred(request.headers()) {
+                typed(text_format::CONTENT_TYPE, text_format::of(&text))
+            } else {
+                typed(metrics::CONTENT_TYPE, text)
+            };
+            Ok(with_doubts(response, &view))
+        }
+        // Asks the node for little, because a list of all members takes time in a large cluster.
+        "/healthz" => match shared.backend.details(Vec::new()).await {
+            Some(_) => Ok(plain("ok\n")),
+            None => Err(Failure::gone()),
+        },
+        "/readyz" => ready(request, shared).await,
+        "/v1/self" => {
+            let (figures, view) = (figures(shared).await?, view(shared).await?);
+            Ok(with_doubts(object(&about(&figures, &view)), &view))
+        }
+        "/v1/members" => {
+            let [name, status, role, tag] = members::FILTERS;
+            let known = [name, status, role, tag, "ready", "coordinates", "index", "wait"];
+            list(shared, &params(&known)?).await
+        }
+        "/v1/owner" => owner_of(shared, &params(&["key", "role", "tag", "quorum"])?).await,
+        "/v1/sd/prometheus" => {
+            let [name, status, role, tag] = members::FILTERS;
+            let params = params(&[name, status, role, tag, "port", "port_tag"])?;
+            let port = ScrapePort::read(&params).map_err(Failure::bad)?;
+            let filter = Filter::read(&params).map_err(Failure::bad)?.alive_by_default();
+            let mut view = view(shared).await?;
+            // Prometheus keeps its targets if the request fails, and drops targets that a successful answer
+            // lacks.
+            refuse_doubts(&view)?;
+            let members = filter.apply(view.take_reached());
+            if let Some(line) = members::without_port(&members, &port)
+                && shared.warnings.allows(Instant::now().into_std())
+            {
+                warn!(target: "agent", "{line}");
+            }
+            Ok(object(&members::targets(&members, &port)))
+        }
+        "/v1/events" => {
+            let params = params(&["type", "past", "last-event-id"])?;
+            let last = request.headers().get("last-event-id");
+            let last = match last.and_then(|last| last.to_str().ok()) {
+                None => params.one("last-event-id").map_err(Failure::bad)?,
+                last => last,
+            };
+            let from = last.map(position).transpose()?;
+            let wanted = Wanted::read(params.all("type"));
+            let past = events::past(&params).map_err(Failure::bad)?;
+            let held = shared.places.take().ok_or_else(too_many)?;
+            let view = view(shared).await?;
+            let mut response = Response::new(events::stream(&shared.feed, from, past, wanted, held));
+            set_type(&mut response, "text/event-stream");
+            // Without this header, nginx would hold events back until its buffer is full.
+            let header = HeaderName::from_static("x-accel-buffering");
+            response
+                .headers_mut()
+                .insert(header, HeaderValue::from_static("no"));
+            Ok(with_doubts(response, &view))
+        }
+        path => Err(Failure(
+            StatusCode::NOT_FOUND,
+            format!("not found: {path:?}; GET / lists the available paths"),
+        )),
+    }
+}
+
+async fn ready<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
+    let figures = figures(shared).await?;
+    let reasons = figures.reasons(identify(request, &shared.gate).is_ok());
+    if reasons.is_empty() {
+        return Ok(plain("ready\n"));
+    }
+    Err(Failure(
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("not ready: {}", reasons.join("; ")),
+    ))
+}
+
+/// Lists the members. A client that already has the list as of `index` gets its answer after the next change, or when
+/// `wait` is over.
+async fn list<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply {
+    let filter = Filter::read(params).map_err(Failure::bad)?;
+    let share = members::wanted_share(params).map_err(Failure::bad)?;
+    let with_coordinates = params.flag("coordinates").map_err(Failure::bad)?;
+    let known = params
+        .one("index")
+        .map_err(Failure::bad)?
+        .map(position)
+        .transpose()?;
+    let wait = match params.one("wait").map_err(Failure::bad)? {
+        None => WAIT,
+        Some(text) => {
+            let nanos = duration::parse(text)
+                .ok()
+                .and_then(|nanos| u64::try_from(nanos).ok());
+            let wait = nanos.map(Duration::from_nanos).ok_or_else(|| {
+                Failure::bad(format!(
+                    "parameter \"wait\" is {text:?}, must be a duration such as 30s"
+                ))
+            })?;
+            wait.min(HTTP_WAIT)
+        }
+    };
+    if let Some(known) = known {
+        wait_for_change(shared, known, wait).await?;
+    }
+    // The index is read before the members, so a change in between is reported twice rather than missed.
+    let index = shared.feed.members_end();
+    let mut view = view(shared).await?;
+    let mut members = filter.apply(std::mem::take(&mut view.members));
+    if let Some(share) = share {
+        members::keep_ready(&mut members, share);
+    }
+    let names = members.iter().map(|member| Arc::clone(&member.name)).collect();
+    let details = shared.backend.details(names).await.ok_or_else(Failure::gone)?;
+    let unfit = |name: &str| shared.feed.unfit.since(name);
+    let members = members::detailed(&members, &details, unfit, with_coordinates);
+    let response = object(&json!({"index": index.to_string(), "members": members}));
+    Ok(with_doubts(response, &view))
+}
+
+/// The member that owns a job, and whether that is this node.
+async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply {
+    let key = params.one("key").map_err(Failure::bad)?;
+    let key = key.ok_or_else(|| Failure::bad("parameter \"key\" is missing: it names the job"))?;
+    let quorum = params.one("quorum").map_err(Failure::bad)?.unwrap_or_default();
+    let quorum = Quorum::parse(quorum).ok_or_else(|| {
+        Failure::bad(format!(
+            "parameter \"quorum\" is {quorum:?}, must be half or majority"
+        ))
+    })?;
+    let filter = Filter::read(params).map_err(Failure::bad)?;
+    let (figures, mut view) = (figures(shared).await?, view(shared).await?);
+    refuse_doubts(&view)?;
+    let members = filter.apply(std::mem::take(&mut view.members));
+    let inherited = filter.apply(shared.backend.inherited_failures().await);
+    let counted = members.iter().chain(&inherited);
+    let candidates: Vec<_> = counted.map(|member| Candidate::from(&**member)).collect();
+    let name = owner(key, &candidates, quorum).map_err(|reason| {
+        let reason = reason.explain(inherited.iter().map(|member| &*member.name));
+        Failure(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("there is no owner: {reason}"),
+        )
+    })?;
+    Ok(object(&json!({"owner": name, "self": *name == *figures.name})))
+}
+
+/// Fails if the member list may be incomplete. Clients that would act on a wrong list get this error instead.
+fn refuse_doubts(view: &View) -> Result<(), Failure> {
+    if view.doubts.is_empty() {
+        return Ok(());
+    }
+    let reasons = view.doubts.join("; ");
+    Err(Failure(
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("the member list may be incomplete: {reasons}"),
+    ))
+}
+
+async fn wait_for_change<B: Backend>(
+    shared: &Shared<B>,
+    known: Position,
+    wait: Duration,
+) -> Result<(), Failure> {
+    let mut news = shared.feed.news();
+    if shared.feed.members_end() != known {
+        return Ok(());
+    }
+    let _held = shared.places.take().ok_or_else(too_many)?;
+    let deadline = Instant::now() + wait;
+    while shared.feed.members_end() == known {
+        match timeout_at(deadline, news.changed()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return Err(Failure::gone()),
+            Err(_) => break,
+        }
+    }
+    Ok(())
+}
+
+fn position(text: &str) -> Result<Position, Failure> {
+    Position::parse(text).ok_or_else(|| {
+        Failure::bad(format!(
+            "{text:?} is not a valid event position; use one that this agent returned"
+        ))
+    })
+}
+
+fn too_many() -> Failure {
+    Failure(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "too many clients are already waiting for events; try again later".to_owned(),
+    )
+}
+
+fn about(figures: &Figures, View { members, doubts, .. }: &View) -> serde_json::Value {
+    let me = members.iter().find(|member| *member.name == *figures.name);
+    let mut about = json!({
+        "member": me.map(|member| members::json(member)),
+        "version": env!("CARGO_PKG_VERSION"),
+        "profile": figures.profile,
+        "encryption": states::keys(figures),
+        "uptime_seconds": figures.uptime.as_secs(),
+        "members": members.len(),
+        "position": members::position(members, &figures.name),
+        "health_score": figures.stats.health_score,
+        "isolated": figures.stats.isolated,
+        "reachability": states::reachability(figures),
+        "doubts": doubts,
+        "accused": figures.stats.accused,
+        "templates": states::templates(figures),
+        "handlers": states::handlers(figures),
+        "snapshot": states::snapshot(figures),
+        "ready": figures.is_ready(),
+        "checks": states::checks(figures),
+    });
+    if let Some(sites) = states::sites(figures) {
+        about["sites"] = sites;
+    }
+    about
+}
+
+async fn figures<B: Backend>(shared: &Shared<B>) -> Result<Figures, Failure> {
+    shared.backend.figures().await.ok_or_else(Failure::gone)
+}
+
+async fn view<B: Backend>(shared: &Shared<B>) -> Result<View, Failure> {
+    shared.backend.view(None).await.ok_or_else(Failure::gone)
+}
+
+/// Adds the header with the reasons why the member list may be incomplete.
+fn with_doubts(mut response: Response<Body>, view: &View) -> Response<Body> {
+    if view.doubts.is_empty() {
+        return response;
+    }
+    // A reason may contain a member's name, and names may contain any character.
+    let reasons = view.doubts.join("; ").replace(char::is_control, " ");
+    if let Ok(reasons) = HeaderValue::from_bytes(reasons.as_bytes()) {
+        response.headers_mut().insert(DOUBT, reasons);
+    }
+    response
+}
+
+fn plain(text: impl Into<String>) -> Response<Body> {
+    typed("text/plain; charset=utf-8", text.into())
+}
+
+fn object(value: &impl serde::Serialize) -> Response<Body> {
+    // This cannot fail, because all keys are text.
+    let text = serde_json::to_string(value).unwrap_or_default();
+    typed("application/json", text + "\n")
+}
+
+fn typed(kind: &'static str, text: String) -> Response<Body> {
+    let mut response = Response::new(Body::whole(text));
+    set_type(&mut response, kind);
+    response
+}
+
+fn set_type(response: &mut Response<Body>, kind: &'static str) {
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+}

@@ -1,0 +1,118 @@
+//! The HTTP server: accepts a limited number of connections and sets their deadlines.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::AsyncWriteExt;
+use tokio::task::spawn_local;
+use tokio::time::timeout;
+use tokio_io_timeout::TimeoutStream;
+use tracing::{debug, error, warn};
+
+use super::Backend;
+use super::events::HTTP_WRITE;
+use super::feed::Feed;
+use super::gate::Gate;
+use super::places::Places;
+use super::route::{self, Shared};
+use crate::listen::{self, Connection, Listener, Seat, Seats};
+use fyrd_runtime::driver::ACCEPT_PAUSE;
+use fyrd_runtime::pace::Pace;
+
+/// The maximum number of HTTP connections at a time. Each costs some 20 KiB of buffers, and scrapers and balancers need
+/// a handful.
+const HTTP_CONNECTIONS_MAX: usize = 128;
+
+/// The maximum number of HTTP clients that wait for events or for a change of the member list. The remaining
+/// connections stay free for plain requests.
+const HTTP_WAITING_MAX: usize = 64;
+
+/// The time within which a client must send the head of a request, and the maximum pause between two requests.
+const HTTP_HEADERS_TIME: Duration = Duration::from_secs(5);
+
+/// The maximum number of header lines in a request. Browsers send about 20.
+const HTTP_HEADERS_MAX: usize = 64;
+
+/// The maximum size of a request's head.
+const HTTP_HEAD_BYTES: usize = 16 * 1024;
+
+/// The interval at which the log repeats that members cannot be scrape targets.
+const WARNINGS: Duration = Duration::from_secs(300);
+
+/// The answer to a client while all connections are taken.
+const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\n\
+    Content-Length: 49\r\nRetry-After: 5\r\nConnection: close\r\n\r\n\
+    too many clients are connected; try again later.\n";
+
+/// Serves clients until the caller drops the future, which closes all connections. Call it within a `LocalRuntime`.
+pub async fn serve<B: Backend>(listener: Listener, backend: B, gate: Gate) {
+    let feed = Rc::new(Feed::new());
+    if let Some(events) = backend.events().await {
+        spawn_local(Rc::clone(&feed).run(events));
+    }
+    let shared = Rc::new(Shared {
+        backend,
+        gate,
+        feed,
+        places: Places::new(HTTP_WAITING_MAX),
+        warnings: Pace::new(WARNINGS),
+    });
+    let log = |line: &str| warn!(target: "agent.http", "{line}");
+    let seats = Seats::new(HTTP_CONNECTIONS_MAX, "HTTP client", "", log);
+    let log = |error| error!(target: "agent.http", "Failed to accept client: {error}");
+    let serve = |connection, seat| converse(connection, seat, Rc::clone(&shared));
+    listen::serve(&listener, &seats, log, serve, refuse).await;
+}
+
+/// Tells a client that all connections are taken. A new connection's buffer has room for the text, so this does not
+/// wait for the client.
+async fn refuse(mut connection: Connection) {
+    debug!(target: "agent.http", "Refused client: {}", connection.peer);
+    let _ = timeout(ACCEPT_PAUSE, connection.writer.write_all(FULL)).await;
+}
+
+/// Serves a client. Between two requests, a new client may take its seat.
+async fn converse<B: Backend>(connection: Connection, seat: Seat, shared: Rc<Shared<B>>) {
+    let peer = connection.peer;
+    let mut stream = TimeoutStream::new(tokio::io::join(connection.reader, connection.writer));
+    stream.set_write_timeout(Some(HTTP_WRITE));
+    let service = service_fn(|request| async {
+        seat.set_idle(false);
+        let response = route::answer(request, Rc::clone(&shared)).await;
+        // A streamed body still runs after this function has returned the response.
+        let goes_on = matches!(&response, Ok(response) if response.body().is_stream());
+        seat.set_idle(!goes_on);
+        response
+    });
+    let serving = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HTTP_HEADERS_TIME)
+        .max_headers(HTTP_HEADERS_MAX)
+        .max_buf_size(HTTP_HEAD_BYTES)
+        .serve_connection(TokioIo::new(Box::pin(stream)), service);
+    tokio::select! {
+        served = serving => {
+            if let Err(error) = served {
+                debug!(target: "agent.http", "Client {peer}: {error}");
+            }
+        }
+        () = seat.wanted() => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_refusal_has_a_content_length() {
+        let text = std::str::from_utf8(super::FULL).unwrap();
+        let (head, body) = text.split_once("\r\n\r\n").unwrap();
+        assert!(
+            head.contains(&format!("Content-Length: {}", body.len())),
+            "{}",
+            body.len()
+        );
+    }
+}

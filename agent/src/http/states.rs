@@ -1,0 +1,146 @@
+//! The states of an agent's checks, templates, handlers, snapshot and keys as JSON.
+
+use serde_json::{Value, json};
+
+use super::figures::Figures;
+use super::{clock, handlers};
+use fyrd_core::node::{Reach, Relay};
+use fyrd_runtime::members::reach;
+use fyrd_runtime::members::sites::{count_ready, milliseconds};
+use fyrd_runtime::snapshot::State;
+
+/// Each check with its last result.
+pub(super) fn checks(figures: &Figures) -> Value {
+    let checks = figures.checks.iter().map(|check| {
+        let mut shown = json!(check);
+        shown["since"] = clock::second(check.since).into();
+        shown
+    });
+    checks.collect()
+}
+
+/// How members reach this host, and on a gateway its guests.
+pub(super) fn reachability(figures: &Figures) -> Value {
+    let state = &figures.reachability;
+    let mut shown = json!({
+        "path": reach::path(state),
+        "text": reach::describe(state, fyrd_runtime::clock::now()),
+        "addr": state.address.to_string(),
+        "checked": state.confirmed.map(clock::second),
+    });
+    let relay = |relay: &Relay| json!({ "name": relay.name.as_deref(), "addr": relay.address.to_string(), "tunnelled": relay.is_tunnelled });
+    match &state.reach {
+        Reach::Direct { interface, .. } => shown["interface"] = json!(interface),
+        Reach::Relayed { gateway, spare, .. } => {
+            shown["gateway"] = relay(gateway);
+            shown["spare"] = spare.as_ref().map(relay).into();
+        }
+        Reach::Unreachable(obstacle) => shown["reason"] = obstacle.to_string().into(),
+        _ => {}
+    }
+    if let Some(guests) = figures.guests {
+        shown["guests"] =
+            json!({ "active": guests.active, "spare": guests.spare, "departed": guests.departed });
+    }
+    shown
+}
+
+/// Each template with its output file, and the reason if the file is out of date.
+pub(super) fn templates(figures: &Figures) -> Value {
+    let templates = figures.templates.iter().map(|(file, template)| {
+        let state = match (template.is_current, template.failed) {
+            (true, _) => "current",
+            (false, false) => "held",
+            (false, true) => "failed",
+        };
+        json!({
+            "name": file,
+            "state": state,
+            "since": template.since.map(clock::second),
+            "reason": template.reason,
+            "written": template.written,
+            "failures": template.failures,
+        })
+    });
+    templates.collect()
+}
+
+/// Each event handler, under its label in metrics.
+pub(super) fn handlers(figures: &Figures) -> Value {
+    let handlers = handlers::by_label(&figures.handlers).into_iter();
+    let handlers = handlers.map(|(name, handler)| {
+        json!({
+            "name": name,
+            "state": if handler.failing_since.is_some() { "failing" } else { "working" },
+            "since": handler.failing_since.map(clock::second),
+            "queued": handler.queued,
+            "done": handler.done,
+            "failed": handler.failed,
+            "ended": handler.ended,
+            "dropped": handler.dropped,
+        })
+    });
+    handlers.collect()
+}
+
+/// The sites, if a tag names them.
+pub(super) fn sites(figures: &Figures) -> Option<Value> {
+    let sites = figures.sites.as_ref()?;
+    let list = sites.list.iter().map(|site| {
+        json!({
+            "name": site.name,
+            "own": sites.is_own(site),
+            "members": site.members.len(),
+            "ready": count_ready(site),
+            "rtt": site.round_trip.map(milliseconds),
+            "silent_since": site.silent_since.map(clock::second),
+        })
+    });
+    let list: Value = list.collect();
+    let misplaced: Vec<&str> = sites.misplaced.iter().map(|name| &**name).collect();
+    let dead_links = sites
+        .dead_links
+        .iter()
+        .map(|link| json!({"site": link.site, "relay": &*link.relay, "since": clock::second(link.since)}));
+    let dead_links: Value = dead_links.collect();
+    Some(json!({"tag": sites.tag, "list": list, "misplaced": misplaced, "dead_links": dead_links}))
+}
+
+/// The snapshot, if there is one.
+pub(super) fn snapshot(figures: &Figures) -> Value {
+    let Some(status) = &figures.snapshot else {
+        return Value::Null;
+    };
+    let (state, since, reason) = match &status.state {
+        State::Recording => ("recording", None, None),
+        State::Degraded { since, reason } => ("degraded", Some(*since), Some(reason)),
+    };
+    json!({
+        "state": state,
+        "since": since.map(clock::second),
+        "reason": reason,
+        "bytes": status.bytes,
+        "failures": status.failures,
+        "last_flush": status.last_flush.map(clock::second),
+    })
+}
+
+/// The keys, if packets are encrypted.
+pub(super) fn keys(figures: &Figures) -> Value {
+    let Some(keys) = &figures.keys else {
+        return Value::Null;
+    };
+    let state = if keys.count > 1 {
+        "rotating"
+    } else if figures.key_is_worn {
+        "worn"
+    } else {
+        "current"
+    };
+    json!({
+        "keys": keys.count,
+        "primary": keys.fingerprint.to_string(),
+        "cipher": keys.cipher.to_string(),
+        "state": state,
+    })
+}

@@ -1,0 +1,23 @@
+//! The Fyrd daemon and its command line: everything in the `fyrd` binary that the library does not need.
+//!
+//! This crate has no stable API: programs use `fyrd`.
+
+pub mod agent;
+pub mod checks;
+pub mod cli;
+pub mod definition;
+pub mod dns;
+pub mod events;
+pub mod go;
+pub mod http;
+pub mod listen;
+#[cfg(test)]
+#[path = "../../runtime/src/logged.rs"]
+mod logged;
+mod look_alike;
+mod nearest;
+mod pattern;
+pub mod rpc;
+pub mod scripts;
+mod secret;
+pub mod templates;

@@ -1,0 +1,44 @@
+//! Accepts the clients of a port, and serves each client in its own task.
+
+use std::io;
+use std::rc::Rc;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::{Connection, Listener, Seat, Seats};
+use fyrd_runtime::driver::ACCEPT_PAUSE;
+
+/// Serves each client that gets a seat in its own task, and refuses the other clients. `log` reports clients
+/// that could not be accepted. Dropping the future closes all connections. Call this within a `LocalRuntime`.
+pub(crate) async fn serve<S, R>(
+    listener: &Listener,
+    seats: &Rc<Seats>,
+    log: fn(io::Error),
+    serve: impl Fn(Connection, Seat) -> S,
+    refuse: impl Fn(Connection) -> R,
+) where
+    S: Future<Output = ()> + 'static,
+    R: Future<Output = ()> + 'static,
+{
+    let mut clients = JoinSet::new();
+    loop {
+        let accepted = listener.accept().await;
+        while clients.try_join_next().is_some() {}
+        match accepted {
+            Ok(connection) => match seats.take().await {
+                Some(seat) => {
+                    // The seat is marked here and not in the client's task, because that task may start only
+                    // after the next client has looked for an idle client.
+                    seat.set_idle(true);
+                    clients.spawn_local(serve(connection, seat));
+                    continue;
+                }
+                None => drop(clients.spawn_local(refuse(connection))),
+            },
+            Err(error) => log(error),
+        }
+        // The pause keeps a client that retries at once from occupying the agent.
+        sleep(ACCEPT_PAUSE).await;
+    }
+}

@@ -1,0 +1,195 @@
+//! Accepts clients at a TCP port or a Unix socket, and at a second Unix socket for privileged commands.
+
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::TcpListener;
+
+use crate::go;
+use crate::listen::connection::Connection;
+use crate::listen::connection::Entrance;
+use fyrd_runtime::driver::{LISTEN_BACKLOG, forbids_fallback};
+use fyrd_runtime::problem::Problem;
+
+/// The idle time after which the system checks that an RPC client's host is still there.
+const RPC_KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// One or two sockets that listen for clients.
+#[derive(Debug)]
+pub struct Listener {
+    main: Kind,
+    orders: Option<Orders>,
+}
+
+/// The socket for orders, and its path.
+#[derive(Debug)]
+struct Orders {
+    #[cfg(unix)]
+    socket: crate::listen::unix::Listener,
+    #[cfg(not(unix))]
+    socket: std::convert::Infallible,
+    path: Rc<str>,
+}
+
+#[derive(Debug)]
+enum Kind {
+    Tcp(TcpListener),
+    #[cfg(unix)]
+    Unix(crate::listen::unix::Listener),
+}
+
+impl Listener {
+    /// Listens on a TCP address. Both `0.0.0.0` and `[::]` mean all IPv4 and IPv6 addresses, as in Serf.
+    pub async fn tcp(addr: SocketAddr) -> Result<Listener, Problem> {
+        bind(addr, listen)
+            .map(Listener::from)
+            .map_err(|error| format!("listen tcp {addr}: bind: {}", go::os_error(&error)).into())
+    }
+
+    /// Listens on a Unix socket that only the file's owner can use. The file of a dead agent is replaced. Dropping the
+    /// listener removes the file.
+    #[cfg(unix)]
+    pub fn unix(path: &str) -> Result<Listener, Problem> {
+        let socket = bind_unix(path, crate::listen::unix::OWNER)?;
+        Ok(Listener::from(Kind::Unix(socket)))
+    }
+
+    /// Also listens on a Unix socket that the file's owner and group can use. Clients of this socket may send
+    /// all requests. TCP clients without a token may then only read.
+    #[cfg(unix)]
+    pub fn with_orders_at(mut self, path: &str) -> Result<Listener, Problem> {
+        self.orders = Some(Orders {
+            socket: bind_unix(path, crate::listen::unix::GROUP)?,
+            path: path.into(),
+        });
+        Ok(self)
+    }
+
+    /// Always fails, because this system has no Unix sockets.
+    #[cfg(not(unix))]
+    pub fn with_orders_at(self, path: &str) -> Result<Listener, Problem> {
+        Listener::unix(path)
+    }
+
+    /// Always fails, because this system has no Unix sockets.
+    #[cfg(not(unix))]
+    pub fn unix(path: &str) -> Result<Listener, Problem> {
+        Err(format!("listen unix {path}: Unix sockets are not available on this system").into())
+    }
+
+    /// Waits for the next client.
+    pub async fn accept(&self) -> io::Result<Connection> {
+        let Some(orders) = &self.orders else {
+            return self.main.accept(None).await;
+        };
+        tokio::select! {
+            accepted = orders.accept() => accepted,
+            accepted = self.main.accept(Some(&orders.path)) => accepted,
+        }
+    }
+}
+
+impl Orders {
+    #[cfg(unix)]
+    async fn accept(&self) -> io::Result<Connection> {
+        let connection = self.socket.accept().await?;
+        Ok(Connection {
+            entrance: Entrance::Orders,
+            ..connection
+        })
+    }
+
+    #[cfg(not(unix))]
+    async fn accept(&self) -> io::Result<Connection> {
+        match self.socket {}
+    }
+}
+
+impl Kind {
+    /// Waits for the next client. `orders` is the path of the socket for orders, if there is one.
+    async fn accept(&self, orders: Option<&Rc<str>>) -> io::Result<Connection> {
+        match self {
+            Kind::Tcp(listener) => {
+                let (stream, peer) = listener.accept().await?;
+                let keepalive = TcpKeepalive::new().with_time(RPC_KEEPALIVE);
+                // If the system refuses these options, the connection still works.
+                let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+                let _ = stream.set_nodelay(true);
+                let (reader, writer) = stream.into_split();
+                // A socket for both families reports IPv4 addresses in their IPv6 form.
+                let ip = peer.ip().to_canonical();
+                Ok(Connection {
+                    reader: Box::new(reader),
+                    writer: Box::new(writer),
+                    peer: SocketAddr::new(ip, peer.port()).to_string(),
+                    source: ip.to_string(),
+                    entrance: match orders {
+                        None => Entrance::Only,
+                        Some(path) if ip.is_loopback() => Entrance::Local(Rc::clone(path)),
+                        Some(path) => Entrance::Remote(Rc::clone(path)),
+                    },
+                })
+            }
+            #[cfg(unix)]
+            Kind::Unix(listener) => listener.accept().await,
+        }
+    }
+}
+
+impl From<TcpListener> for Listener {
+    fn from(listener: TcpListener) -> Listener {
+        Listener::from(Kind::Tcp(listener))
+    }
+}
+
+impl From<Kind> for Listener {
+    fn from(main: Kind) -> Listener {
+        Listener { main, orders: None }
+    }
+}
+
+#[cfg(unix)]
+fn bind_unix(path: &str, mode: u32) -> Result<crate::listen::unix::Listener, Problem> {
+    let bound = crate::listen::unix::Listener::bind(path.as_ref(), mode);
+    bound.map_err(|error| format!("listen unix {path}: bind: {}", go::os_error(&error)).into())
+}
+
+/// Binds to an address. Both `0.0.0.0` and `[::]` mean all addresses of both families, or all IPv4 addresses
+/// if the system has no IPv6.
+pub(crate) fn bind<T>(addr: SocketAddr, bind_one: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+    if !addr.ip().is_unspecified() {
+        return bind_one(addr);
+    }
+    let both = bind_one(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()));
+    both.or_else(|error| {
+        // Another program uses the port for IPv6. An agent that wants IPv6 must not silently listen on IPv4 alone.
+        if (addr.is_ipv6() && error.kind() == ErrorKind::AddrInUse) || forbids_fallback(&error) {
+            return Err(error);
+        }
+        bind_one(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), addr.port()))
+    })
+}
+
+/// Creates a socket for this address. At `[::]`, it also serves IPv4.
+pub(crate) fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(addr), kind, None)?;
+    if addr.ip() == Ipv6Addr::UNSPECIFIED {
+        // The default depends on the system (net.ipv6.bindv6only).
+        socket.set_only_v6(false)?;
+    }
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = socket(addr, Type::STREAM)?;
+    // On Windows, this option would let two agents use the same port.
+    #[cfg(unix)]
+    socket.set_reuse_address(true)?;
+    socket.bind(&addr.into())?;
+    socket.listen(LISTEN_BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}

@@ -1,0 +1,238 @@
+//! The agent's side of the Serf RPC protocol.
+//!
+//! Each client has a task that reads a request, performs it through the [`Backend`], answers, and only then reads the
+//! next request. Subscriptions (events, log lines, answers to a query) have tasks of their own. An outbox writes header
+//! and body together, so that messages never mix. Each subscription has a bounded queue. A slow client loses records,
+//! which are counted in the log, but delays no other client.
+//!
+//! Where Serf closes a connection without an error, so does this server. There is one exception: a bad pattern in
+//! `members-filtered` is answered with an error.
+
+mod client;
+mod guesses;
+mod keys;
+mod members;
+mod monitor;
+mod outbox;
+mod pairs;
+mod pending;
+mod query;
+mod rights;
+mod session;
+mod stream;
+mod subscriptions;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tracing::{debug, error, warn};
+
+use crate::events::hub::Subscription;
+use crate::listen::{self, Connection, Listener, Seats};
+use crate::rpc::types::{
+    HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
+    RotateResponse, RotateWithoutResponse, SiteReport,
+};
+use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
+use fyrd_core::serf::{self, KeyReport, QueryKey, QueryParams, Tags};
+use fyrd_core::wire::WireCoordinate;
+use fyrd_runtime::driver::{OwnChange, OwnKey, QueryAnswers};
+use fyrd_runtime::hosts::lead::Rotation;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::seeds::Joined;
+
+pub(crate) use keys::key_response;
+pub use monitor::LogTap;
+pub use pairs::{Group, Pairs, Text};
+
+use client::Client;
+use guesses::Guesses;
+use members::Listing;
+
+/// The default for the maximum number of RPC clients (`rpc_max_clients`). Serf has no limit. A request has at most one
+/// mebibyte, so this also limits the memory.
+const RPC_CLIENTS_MAX: usize = 4096;
+
+/// The default for the maximum number of event streams and running queries of one RPC client together
+/// (`rpc_max_subscriptions`). Each has a queue.
+const RPC_SUBSCRIPTIONS_MAX: usize = 128;
+
+/// The maximum number of records that wait for an RPC client, for each event stream and each log monitor. Serf has the
+/// same limit.
+const RPC_RECORDS_WAITING: usize = 512;
+
+/// The functions of the agent that the server needs.
+#[expect(
+    async_fn_in_trait,
+    reason = "all clients are served on the agent's own thread"
+)]
+pub trait Backend: Clone + 'static {
+    /// The token that clients must present, if there is one.
+    fn rpc_auth(&self) -> Option<&str>;
+    /// The token of the agent's own event handlers, if they need a token.
+    fn handlers_token(&self) -> Option<&str> {
+        None
+    }
+    /// All known members.
+    async fn members(&self) -> Vec<Arc<serf::Member>>;
+    /// All known members and the version of the list. `None` if the list still has the version `known`.
+    async fn members_since(&self, known: Option<u64>) -> Option<(u64, Vec<Arc<serf::Member>>)>;
+    /// All known members, and those that failed before the agent met them.
+    async fn counted_members(&self) -> (Vec<Arc<serf::Member>>, Vec<Arc<serf::Member>>) {
+        (self.members().await, Vec::new())
+    }
+    /// The reports of these members, in the same order.
+    async fn survey(&self, members: &[Arc<serf::Member>]) -> Vec<MemberReport> {
+        vec![MemberReport::default(); members.len()]
+    }
+    /// The sites, if a tag names them.
+    async fn sites(&self) -> Vec<SiteReport> {
+        Vec::new()
+    }
+    /// The event handlers, and the files that cannot be handlers.
+    async fn handlers(&self) -> Vec<HandlerReport> {
+        Vec::new()
+    }
+    /// Joins the cluster through these addresses. Fails if none answers.
+    async fn join(&self, existing: Vec<String>, replay: bool) -> Result<Joined, Problem>;
+    /// Leaves the cluster, and returns when the node has left. The agent must not exit before [`serve`] returns, or the
+    /// client gets no answer.
+    async fn leave(&self) -> Result<(), Problem>;
+    /// Marks a failed member as left, or removes it.
+    async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem>;
+    /// Marks all members as left that have been failed for at least `age`. Returns their names.
+    async fn force_leave_failed(&self, _age: Duration, _prune: bool) -> Result<Vec<String>, Problem> {
+        Ok(Vec::new())
+    }
+    /// Deletes the tags `delete`, then adds the tags `set`.
+    async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem>;
+    /// Ends a drain once the checks pass, or after `patience`. In the second case, the error names the failing checks.
+    async fn end_drain(&self, patience: Duration) -> Result<(), Problem>;
+    /// The agent's statistics, in groups.
+    async fn stats(&self) -> Pairs<&'static str, Group>;
+    /// The members whose last acknowledgement was relayed, each with its relay.
+    async fn relayed_acks(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+    /// Tests the network path to other hosts.
+    async fn ping(&self, _request: PingRequest) -> Result<Vec<PingResult>, Problem> {
+        Ok(Vec::new())
+    }
+    /// A node's network coordinate, if the agent knows it.
+    async fn coordinate(&self, name: String) -> Option<WireCoordinate>;
+    /// Sends a user event.
+    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> Result<(), Problem>;
+    /// Subscribes to events. Up to `capacity` events wait for the subscriber.
+    fn events(&self, capacity: usize) -> Subscription;
+    /// Taps the log: the recent lines and all future lines, from the named level upwards. The case of `level`
+    /// does not matter. Up to `capacity` lines wait for the client.
+    fn log(&self, level: &str, capacity: usize) -> Result<LogTap, Problem>;
+    /// Sends a query to the cluster.
+    async fn query(&self, params: QueryParams) -> Result<QueryAnswers, Problem>;
+    /// Answers a query that came as an event.
+    async fn respond(&self, query: QueryKey, payload: Vec<u8>) -> Result<(), RespondError>;
+    /// Performs a key operation on all members. For a listing, pass an empty key. The report contains the errors of
+    /// members.
+    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem>;
+    /// Changes or lists the keys of this agent alone.
+    async fn change_own_keys(&self, _change: OwnChange) -> Result<Vec<OwnKey>, Problem> {
+        Err("This agent has no local keyring".into())
+    }
+    /// Lists the host keys, after the changes that the request asks for.
+    async fn hosts(&self, _request: HostsRequest) -> Result<HostsResponse, Problem> {
+        Err("This agent keeps no host keys".into())
+    }
+    /// Takes the new key of a rotation from a text, and uses it alone. Returns the agent's keys.
+    async fn open_key(&self, _text: &str) -> Result<Vec<OwnKey>, Problem> {
+        Err("This agent keeps no host keys".into())
+    }
+    /// Starts, continues or follows the rotation of a client, which `slot` holds.
+    async fn rotate(
+        &self,
+        _slot: &mut Option<Rotation>,
+        _request: RotateRequest,
+    ) -> Result<RotateResponse, Problem> {
+        Err("This agent cannot lead a key rotation".into())
+    }
+    /// Takes a step of a rotation that leaves a host out, on these members.
+    async fn rotate_without(
+        &self,
+        _slot: &mut Option<Rotation>,
+        _step: &str,
+        _members: Vec<String>,
+    ) -> Result<RotateWithoutResponse, Problem> {
+        Err("This agent keeps no host keys".into())
+    }
+    /// The limits for clients.
+    fn limits(&self) -> Limits {
+        Limits::default()
+    }
+    /// Counts a client that has connected.
+    fn note_client(&self) {}
+    /// Counts a request.
+    fn note_request(&self) {}
+}
+
+/// The reason why an answer to a query was not sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RespondError {
+    /// The time for answers is over.
+    Over,
+    /// The agent refused the answer.
+    Refused(Problem),
+}
+
+/// The limits for clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The maximum number of clients at a time.
+    pub clients: usize,
+    /// The maximum number of event streams and queries of one client at a time.
+    pub subscriptions: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            clients: RPC_CLIENTS_MAX,
+            subscriptions: RPC_SUBSCRIPTIONS_MAX,
+        }
+    }
+}
+
+/// Serves clients until one of them has made the agent leave and has got its answer. Dropping the future closes all
+/// connections. Call this within a `LocalRuntime`.
+pub async fn serve<B: Backend>(listener: impl Into<Listener>, backend: B) {
+    let left = Rc::new(Notify::new());
+    let accepting = accept(listener.into(), backend, left.clone());
+    tokio::select! {
+        () = left.notified() => {}
+        () = accepting => {}
+    }
+}
+
+async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
+    let guesses = Guesses::default();
+    let listing = Rc::new(Listing::default());
+    let max = backend.limits().clients;
+    let seats = Seats::new(
+        max,
+        "client",
+        " (rpc_max_clients)",
+        |line| warn!(target: "agent.ipc", "{line}"),
+    );
+    let serve = |connection: Connection, seat| {
+        debug!(target: "agent.ipc", "Accepted client: {}", connection.peer);
+        backend.note_client();
+        let (backend, guesses, listing) = (backend.clone(), guesses.clone(), Rc::clone(&listing));
+        Client::new(connection, backend, seat, guesses, listing).run(left.clone())
+    };
+    let log = |error| error!(target: "agent.ipc", "Failed to accept client: {error}");
+    let refuse = |connection| client::refuse(connection, max);
+    listen::serve(&listener, &seats, log, serve, refuse).await;
+}

@@ -1,0 +1,85 @@
+//! Converts queries of clients into the node's form, and answers into records.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::outbox::{Records, Reply};
+use crate::listen::Loss;
+use crate::rpc::types::{QueryRecord, QueryRecordKind, QueryRequest};
+use fyrd_core::serf::{INTERNAL_PREFIX, PING_QUERY, QueryParams, QueryUpdateKind};
+use fyrd_runtime::driver::QueryAnswers;
+use fyrd_runtime::problem::Problem;
+
+/// Sends the answers to a query to the client. The last record says that the query is over.
+pub(super) async fn relay(mut answers: QueryAnswers, reply: Reply, loss: Rc<Loss>) {
+    let mut last = false;
+    while !last {
+        let update = answers.recv().await.unwrap_or(QueryUpdateKind::Done);
+        let record = |update| {
+            last |= update == QueryUpdateKind::Done;
+            record(update)
+        };
+        let Ok(records) = Records::gather(reply.seq, update, || answers.try_recv().ok(), record) else {
+            return;
+        };
+        let sent = reply.outbox.send(records, || answers.take_lost(), &loss).await;
+        last |= sent.is_err();
+    }
+}
+
+/// Converts a client's request into the parameters of a query. The ping is the only internal query that
+/// clients may send.
+///
+/// A timeout of zero or less means the default for the cluster's size. With a negative timeout, Serf would
+/// end the query at once and send records without a sender.
+pub(super) fn params(request: QueryRequest) -> Result<QueryParams, Problem> {
+    let is_ping = request.name == PING_QUERY && request.payload.is_empty();
+    if request.name.starts_with(INTERNAL_PREFIX) && !is_ping {
+        return Err(format!("Queries cannot contain the '{INTERNAL_PREFIX}' prefix").into());
+    }
+    let timeout = u64::try_from(request.timeout).unwrap_or(0);
+    Ok(QueryParams {
+        name: request.name,
+        payload: request.payload,
+        filter_nodes: request.filter_nodes,
+        filter_tags: request.filter_tags,
+        request_ack: request.request_ack,
+        relay_factor: request.relay_factor,
+        timeout: (timeout > 0).then(|| Duration::from_nanos(timeout)),
+    })
+}
+
+fn record(update: QueryUpdateKind) -> QueryRecord {
+    let (kind, from, payload) = match update {
+        QueryUpdateKind::Ack { from } => (QueryRecordKind::Ack, from, Vec::new()),
+        QueryUpdateKind::Response { from, payload } => (QueryRecordKind::Response, from, payload),
+        QueryUpdateKind::Done => (QueryRecordKind::Done, String::new(), Vec::new()),
+    };
+    QueryRecord {
+        from,
+        payload,
+        r#type: kind,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zero_and_negative_timeouts_mean_the_default() {
+        for (timeout, expected) in [
+            (0, None),
+            (-1, None),
+            (i64::MIN, None),
+            (1, Some(Duration::from_nanos(1))),
+            (700_000_000, Some(Duration::from_millis(700))),
+        ] {
+            let request = QueryRequest {
+                timeout,
+                ..QueryRequest::default()
+            };
+            assert_eq!(params(request).unwrap().timeout, expected, "{timeout}");
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! Performs the requests of one client.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use subtle::ConstantTimeEq;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::guesses::Guesses;
+use super::members::{Listing, MemberFilter, coordinate_response, members_response};
+use super::outbox::{RPC_WRITE, Reply, encode_body};
+use super::rights::Rights;
+use super::subscriptions::Subscriptions;
+use super::{Backend, keys};
+use crate::listen::Entrance;
+use crate::rpc::types::{
+    AuthRequest, CountedMembers, ForceLeaveFailedResponse, HandlersResponse, HandshakeRequest, IPC_VERSION,
+    JoinRequest, JoinResponse, MembersFilteredRequest, MembersLongResponse, MembersResponse, PingResponse,
+    RelayedAcksResponse, Request,
+};
+use fyrd_core::serf::Member;
+use fyrd_core::serf::keyring::KeyOp;
+use fyrd_runtime::hosts::lead::Rotation;
+use fyrd_runtime::problem::Problem;
+
+/// The next step after a request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Continue,
+    /// The connection ends for this reason.
+    Close(Problem),
+    /// The agent has left, and the client has been told.
+    Left,
+}
+
+/// The state of one client's requests.
+pub(super) struct Session<B> {
+    pub backend: B,
+    pub subscriptions: Subscriptions,
+    /// The key rotation that this client has started. It ends with the connection.
+    pub rotation: Option<Rotation>,
+    greeted: bool,
+    authenticated: bool,
+    /// The client's address.
+    source: String,
+    entrance: Entrance,
+    guesses: Guesses,
+    listing: Rc<Listing>,
+}
+
+/// Refuses a request that only clients of the socket for orders may make. `socket` is its path. For some commands,
+/// clients wait for a body even with an error.
+pub(super) async fn deny(reply: &Reply, request: &Request, socket: &str) -> Result<(), Problem> {
+    let reason = format!(
+        "Permission denied: run fyrd as root or as a member of the group that owns {socket}, or pass the agent's \
+         token (rpc_auth)"
+    );
+    match request {
+        Request::Join(_)
+        | Request::ForceLeaveFailed(_)
+        | Request::Ping(_)
+        | Request::InstallKey(_)
+        | Request::OwnKeys(_)
+        | Request::Hosts(_)
+        | Request::Rotate(_)
+        | Request::RotateWithout(_)
+        | Request::UseKey(_)
+        | Request::RemoveKey(_)
+        | Request::ListKeys
+        | Request::Handlers => reply.send(&reason, Some(&BTreeMap::<(), ()>::new())).await,
+        _ => reply.refuse(reason).await,
+    }
+}
+
+/// The error text and the body of an answer. Clients read the body even after an error.
+fn with_error<T: Default>(result: Result<T, Problem>) -> (String, T) {
+    match result {
+        Ok(body) => (String::new(), body),
+        Err(problem) => (problem.to_string(), T::default()),
+    }
+}
+
+impl<B: Backend> Session<B> {
+    pub fn new(
+        backend: B,
+        subscriptions: Subscriptions,
+        (source, entrance): (String, Entrance),
+        guesses: Guesses,
+        listing: Rc<Listing>,
+    ) -> Session<B> {
+        Session {
+            backend,
+            subscriptions,
+            rotation: None,
+            greeted: false,
+            authenticated: false,
+            source,
+            entrance,
+            guesses,
+            listing,
+        }
+    }
+
+    /// True once the client has performed the handshake, which must be its first request.
+    pub fn is_greeted(&self) -> bool {
+        self.greeted
+    }
+
+    /// The requests that the client may make.
+    pub fn rights(&self) -> Rights<'_> {
+        match self.authenticated {
+            true => Rights::All,
+            false => Rights::of(&self.entrance, self.backend.rpc_auth().is_some()),
+        }
+    }
+
+    pub async fn perform(&mut self, reply: &Reply, request: Request) -> Result<Next, Problem> {
+        // Only the answer to `event` may wait for the next answer. Other requests take longer, or their answers are
+        // larger.
+        if !matches!(request, Request::Event(_)) {
+            reply.outbox.flush().await?;
+        }
+        let (backend, subscriptions) = (&self.backend, &mut self.subscriptions);
+        match request {
+            Request::Handshake(body) => self.handshake(reply, &body).await?,
+            Request::Auth(body) => self.auth(reply, &body).await?,
+            Request::Members => self.list_members(reply).await?,
+            Request::MembersFiltered(body) => self.members_filtered(reply, &body).await?,
+            Request::MembersLong(body) => self.members_long(reply, &body).await?,
+            Request::Join(body) => self.join(reply, body).await?,
+            Request::Leave => return self.leave(reply).await,
+            Request::ForceLeave(body) => {
+                let done = backend.force_leave(body.node, body.prune).await;
+                reply.acknowledge(done).await?;
+            }
+            Request::ForceLeaveFailed(body) => {
+                let age = Duration::from_nanos(body.failed_for);
+                let (error, names) = with_error(backend.force_leave_failed(age, body.prune).await);
+                reply
+                    .send(&error, Some(&ForceLeaveFailedResponse { names }))
+                    .await?;
+            }
+            Request::Tags(body) => {
+                let done = match body.end_drain {
+                    Some(patience) => backend.end_drain(Duration::from_nanos(patience)).await,
+                    None => backend.set_tags(body.tags, body.delete_tags).await,
+                };
+                reply.acknowledge(done).await?;
+            }
+            Request::Stats => {
+                let stats = backend.stats().await;
+                reply.answer(&stats).await?;
+            }
+            Request::Handlers => {
+                let handlers = backend.handlers().await;
+                reply.answer(&HandlersResponse { handlers }).await?;
+            }
+            Request::RelayedAcks => {
+                let relays = backend.relayed_acks().await;
+                reply.answer(&RelayedAcksResponse { relays }).await?;
+            }
+            Request::Ping(body) => {
+                let (error, results) = with_error(backend.ping(body).await);
+                reply.send(&error, Some(&PingResponse { results })).await?;
+            }
+            Request::GetCoordinate(body) => {
+                let coordinate = backend.coordinate(body.node).await;
+                reply.answer(&coordinate_response(coordinate)).await?;
+            }
+            Request::Event(body) => {
+                let sending = backend.user_event(body.name, body.payload, body.coalesce);
+                let sent = reply.outbox.flush_if_slow(sending).await?;
+                reply.acknowledge_soon(sent).await?;
+            }
+            Request::Stream(body) => {
+                let filters = &body.r#type;
+                subscriptions.open_stream(backend, reply, filters).await?;
+            }
+            Request::Monitor(body) => {
+                let level = &body.log_level;
+                subscriptions.open_monitor(backend, reply, level).await?;
+            }
+            Request::Stop(body) => {
+                // Stopping comes first, so that no record follows the answer.
+                subscriptions.stop(body.stop);
+                reply.acknowledge(Ok(())).await?;
+            }
+            Request::Query(body) => subscriptions.start_query(backend, reply, body).await?,
+            Request::Respond(body) => subscriptions.respond(backend, reply, body).await?,
+            Request::InstallKey(body) => keys::change(backend, reply, KeyOp::Install, &body.key).await?,
+            Request::UseKey(body) => keys::change(backend, reply, KeyOp::Use, &body.key).await?,
+            Request::RemoveKey(body) => keys::change(backend, reply, KeyOp::Remove, &body.key).await?,
+            Request::OwnKeys(body) => keys::change_own(backend, reply, &body).await?,
+            Request::Hosts(body) => keys::hosts(backend, reply, body).await?,
+            Request::Rotate(body) => keys::rotate(backend, reply, &mut self.rotation, body).await?,
+            Request::RotateWithout(body) => {
+                keys::rotate_without(backend, reply, &mut self.rotation, body).await?
+            }
+            Request::ListKeys => keys::list(backend, reply).await?,
+        }
+        Ok(Next::Continue)
+    }
+
+    async fn handshake(&mut self, reply: &Reply, body: &HandshakeRequest) -> Result<(), Problem> {
+        if body.version != IPC_VERSION {
+            return reply.refuse("Unsupported IPC version").await;
+        }
+        if self.greeted {
+            return reply.refuse("Handshake already performed").await;
+        }
+        self.greeted = true;
+        reply.acknowledge(Ok(())).await
+    }
+
+    /// Checks a token. If the agent has no token, the empty token is right, as in Serf.
+    async fn auth(&mut self, reply: &Reply, body: &AuthRequest) -> Result<(), Problem> {
+        let pause = self.guesses.pause(&self.source);
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        let shown = body.auth_key.as_bytes();
+        let expected = self
+            .backend
+            .rpc_auth()
+            .unwrap_or_default()
+            .as_bytes()
+            .ct_eq(shown);
+        let handlers = self
+            .backend
+            .handlers_token()
+            .map(|token| token.as_bytes().ct_eq(shown));
+        if !bool::from(handlers.map_or(expected, |handlers| expected | handlers)) {
+            let (source, count) = (&self.source, self.guesses.note_wrong(&self.source));
+            warn!(target: "agent.ipc", "Wrong token from {source} (count: {count})");
+            return reply.refuse("Invalid authentication token").await;
+        }
+        self.guesses.forgive(&self.source);
+        // An empty token is accepted, but gives no rights.
+        self.authenticated |= !shown.is_empty();
+        reply.acknowledge(Ok(())).await
+    }
+
+    /// Lists all members. The list is encoded again only after a change.
+    async fn list_members(&self, reply: &Reply) -> Result<(), Problem> {
+        let known = self.listing.version();
+        if let Some((version, members)) = self.backend.members_since(known).await {
+            let body = encode_body(&members_response(members.iter()))?;
+            self.listing.replace(version, body);
+        }
+        let body = self.listing.body();
+        reply.outbox.answer_with(reply.seq, &body).await
+    }
+
+    async fn members_filtered(&self, reply: &Reply, filter: &MembersFilteredRequest) -> Result<(), Problem> {
+        if *filter == MembersFilteredRequest::default() {
+            return self.list_members(reply).await;
+        }
+        let wants_inherited = filter.inherited;
+        match MemberFilter::new(filter) {
+            Ok(filter) => {
+                let matching = |members: Vec<Arc<Member>>| {
+                    members_response(members.iter().filter(|member| filter.matches(member)))
+                };
+                if !wants_inherited {
+                    return reply.answer(&matching(self.backend.members().await)).await;
+                }
+                let (members, inherited) = self.backend.counted_members().await;
+                let (members, inherited) = (matching(members).members, matching(inherited).members);
+                reply.answer(&CountedMembers { inherited, members }).await
+            }
+            Err(problem) => {
+                let none = MembersResponse::default();
+                reply.send(&problem.to_string(), Some(&none)).await
+            }
+        }
+    }
+
+    async fn members_long(&self, reply: &Reply, filter: &MembersFilteredRequest) -> Result<(), Problem> {
+        let filter = match MemberFilter::new(filter) {
+            Ok(filter) => filter,
+            Err(problem) => {
+                let none = MembersLongResponse::default();
+                return reply.send(&problem.to_string(), Some(&none)).await;
+            }
+        };
+        let mut members = self.backend.members().await;
+        let known = members.len();
+        members.retain(|member| filter.matches(member));
+        let is_whole = members.len() == known;
+        let reports = self.backend.survey(&members).await;
+        let sites = if is_whole {
+            self.backend.sites().await
+        } else {
+            Vec::new()
+        };
+        let MembersResponse { members } = members_response(members.iter());
+        let answer = MembersLongResponse {
+            members,
+            reports,
+            sites,
+        };
+        reply.answer(&answer).await
+    }
+
+    /// Joins a cluster. The answer has a body even with an error, because clients read it.
+    async fn join(&self, reply: &Reply, request: JoinRequest) -> Result<(), Problem> {
+        let (error, joined) = with_error(self.backend.join(request.existing, request.replay).await);
+        let num = i32::try_from(joined.contacted).unwrap_or(i32::MAX);
+        let failed = if request.detail { joined.failed } else { Vec::new() };
+        reply.send(&error, Some(&JoinResponse { num, failed })).await
+    }
+
+    async fn leave(&self, reply: &Reply) -> Result<Next, Problem> {
+        let done = self.backend.leave().await;
+        let left = done.is_ok();
+        let telling = reply.acknowledge(done);
+        if left {
+            // The agent exits even if the client is gone or does not read.
+            let _ = timeout(RPC_WRITE, telling).await;
+            return Ok(Next::Left);
+        }
+        telling.await.map(|()| Next::Continue)
+    }
+}

@@ -1,0 +1,196 @@
+//! Event streams, which send a client the agent's events that match its filters.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::RPC_RECORDS_WAITING;
+use super::members::rpc_member;
+use super::outbox::{Records, Reply};
+use super::pending::PendingQueries;
+use crate::events::filter::{self, EventFilter};
+use crate::events::hub::Subscription;
+use crate::listen::Loss;
+use crate::rpc::types::{EventRecord, MemberEventRecord, QueryEventRecord, UserEventRecord};
+use fyrd_core::serf::Event;
+use fyrd_runtime::queue;
+
+/// Sends the events that match the filters until the client stops the stream.
+pub(super) async fn relay(
+    events: Subscription,
+    filters: Vec<EventFilter>,
+    mut stopped: oneshot::Receiver<()>,
+    reply: Reply,
+    pending: Rc<PendingQueries>,
+    loss: Rc<Loss>,
+) {
+    let (wanted, mut waiting) = queue::bounded(RPC_RECORDS_WAITING);
+    let sending = async {
+        while let Some(event) = next(&mut waiting, &mut stopped).await {
+            let record = |event: Arc<Event>| event_record(&event, &pending);
+            let Ok(records) = Records::gather(reply.seq, event, || waiting.try_recv().ok(), record) else {
+                break;
+            };
+            let lost = || waiting.take_lost();
+            if reply.outbox.send(records, lost, &loss).await.is_err() {
+                break;
+            }
+        }
+        // Closing the queue also ends `sift`.
+        waiting.close();
+    };
+    tokio::join!(sift(events, &filters, wanted), sending);
+}
+
+/// Takes events as they come, even if the client is slow, and queues the events that match.
+async fn sift(mut events: Subscription, filters: &[EventFilter], wanted: queue::Sender<Arc<Event>>) {
+    loop {
+        let event = tokio::select! {
+            biased;
+            event = events.recv() => event,
+            () = wanted.closed() => return,
+        };
+        let Some(event) = event else { return };
+        wanted.add_lost(events.take_lost());
+        if filters.iter().any(|filter| filter.matches(&event)) {
+            wanted.offer(event);
+        }
+    }
+}
+
+/// Waits for the next event. `None` once the client stops the stream.
+async fn next(
+    waiting: &mut queue::Receiver<Arc<Event>>,
+    stopped: &mut oneshot::Receiver<()>,
+) -> Option<Arc<Event>> {
+    tokio::select! {
+        biased;
+        _ = stopped => None,
+        event = waiting.recv() => event,
+    }
+}
+
+fn event_record(event: &Event, pending: &PendingQueries) -> EventRecord {
+    match event {
+        Event::Member { kind, members } => EventRecord::Member(MemberEventRecord {
+            event: kind.as_str().to_owned(),
+            members: members.iter().map(|member| rpc_member(member)).collect(),
+        }),
+        // This event only reaches clients that ask for it by name, and they know its form.
+        Event::Isolation { .. } => EventRecord::Member(MemberEventRecord {
+            event: filter::kind(event).to_owned(),
+            members: Vec::new(),
+        }),
+        Event::User {
+            ltime,
+            name,
+            payload,
+            coalesce,
+        } => EventRecord::User(UserEventRecord {
+            coalesce: *coalesce,
+            event: "user".to_owned(),
+            l_time: *ltime,
+            name: name.clone(),
+            payload: payload.clone(),
+        }),
+        Event::Query {
+            ltime,
+            id,
+            name,
+            payload,
+            ..
+        } => EventRecord::Query(QueryEventRecord {
+            event: "query".to_owned(),
+            id: pending.number((*ltime, *id)),
+            l_time: *ltime,
+            name: name.clone(),
+            payload: payload.clone(),
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fyrd_core::serf::MemberEventKind;
+
+    #[test]
+    fn filters_choose_by_kind_and_name() {
+        let member = |kind| Event::Member {
+            kind,
+            members: Vec::new(),
+        };
+        let user = |name: &str| Event::User {
+            ltime: 1,
+            name: name.to_owned(),
+            payload: Vec::new(),
+            coalesce: false,
+        };
+        let query = |name: &str| Event::Query {
+            ltime: 1,
+            id: 1,
+            name: name.to_owned(),
+            payload: Vec::new(),
+            source: String::new(),
+        };
+        let events = [
+            member(MemberEventKind::Join),
+            member(MemberEventKind::Reap),
+            user("a"),
+            user("b"),
+            query("a"),
+            query("b"),
+        ];
+        for (filters, expected) in [
+            ("", [1, 1, 1, 1, 1, 1]),
+            ("*", [1, 1, 1, 1, 1, 1]),
+            ("member-join", [1, 0, 0, 0, 0, 0]),
+            ("member-reap,query:b", [0, 1, 0, 0, 0, 1]),
+            ("user", [0, 0, 1, 1, 0, 0]),
+            ("user:b", [0, 0, 0, 1, 0, 0]),
+            ("query:", [0, 0, 0, 0, 1, 1]),
+        ] {
+            let filters = EventFilter::parse_list(filters);
+            let passes = |event| u8::from(filters.iter().any(|filter| filter.matches(event)));
+            assert_eq!(events.each_ref().map(passes), expected, "{filters:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn events_that_do_not_match_take_no_room() {
+        let hub = crate::events::hub::Hub::default();
+        let event = |name: &str| {
+            Arc::new(Event::User {
+                ltime: 1,
+                name: name.to_owned(),
+                payload: Vec::new(),
+                coalesce: false,
+            })
+        };
+        let (wanted, mut waiting) = queue::bounded(2);
+        let filters = EventFilter::parse_list("user:a");
+        let sifting = sift(hub.subscribe(4), &filters, wanted);
+        let publishing = async {
+            for _ in 0..100 {
+                hub.publish(&event("b"));
+                tokio::task::yield_now().await;
+            }
+            for _ in 0..3 {
+                hub.publish(&event("a"));
+                tokio::task::yield_now().await;
+            }
+            // The last one finds no room, which the other side notices a moment later.
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
+            waiting.close();
+        };
+        tokio::join!(sifting, publishing);
+        let mut found = Vec::new();
+        while let Some(event) = waiting.recv().await {
+            found.push(event);
+        }
+        assert_eq!((found, waiting.take_lost()), (vec![event("a"), event("a")], 1));
+    }
+}

@@ -1,0 +1,255 @@
+//! Finds the reason why the program of a command line cannot run: the program is missing, or its shebang line is
+//! invalid.
+
+use std::path::{Path, PathBuf};
+
+use crate::scripts::shell::{self, Shell};
+#[cfg(unix)]
+use fyrd_runtime::problem::Problem;
+
+/// Returns the reason if the program of a command line cannot run. Nothing is executed.
+#[cfg(unix)]
+pub fn trouble(line: &str, shell: Shell) -> Option<String> {
+    let program = first(line, shell)?;
+    let path = match program.contains('/') {
+        true => program.into(),
+        false => match on_path(&program) {
+            Some(path) => path,
+            None if shell == Shell::System && is_of_the_shell(&program) => return None,
+            None => {
+                return Some(format!("{program}: not found in this user's PATH"));
+            }
+        },
+    };
+    trouble_of(&path)
+}
+
+/// Returns the reason if this program cannot run.
+#[cfg(unix)]
+pub fn trouble_of(path: &Path) -> Option<String> {
+    let why = is_program(path).err()?;
+    Some(format!("{}: {why}", path.display()))
+}
+
+/// Always `None`, because this code cannot reproduce how Windows finds programs.
+#[cfg(not(unix))]
+pub fn trouble(_line: &str, _shell: Shell) -> Option<String> {
+    None
+}
+
+/// Always `None`, as for a command line.
+#[cfg(not(unix))]
+pub fn trouble_of(_path: &Path) -> Option<String> {
+    None
+}
+
+/// Returns the reason if the program of a command line is there, but the system cannot read its first line.
+pub fn unreadable(line: &str, shell: Shell) -> Option<String> {
+    #[cfg(unix)]
+    return path(line, shell).and_then(|path| {
+        let why = first_line_trouble(&path)?;
+        Some(format!("{}: {why}", path.display()))
+    });
+    #[cfg(not(unix))]
+    return path(line, shell).and(None);
+}
+
+/// The file of the program that a command line runs.
+pub fn path(line: &str, shell: Shell) -> Option<PathBuf> {
+    #[cfg(unix)]
+    return match first(line, shell)? {
+        path if path.contains('/') => Some(path.into()),
+        name => on_path(&name),
+    };
+    #[cfg(not(unix))]
+    return shell::split(line)
+        .ok()
+        .filter(|_| shell == Shell::System)
+        .map(|words| words.0.into());
+}
+
+/// The program in a command line, as written there.
+#[cfg(unix)]
+fn first(line: &str, shell: Shell) -> Option<String> {
+    match shell {
+        Shell::None => Some(shell::split(line).ok()?.0),
+        Shell::System => first_word(line),
+    }
+}
+
+/// The word of a command line that the shell takes as the program. `None` if the shell would expand that word.
+#[cfg(unix)]
+fn first_word(line: &str) -> Option<String> {
+    let is_assignment = |word: &&String| {
+        word.split_once('=')
+            .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
+    };
+    let words = shell_words::split(line).ok()?;
+    let word = words.iter().find(|word| !is_assignment(word))?;
+    if words.iter().any(|word| word.starts_with("PATH=")) {
+        return None;
+    }
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-+@,:".contains(c);
+    (!word.is_empty() && word.chars().all(is_plain)).then(|| word.clone())
+}
+
+#[cfg(unix)]
+fn is_program(path: &Path) -> Result<(), Problem> {
+    use std::os::unix::fs::PermissionsExt;
+    let found = std::fs::metadata(path).map_err(|e| crate::go::os_error(&e))?;
+    if found.is_dir() {
+        return Err("it is a directory".into());
+    }
+    match found.permissions().mode() & 0o111 {
+        0 => Err(format!("it is not executable: chmod +x {}", path.display()).into()),
+        _ => first_line_trouble(path).map_or(Ok(()), |why| Err(why.into())),
+    }
+}
+
+/// The reason why the system cannot run a script: the script's first line does not name a program in the form that the
+/// system reads.
+#[cfg(unix)]
+fn first_line_trouble(path: &Path) -> Option<String> {
+    use std::io::Read;
+    // The system reads only this much of the first line.
+    let mut start = Vec::new();
+    let file = std::fs::File::open(path).ok()?;
+    file.take(256).read_to_end(&mut start).ok()?;
+    if start.starts_with(b"\xef\xbb\xbf") || start.starts_with(b"\xff\xfe") {
+        return Some(
+            "it begins with a byte-order mark instead of #!; save it as UTF-8 without one".to_owned(),
+        );
+    }
+    let line = start.split(|byte| *byte == b'\n').next()?;
+    let is_text = !line
+        .iter()
+        .any(|byte| byte.is_ascii_control() && !b"\t\r".contains(byte));
+    if line.ends_with(b"\r") && is_text {
+        return Some("it has Windows line endings (CRLF); save it with Unix line endings (LF)".to_owned());
+    }
+    let line = String::from_utf8_lossy(line.strip_prefix(b"#!")?);
+    let mut words = line.split_whitespace();
+    let interpreter = words.next()?;
+    if !Path::new(interpreter).exists() {
+        return Some(format!("its interpreter {interpreter} does not exist"));
+    }
+    // The program `env` searches the PATH. This code does not interpret the options and variables of `env`.
+    let program = words.next().filter(|_| interpreter.ends_with("/env"))?;
+    let is_plain = !program.starts_with('-') && !program.contains(['=', '/']);
+    (is_plain && on_path(program).is_none())
+        .then(|| format!("its interpreter {program} is not in this user's PATH"))
+}
+
+/// The program that a shell would run for this name: the first program of this name on the PATH.
+#[cfg(unix)]
+fn on_path(name: &str) -> Option<PathBuf> {
+    use std::os::unix::fs::PermissionsExt;
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let is_executable = |path: &PathBuf| {
+        let found = std::fs::metadata(path);
+        found.is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
+    };
+    std::env::split_paths(&path)
+        .map(|folder| folder.join(name))
+        .find(is_executable)
+}
+
+/// True if the word is part of the shell, such as `exit`, `if` or `{`.
+#[cfg(unix)]
+fn is_of_the_shell(word: &str) -> bool {
+    use std::io::Read;
+    let asked = std::process::Command::new("/bin/sh")
+        .args(["-c", "command -v -- \"$0\"", word])
+        .stdin(std::process::Stdio::null())
+        .stdout(std::process::Stdio::piped())
+        .stderr(std::process::Stdio::null())
+        .spawn();
+    let Ok(mut shell) = asked else { return true };
+    let mut found = String::new();
+    let read = shell
+        .stdout
+        .take()
+        .map(|mut output| output.read_to_string(&mut found));
+    // Within an agent, the module `orphans` may have reaped the process already, so the exit status is not used.
+    let _ = shell.wait();
+    !matches!(read, Some(Ok(_))) || !found.is_empty()
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scripts_that_the_system_cannot_run_are_reported() {
+        use std::os::unix::fs::PermissionsExt;
+        let folder = tempfile::tempdir().unwrap();
+        let script = folder.path().join("a.sh");
+        let script = script.to_str().unwrap();
+        for (text, expected) in [
+            (&b"#!/bin/sh\necho\r\n"[..], None),
+            (b"\x7fELF\x01\r\n", None),
+            (b"#!/bin/sh\r\necho\r\n", Some("it has Windows line endings")),
+            (b"echo\r\n", Some("it has Windows line endings")),
+            (
+                b"#!/opt/venv/bin/python -u\n",
+                Some("its interpreter /opt/venv/bin/python does not exist"),
+            ),
+            (
+                b"#! /usr/bin/env nosuch-python\n",
+                Some("its interpreter nosuch-python is not in this user's PATH"),
+            ),
+            (b"#!/usr/bin/env -S nosuch-python\n", None),
+            (b"#!/usr/bin/env sh\n", None),
+            (
+                b"\xef\xbb\xbf#!/bin/sh\n",
+                Some("it begins with a byte-order mark"),
+            ),
+            (b"\xff\xfe#\0!\0", Some("it begins with a byte-order mark")),
+        ] {
+            std::fs::write(script, text).unwrap();
+            std::fs::set_permissions(script, std::fs::Permissions::from_mode(0o755)).unwrap();
+            let found = trouble(script, Shell::System);
+            assert_eq!(found.is_some(), expected.is_some(), "{text:?}: {found:?}");
+            assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
+        }
+    }
+
+    #[test]
+    fn missing_programs_are_reported() {
+        let folder = tempfile::tempdir().unwrap();
+        let script = folder.path().join("a.sh");
+        std::fs::write(&script, "").unwrap();
+        let script = script.to_str().unwrap();
+        let here = folder.path().to_str().unwrap();
+        for (line, expected) in [
+            ("sh -c x", None),
+            ("  cat >>heard", None),
+            ("if true; then :; fi", None),
+            ("A=1 B= cat", None),
+            ("$HOME/x", None),
+            ("PATH=/opt/bin nosuch-program", None),
+            ("(cd /; ls)", None),
+            (
+                "nosuch-program a",
+                Some("nosuch-program: not found in this user's PATH".to_owned()),
+            ),
+            (
+                "A=1 /no/such",
+                Some("/no/such: no such file or directory".to_owned()),
+            ),
+            (
+                script,
+                Some(format!("{script}: it is not executable: chmod +x {script}")),
+            ),
+            (here, Some(format!("{here}: it is a directory"))),
+        ] {
+            assert_eq!(trouble(line, Shell::System), expected, "{line}");
+        }
+        assert_eq!(trouble("cat a", Shell::None), None);
+        assert!(
+            trouble("cd /", Shell::None).is_some_and(|text| text.starts_with("cd: "))
+                || Path::new("/usr/bin/cd").exists()
+        );
+        assert!(trouble("'no such'/x y", Shell::None).is_some());
+    }
+}

@@ -1,0 +1,121 @@
+//! Runs a command that several templates share once for all files of a change.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
+
+use fyrd_runtime::problem::Problem;
+
+/// The time that a command waits for the files of other templates. Rendering takes milliseconds, but a check can take
+/// long.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// A command that several templates may share.
+#[derive(Debug, Default)]
+pub(super) struct Common {
+    /// The number of templates that are about to write their file.
+    busy: watch::Sender<usize>,
+    /// The last run. The lock is held during a run.
+    last: Mutex<Run>,
+}
+
+/// A run of the command.
+#[derive(Debug)]
+struct Run {
+    /// The number of this run, counted from 1.
+    number: u64,
+    /// The number of files that were written before the run.
+    covers: u64,
+    result: Result<(), Problem>,
+}
+
+impl Default for Run {
+    fn default() -> Run {
+        Run {
+            number: 0,
+            covers: 0,
+            result: Ok(()),
+        }
+    }
+}
+
+/// Marks a template as about to write its file, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Busy(Rc<Common>);
+
+impl Busy {
+    pub(super) fn new(common: &Rc<Common>) -> Busy {
+        common.busy.send_modify(|count| *count += 1);
+        Busy(Rc::clone(common))
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.busy.send_modify(|count| *count -= 1);
+    }
+}
+
+impl Common {
+    /// Runs the command for a template, or takes the result of a run that another template started. Such a run must be
+    /// newer than `taken`, the last run that this template knows, and must have begun after `needed` files were
+    /// written. `written` counts the written files of all templates.
+    pub(super) async fn run(
+        &self,
+        written: &watch::Sender<u64>,
+        needed: u64,
+        taken: &Cell<u64>,
+        time_limit: Duration,
+        execute: impl AsyncFnOnce() -> Result<(), Problem>,
+    ) -> Result<(), Problem> {
+        let mut busy = self.busy.subscribe();
+        // Cannot fail, because `self` holds the sender.
+        let _ = timeout(PATIENCE, busy.wait_for(|count| *count == 0)).await;
+        let Ok(mut last) = timeout(2 * time_limit, self.last.lock()).await else {
+            return Err("another template started it, and it is still running".into());
+        };
+        if last.number <= taken.get() || last.covers < needed {
+            let covers = *written.borrow();
+            let result = execute().await;
+            *last = Run {
+                number: last.number + 1,
+                covers,
+                result,
+            };
+        }
+        taken.set(last.number);
+        last.result.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_run_counts_for_all_files_that_were_written_before_it() {
+        let (common, written, runs) = (Common::default(), watch::Sender::new(2), Cell::new(0));
+        let (a, b) = (Cell::new(0), Cell::new(0));
+        let run = async |needed, taken: &Cell<u64>, succeeds: bool| {
+            let execute = async || {
+                runs.set(runs.get() + 1);
+                if succeeds { Ok(()) } else { Err("no".into()) }
+            };
+            let result = common.run(&written, needed, taken, Duration::from_secs(9), execute);
+            (result.await.is_ok(), runs.get())
+        };
+        assert_eq!(run(1, &a, true).await, (true, 1));
+        // A template with another command writes its file meanwhile.
+        written.send_modify(|count| *count += 1);
+        assert_eq!(run(2, &b, true).await, (true, 1));
+        // The file of one of them changes. Both see the failure, and one of them tries again for both.
+        written.send_modify(|count| *count += 1);
+        assert_eq!(run(4, &a, false).await, (false, 2));
+        assert_eq!(run(4, &b, true).await, (false, 2));
+        assert_eq!(run(4, &b, true).await, (true, 3));
+        assert_eq!(run(4, &a, false).await, (true, 3));
+    }
+}

@@ -1,0 +1,579 @@
+//! Updates the output files of templates when members change. An update waits until the members are quiet,
+//! and happens only if it is safe.
+//!
+//! A file stays as it is in three cases:
+//! - This node may not know all members, because it has met no member yet, is isolated, or leaves.
+//! - The output would contain too few members.
+//! - The check fails.
+//!
+//! So a load balancer never ends up empty by accident.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, watch};
+use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::sleep;
+use tracing::{Level, error, info, warn};
+
+use super::command::{Busy, Common};
+use super::engine::{self, Rendered};
+use super::file::{self, Version};
+use super::spec::Spec;
+use super::view::View;
+use crate::events::handlers::HANDLER_OUTPUT;
+use crate::events::source::Source;
+use crate::go;
+use crate::scripts::program;
+use crate::scripts::script::{self, Keep, Script};
+use crate::scripts::shell::{Shell, quoted};
+use fyrd_core::serf::Event;
+use fyrd_core::time::Time;
+use fyrd_keys::text;
+use fyrd_runtime::clock;
+use fyrd_runtime::pace::Pace;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::queue::Next;
+
+/// The pause before the agent tries a failed template again. A change of members or another written file ends the
+/// pause.
+const RETRY: Duration = Duration::from_secs(30);
+
+/// The interval at which the agent checks again whether it knows all members. Not every answer of a member causes an
+/// event.
+const DOUBT: Duration = Duration::from_secs(1);
+
+/// The interval at which the agent checks whether another program has removed or replaced an output file.
+const LOOK: Duration = Duration::from_secs(10);
+
+/// While members keep changing, a file is updated after at most this many quiet times.
+const IMPATIENCE: u32 = 10;
+
+/// The interval at which the log repeats the same problem.
+const REPEAT: Duration = Duration::from_secs(300);
+
+/// The prefix of the variables that give a command the paths of its template (`SRC`) and output file (`DST`).
+const VARIABLE: &str = "FYRD_TEMPLATE_";
+
+/// All templates of an agent.
+#[derive(Debug)]
+pub struct Keeper {
+    active: RefCell<Vec<Active>>,
+    /// Counts changes of the cluster.
+    changes: watch::Sender<u64>,
+    /// Counts written files. A failed check is tried again when another file is written, because it may depend on that
+    /// file.
+    written: watch::Sender<u64>,
+    /// The commands of the templates. Several templates may share a command.
+    commands: RefCell<BTreeMap<String, Rc<Common>>>,
+}
+
+#[derive(Debug)]
+struct Active {
+    spec: Rc<Spec>,
+    report: Rc<RefCell<Report>>,
+    /// Requests an update without a change of members.
+    again: Rc<Notify>,
+    /// Ends the task when it is dropped.
+    _alive: watch::Sender<()>,
+}
+
+/// The state of a template.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The reason why the file does not match the cluster; `None` if it does.
+    pub trouble: Option<String>,
+    /// The same reason without the text of the command, which may contain secrets.
+    pub reason: Option<String>,
+    /// The time since which the file is out of date.
+    pub since: Option<Time>,
+    /// True if the reason is an error, and false if the agent waits for a safe moment.
+    pub failed: bool,
+    /// The number of times that the file was written.
+    pub written: u64,
+    /// The number of failures in rendering, check, writing and command.
+    pub failures: u64,
+    /// The members that the last rendering left out, with the reasons.
+    pub warnings: Vec<String>,
+}
+
+impl std::fmt::Display for Report {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let state = match (&self.trouble, self.failed) {
+            (None, _) => "current",
+            (Some(_), false) => "held",
+            (Some(_), true) => "failed",
+        };
+        write!(f, "{state} written={} failures={}", self.written, self.failures)?;
+        match self.trouble.as_ref().or(self.warnings.first()) {
+            Some(trouble) => write!(f, " ({trouble})"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Default for Keeper {
+    fn default() -> Keeper {
+        Keeper {
+            active: RefCell::default(),
+            changes: watch::Sender::new(0),
+            written: watch::Sender::new(0),
+            commands: RefCell::default(),
+        }
+    }
+}
+
+impl Keeper {
+    /// Replaces the templates. Unchanged templates are rendered again, because their source may have changed.
+    /// Needs a `LocalRuntime`.
+    pub fn replace(&self, specs: Vec<Spec>, source: &impl Source) {
+        let mut old = self.active.take();
+        let listens = !old.is_empty();
+        let mut new = Vec::with_capacity(specs.len());
+        for spec in specs {
+            new.push(match old.iter().position(|active| *active.spec == spec) {
+                Some(place) => {
+                    let active = old.swap_remove(place);
+                    active.again.notify_one();
+                    active
+                }
+                None => self.start(spec, source.clone()),
+            });
+        }
+        if !listens && !new.is_empty() {
+            spawn_local(listen(source.clone(), self.changes.clone()));
+        }
+        self.active.replace(new);
+        let is_used = |_: &String, common: &mut Rc<Common>| Rc::strong_count(common) > 1;
+        self.commands.borrow_mut().retain(is_used);
+    }
+
+    /// The state of each template, by its output file.
+    pub fn reports(&self) -> BTreeMap<String, Report> {
+        let active = self.active.borrow();
+        let reports = active.iter().map(|a| (a.spec.name(), a.report.borrow().clone()));
+        reports.collect()
+    }
+
+    fn start(&self, spec: Spec, source: impl Source) -> Active {
+        let (alive, ended) = watch::channel(());
+        let active = Active {
+            spec: Rc::new(spec),
+            report: Rc::default(),
+            again: Rc::default(),
+            _alive: alive,
+        };
+        let command = active.spec.command.clone().unwrap_or_default();
+        let common = Rc::clone(self.commands.borrow_mut().entry(command).or_default());
+        let task = Task {
+            spec: Rc::clone(&active.spec),
+            report: Rc::clone(&active.report),
+            again: Rc::clone(&active.again),
+            source,
+            command_due: false,
+            version: None,
+            written: self.written.clone(),
+            others: self.written.subscribe(),
+            repeats: Pace::new(REPEAT),
+            busy: Some(Busy::new(&common)),
+            common,
+            taken: Cell::default(),
+            needed: *self.written.borrow(),
+        };
+        spawn_local(task.run(self.changes.subscribe(), ended));
+        active
+    }
+}
+
+/// Counts changes that may affect a file, until there are no templates or the node has ended.
+async fn listen(source: impl Source, changes: watch::Sender<u64>) {
+    let Some(mut events) = source.events().await else {
+        return;
+    };
+    // Members that were there before cause no event.
+    changes.send_modify(|count| *count += 1);
+    loop {
+        let next = tokio::select! {
+            next = events.next() => next,
+            () = changes.closed() => return,
+        };
+        match next {
+            Next::Item(event) if matches!(*event, Event::User { .. } | Event::Query { .. }) => {}
+            Next::Item(_) | Next::Woken => changes.send_modify(|count| *count += 1),
+            Next::End => return,
+        }
+    }
+}
+
+/// The task for one file.
+struct Task<S> {
+    spec: Rc<Spec>,
+    report: Rc<RefCell<Report>>,
+    again: Rc<Notify>,
+    source: S,
+    /// True if the command has not succeeded since the file changed.
+    command_due: bool,
+    /// The version of the file after the last success.
+    version: Version,
+    written: watch::Sender<u64>,
+    /// Notifies this task when another task writes a file.
+    others: watch::Receiver<u64>,
+    repeats: Pace,
+    /// The command, which other templates may share.
+    common: Rc<Common>,
+    /// Exists while this task is about to write its file. The shared command waits until then.
+    busy: Option<Busy>,
+    /// The last run of the command that this task knows.
+    taken: Cell<u64>,
+    /// The number of files that were written when this task wrote its own file. The command must run after
+    /// that.
+    needed: u64,
+}
+
+/// The reason why a file does not match the cluster.
+enum Trouble {
+    /// The agent may not know all members. The agent logs this state itself, and it occurs at each start and leave.
+    Doubt(String),
+    /// An update would not be safe.
+    Held(String),
+    /// An error.
+    Failed(Problem),
+    /// The template's check or command failed.
+    Command {
+        what: &'static str,
+        command: String,
+        end: String,
+    },
+}
+
+impl<S: Source> Task<S> {
+    async fn run(mut self, mut changes: watch::Receiver<u64>, mut ended: watch::Receiver<()>) {
+        self.take_over().await;
+        loop {
+            changes.mark_unchanged();
+            self.others.mark_unchanged();
+            let Some(mut seen) = self.source.view(None).await else {
+                return;
+            };
+            seen.members = seen.take_reached();
+            let names = seen.members.iter().map(|member| Arc::clone(&member.name));
+            let Some(details) = self.source.details(names.collect()).await else {
+                return;
+            };
+            // A reload may have replaced this template during the quiet time.
+            if ended.has_changed().is_err() {
+                return;
+            }
+            let result = self
+                .refresh(View::of(&seen, &details), seen.unwritable, &ended)
+                .await;
+            let doubts = matches!(result, Err(Trouble::Doubt(_)));
+            let failed = matches!(result, Err(Trouble::Failed(_) | Trouble::Command { .. }));
+            let is_current = result.is_ok();
+            self.busy = None;
+            self.note(result);
+            let (mut others, dst, version) = (self.others.clone(), self.spec.dst.clone(), self.version);
+            // The template's command may move the file away on purpose.
+            let can_be_missing = self.spec.command.is_some();
+            let retry = async {
+                if failed {
+                    tokio::select! {
+                        () = sleep(RETRY) => {}
+                        _ = others.changed() => {}
+                    }
+                } else if doubts {
+                    sleep(DOUBT).await;
+                } else if is_current {
+                    until_replaced(dst, version, can_be_missing).await;
+                } else {
+                    std::future::pending().await
+                }
+            };
+            tokio::select! {
+                changed = changes.changed() => match changed {
+                    Ok(()) => {
+                        self.busy = Some(Busy::new(&self.common));
+                        self.be_quiet(&mut changes).await;
+                    }
+                    Err(_) => return,
+                },
+                () = self.again.notified() => {}
+                () = retry => {}
+                _ = ended.changed() => return,
+            }
+        }
+    }
+
+    /// Waits until the members have not changed for the quiet time.
+    async fn be_quiet(&self, changes: &mut watch::Receiver<u64>) {
+        let start = Instant::now();
+        while start.elapsed() < self.spec.wait * IMPATIENCE {
+            tokio::select! {
+                () = sleep(self.spec.wait) => return,
+                changed = changes.changed() => if changed.is_err() {
+                    return;
+                },
+            }
+        }
+    }
+
+    /// Reads whether an earlier agent or setting left the command undone, and removes its staged files.
+    async fn take_over(&mut self) {
+        let (dst, has_command) = (self.spec.dst.clone(), self.spec.command.is_some());
+        let due = blocking(move || {
+            file::sweep(&dst);
+            if !has_command {
+                file::forget_due(&dst);
+            }
+            Ok(has_command && file::is_due(&dst))
+        });
+        self.command_due = due.await.unwrap_or(false);
+    }
+
+    async fn refresh(
+        &mut self,
+        view: View,
+        doubt: Option<String>,
+        ended: &watch::Receiver<()>,
+    ) -> Result<(), Trouble> {
+        if let Some(doubt) = doubt {
+            return Err(Trouble::Doubt(doubt));
+        }
+        let spec = Rc::clone(&self.spec);
+        let rendered = render(&spec, view).await.map_err(Trouble::Failed)?;
+        self.warn(rendered.warnings);
+        if rendered.named < spec.min {
+            return Err(Trouble::Held(format!(
+                "the output would list too few live members ({}, but min is {}); a member counts if its name or \
+                 address appears, so add {{{{ m.name }}}} in a comment, or set min to 0",
+                rendered.named, spec.min
+            )));
+        }
+        let named = rendered.named;
+        let (path, mode) = (spec.dst.clone(), spec.mode);
+        let staged = blocking(move || file::stage(&path, &rendered.text, mode)).await;
+        if let Some(staged) = staged.map_err(Trouble::Failed)? {
+            self.check(staged.path()).await?;
+            // The check may have taken long, and a reload may have replaced this template. The file then belongs to the
+            // new settings.
+            if ended.has_changed().is_err() {
+                return Ok(());
+            }
+            let (dst, has_command) = (spec.dst.clone(), spec.command.is_some());
+            let committed = blocking(move || {
+                // The note is written before the change. After a crash in between, the command runs once more
+                // instead of never.
+                if has_command {
+                    file::note_due(&dst);
+                }
+                file::commit(staged)
+            });
+            committed.await.map_err(Trouble::Failed)?;
+            self.report.borrow_mut().written += 1;
+            self.command_due = has_command;
+            self.tell_others();
+            let members = if named == 1 { "member" } else { "members" };
+            info!(target: "agent", "Template {}: written with {named} {members}", spec.name());
+        }
+        if let Some(command) = spec.command.as_deref().filter(|_| self.command_due) {
+            self.run_command(command).await?;
+            self.command_due = false;
+            let dst = spec.dst.clone();
+            let forgotten = blocking(move || {
+                file::forget_due(&dst);
+                Ok(())
+            });
+            forgotten.await.map_err(Trouble::Failed)?;
+        }
+        let dst = spec.dst.clone();
+        let version = blocking(move || Ok(file::version(&dst)));
+        self.version = version.await.map_err(Trouble::Failed)?;
+        Ok(())
+    }
+
+    /// Tells the tasks of the other templates that this task has written its file.
+    fn tell_others(&mut self) {
+        let is_news = self.others.has_changed().unwrap_or(false);
+        self.written.send_modify(|count| *count += 1);
+        self.needed = *self.written.borrow();
+        if !is_news {
+            self.others.mark_unchanged();
+        }
+    }
+
+    fn warn(&self, warnings: Vec<String>) {
+        let mut report = self.report.borrow_mut();
+        for warning in warnings
+            .iter()
+            .filter(|warning| !report.warnings.contains(warning))
+        {
+            warn!(target: "agent", "Template {}: {warning}", self.spec.name());
+        }
+        report.warnings = warnings;
+    }
+
+    async fn check(&self, staged: &Path) -> Result<(), Trouble> {
+        let Some(check) = &self.spec.check else {
+            return Ok(());
+        };
+        let command = check.replace("{}", &quoted(&staged.to_string_lossy()));
+        self.execute("check", &command).await
+    }
+
+    /// Runs the command once for all templates that share it. A command that uses the paths of a template runs once for
+    /// each template.
+    async fn run_command(&mut self, command: &str) -> Result<(), Trouble> {
+        self.busy = None;
+        let line = command.to_owned();
+        if blocking(move || Ok(asks_for_file(&line))).await.unwrap_or(true) {
+            return self.execute("command", command).await;
+        }
+        let run = async || match self.execute("command", command).await {
+            Err(Trouble::Command { end, .. }) => Err(Problem::from(end)),
+            _ => Ok(()),
+        };
+        let result = self
+            .common
+            .run(&self.written, self.needed, &self.taken, self.spec.timeout, run);
+        result.await.map_err(|end| Trouble::Command {
+            what: "command",
+            command: command.to_owned(),
+            end: end.to_string(),
+        })
+    }
+
+    async fn execute(&self, what: &'static str, command: &str) -> Result<(), Trouble> {
+        let script = Script {
+            command,
+            shell: Shell::System,
+            variables: vec![
+                (format!("{VARIABLE}SRC"), self.spec.src.display().to_string()),
+                (format!("{VARIABLE}DST"), self.spec.dst.display().to_string()),
+            ],
+            input: Vec::new(),
+            time_limit: Some(self.spec.timeout),
+            keep: Keep::Last(HANDLER_OUTPUT),
+            complaints_apart: false,
+        };
+        let trouble = |end: String| Trouble::Command {
+            what,
+            command: command.to_owned(),
+            end,
+        };
+        let run = script::run(&script, std::future::pending());
+        let outcome = script::watch(run, self.spec.timeout, RETRY, |failure| {
+            self.note(Err(trouble(failure.to_string())));
+        });
+        let outcome = outcome.await;
+        let said = outcome.last_words();
+        outcome
+            .result
+            .map_err(|failure| trouble(format!("{failure}{said}")))
+    }
+
+    fn note(&self, result: Result<(), Trouble>) {
+        let name = self.spec.name();
+        let mut report = self.report.borrow_mut();
+        let mut reason = None;
+        let (trouble, level) = match result {
+            Ok(()) => {
+                if report.trouble.take().is_some() {
+                    info!(target: "agent", "Template {name}: up to date again");
+                }
+                (report.failed, report.reason, report.since) = (false, None, None);
+                return;
+            }
+            Err(Trouble::Doubt(trouble)) => (trouble, Level::INFO),
+            Err(Trouble::Held(trouble)) => (trouble, Level::WARN),
+            Err(Trouble::Failed(problem)) => (problem.to_string(), Level::ERROR),
+            Err(Trouble::Command { what, command, end }) => {
+                reason = Some(format!("{what}: {end}"));
+                (format!("{what} '{command}': {end}"), Level::ERROR)
+            }
+        };
+        let failed = level == Level::ERROR;
+        report.failures += u64::from(failed);
+        let is_new = report.trouble.as_ref() != Some(&trouble);
+        if self.repeats.allows(Instant::now()) || is_new {
+            match level {
+                Level::ERROR => error!(target: "agent", "Template {name}: {trouble}"),
+                Level::WARN => warn!(target: "agent", "Template {name} is not updated: {trouble}"),
+                _ => info!(target: "agent", "Template {name} is not updated: {trouble}"),
+            }
+        }
+        report.reason = reason.or_else(|| Some(trouble.clone()));
+        report.since = report.since.or_else(|| Some(clock::now()));
+        (report.trouble, report.failed) = (Some(trouble), failed);
+    }
+}
+
+/// True if a command line or its program contains the name of a variable with the template's paths.
+fn asks_for_file(line: &str) -> bool {
+    let of_program = || {
+        let program = std::fs::read(program::path(line, Shell::System)?).ok()?;
+        let mut parts = program.windows(VARIABLE.len());
+        Some(parts.any(|part| part == VARIABLE.as_bytes()))
+    };
+    line.contains(VARIABLE) || of_program().unwrap_or(false)
+}
+
+async fn render(spec: &Spec, view: View) -> Result<Rendered, Problem> {
+    let (src, dst) = (spec.src.clone(), spec.dst.clone());
+    blocking(move || {
+        let name = src.display().to_string();
+        let real = |path: &Path| fs::canonicalize(path).ok();
+        if real(&src).is_some_and(|src| real(&dst) == Some(src)) {
+            return Err(format!("{name} is the template itself, which would be overwritten").into());
+        }
+        let source =
+            text::read(&src).map_err(|error| format!("cannot read {name}: {}", go::os_error(&error)))?;
+        engine::render(&name, &source, &view)
+    })
+    .await
+}
+
+/// Waits until another program has removed or replaced the file.
+async fn until_replaced(dst: PathBuf, version: Version, can_be_missing: bool) {
+    loop {
+        sleep(LOOK).await;
+        let dst = dst.clone();
+        let found = blocking(move || Ok(file::version(&dst))).await;
+        if found.map_or(true, |found| is_replaced(found, version, can_be_missing)) {
+            return;
+        }
+    }
+}
+
+/// True if another program has removed or replaced the file since it had this version.
+fn is_replaced(found: Version, version: Version, can_be_missing: bool) -> bool {
+    // Without a version, the file was removed before the agent could read its version.
+    found != version || (version.is_none() && !can_be_missing)
+}
+
+/// Runs `work` on another thread, so that slow disks and templates do not delay gossip.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
+) -> Result<T, Problem> {
+    let done = spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(error.to_string().into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_was_removed_before_its_version_was_read_comes_back() {
+        assert!(is_replaced(None, None, false));
+    }
+
+    #[test]
+    fn a_file_that_its_command_moves_is_not_written_again() {
+        assert!(!is_replaced(None, None, true));
+    }
+}

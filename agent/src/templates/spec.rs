@@ -1,0 +1,198 @@
+//! The definition of a template in a flag or a configuration file.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use fyrd_core::addr::is_windows_path;
+
+use crate::definition::{Object, Wrong};
+use fyrd_runtime::problem::Problem;
+
+/// A template with its output file and commands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Spec {
+    /// The template.
+    pub src: PathBuf,
+    /// The output file.
+    pub dst: PathBuf,
+    /// The command that runs after each change of the output file.
+    pub command: Option<String>,
+    /// The command that must succeed before the file is replaced. `{}` stands for the new file.
+    pub check: Option<String>,
+    /// The minimum number of live members in the output. With fewer, the file stays as it is.
+    pub min: usize,
+    /// The time without changes of members after which the file is updated.
+    pub wait: Duration,
+    /// The mode of the output file. By default, the old file's mode stays, and a new file gets 0644.
+    pub mode: Option<u32>,
+    /// The time limit for the check, and for the command.
+    pub timeout: Duration,
+}
+
+/// The default quiet time. It combines the changes of several members.
+const WAIT: Duration = Duration::from_millis(500);
+
+/// The default time limit. It suffices to reload a server.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The keys of a definition.
+const KEYS: [&str; 8] = ["src", "dst", "command", "check", "min", "wait", "mode", "timeout"];
+
+impl Spec {
+    /// Reads `SRC:DST[:COMMAND]`, or an object from a configuration file.
+    pub fn parse(text: &str) -> Result<Spec, Problem> {
+        Spec::read(text).map_err(|wrong| Problem::from(wrong).about("Invalid template"))
+    }
+
+    /// Like [`Spec::parse`], but the error names the key at fault.
+    pub fn read(text: &str) -> Result<Spec, Wrong> {
+        let mut spec = match text.trim_start().starts_with('{') {
+            true => Spec::of_object(Object::read(text, &KEYS)?)?,
+            false => split(text).ok_or_else(|| {
+                // The text after the paths is a command, which can contain a password.
+                let given = path(text).map_or("", |(src, _)| src);
+                let text = format!("expected SRC:DST or SRC:DST:COMMAND, not '{given}'");
+                Wrong { key: None, text }
+            })?,
+        };
+        let is_full = |text: &String| !text.is_empty();
+        (spec.command, spec.check) = (spec.command.filter(is_full), spec.check.filter(is_full));
+        if spec.check.as_ref().is_some_and(|check| !check.contains("{}")) {
+            let text = "check must contain {}, the placeholder for the new file";
+            return Err(Wrong::at("check", text.to_owned()));
+        }
+        for (key, path) in [("src", &spec.src), ("dst", &spec.dst)] {
+            if path.as_os_str().is_empty() {
+                return Err(Wrong::at(key, format!("{key} is empty, must be a path")));
+            }
+        }
+        if spec.src == spec.dst {
+            let text = "src and dst are the same file, so the template would be overwritten";
+            return Err(Wrong::at("dst", text.to_owned()));
+        }
+        Ok(spec)
+    }
+
+    fn of_object(mut given: Object) -> Result<Spec, Wrong> {
+        let mode = |text: String| {
+            let octal = u32::from_str_radix(&text, 8).ok().filter(|mode| *mode <= 0o777);
+            let wrong = || format!("mode is '{text}', must be three octal digits such as 0644");
+            octal.ok_or_else(|| Wrong::at("mode", wrong()))
+        };
+        Ok(Spec {
+            src: given.needed("src")?.into(),
+            dst: given.needed("dst")?.into(),
+            command: given.text("command")?,
+            check: given.text("check")?,
+            min: given.number("min", 0)?.map_or(1, |min| min as usize),
+            wait: given.time("wait", Duration::ZERO)?.unwrap_or(WAIT),
+            mode: given.text("mode")?.map(mode).transpose()?,
+            timeout: given.time("timeout", Duration::ZERO)?.unwrap_or(TIMEOUT),
+        })
+    }
+
+    /// The template's name in the log and in metrics: its output file.
+    pub fn name(&self) -> String {
+        self.dst.display().to_string()
+    }
+}
+
+fn split(text: &str) -> Option<Spec> {
+    let (src, rest) = path(text)?;
+    let (dst, command) = path(rest?)?;
+    Some(Spec {
+        src: src.into(),
+        dst: dst.into(),
+        command: command.map(str::to_owned),
+        check: None,
+        min: 1,
+        wait: WAIT,
+        mode: None,
+        timeout: TIMEOUT,
+    })
+}
+
+/// Splits a path from the text after the next colon. The colon of a Windows drive belongs to the path.
+fn path(text: &str) -> Option<(&str, Option<&str>)> {
+    let from = if is_windows_path(text) { 2 } else { 0 };
+    let (path, rest) = match text[from..].find(':') {
+        Some(colon) => (&text[..from + colon], Some(&text[from + colon + 1..])),
+        None => (text, None),
+    };
+    (!path.is_empty()).then_some((path, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_are_paths_and_a_command() {
+        let of = |text: &str| {
+            let Spec {
+                src, dst, command, ..
+            } = Spec::parse(text).unwrap();
+            (src.display().to_string(), dst.display().to_string(), command)
+        };
+        let (a, b) = ("a.j2".to_owned(), "/etc/b".to_owned());
+        assert_eq!(of("a.j2:/etc/b"), (a.clone(), b.clone(), None));
+        assert_eq!(
+            of("a.j2:/etc/b:x y:z"),
+            (a.clone(), b.clone(), Some("x y:z".to_owned()))
+        );
+        assert_eq!(of("a.j2:/etc/b:"), (a, b, None));
+        assert_eq!(
+            of(r"C:\a.j2:D:\b:net stop x"),
+            (
+                r"C:\a.j2".to_owned(),
+                r"D:\b".to_owned(),
+                Some("net stop x".to_owned())
+            )
+        );
+        for text in ["", "a", "a:", ":b", "::c"] {
+            let error = Spec::parse(text).unwrap_err().to_string();
+            assert!(error.contains("expected SRC:DST"), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn objects_can_set_all_fields() {
+        let full = r#"{"src": "a", "dst": "b", "command": "c", "check": "nginx -t -c {}", "min": 0, "wait": "2s",
+            "mode": "0600", "timeout": "1m"}"#;
+        let expected = Spec {
+            src: "a".into(),
+            dst: "b".into(),
+            command: Some("c".to_owned()),
+            check: Some("nginx -t -c {}".to_owned()),
+            min: 0,
+            wait: Duration::from_secs(2),
+            mode: Some(0o600),
+            timeout: Duration::from_secs(60),
+        };
+        assert_eq!(Spec::parse(full), Ok(expected));
+        let short = Spec::parse(r#"{"src": "a", "dst": "b"}"#).unwrap();
+        assert_eq!((short.min, short.wait, short.timeout), (1, WAIT, TIMEOUT));
+        for (text, expected) in [
+            (r#"{"src": "a"}"#, "dst is missing"),
+            (
+                r#"{"src": "a", "dst": "b", "cmd": "c"}"#,
+                "unknown key 'cmd'; valid keys are src, dst",
+            ),
+            (r#"{"src": "", "dst": "b"}"#, "src is empty"),
+            (r#"{"src": "a", "dst": "a"}"#, "the same file"),
+            (
+                r#"{"src": "a", "dst": "b", "wait": "5"}"#,
+                "wait is '5', but takes a unit: \"5s\"",
+            ),
+            (r#"{"src": "a", "dst": "b", "mode": "0999"}"#, "mode is '0999'"),
+            (r#"{"src": "a", "dst": "b", "min": -1}"#, "min"),
+            (
+                r#"{"src": "a", "dst": "b", "check": "nginx -t"}"#,
+                "check must contain {}",
+            ),
+        ] {
+            let error = Spec::parse(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! The UDP socket and the TCP listener of an agent, on the same address and port.
+//!
+//! The same UDP socket receives and sends, because old peers send their answers to the source port. An IPv6 wildcard
+//! also accepts IPv4. Such peers appear with v4-mapped addresses, which this file converts, so the rest of the agent
+//! sees plain IPv4 addresses.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::{TcpListener, UdpSocket};
+
+use crate::go;
+use crate::problem::Advice;
+
+/// The size of the receive buffer, which has room for the largest possible datagram.
+pub const UDP_RECEIVE_BUFFER: usize = 65_536;
+
+/// The size that the agent requests for the kernel's buffer of waiting datagrams. memberlist requests the same.
+const UDP_KERNEL_BUFFER: usize = 2 * 1024 * 1024;
+
+/// The number of connections that may wait in the kernel until the agent accepts them. Many of them are mere port
+/// checks.
+pub const LISTEN_BACKLOG: i32 = 1024;
+
+/// The number of attempts to find a port that is free for both TCP and UDP.
+const FREE_PORT_TRIES: u32 = 32;
+
+/// The sockets of one agent.
+#[derive(Debug)]
+pub struct Sockets {
+    pub(super) udp: UdpSocket,
+    pub(super) tcp: TcpListener,
+    addr: SocketAddr,
+}
+
+/// The network link to which link-local addresses of members belong. Messages have no room for an address's scope. So
+/// inside the agent, addresses on this link have no scope. It is added when an address is passed to the system.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HomeLink(u32);
+
+impl HomeLink {
+    /// Returns the link of the first address that has a scope.
+    pub fn of(addrs: impl IntoIterator<Item = SocketAddr>) -> HomeLink {
+        let scopes = addrs.into_iter().map(|addr| match addr {
+            SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() => v6.scope_id(),
+            _ => 0,
+        });
+        HomeLink(scopes.into_iter().find(|scope| *scope != 0).unwrap_or_default())
+    }
+
+    /// Removes the scope from an address on this link. Call this for every address that comes from the system.
+    pub fn enter(self, addr: SocketAddr) -> SocketAddr {
+        match addr {
+            SocketAddr::V6(v6) if !v6.ip().is_unicast_link_local() || v6.scope_id() == self.0 => {
+                SocketAddr::new(IpAddr::V6(*v6.ip()), v6.port())
+            }
+            _ => addr,
+        }
+    }
+
+    /// Adds the scope to an address on this link, because the system needs it.
+    pub(super) fn leave(self, addr: SocketAddr) -> SocketAddr {
+        match addr {
+            SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0 => {
+                SocketAddrV6::new(*v6.ip(), v6.port(), 0, self.0).into()
+            }
+            _ => addr,
+        }
+    }
+
+    /// The advice to append to a system error about this address. It is empty if there is none.
+    pub(super) fn advice(self, addr: SocketAddr) -> &'static str {
+        match self.leave(addr) {
+            SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0 => {
+                ": a link-local address needs an interface; set -iface, or add a scope to -bind, as in [fe80::1%eth0]"
+            }
+            _ => "",
+        }
+    }
+}
+
+/// The reason why the sockets could not be opened, in Serf's words.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "Could not set up network transport: failed to obtain an address: Failed to start {} listener on \
+     \"{}\" port {}: listen {} {addr}: {step}: {}",
+    .transport.to_uppercase(), .addr.ip(), .addr.port(), .transport, go::os_error(source)
+)]
+pub struct BindError {
+    transport: &'static str,
+    addr: SocketAddr,
+    step: &'static str,
+    source: io::Error,
+}
+
+impl Advice for BindError {
+    fn advice(&self) -> Option<&'static str> {
+        match self.source.kind() {
+            io::ErrorKind::AddrInUse => Some(
+                "Another program, perhaps another agent, is using this port. Choose a different one with \
+                    -bind=IP:PORT.",
+            ),
+            io::ErrorKind::AddrNotAvailable => {
+                Some("This host does not have that address; 'ip address' lists its addresses.")
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Sockets {
+    /// Like [`Sockets::bind`], but for the IPv4 wildcard, the agent also uses IPv6 if the host has it. Serf does the
+    /// same, because the announced address may be an IPv6 one.
+    pub async fn open(addr: SocketAddr) -> Result<Sockets, BindError> {
+        if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
+            let both = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port());
+            match Sockets::bind(both).await {
+                Ok(sockets) => return Ok(sockets),
+                Err(error) if forbids_fallback(&error.source) => return Err(BindError { addr, ..error }),
+                Err(_) => {}
+            }
+        }
+        Sockets::bind(addr).await
+    }
+
+    /// Binds both sockets to one address. For port 0, the function chooses a port that is free for both.
+    pub async fn bind(addr: SocketAddr) -> Result<Sockets, BindError> {
+        let tries = if addr.port() == 0 { FREE_PORT_TRIES } else { 1 };
+        let mut tried = 0;
+        loop {
+            tried += 1;
+            match Self::bind_once(addr) {
+                // The TCP port was free, but the UDP port is taken. Another port may be free for both.
+                Err(error) if error.source.kind() == io::ErrorKind::AddrInUse && tried < tries => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// The bound address, with the actual port.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Binds both sockets to an address, once.
+    pub(super) fn bind_once(addr: SocketAddr) -> Result<Sockets, BindError> {
+        let tcp = bind_tcp(addr)?;
+        let local = tcp
+            .local_addr()
+            .map_err(|error| BindError::new("tcp", addr, "bind", error))?;
+        // Changes only the port, because the address reported by the system may lack the scope.
+        let mut addr = addr;
+        addr.set_port(local.port());
+        let udp = bind_udp(addr)?;
+        Ok(Sockets {
+            udp,
+            tcp,
+            addr: local,
+        })
+    }
+}
+
+impl BindError {
+    fn new(transport: &'static str, addr: SocketAddr, step: &'static str, source: io::Error) -> BindError {
+        BindError {
+            transport,
+            addr,
+            step,
+            source,
+        }
+    }
+}
+
+/// True if this error of a dual-stack bind must not lead to a bind to IPv4 alone. Windows would grant that beside a
+/// running agent, and give it that agent's IPv4 traffic.
+pub fn forbids_fallback(error: &io::Error) -> bool {
+    cfg!(windows)
+        && matches!(
+            error.kind(),
+            io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied
+        )
+}
+
+/// Converts an address for a socket of the given family. Returns `None` if the socket cannot reach the address.
+pub(super) fn to_socket_family(to: SocketAddr, socket_is_v6: bool) -> Option<SocketAddr> {
+    match (socket_is_v6, plain(to)) {
+        (false, SocketAddr::V6(_)) => None,
+        (true, SocketAddr::V4(v4)) => Some(SocketAddr::new(IpAddr::V6(v4.ip().to_ipv6_mapped()), v4.port())),
+        (_, addr) => Some(addr),
+    }
+}
+
+/// Converts a v4-mapped address to IPv4.
+pub(super) fn plain(addr: SocketAddr) -> SocketAddr {
+    match addr {
+        SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
+            Some(v4) => SocketAddr::new(IpAddr::V4(v4), v6.port()),
+            None => addr,
+        },
+        SocketAddr::V4(_) => addr,
+    }
+}
+
+/// True if a receive error concerns only one datagram. Only Windows has such errors: after a datagram to a closed port,
+/// such as the port of a killed member, and for a received datagram that is larger than the buffer. Peers can cause
+/// many such errors.
+pub fn is_of_one_datagram(error: &io::Error) -> bool {
+    /// On other systems, no error has such a high number.
+    const WSAEMSGSIZE: i32 = 10040;
+    const WSAENETRESET: i32 = 10052;
+    error.kind() == io::ErrorKind::ConnectionReset
+        || matches!(error.raw_os_error(), Some(WSAEMSGSIZE | WSAENETRESET))
+}
+
+fn open(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(addr), kind, Some(protocol))?;
+    if addr.is_ipv6() {
+        // The option is set for both cases, because its default depends on the system.
+        socket.set_only_v6(!addr.ip().is_unspecified())?;
+    }
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+fn bind_tcp(addr: SocketAddr) -> Result<TcpListener, BindError> {
+    let fail = |step| move |error: io::Error| BindError::new("tcp", addr, step, error);
+    let socket = open(addr, Type::STREAM, Protocol::TCP).map_err(fail("socket"))?;
+    // On Unix, this option lets a restarted agent use its port while old connections linger. Windows allows that
+    // without the option, which would let two agents share a port there. SO_EXCLUSIVEADDRUSE would block a restart for
+    // as long as connections linger, so only the UDP socket has it.
+    #[cfg(unix)]
+    socket.set_reuse_address(true).map_err(fail("setsockopt"))?;
+    socket.bind(&addr.into()).map_err(fail("bind"))?;
+    socket.listen(LISTEN_BACKLOG).map_err(fail("listen"))?;
+    TcpListener::from_std(socket.into()).map_err(fail("listen"))
+}
+
+fn bind_udp(addr: SocketAddr) -> Result<UdpSocket, BindError> {
+    let fail = |step| move |error: io::Error| BindError::new("udp", addr, step, error);
+    let socket = open(addr, Type::DGRAM, Protocol::UDP).map_err(fail("socket"))?;
+    #[cfg(windows)]
+    socket.set_exclusive_address(true).map_err(fail("setsockopt"))?;
+    socket.bind(&addr.into()).map_err(fail("bind"))?;
+    widen_receive_buffer(&socket);
+    UdpSocket::from_std(socket.into()).map_err(fail("bind"))
+}
+
+/// Requests a large receive buffer, so that no datagrams are lost while the process is busy.
+fn widen_receive_buffer(socket: &Socket) {
+    let mut size = UDP_KERNEL_BUFFER;
+    while size > UDP_RECEIVE_BUFFER && socket.set_recv_buffer_size(size).is_err() {
+        size /= 2;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn port_zero_gives_one_port_for_both() {
+        let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let port = sockets.local_addr().port();
+        assert_ne!(port, 0);
+        assert_eq!(sockets.udp.local_addr().unwrap().port(), port);
+        assert_eq!(sockets.tcp.local_addr().unwrap().port(), port);
+    }
+
+    #[tokio::test]
+    async fn a_taken_port_is_reported_in_serfs_words() {
+        let held = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let port = held.local_addr().port();
+        let error = Sockets::bind(held.local_addr()).await.unwrap_err().to_string();
+        assert_eq!(
+            error,
+            format!(
+                "Could not set up network transport: failed to obtain an address: Failed to start TCP \
+                 listener on \"127.0.0.1\" port {port}: listen tcp 127.0.0.1:{port}: bind: address already \
+                 in use"
+            )
+        );
+        drop(held);
+        let udp = std::net::UdpSocket::bind(("127.0.0.1", port)).unwrap();
+        let error = Sockets::bind(udp.local_addr().unwrap())
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("Failed to start UDP listener on \"127.0.0.1\""),
+            "{error}"
+        );
+        assert!(error.contains(&format!(
+            "listen udp 127.0.0.1:{port}: bind: address already in use"
+        )));
+    }
+
+    #[test]
+    fn the_scope_of_the_home_link_is_removed() {
+        let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
+        let home = HomeLink::of([
+            addr("[2001:db8::1]:5"),
+            addr("[fe80::1%3]:5"),
+            addr("[fe80::1%4]:5"),
+        ]);
+        for (outside, inside) in [
+            ("[fe80::2%3]:5", "[fe80::2]:5"),
+            ("[fe80::2%4]:5", "[fe80::2%4]:5"),
+            ("[2001:db8::2]:5", "[2001:db8::2]:5"),
+            ("10.0.0.1:5", "10.0.0.1:5"),
+        ] {
+            assert_eq!(home.enter(addr(outside)), addr(inside));
+            assert_eq!(home.leave(addr(inside)), addr(outside));
+            assert_eq!(home.advice(addr(inside)), "");
+        }
+        let nowhere = HomeLink::default();
+        assert_eq!(nowhere.enter(addr("[2001:db8::2%3]:5")), addr("[2001:db8::2]:5"));
+        assert_eq!(nowhere.leave(addr("[fe80::2]:5")), addr("[fe80::2]:5"));
+        assert!(!nowhere.advice(addr("[fe80::2]:5")).is_empty());
+        assert_eq!(nowhere.advice(addr("[fe80::2%3]:5")), "");
+    }
+
+    #[test]
+    fn addresses_change_family_only_at_the_socket() {
+        let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
+        let cases = [
+            ("10.0.0.1:5", false, Some("10.0.0.1:5")),
+            ("10.0.0.1:5", true, Some("[::ffff:10.0.0.1]:5")),
+            ("[::ffff:10.0.0.1]:5", false, Some("10.0.0.1:5")),
+            ("[::ffff:10.0.0.1]:5", true, Some("[::ffff:10.0.0.1]:5")),
+            ("[2001:db8::1]:5", true, Some("[2001:db8::1]:5")),
+            ("[2001:db8::1]:5", false, None),
+        ];
+        for (to, v6, expected) in cases {
+            assert_eq!(
+                to_socket_family(addr(to), v6),
+                expected.map(addr),
+                "{to} on v6={v6}"
+            );
+        }
+        assert_eq!(plain(addr("[::ffff:10.0.0.1]:5")), addr("10.0.0.1:5"));
+        assert_eq!(plain(addr("[fe80::1%3]:5")), addr("[fe80::1%3]:5"));
+    }
+}

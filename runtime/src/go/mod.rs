@@ -1,0 +1,10 @@
+//! Errors and durations in the words of the Go runtime, which scripts written for Serf depend on.
+
+mod duration;
+mod error;
+
+pub use duration::Duration;
+pub use error::{
+    dial_error, dial_timeout, lookup_error, open_error, os_error, os_error_kind, transfer_error,
+    transfer_timeout,
+};

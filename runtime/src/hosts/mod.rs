@@ -1,0 +1,309 @@
+//! The key pair of this host and the public keys of the others, with which a rotation can exclude a stolen host
+//! (docs/key-recovery.md#host-keys).
+//!
+//! The core [exchanges](fyrd_core::serf::host_keys) the keys. This module stores them and decides which of them are
+//! trusted. The file is read again before each use, so people can edit it.
+//!
+//! | file | part |
+//! | --- | --- |
+//! | `identity` | this host's key pair |
+//! | `list`, `sync` | the file `known-hosts`, and the task that keeps it up to date |
+//! | `statement`, `delivery` | confirmations and revocations, and their way to other hosts |
+//! | `trust`, `listing` | which keys are trusted, and what operators see |
+//! | `away`, `grants` | recovery tokens, and who may fetch one |
+
+pub mod away;
+mod delivery;
+mod grants;
+mod identity;
+pub mod lead;
+mod list;
+mod listing;
+mod requests;
+mod rotation;
+mod statement;
+mod sync;
+mod trust;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fyrd_keys::{HostId, HostKey, KnownHosts};
+use tokio::sync::Notify;
+use tracing::info;
+use zeroize::Zeroizing;
+
+use crate::clock;
+use crate::driver::Handle;
+use crate::problem::Problem;
+use fyrd_core::serf::MemberStatus;
+pub use identity::Identity;
+use list::List;
+use listing::View;
+pub use listing::{KeyState, ListedHost, Listing};
+pub use requests::answer;
+use statement::{Claim, Statement};
+pub use trust::Exclusion;
+use trust::{Basis, Trust};
+
+/// The keys of hosts, as this agent knows them. It is shared by all tasks of an agent.
+#[derive(Debug)]
+pub struct Hosts {
+    name: String,
+    /// The cluster's label.
+    label: String,
+    /// The keyring file, beside which the other files are.
+    keyring: PathBuf,
+    driver: Handle,
+    own: Mutex<Arc<HostKey>>,
+    /// Held while the file is read and written.
+    file: tokio::sync::Mutex<()>,
+    state: Mutex<sync::State>,
+    /// Wakes the task that saves the file.
+    changed: Notify,
+}
+
+/// The status of each member.
+type Members = BTreeMap<Arc<str>, MemberStatus>;
+
+impl Hosts {
+    /// Reads the key pair of this host from the file beside the keyring, or makes it. If that fails, the log says why,
+    /// and this host takes no part.
+    pub fn open(keyring_file: Option<&Path>, node: Identity<'_>, driver: &Handle) -> Option<Arc<Hosts>> {
+        let Some(keyring) = keyring_file else {
+            info!(target: "agent", "{CANNOT_TAKE_PART}: it has no keyring_file");
+            return None;
+        };
+        let path = KnownHosts::path(keyring);
+        let list = List::load(&path).ok();
+        let own = identity::open(keyring, node, list.as_ref());
+        let own = own
+            .inspect_err(|error| info!(target: "agent", "{CANNOT_TAKE_PART}: {error}"))
+            .ok()?;
+        // The owner is on the disk before the key is used. If that fails, the first update tries again and logs the error.
+        if let Some(mut list) = list {
+            let before = list.owner.clone();
+            if identity::note_owner(&mut list, node.name, &own, &today()).is_ok() && list.owner != before {
+                let _ = list.save(&path);
+            }
+        }
+        Some(Arc::new(Hosts {
+            name: node.name.to_owned(),
+            label: node.label.to_owned(),
+            keyring: keyring.to_owned(),
+            driver: driver.clone(),
+            own: Mutex::new(Arc::new(own)),
+            file: Default::default(),
+            state: Mutex::default(),
+            changed: Notify::new(),
+        }))
+    }
+
+    /// The public key of this host.
+    pub fn own(&self) -> HostId {
+        self.key_pair().id()
+    }
+
+    /// The key pair of this host.
+    fn key_pair(&self) -> Arc<HostKey> {
+        Arc::clone(&lock(&self.own))
+    }
+
+    /// The cluster's label; empty if it has none.
+    fn label(&self) -> &str {
+        &self.label
+    }
+
+    /// The keyring, unless a key is held back: no token may have such a key.
+    async fn settled_ring(&self) -> Result<fyrd_keys::Keyring, Problem> {
+        let ring = self
+            .driver
+            .settled_ring()
+            .await
+            .map_err(|stopped| stopped.to_string())?;
+        ring.ok_or_else(|| "this agent is holding back a key: finish that rotation first".into())
+    }
+
+    /// The hosts that may get a sealed key if it is not known which host is stolen: their keys are their own, and rest on
+    /// no other host's confirmation.
+    pub async fn trusted(&self) -> Result<BTreeMap<String, HostId>, Problem> {
+        let (list, members) = self.read().await?;
+        let view = View::new(&list, &members, (&self.name, self.own()), Basis::FirstHand);
+        let names = list.first.iter().map(|(name, _)| name);
+        Ok(names
+            .filter_map(|name| Some((name.to_owned(), view.unshared(name)?)))
+            .collect())
+    }
+
+    /// The hosts that may get the key of a rotation with this exclusion.
+    pub async fn recipients(&self, exclusion: &Exclusion) -> Result<BTreeMap<String, HostId>, Problem> {
+        let (list, _) = self.read().await?;
+        let trust = Trust::of(&list, Basis::Excluding(exclusion));
+        if let Some(name) = trust.stolen.get(&self.own()) {
+            return Err(
+                format!("this host has the host key of {name}: run the rotation on another host").into(),
+            );
+        }
+        let admitted = list
+            .first
+            .iter()
+            .filter(|(name, host)| exclusion.admits(name, &host.day));
+        let keys = admitted.filter_map(|(name, _)| Some((name.to_owned(), trust.recipient(name)?)));
+        Ok(keys.collect())
+    }
+
+    /// Opens a message that the host `from` has sealed for this one.
+    ///
+    /// # Errors
+    /// If the key of that host is unknown or revoked. `Ok(None)` if the message is not from that host, or not for this one.
+    pub async fn open_from(
+        &self,
+        from: &str,
+        context: &[u8],
+        sealed: &[u8],
+    ) -> Result<Option<Zeroizing<Vec<u8>>>, Problem> {
+        let (list, _) = self.read().await?;
+        let (keys, own) = (Trust::of(&list, Basis::All).senders(from), self.key_pair());
+        match list.first.get(from) {
+            None => Err(format!("the host key of {from} is unknown to this agent").into()),
+            Some(_) if keys.is_empty() => {
+                Err(format!("the host key of {from} is revoked on this agent").into())
+            }
+            Some(_) => Ok(keys.iter().find_map(|key| own.open_sealed(key, context, sealed))),
+        }
+    }
+
+    /// All hosts that are alive or whose keys are known, as a rotation with this exclusion would see them.
+    pub async fn list(&self, exclusion: Option<&Exclusion>) -> Result<Listing, Problem> {
+        let (list, members) = self.read().await?;
+        Ok(self.listing(&list, &members, exclusion.map_or(Basis::All, Basis::Excluding)))
+    }
+
+    /// Trusts the key with this fingerprint, here and on all other hosts: confirms it if it is a host's new key, and undoes
+    /// its revocation.
+    pub async fn trust(&self, fingerprint: &str) -> Result<(), Problem> {
+        let (wanted, own) = (fingerprint.to_ascii_lowercase(), self.own());
+        self.change(|list, today| {
+            let trust = Trust::of(list, Basis::All);
+            let revoked = trust.revoked.iter().filter(|(key, _)| key.fingerprint() == wanted);
+            let revocations = revoked.flat_map(|(_, entries)| entries);
+            let mut claims: Vec<Claim> = revocations.map(|entry| Claim::Restore(entry.statement.id)).collect();
+            for (name, first) in list.first.iter().filter(|(name, _)| *name != self.name) {
+                let key = list.presented(name).filter(|key| key.fingerprint() == wanted);
+                let Some((key, current)) = key.zip(trust.key(name)) else { continue };
+                // Another host's confirmation is repeated, because the theft of that host would void it.
+                if key != current || trust.confirmation(name).is_some() {
+                    let replaces = if key == current { first.id } else { current };
+                    // The original of a clone would otherwise seem to renew its own key.
+                    let replaces = if replaces == own { key } else { replaces };
+                    let name = name.to_owned();
+                    claims.push(Claim::Confirm { name, key, replaces });
+                }
+            }
+            if claims.is_empty() {
+                return Err(format!(
+                    "no changed or revoked host key has the fingerprint '{fingerprint}': see 'fyrd keys hosts'"
+                )
+                .into());
+            }
+            for claim in claims {
+                list.add_own(Statement::new(claim)?, own, today);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Replaces this host's key pair. The old key confirms the new one to all other hosts.
+    pub async fn renew(&self) -> Result<(), Problem> {
+        // The renewal can only be recorded in a list that names the old key.
+        self.change(|_, _| Ok(())).await?;
+        {
+            let _file = self.file.lock().await;
+            let (old, keyring) = (self.key_pair(), self.keyring.clone());
+            let new = sync::blocking(move || old.renew(&keyring)).await?;
+            info!(target: "agent", "Renewed the host key: the new one is {}", new.id().fingerprint());
+            *lock(&self.own) = Arc::new(new);
+        }
+        self.change(|_, _| Ok(())).await
+    }
+
+    /// The statements that a rotation brings to all its recipients: it revokes the keys of the stolen hosts, and voids the
+    /// confirmations of all hosts that it leaves out.
+    pub async fn notes_for(&self, exclusion: &Exclusion) -> Result<Vec<String>, Problem> {
+        let (list, _) = self.read().await?;
+        let (trust, usual) = (
+            Trust::of(&list, Basis::Excluding(exclusion)),
+            Trust::of(&list, Basis::All),
+        );
+        // A thief can confirm any number of keys. Most of them fall with the key that has confirmed them.
+        let is_in_use = |(key, name): &(&HostId, &&str)| {
+            [trust.key(name), usual.key(name), list.presented(name)].contains(&Some(**key))
+        };
+        let revocations = trust
+            .stolen
+            .iter()
+            .filter(is_in_use)
+            .map(|(key, _)| Claim::Revoke(*key));
+        let void: BTreeSet<u64> = usual.rejected.iter().map(|entry| entry.statement.id).collect();
+        let rejected = trust
+            .rejected
+            .iter()
+            .filter(|entry| !trust.stolen.contains_key(&entry.by));
+        let rejected = rejected
+            .map(|entry| entry.statement.id)
+            .filter(|id| !void.contains(id));
+        let claims = revocations.chain(rejected.take(MAX_VOIDS).map(Claim::Void));
+        claims
+            .map(|claim| Ok(Statement::new(claim)?.to_string()))
+            .collect()
+    }
+
+    /// Stores a statement of a rotation's leader. The leader itself goes on to send it to hosts that are offline.
+    pub async fn store_note(&self, leader: &str, note: &str) -> Result<(), Problem> {
+        let statement = Statement::parse(note);
+        let Some(statement) =
+            statement.filter(|note| matches!(note.claim, Claim::Revoke(_) | Claim::Void(_)))
+        else {
+            return Ok(());
+        };
+        self.change(|list, today| {
+            if leader != self.name {
+                let by = list
+                    .presented(leader)
+                    .or(list.first.get(leader).map(|host| host.id));
+                let by = by.ok_or_else(|| format!("the host key of {leader} is unknown to this agent"))?;
+                delivery::store(list, leader, by, &statement, today);
+            } else if !list
+                .entries
+                .iter()
+                .any(|entry| entry.is_own() && entry.statement == statement)
+            {
+                list.add_own(statement, self.own(), today);
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+/// The most confirmations that one rotation voids. Each costs a message to every host.
+const MAX_VOIDS: usize = 64;
+
+const CANNOT_TAKE_PART: &str =
+    "This host has no host key, so a rotation that excludes a stolen host cannot reach it";
+
+/// The current day in UTC, such as `2026-03-01`.
+fn today() -> String {
+    let now = chrono::DateTime::from_timestamp_nanos(clock::to_unix(clock::now()).as_nanos() as i64);
+    now.date_naive().to_string()
+}
+
+fn unix_seconds() -> u64 {
+    clock::to_unix(clock::now()).as_nanos() / 1_000_000_000
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

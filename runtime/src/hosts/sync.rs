@@ -1,0 +1,360 @@
+//! Keeps the file `known-hosts` and the core's exchange of host keys in step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fyrd_keys::{Fingerprint, HostFileError, KnownHosts};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::list::{Answer, List};
+use super::listing::{Listing, View};
+use super::statement::Claim;
+use super::trust::{Basis, Trust};
+use super::{Hosts, Members, identity, lock, today, unix_seconds};
+use crate::clock;
+use crate::driver::{KeyNews, Node};
+use crate::problem::Problem;
+use fyrd_core::serf::host_keys::{Directory, Event, Input, Peer};
+use fyrd_core::serf::{Member, MemberEventKind, MemberStatus};
+
+/// The pause between two updates of the file, for each host in it: an update takes time in proportion.
+const PAUSE_PER_HOST: Duration = Duration::from_millis(5);
+const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// A new member that has not answered yet raises no alert for this time.
+const GRACE: Duration = Duration::from_secs(600);
+
+/// The time after which the file is read again without a reason, to notice edits, a new day, and a repaired disk.
+const REFRESH: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// The list after the last update.
+    list: Arc<List>,
+    /// What has happened since, and cannot be read from the node later.
+    unsaved: Observed,
+    /// What is wrong with the file.
+    troubles: Vec<String>,
+    problems: usize,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Observed {
+    left: Vec<Arc<str>>,
+    primaries: Vec<Fingerprint>,
+}
+
+impl Hosts {
+    /// Runs the exchange of host keys until the node ends.
+    pub async fn learn(self: Arc<Self>) {
+        let Ok(mut news) = self.driver.subscribe_key_news().await else {
+            return;
+        };
+        let listen = async {
+            while let Some(news) = news.recv().await {
+                if let Some(input) = self.react(news).await {
+                    // An error means that the node has ended, and so do the news.
+                    let _ = self.driver.tell_host_keys(input).await;
+                }
+            }
+        };
+        let save = async {
+            loop {
+                // The log has the error.
+                let _ = self.read().await;
+                let hosts = u32::try_from(self.cached().seen.len()).unwrap_or(u32::MAX);
+                sleep(
+                    PAUSE_PER_HOST
+                        .saturating_mul(hosts)
+                        .clamp(SHORTEST_PAUSE, LONGEST_PAUSE),
+                )
+                .await;
+                let _ = timeout(REFRESH, self.changed.notified()).await;
+            }
+        };
+        tokio::select! {
+            () = listen => {}
+            _ = save => {}
+        }
+    }
+
+    /// Call this for each event about members.
+    pub fn note_members(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
+        if kind == MemberEventKind::Leave {
+            let names = members.iter().map(|member| Arc::clone(&member.name));
+            lock(&self.state).unsaved.left.extend(names);
+        }
+        if kind != MemberEventKind::Update {
+            self.changed.notify_one();
+        }
+    }
+
+    /// The number of [problems](Listing::problems) at the last update, apart from new members that have not answered yet.
+    pub fn problems(&self) -> usize {
+        lock(&self.state).problems
+    }
+
+    async fn react(&self, news: KeyNews) -> Option<Input> {
+        match news {
+            KeyNews::Exchange(Event::Due {
+                name,
+                key,
+                delivered,
+                takes_statements,
+            }) => {
+                return self.deliver(name, key, delivered, takes_statements);
+            }
+            KeyNews::Exchange(Event::Message { from, body }) => return self.receive(from, &body).await,
+            KeyNews::Exchange(Event::TokenWanted { stream, name, ticket }) => {
+                let token = self.granted_token(&name, &ticket).await;
+                return Some(Input::Token { stream, token });
+            }
+            KeyNews::Exchange(Event::Token { token, replaces }) => self.use_fetched(&token, replaces).await,
+            KeyNews::Exchange(_) => {}
+            KeyNews::Primary(fingerprint) => lock(&self.state).unsaved.primaries.push(fingerprint),
+        }
+        self.changed.notify_one();
+        None
+    }
+
+    pub(super) fn cached(&self) -> Arc<List> {
+        Arc::clone(&lock(&self.state).list)
+    }
+
+    pub(super) fn listing(&self, list: &List, members: &Members, basis: Basis<'_>) -> Listing {
+        let mut listing = View::new(list, members, (&self.name, self.own()), basis).listing();
+        listing.problems.extend(lock(&self.state).troubles.clone());
+        listing
+    }
+
+    /// The current list. A full disk does not prevent this.
+    pub(super) async fn read(&self) -> Result<(Arc<List>, Members), Problem> {
+        let (list, members, _) = self.update(|_, _| Ok(())).await?;
+        Ok((list, members))
+    }
+
+    /// Changes the current list. Succeeds only if the change is on the disk.
+    pub(super) async fn change(
+        &self,
+        change: impl FnOnce(&mut List, &str) -> Result<(), Problem>,
+    ) -> Result<(), Problem> {
+        self.update(change).await?.2
+    }
+
+    /// Reads the file, adds what the node has learned, applies `change` and saves the list. Also returns the result of
+    /// saving.
+    async fn update(
+        &self,
+        change: impl FnOnce(&mut List, &str) -> Result<(), Problem>,
+    ) -> Result<(Arc<List>, Members, Result<(), Problem>), Problem> {
+        let _file = self.file.lock().await;
+        let (path, today) = (KnownHosts::path(&self.keyring), today());
+        let source = path.clone();
+        let stored = blocking(move || List::load(&source)).await;
+        let stored = stored.inspect_err(|error| self.note_troubles(vec![error.to_string()]))?;
+        let observed = lock(&self.state).unsaved.clone();
+        let (members, newcomers, learned) = self
+            .driver
+            .read(look)
+            .await
+            .map_err(|stopped| stopped.to_string())?;
+        let keys = self.driver.keys().await.map_err(|stopped| stopped.to_string())?;
+
+        let mut list = stored.clone();
+        identity::note_owner(&mut list, &self.name, &self.key_pair(), &today)?;
+        let changed = note_answers(&mut list, &learned, &today);
+        note_presence(&mut list, &members, &observed.left, &today);
+        for primary in observed
+            .primaries
+            .iter()
+            .chain(keys.as_ref().map(|keys| &keys.fingerprint))
+        {
+            list.note_primaries([primary.to_string().as_str()]);
+        }
+        let is_expired =
+            |claim: &Claim| matches!(claim, Claim::Grant(grant) if grant.until <= unix_seconds());
+        list.entries.retain(|entry| !is_expired(&entry.statement.claim));
+        let unchanged = list.clone();
+        change(&mut list, &today)?;
+
+        let mut saved = Ok(());
+        if list != stored {
+            let target = path.clone();
+            (list, saved) = match blocking(move || list.save(&target).map(|()| list)).await {
+                Ok(list) => (list, Ok(())),
+                Err(error) => (unchanged, Err(error)),
+            };
+        }
+        let invalid = list.invalid.iter().map(|(number, _)| {
+            format!(
+                "ignoring invalid line {number} of {}: correct or remove it",
+                path.display()
+            )
+        });
+        self.note_troubles(
+            saved
+                .as_ref()
+                .err()
+                .map(ToString::to_string)
+                .into_iter()
+                .chain(invalid)
+                .collect(),
+        );
+        if saved.is_ok() {
+            warn_of_changes(&list, &changed);
+            let unsaved = &mut lock(&self.state).unsaved;
+            unsaved.left.drain(..observed.left.len());
+            unsaved.primaries.drain(..observed.primaries.len());
+        }
+        let mut settled = members.clone();
+        settled.retain(|name, _| !newcomers.contains(name) || list.first.get(name).is_some());
+        let problems = self.listing(&list, &settled, Basis::All).problems.len();
+        let directory = self.directory(if saved.is_ok() { &list } else { &stored }, list.serial());
+        let list = Arc::new(list);
+        {
+            let mut state = lock(&self.state);
+            (state.list, state.problems) = (Arc::clone(&list), problems);
+        }
+        {
+            let ring = self.settled_ring().await;
+            let tickets = ring.map(|ring| super::grants::tickets(&list, ring.primary()));
+            // An error shows in the next call.
+            let _ = self
+                .driver
+                .tell_host_keys(Input::Tickets(tickets.unwrap_or_default()))
+                .await;
+        }
+        let told = self.driver.tell_host_keys(Input::Stored(directory)).await;
+        told.map_err(|stopped| stopped.to_string())?;
+        Ok((list, members, saved))
+    }
+
+    /// Logs each trouble once.
+    fn note_troubles(&self, troubles: Vec<String>) {
+        let mut state = lock(&self.state);
+        for trouble in troubles
+            .iter()
+            .filter(|trouble| !state.troubles.contains(trouble))
+            .take(10)
+        {
+            warn!(target: "agent", "The list of host keys needs attention: {trouble}");
+        }
+        state.problems = state.problems.max(troubles.len());
+        state.troubles = troubles;
+    }
+
+    /// The list as the core needs it. Hosts whose keys are in doubt are left out, so that the core asks them again.
+    fn directory(&self, list: &List, serial: u64) -> Directory {
+        let trust = Trust::of(list, Basis::All);
+        let names = list
+            .first
+            .iter()
+            .map(|(name, _)| name)
+            .chain(list.seen.keys().map(String::as_str));
+        let peers = names.filter_map(|name| {
+            let key = list.presented(name);
+            let delivered = list.seen.get(name).map_or(0, |seen| seen.delivered);
+            (key.is_none() || key == trust.key(name)).then(|| (name.into(), Peer::new(key, delivered)))
+        });
+        Directory::new(self.own(), serial, Arc::new(peers.collect()))
+    }
+}
+
+/// Runs work on files in a thread of its own.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, HostFileError> + Send + 'static,
+) -> Result<T, Problem> {
+    let result = tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(result.map_err(|error| error.to_string())?)
+}
+
+/// The members, those of them that have joined recently, and what the exchange has learned.
+fn look(node: &Node) -> (Members, BTreeSet<Arc<str>>, BTreeMap<Arc<str>, Peer>) {
+    let members = node.members().into_iter();
+    let members: Members = members
+        .map(|member| (Arc::clone(&member.name), member.status))
+        .collect();
+    let now = clock::now();
+    let is_new = |name: &&Arc<str>| node.since(name).is_some_and(|since| now.since(since) < GRACE);
+    let newcomers = members.keys().filter(is_new).cloned().collect();
+    let learned = node.host_keys().map(|exchange| exchange.unsaved().clone());
+    (members, newcomers, learned.unwrap_or_default())
+}
+
+/// Adds the answers of hosts. Returns the hosts that have answered with another key than before.
+fn note_answers<'n>(list: &mut List, learned: &'n BTreeMap<Arc<str>, Peer>, today: &str) -> Vec<&'n str> {
+    let mut changed = Vec::new();
+    for (name, peer) in learned {
+        if !KnownHosts::can_list(name) || list.is_mistyped(name) {
+            continue;
+        }
+        match (peer.key, list.first.get(name)) {
+            (Some(key), None) => drop(list.first.insert(name, key, today)),
+            (Some(key), Some(_)) if list.presented(name) != Some(key) => changed.push(&**name),
+            _ => {}
+        }
+        let first = list.first.get(name).map(|host| host.id);
+        let seen = list.seen.entry(name.to_string()).or_default();
+        seen.answer = match peer.key {
+            None => Answer::NoKey,
+            Some(key) if Some(key) == first => Answer::First,
+            Some(key) => Answer::Other(key),
+        };
+        seen.delivered = peer.delivered;
+        if seen.day.is_empty() {
+            today.clone_into(&mut seen.day);
+        }
+    }
+    changed
+}
+
+/// Notes which hosts are alive, and which have left.
+fn note_presence(list: &mut List, members: &Members, left: &[Arc<str>], today: &str) {
+    let left = left.iter().map(|name| (name, &MemberStatus::Left));
+    for (name, status) in left.chain(members) {
+        if list.first.get(name).is_none() {
+            continue;
+        }
+        let seen = list.seen.entry(name.to_string()).or_default();
+        if *status == MemberStatus::Alive || seen.day.is_empty() {
+            today.clone_into(&mut seen.day);
+        }
+        match status {
+            MemberStatus::Alive => seen.has_left = false,
+            MemberStatus::Left => seen.has_left = true,
+            _ => {}
+        }
+    }
+    // After a restart the member list fills slowly, so a member without a key is kept until the day is over.
+    for (name, seen) in list
+        .seen
+        .iter_mut()
+        .filter(|(_, seen)| seen.answer == Answer::NoKey)
+    {
+        if members.get(name.as_str()) == Some(&MemberStatus::Alive) {
+            today.clone_into(&mut seen.day);
+        }
+    }
+    let first = &list.first;
+    list.seen
+        .retain(|name, seen| first.get(name).is_some() || seen.day == today);
+}
+
+fn warn_of_changes(list: &List, changed: &[&str]) {
+    let trust = Trust::of(list, Basis::All);
+    for name in changed {
+        if let Some(key) = list.presented(name).filter(|key| trust.key(name) != Some(*key)) {
+            warn!(
+                target: "agent",
+                "The host key of {name} has changed. If the host was reinstalled, run this on one host: fyrd keys \
+                 trust {}",
+                key.fingerprint()
+            );
+        }
+    }
+}

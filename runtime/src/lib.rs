@@ -1,0 +1,18 @@
+//! Runs a Fyrd node on tokio: its sockets, clock, snapshot and host keys.
+//!
+//! The `fyrd` library and the agent share this crate. It has no stable API: programs use `fyrd`.
+
+pub mod address;
+pub mod build;
+pub mod clock;
+pub mod driver;
+pub mod go;
+pub mod hosts;
+#[cfg(test)]
+mod logged;
+pub mod members;
+pub mod pace;
+pub mod problem;
+pub mod queue;
+pub mod seeds;
+pub mod snapshot;

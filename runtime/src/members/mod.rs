@@ -1,0 +1,100 @@
+//! Facts that follow from the members' tags: which members are ready for work, which member owns a job, and
+//! at which port a member serves.
+
+pub mod owner;
+pub mod probe_timing;
+pub mod reach;
+pub mod ready;
+pub mod report;
+pub mod reserved;
+pub mod sites;
+pub mod tag_port;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use fyrd_core::node::Node;
+use fyrd_core::serf::{Member, RawAddr, tags};
+
+/// The members under the addresses at which programs on this host reach them. `nearby` has the addresses for hosts near
+/// a member, where this host has got an answer.
+///
+/// Other guests of a gateway are left out: their address is that of the gateway, where only agents reach them. The host
+/// `me` itself stays.
+pub fn reached(
+    members: Vec<Arc<Member>>,
+    nearby: &BTreeMap<Arc<str>, SocketAddr>,
+    me: &str,
+) -> Vec<Arc<Member>> {
+    let reached = |member: Arc<Member>| match nearby.get(&member.name) {
+        Some(at) => Some(Arc::new(Member {
+            addr: RawAddr::from(at.ip()),
+            port: at.port(),
+            ..(*member).clone()
+        })),
+        None => Some(member).filter(|member| *member.name == *me || !member.tags.contains_key(tags::GUEST)),
+    };
+    members.into_iter().filter_map(reached).collect()
+}
+
+/// The failed members that the node counts but does not list.
+pub fn inherited(node: &Node) -> Vec<Arc<Member>> {
+    let failures = node.inherited_failures().into_iter();
+    failures.map(|(member, _)| member).collect()
+}
+
+/// The members that a quorum counts, sorted by name.
+pub fn counted(node: &Node) -> Vec<Arc<Member>> {
+    let mut members = node.members();
+    members.extend(inherited(node));
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    members
+}
+
+#[cfg(test)]
+mod tests {
+    use fyrd_core::serf::MemberStatus;
+
+    use super::*;
+
+    #[test]
+    fn each_member_has_the_address_that_this_host_can_use() {
+        let member = |name: &str, tag: Option<&str>| {
+            Arc::new(Member {
+                name: name.into(),
+                addr: RawAddr::V4([192, 0, 2, 1]),
+                port: 7946,
+                tags: tag
+                    .map(|tag| (tag.to_owned(), "x".to_owned()))
+                    .into_iter()
+                    .collect(),
+                status: MemberStatus::Alive,
+                protocol: [1, 5, 2],
+                delegate: [2, 5, 5],
+            })
+        };
+        let members = vec![
+            member("far", Some(tags::INSIDE)),
+            member("near", Some(tags::INSIDE)),
+            member("guest", Some(tags::GUEST)),
+            member("my-neighbour", Some(tags::GUEST)),
+            member("me", Some(tags::GUEST)),
+        ];
+        let at = |host| (Arc::from(host), SocketAddr::from(([10, 0, 0, 5], 7947)));
+        let nearby = BTreeMap::from([at("near"), at("my-neighbour"), at("unknown")]);
+        let reached = reached(members, &nearby, "me");
+        let seen = reached
+            .iter()
+            .map(|member| format!("{} {}", member.name, member.addr.socket(member.port)));
+        assert_eq!(
+            seen.collect::<Vec<_>>(),
+            [
+                "far 192.0.2.1:7946",
+                "near 10.0.0.5:7947",
+                "my-neighbour 10.0.0.5:7947",
+                "me 192.0.2.1:7946"
+            ]
+        );
+    }
+}

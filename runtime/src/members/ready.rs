@@ -1,0 +1,235 @@
+//! Decides from the members' tags which members are ready for work.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use super::reach::UNREACHABLE;
+use fyrd_core::node::Obstacle;
+use fyrd_core::serf::{Member, MemberStatus, Refusal, Stats, Tags};
+
+/// The tag that lists the failing checks of a host. Only the host's own agent writes it.
+pub const UNREADY: &str = "unready";
+
+/// The tag with the operator's reason for taking a host out of service ([`is_drained`]). `fyrd drain` writes it.
+pub const DRAIN: &str = "drain";
+
+/// The reason for a drain if the operator gives none.
+pub const MAINTENANCE: &str = "maintenance";
+
+/// Values of the tag [`DRAIN`] that do not drain a host, because users already have tags such as `drain=no`.
+const NO_REASONS: [&str; 4] = ["", "no", "false", "0"];
+
+/// A reason why this host should get no work.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// All members refuse this host. The text contains the name of one of these members.
+    Refused(Refusal),
+    /// No member reaches this host. The text may contain an address of this host.
+    Unreachable(Obstacle),
+    /// Another reason. The text contains no names.
+    Other(&'static str),
+}
+
+impl Reason {
+    /// The text of the reason for a client. It only contains names of members if `may_read` is true.
+    pub fn text(&self, may_read: bool) -> String {
+        match self {
+            Reason::Refused(_) if !may_read => "another member refuses this agent".to_owned(),
+            Reason::Unreachable(obstacle) if !may_read => format!("{UNREACHABLE}: {}", obstacle.text()),
+            reason => reason.to_string(),
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Reason::Refused(refusal) => refusal.fmt(f),
+            Reason::Unreachable(obstacle) => write!(f, "{UNREACHABLE}: {obstacle}"),
+            Reason::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+/// Tells whether the agent has found a first member. Until then, its member list is not reliable.
+#[derive(Debug)]
+pub struct Search {
+    /// True if there are members to join, from the settings or the last run.
+    seeks: bool,
+    /// True once another member has answered.
+    met: AtomicBool,
+}
+
+impl Search {
+    /// Begins the search. `seeks` is true if there are members to join.
+    pub fn new(seeks: bool) -> Search {
+        Search {
+            seeks,
+            met: AtomicBool::new(false),
+        }
+    }
+
+    /// True if there are members to join and none of them has answered yet.
+    pub fn is_open(&self, stats: &Stats) -> bool {
+        // Gossip can name some members before a member has sent its whole list. Members that had failed or left in the
+        // last run are listed from the start, and do not count.
+        if stats.has_merged && stats.members.saturating_sub(stats.failed + stats.left) > 1 {
+            self.met.store(true, Relaxed);
+        }
+        self.seeks && !self.met.load(Relaxed)
+    }
+}
+
+/// True if a member is alive, passes its checks and is not drained.
+pub fn is_ready(member: &Member) -> bool {
+    member.status == MemberStatus::Alive && is_fit(&member.tags)
+}
+
+/// True if the tags of a member have neither a failing check nor a drain.
+pub fn is_fit(tags: &Tags) -> bool {
+    !tags.contains_key(UNREADY) && !is_drained(tags)
+}
+
+/// True if these tags take their host out of service.
+pub fn is_drained(tags: &Tags) -> bool {
+    tags.get(DRAIN).is_some_and(|reason| drains(reason))
+}
+
+/// The value of the tag [`DRAIN`] that takes a host out of service for this reason.
+pub fn drain_for(reason: &str) -> String {
+    match reason.trim() {
+        "" => MAINTENANCE.to_owned(),
+        _ if drains(reason) => reason.to_owned(),
+        no => format!("{MAINTENANCE}: {no}"),
+    }
+}
+
+fn drains(reason: &str) -> bool {
+    let reason = reason.trim();
+    !NO_REASONS.iter().any(|no| reason.eq_ignore_ascii_case(no))
+}
+
+/// Keeps only the members that are fit for work, with two exceptions. If no member is fit, or a smaller share
+/// than `share` of the members that are not drained, then the members probably fail for the same cause, such
+/// as a database. In this case, all members that are not drained stay. If all members are drained, all of
+/// them stay.
+///
+/// So a failing check can neither take a whole service down nor send all work to the last hosts.
+pub fn keep_fittest<T>(members: &mut Vec<T>, share: f64, tags: impl Fn(&T) -> &Tags) {
+    let count = |belongs: fn(&Tags) -> bool| members.iter().filter(|member| belongs(tags(member))).count();
+    let (fit, in_service) = (count(is_fit), count(|tags| !is_drained(tags)));
+    // The comparison is exact. Both the quotient and a share that is written as a fraction are the
+    // floating-point numbers nearest to the fraction.
+    if fit > 0 && fit as f64 / in_service as f64 >= share {
+        members.retain(|member| is_fit(tags(member)));
+    } else if in_service > 0 {
+        members.retain(|member| !is_drained(tags(member)));
+    }
+}
+
+/// Parses a share for [`keep_fittest`], a number from 0 to 1.
+pub fn parse_share(text: &str) -> Option<f64> {
+    text.parse().ok().filter(|share| (0.0..=1.0).contains(share))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_ends_when_a_living_member_has_answered() {
+        let search = Search::new(true);
+        for (has_merged, members, failed, is_open) in [
+            (false, 1, 0, true),
+            (false, 3, 0, true),
+            (true, 3, 2, true),
+            (true, 3, 1, false),
+            (true, 3, 2, false),
+        ] {
+            let stats = Stats {
+                has_merged,
+                members,
+                failed,
+                ..Stats::default()
+            };
+            assert_eq!(search.is_open(&stats), is_open, "{stats:?}");
+        }
+    }
+
+    fn tags(pairs: &[(&str, &str)]) -> Tags {
+        let pair = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
+        pairs.iter().map(pair).collect()
+    }
+
+    #[test]
+    fn a_drain_needs_a_reason() {
+        for (reason, drains, written) in [
+            ("disk", true, "disk"),
+            ("none", true, "none"),
+            ("", false, "maintenance"),
+            ("no", false, "maintenance: no"),
+            (" False ", false, "maintenance: False"),
+            ("0", false, "maintenance: 0"),
+        ] {
+            assert_eq!(is_drained(&tags(&[(DRAIN, reason)])), drains, "{reason:?}");
+            assert_eq!(drain_for(reason), written);
+            assert!(is_drained(&tags(&[(DRAIN, written)])));
+        }
+        assert!(!is_drained(&tags(&[("dc", "x")])));
+    }
+
+    #[test]
+    fn a_failure_of_most_members_is_shared_and_takes_none_out() {
+        // The members that are fit, those that fail, and the drained ones; the share; the number that stays.
+        for (counts, share, kept) in [
+            ([1, 1, 0], 0.5, 1),
+            ([0, 2, 0], 0.5, 2),
+            ([1, 2, 0], 0.5, 3),
+            ([4, 4, 0], 0.5, 4),
+            ([3, 5, 0], 0.5, 8),
+            ([3, 5, 0], 0.0, 3),
+            ([0, 1, 1], 0.5, 1),
+            ([1, 0, 7], 0.5, 1),
+            ([0, 0, 2], 0.5, 2),
+            ([7, 93, 0], 0.07, 7),
+            ([7, 1, 0], 1.0, 8),
+            ([8, 0, 1], 1.0, 8),
+            ([0, 0, 0], 0.5, 0),
+        ] {
+            let kinds = [tags(&[]), tags(&[(UNREADY, "db")]), tags(&[(DRAIN, "disk")])];
+            let members = kinds.iter().zip(counts);
+            let mut members: Vec<&Tags> = members.flat_map(|(tags, count)| vec![tags; count]).collect();
+            keep_fittest(&mut members, share, |tags| tags);
+            assert_eq!(members.len(), kept, "{counts:?}, {share}");
+        }
+    }
+
+    #[test]
+    fn a_share_is_a_number_from_0_to_1() {
+        for (text, share) in [("0", Some(0.0)), ("0.5", Some(0.5)), ("1", Some(1.0))] {
+            assert_eq!(parse_share(text), share);
+        }
+        for text in ["", "50%", "1.01", "-0.1", "NaN", "inf", "half"] {
+            assert_eq!(parse_share(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn fit_members_are_preferred_then_undrained_ones_then_all() {
+        let (fit, unready, drained) = (&[][..], &[UNREADY][..], &[DRAIN][..]);
+        let both = &[UNREADY, DRAIN][..];
+        for (members, kept) in [
+            (vec![fit, unready, drained, fit], vec![fit, fit]),
+            (vec![unready, drained, both], vec![unready]),
+            (vec![drained, both], vec![drained, both]),
+            (vec![], vec![]),
+        ] {
+            let with = |keys: &&[&str]| -> Tags {
+                keys.iter().map(|key| (key.to_string(), "x".to_owned())).collect()
+            };
+            let mut members: Vec<Tags> = members.iter().map(with).collect();
+            keep_fittest(&mut members, 0.0, |tags| tags);
+            assert_eq!(members, kept.iter().map(with).collect::<Vec<_>>());
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! A member's report about itself, for `fyrd members -long`.
+//!
+//! An agent asks for the report by a ping with a payload. Serf's agents treat the message as a plain ping.
+//! They acknowledge it without running handlers or logging it.
+
+use std::fmt;
+use std::time::Duration;
+
+use fyrd_core::node::Node;
+use fyrd_core::wire::WireCoordinate;
+use fyrd_keys::HostId;
+
+use crate::build::COMMIT;
+
+/// The report of a member. It is sent as words of the form `KEY=VALUE`. Later versions may add words.
+#[derive(Clone, Copy, Debug)]
+pub struct Report {
+    /// The commit from which the member's binary was built, if that is known.
+    pub commit: Option<&'static str>,
+    /// The fingerprint of the member's configuration, if there is one.
+    pub config: Option<u32>,
+    /// The local health score; 0 is healthy.
+    pub health: u32,
+    /// The time since the member's start.
+    pub uptime: Duration,
+    /// The member's network coordinate; `None` if there is none. Some members need it, because they cannot
+    /// measure the round trip to this member.
+    pub coordinate: Option<WireCoordinate>,
+    /// Whether the member keeps its keys over a restart.
+    pub keys: KeysAtRestart,
+    /// The public key of the member's host, if it has one.
+    pub host: Option<HostId>,
+}
+
+impl Report {
+    /// The report of this node.
+    pub fn of(
+        node: &Node,
+        config: Option<u32>,
+        uptime: Duration,
+        keys: KeysAtRestart,
+        host: Option<HostId>,
+    ) -> Report {
+        Report {
+            commit: COMMIT,
+            config,
+            health: node.stats().health_score,
+            uptime,
+            coordinate: node.coordinate(node.local_name()),
+            keys,
+            host,
+        }
+    }
+}
+
+/// Whether a member's next start has the keys that it uses now, or why not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeysAtRestart {
+    /// It has them.
+    Kept,
+    /// The member has neither a snapshot nor a keyring file.
+    NoStorage,
+    /// The member has not been able to store its keyring yet.
+    Unsaved,
+    /// Its configuration has another key than at its start.
+    Reconfigured,
+    /// Its keyring file was changed or removed.
+    FileChanged,
+}
+
+impl KeysAtRestart {
+    /// The value in reports and in RPC.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            KeysAtRestart::Kept => "kept",
+            KeysAtRestart::NoStorage => "no-storage",
+            KeysAtRestart::Unsaved => "unsaved",
+            KeysAtRestart::Reconfigured => "reconfigured",
+            KeysAtRestart::FileChanged => "file-changed",
+        }
+    }
+
+    /// Parses a value of [`KeysAtRestart::as_str`].
+    pub fn parse(text: &str) -> Option<KeysAtRestart> {
+        use KeysAtRestart::*;
+        let all = [Kept, NoStorage, Unsaved, Reconfigured, FileChanged];
+        all.into_iter().find(|value| value.as_str() == text)
+    }
+}
+
+/// The public key of the host in a report.
+pub fn host_of(report: &[u8]) -> Option<HostId> {
+    let words = report.split(|byte| *byte == b' ');
+    let mut keys = words.filter_map(|word| word.strip_prefix(b"host="));
+    std::str::from_utf8(keys.next()?).ok()?.parse().ok()
+}
+
+/// Formats a coordinate in microseconds: height, adjustment, and the Euclidean part.
+fn microseconds(coordinate: &WireCoordinate) -> String {
+    let parts = [coordinate.height, coordinate.adjustment]
+        .into_iter()
+        .chain(coordinate.vec);
+    let parts: Vec<String> = parts.map(|seconds| format!("{:.0}", seconds * 1e6)).collect();
+    parts.join(",")
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let version = env!("CARGO_PKG_VERSION");
+        let (health, uptime) = (self.health, self.uptime.as_secs());
+        write!(f, "version={version} health={health} uptime={uptime}")?;
+        if let Some(config) = self.config {
+            write!(f, " config={config:08x}")?;
+        }
+        write!(f, " keys={}", self.keys.as_str())?;
+        if let Some(coordinate) = &self.coordinate {
+            write!(f, " coordinate={}", microseconds(coordinate))?;
+        }
+        if let Some(commit) = self.commit {
+            write!(f, " commit={commit:.12}")?;
+        }
+        // The last word, because older agents read only the first 256 bytes.
+        match &self.host {
+            Some(host) => write!(f, " host={host}"),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! Finds members by the names that users give, and joins the cluster through them (docs/protocol.md#a14-joining).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fyrd_core::node::Input;
+use fyrd_core::serf::dial::{join_errors, list_errors};
+use fyrd_core::serf::{Answer, Command, JoinTarget, LookedUp};
+use tokio::net::lookup_host;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::{info, warn};
+
+use crate::address;
+use crate::driver::{Handle, HomeLink, Stopped};
+use crate::go;
+use crate::problem::{Advice, Problem};
+
+/// The time limit for looking up a name. The system's resolver asks its second server after 5 s and its third after 10
+/// s. For a short name, it asks all of them again with each search domain.
+const LOOK_UP_PATIENCE: Duration = Duration::from_secs(30);
+
+/// After the first name is found, the time to wait for further names, so that all are joined together.
+const TOGETHER: Duration = Duration::from_millis(200);
+
+/// The result of a join.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Joined {
+    /// The number of addresses that answered.
+    pub contacted: usize,
+    /// The errors of the addresses that did not answer.
+    pub failed: Vec<String>,
+}
+
+/// The reason why no member was joined.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinError {
+    /// The agent has ended, or is about to end.
+    #[error("Serf can't Join after Leave or Shutdown")]
+    Stopped,
+    /// The node has refused the join.
+    #[error("{0}")]
+    Refused(String),
+    /// No address answered. The list has an error for each address.
+    #[error("{}", list_errors(.0))]
+    Unreachable(Vec<String>),
+}
+
+impl Advice for JoinError {}
+
+/// Finds members by their names, and joins the cluster through them. Names are looked up at the same time, so that a
+/// slow lookup does not delay the other ones.
+#[derive(Clone, Debug)]
+pub struct Seeker {
+    /// The node that joins.
+    pub driver: Handle,
+    /// The port for seeds that name none.
+    pub port: u16,
+    /// The network link to which link-local addresses of members belong.
+    pub home: HomeLink,
+    /// Finds the addresses of a configured seed. Such a seed may also name a program that prints addresses.
+    pub resolve_seed: Resolve,
+}
+
+/// A function that finds all addresses of a seed. The number is the port for addresses that name none.
+pub type Resolve = fn(Arc<str>, u16) -> Targets;
+
+/// A future that returns the addresses of a seed.
+pub type Targets = Pin<Box<dyn Future<Output = Result<Vec<JoinTarget>, Problem>> + Send>>;
+
+impl Seeker {
+    /// Joins the cluster through members of the form `[NAME/]HOST[:PORT]`. If a host has several addresses, all are
+    /// contacted. With `replay`, the node also gets events from before the join.
+    ///
+    /// # Errors
+    /// If no address answers. The error has a text for each address.
+    pub async fn join(&self, names: &[String], replay: bool) -> Result<Joined, JoinError> {
+        self.join_by(names, replay, resolve_name).await
+    }
+
+    /// Like [`Seeker::join`], but for seeds from the configuration.
+    ///
+    /// # Errors
+    /// Like [`Seeker::join`].
+    pub async fn join_seeds(&self, names: &[String], replay: bool) -> Result<Joined, JoinError> {
+        self.join_by(names, replay, self.resolve_seed).await
+    }
+
+    async fn join_by(&self, names: &[String], replay: bool, resolve: Resolve) -> Result<Joined, JoinError> {
+        info!(target: "agent", "joining: [{}] replay: {replay}", names.join(" "));
+        let result = self.join_found(names, replay, resolve).await;
+        match &result {
+            Ok(Joined { contacted: 0, .. }) => {}
+            Ok(Joined { contacted, failed }) => {
+                info!(target: "agent", "joined: {contacted} nodes");
+                if !failed.is_empty() {
+                    warn!(target: "agent", "error joining others: {}", list_errors(failed));
+                }
+            }
+            Err(reason) => warn!(target: "agent", "error joining: {reason}"),
+        }
+        result
+    }
+
+    async fn join_found(
+        &self,
+        names: &[String],
+        replay: bool,
+        resolve: Resolve,
+    ) -> Result<Joined, JoinError> {
+        let mut look_ups = JoinSet::new();
+        for (place, name) in names.iter().enumerate() {
+            let look_up = self.clone().look_up(name.as_str().into(), resolve);
+            look_ups.spawn(async move { (place, look_up.await) });
+        }
+        let mut found = Vec::new();
+        let _ = timeout(TOGETHER, async {
+            while let Some(next) = look_ups.join_next().await {
+                found.extend(next);
+            }
+        })
+        .await;
+        let mut joins = JoinSet::new();
+        joins.spawn(contact(self.driver.clone(), targets(&found), replay));
+        let (mut contacted, mut failures, mut refusal) = (0, Vec::new(), None);
+        loop {
+            tokio::select! {
+                Some(next) = look_ups.join_next() => {
+                    let next = Vec::from_iter(next);
+                    joins.spawn(contact(self.driver.clone(), targets(&next), replay));
+                    found.extend(next);
+                }
+                Some(joined) = joins.join_next() => match joined {
+                    Ok(Ok((number, errors))) => {
+                        contacted += number;
+                        failures.extend(errors);
+                    }
+                    Ok(Err(error)) => refusal = Some(error),
+                    Err(_) => {}
+                },
+                else => break,
+            }
+        }
+        found.sort_unstable_by_key(|(place, _)| *place);
+        let looked_up: Vec<LookedUp> = found.into_iter().map(|(_, found)| found).collect();
+        let failed = join_errors(&looked_up, &failures);
+        match refusal {
+            _ if contacted > 0 => Ok(Joined { contacted, failed }),
+            Some(refusal) => Err(refusal),
+            None if failed.is_empty() => Ok(Joined::default()),
+            None => Err(JoinError::Unreachable(failed)),
+        }
+    }
+
+    /// Looks up the names of seeds whenever the node asks for them. Once some names are found, the node does not wait
+    /// for the remaining ones. It gets these when it asks again.
+    pub async fn look_up_for_node(self, mut asked: mpsc::Receiver<Vec<Arc<str>>>) {
+        let mut look_ups = JoinSet::new();
+        let mut open = BTreeSet::new();
+        let mut known = BTreeMap::new();
+        while let Some(names) = asked.recv().await {
+            for name in &names {
+                if !known.contains_key(name) && open.insert(Arc::clone(name)) {
+                    look_ups.spawn(self.clone().look_up(Arc::clone(name), self.resolve_seed));
+                }
+            }
+            let mut until = None;
+            while names.iter().any(|name| open.contains(name)) {
+                let next = match until {
+                    Some(until) => timeout_at(until, look_ups.join_next()).await,
+                    None => Ok(look_ups.join_next().await),
+                };
+                let Ok(Some(next)) = next else { break };
+                if let Ok(LookedUp { name, found }) = next {
+                    if found.is_ok() {
+                        until.get_or_insert_with(|| Instant::now() + TOGETHER);
+                    }
+                    open.remove(&name);
+                    known.insert(name, found);
+                }
+            }
+            let late = |name: &str| Err(format!("lookup {name}: still in progress"));
+            let looked_up = names.into_iter().map(|name| LookedUp {
+                found: known.get(&name).cloned().unwrap_or_else(|| late(&name)),
+                name,
+            });
+            let looked_up = looked_up.collect();
+            known.clear();
+            if self.driver.tell(Input::LookedUp(looked_up)).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn look_up(self, name: Arc<str>, resolve: Resolve) -> LookedUp {
+        let mut found = resolve(Arc::clone(&name), self.port).await;
+        for target in found.iter_mut().flatten() {
+            target.addr = self.home.enter(target.addr);
+        }
+        // The core needs only the text, for its own answers.
+        let found = found.map_err(|problem| problem.to_string());
+        LookedUp { name, found }
+    }
+}
+
+/// Finds the addresses of a seed that is a host name or an address, and not a program.
+pub fn resolve_name(name: Arc<str>, port: u16) -> Targets {
+    Box::pin(async move { resolve(&name, port).await })
+}
+
+fn targets(found: &[(usize, LookedUp)]) -> Vec<JoinTarget> {
+    let found = found.iter().filter_map(|(_, seed)| seed.found.as_ref().ok());
+    found.flatten().cloned().collect()
+}
+
+/// Joins the cluster through these addresses. Returns the number of addresses that answered, and the errors of the
+/// remaining ones.
+async fn contact(
+    driver: Handle,
+    targets: Vec<JoinTarget>,
+    replay: bool,
+) -> Result<(usize, Vec<(SocketAddr, String)>), JoinError> {
+    if targets.is_empty() {
+        return Ok((0, Vec::new()));
+    }
+    let command = Command::Join {
+        targets,
+        ignore_old: !replay,
+    };
+    match driver.command(command).await {
+        Err(Stopped) => Err(JoinError::Stopped),
+        Ok(Answer::Joined { contacted, errors }) => Ok((contacted, errors)),
+        Ok(Answer::Failed(reason)) => Err(JoinError::Refused(reason)),
+        Ok(Answer::Done | Answer::Keys(_) | Answer::QueryStarted { .. }) => Ok((0, Vec::new())),
+    }
+}
+
+/// Splits a text `[NAME/]HOST[:PORT]` into its parts.
+pub fn split(text: &str, default_port: u16) -> Result<(Option<String>, String, u16), Problem> {
+    let (name, host) = match text.split_once('/') {
+        Some(("", _)) => return Err("empty node name provided".into()),
+        Some((name, host)) => (Some(name.to_string()), host),
+        None => (None, text),
+    };
+    let (host, port) = address::split(host, Some(default_port))?;
+    if host.is_empty() {
+        return Err("missing host, as in 10.1.2.3:7946".into());
+    }
+    Ok((name, host, port))
+}
+
+/// Finds all addresses for a text of the form `[NAME/]HOST[:PORT]`.
+pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, Problem> {
+    let (name, host, port) = split(text, default_port)?;
+    let targets = |addrs: &mut dyn Iterator<Item = SocketAddr>| -> Vec<JoinTarget> {
+        addrs
+            .map(|addr| JoinTarget {
+                name: name.clone(),
+                addr,
+            })
+            .collect()
+    };
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(targets(&mut std::iter::once(SocketAddr::new(ip, port))));
+    }
+    if host.contains('%') {
+        // Addresses with a zone need no lookup.
+        return Ok(targets(&mut std::iter::once(address::parse(
+            &format!("[{host}]:{port}"),
+            None,
+        )?)));
+    }
+    let found = timeout(LOOK_UP_PATIENCE, lookup_host((host.as_str(), port)))
+        .await
+        .map_err(|_| format!("lookup {host}: timed out after {LOOK_UP_PATIENCE:?}"))?
+        .map_err(|e| go::lookup_error(&host, &e))?;
+    let mut addrs: Vec<SocketAddr> = Vec::new();
+    for addr in found {
+        if !addrs.contains(&addr) {
+            addrs.push(addr);
+        }
+    }
+    match addrs.is_empty() {
+        true => Err(format!("lookup {host}: no such host").into()),
+        false => Ok(targets(&mut addrs.into_iter())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The addresses that a look-up finds, as text.
+    fn found(
+        look_up: impl Future<Output = Result<Vec<JoinTarget>, Problem>>,
+    ) -> Result<Vec<String>, Problem> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let show = |t: &JoinTarget| {
+            let name = t.name.as_deref().map_or(String::new(), |name| format!("{name}/"));
+            format!("{name}{}", t.addr)
+        };
+        Ok(runtime.block_on(look_up)?.iter().map(show).collect())
+    }
+
+    #[test]
+    fn seeds_parse_in_every_form() {
+        #[rustfmt::skip]
+        let table = [
+            ("127.0.0.1", Ok("127.0.0.1:7000")), ("127.0.0.1:5", Ok("127.0.0.1:5")), ("::1", Ok("[::1]:7000")),
+            ("[::1]", Ok("[::1]:7000")), ("[::1]:5", Ok("[::1]:5")), ("n1/127.0.0.1:5", Ok("n1/127.0.0.1:5")),
+            ("n1/::1", Ok("n1/[::1]:7000")), ("fe80::1%3", Ok("[fe80::1%3]:7000")),
+            ("/127.0.0.1", Err("empty node name provided")),
+            ("n1/", Err("missing host, as in 10.1.2.3:7946")),
+            ("", Err("missing host, as in 10.1.2.3:7946")),
+            ("127.0.0.1:x", Err("address tcp/x: unknown port")),
+            ("a:b:c", Err("address a:b:c: too many colons in address")),
+        ];
+        for (text, expected) in table {
+            let expected = expected.map(|one| vec![one.to_string()]).map_err(Problem::from);
+            assert_eq!(found(resolve(text, 7000)), expected, "{text}");
+        }
+    }
+}
