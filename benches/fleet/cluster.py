@@ -1,4 +1,7 @@
 """Clusters of real agents, and what can be read about a process from outside."""
+import base64
+import json
+import os
 import signal
 import subprocess
 import tempfile
@@ -9,6 +12,9 @@ from .network import Network
 from .rpc import COLLECTOR, Caller, Listener, packed
 
 RPC_PORT = 10_000
+KEY = base64.b64encode(bytes(range(32))).decode()
+# In production each host has its own disk. On one shared disk, the agents' syncs would wait for each other.
+STATE = "/dev/shm"
 # Events are read once no data has arrived for this time.
 QUIET_S = 0.15
 STREAM = {"Type": "member-failed,member-leave,user"}
@@ -39,8 +45,9 @@ def wait_until(done: Callable[[], bool], timeout: float, interval: float = 0.05)
 
 
 class Agent:
-    """A running agent. Its output goes to a file. If the agent fails, the end of the file is shown. `gate` is the
-    reading end of a pipe: the agent starts when the other end is closed."""
+    """A running agent, set up as in the packages: with a keyring file and a snapshot. Its output goes to a file. If
+    the agent fails, the end of the file is shown. `gate` is the reading end of a pipe: the agent starts when the other
+    end is closed."""
 
     def __init__(
         self, binary: str, name: str, network: Network, place: int, options: Iterable[str], gate: int | None = None
@@ -48,20 +55,41 @@ class Agent:
         self.name, self.network = name, network
         self.bind = f"{network.address(place)}:7946"
         self.rpc = (network.rpc_address, RPC_PORT + place)
-        # The folder has the log and the snapshot.
-        self.folder = tempfile.TemporaryDirectory()
+        self.folder = tempfile.TemporaryDirectory(dir=STATE)
+        keyring = f"{self.folder.name}/keyring"
+        with open(os.open(keyring, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
+            json.dump([KEY], file)
         self.log = open(f"{self.folder.name}/log", "w+b")  # noqa: SIM115 - end() closes it
         self.listener: Listener | None = None
         # The times when each event came to the listener. More than one time means a doubled delivery.
         self.seen: dict[Key, list[float]] = {}
         rpc = f"{self.rpc[0]}:{self.rpc[1]}"
         words = [binary, "agent", f"-node={name}", f"-bind={self.bind}", f"-rpc-addr={rpc}", "-log-level=err"]
-        words += [f"-snapshot={self.folder.name}/snapshot", *options]
-        if gate is not None:
-            words = ["sh", "-c", 'read _; exec "$@"', "sh", *words]
+        self.words = [*words, f"-keyring-file={keyring}", f"-snapshot={self.folder.name}/snapshot", "-rejoin", *options]
+        self.launch(gate)
+
+    def launch(self, gate: int | None = None) -> None:
+        words = self.words if gate is None else ["sh", "-c", 'read _; exec "$@"', "sh", *self.words]
         stdin = subprocess.DEVNULL if gate is None else gate
-        with network.entered():
+        with self.network.entered():
             self.process = subprocess.Popen(words, stdin=stdin, stdout=self.log, stderr=self.log)
+
+    def restart(self) -> None:
+        """Kills the agent, and starts it again from its snapshot."""
+        self.process.kill()
+        self.process.wait()
+        self.launch()
+
+    def host_keys(self) -> int | None:
+        """The number of host keys that the agent has stored; `None` for Serf, which has no host keys."""
+        if not os.path.exists(f"{self.folder.name}/keyring.host-key"):
+            return None
+        try:
+            with open(f"{self.folder.name}/keyring.known-hosts", encoding="utf-8") as lines:
+                # The line of a host begins with a date, other records with a keyword.
+                return sum(line[0].isdigit() for line in lines)
+        except FileNotFoundError:
+            return 0
 
     @property
     def pid(self) -> int:
@@ -131,7 +159,7 @@ class Cluster:
         index = len(self.agents)
         network = network or self.networks[index % len(self.networks)]
         binary = self.binaries[index % len(self.binaries)]
-        self.agents.append(Agent(binary, f"n{index}", network, index, [*self.options, *extra], gate))
+        self.agents.append(Agent(binary, f"host-{index:05}", network, index, [*self.options, *extra], gate))
         return self.agents[-1]
 
     def form(self, timeout: float = 300.0) -> float:
@@ -157,6 +185,16 @@ class Cluster:
                     time.sleep(0.02)
             finally:
                 caller.close()
+
+    def wait_for_host_keys(self) -> None:
+        """Waits until each Fyrd agent has stored the host keys of all others. Until then, the cluster is not at rest."""
+        peers = [agent for agent in self.agents if agent.host_keys() is not None]
+        end = time.perf_counter() + 60 + len(peers)
+        for agent in peers:
+            while (agent.host_keys() or 0) < len(peers) - 1:
+                if time.perf_counter() > end:
+                    raise RuntimeError(f"{agent.name} has {agent.host_keys()} host keys after {60 + len(peers)} s")
+                time.sleep(0.5)
 
     def listen(self) -> None:
         for agent in self.agents:

@@ -112,6 +112,8 @@ def end(cluster: Cluster) -> None:
 
 
 def rest(contenders: Contenders, plan: Plan) -> None:
+    for contender in contenders:
+        contender.cluster.wait_for_host_keys()
     time.sleep(plan.settle)
     before = [(c.cluster.cpu_s(), [network.traffic() for network in c.cluster.networks]) for c in contenders]
     time.sleep(plan.rest)

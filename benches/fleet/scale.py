@@ -120,6 +120,7 @@ def measure(cluster: Cluster, network: Network, count: int, group: int, minutes:
     out: dict[str, float] = {"nodes": count, "group": group, "form_s": start(cluster, count, group)}
     print(f"formed {count} after {out['form_s']:.1f} s", flush=True)
     cluster.listen()
+    cluster.wait_for_host_keys()
     # By then, the news of the start has spread, and the first push/pulls are over.
     time.sleep(min(60, 10 + count / 20))
     out.update(hold(cluster, network, minutes))
@@ -129,10 +130,10 @@ def measure(cluster: Cluster, network: Network, count: int, group: int, minutes:
     return out
 
 
-def run(binary: str, count: int, group: int, minutes: float, key: str, results: Path) -> None:
+def run(binary: str, count: int, group: int, minutes: float, results: Path) -> None:
     about = figures.machine({figures.OURS: binary})
     network = Network(1)
-    cluster = Cluster([network], [binary] * count, [f"-encrypt={key}"])
+    cluster = Cluster([network], [binary] * count, [])
     try:
         out = measure(cluster, network, count, group, minutes)
     finally:

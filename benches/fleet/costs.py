@@ -1,0 +1,106 @@
+"""Measures what each phase in the life of a cluster costs one agent: forming, the exchange of host keys, idling, and
+restarts. The programs take turns, because a large cluster needs the whole machine."""
+import contextlib
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from . import figures
+from .cluster import Cluster, cpu_s
+from .network import Network
+from .scale import private_mb
+
+SEEDS = 10
+OPTIONS = ["-tag=role=web", "-tag=dc=east", "-retry-interval=2s"]
+# Gossip about the last phase has ended after this time.
+SETTLE_S = 10.0
+REST_S = 30.0
+# The restart phase includes this time after the last member is back.
+AFTER_RESTART_S = 5.0
+NUMBERS = iter(range(1, 250))
+
+PHASES = {
+    "form": "form the cluster",
+    "keys": "finish the exchange of host keys",
+    "rest": f"idle for {REST_S:g} s",
+    "restart": "a tenth is killed and restarted",
+}
+UNITS = {"s": "duration, s", "cpu": "CPU time, ms", "sent": "sent, kB", "memory": "private memory, MB"}
+
+
+@contextlib.contextmanager
+def phase(name: str, cluster: Cluster, found: dict[str, float]) -> Iterator[None]:
+    """Adds the costs of a phase per agent, unless it fails."""
+    before = {agent.pid: cpu_s(agent.pid) for agent in cluster.agents}
+    begin = cluster.networks[0].traffic()
+    yield
+    end, count = cluster.networks[0].traffic(), len(cluster.agents)
+    used = sum(cpu_s(agent.pid) - before.get(agent.pid, 0.0) for agent in cluster.agents)
+    costs = {"s": end.at - begin.at, "cpu": 1000 * used / count, "sent": (end.bytes - begin.bytes) / 1000 / count}
+    found.update({f"{name}_{unit}": value for unit, value in costs.items()})
+    print(f"  {name}:", ", ".join(f"{unit} {figures.number(value)}" for unit, value in costs.items()), flush=True)
+
+
+def wait_for_all_alive(cluster: Cluster, limit: float, begin: float) -> None:
+    for agent in cluster.agents:
+        while agent.alive() < len(cluster.agents):
+            if time.perf_counter() - begin > limit:
+                raise RuntimeError(f"{agent.name} does not list all members as alive after {limit:g} s")
+            time.sleep(0.2)
+
+
+def measure(cluster: Cluster, count: int, limit: float, found: dict[str, float]) -> None:
+    with phase("form", cluster, found):
+        begin = time.perf_counter()
+        cluster.start()
+        for index in range(1, count):
+            cluster.start(None, f"-retry-join={cluster.agents[index % min(index, SEEDS)].bind}")
+        wait_for_all_alive(cluster, limit, begin)
+    if cluster.agents[0].host_keys() is not None:
+        with phase("keys", cluster, found):
+            cluster.wait_for_host_keys()
+    time.sleep(SETTLE_S)
+    with phase("rest", cluster, found):
+        time.sleep(REST_S)
+    found["rest_memory"] = private_mb(cluster.agents)
+    with phase("restart", cluster, found):
+        begin = time.perf_counter()
+        for agent in cluster.agents[count - max(1, count // 10) :]:
+            agent.restart()
+        wait_for_all_alive(cluster, limit, begin)
+        time.sleep(AFTER_RESTART_S)
+
+
+def table(results: dict[str, dict[str, float]]) -> str:
+    lines = ["| per agent | " + " | ".join(results) + " |", "|---|" + "---:|" * len(results)]
+    for name, title in PHASES.items():
+        for unit, text in UNITS.items():
+            cells = [found.get(f"{name}_{unit}") for found in results.values()]
+            if any(cell is not None for cell in cells):
+                lines.append(f"| {title}: {text} | " + " | ".join(figures.number(cell) for cell in cells) + " |")
+    return "\n".join(lines)
+
+
+def run(binaries: dict[str, str], count: int, limit: float, directory: Path) -> None:
+    about = figures.machine(binaries)
+    samples = figures.Samples()
+    results: dict[str, dict[str, float]] = {name: {} for name in binaries}
+    for name, binary in binaries.items():
+        print(f"{count} agents of {name}", flush=True)
+        # A namespace disappears some time after its last use, so each cluster needs a new number.
+        network = Network(next(NUMBERS))
+        cluster = Cluster([network], [binary], OPTIONS)
+        try:
+            measure(cluster, count, limit, results[name])
+        except (OSError, RuntimeError) as error:
+            samples.note(f"{name}: {error}")
+        finally:
+            cluster.stop()
+            network.close()
+        for key, value in results[name].items():
+            samples.add(name, key, value)
+    about["load at the end"] = round(os.getloadavg()[0], 2)
+    text = table(results)
+    print(text, flush=True)
+    figures.write(directory, f"costs-{count}", about, samples, text)
