@@ -1,9 +1,13 @@
 //! Clusters whose nodes know each other from the start. Simulated clusters can be too large to form by
 //! joining.
 
+use std::sync::Arc;
+
 use crate::node::Node;
 use crate::serf;
+use crate::serf::memory::MemberRecord;
 use crate::swim::members::Members;
+use crate::time::Time;
 
 /// The lists of members of a cluster in which all nodes know each other. Nodes that are
 /// [acquainted](crate::node::Node::acquaint) with it share its memory, except for later changes.
@@ -17,15 +21,33 @@ impl Company {
     /// Makes the lists of members for a cluster of these nodes.
     pub fn of<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Company {
         let (mut swim, mut serf) = (Members::new(0), serf::Members::new(0));
-        for record in nodes.into_iter().filter_map(|node| node.swim.own_record()) {
-            if swim.find(&record.facts.name).is_none() {
+        let mut site_tag = None;
+        for node in nodes {
+            site_tag = site_tag.or(node.swim.sites().tag());
+            if let Some(record) = node.swim.own_record()
+                && swim.find(&record.facts.name).is_none()
+            {
                 serf.insert(serf::MemberEntry::met(&record.facts));
                 swim.insert(record.clone(), usize::MAX);
             }
         }
+        if let Some(tag) = site_tag {
+            swim.update_sites(tag);
+        }
         swim.share();
         serf.share();
         Company { swim, serf }
+    }
+
+    /// The members as the store of each node would have them, if the cluster had formed by joining.
+    pub fn records(&self) -> impl Iterator<Item = MemberRecord> {
+        self.swim.iter().map(|record| MemberRecord {
+            facts: Arc::clone(&record.facts),
+            incarnation: record.incarnation,
+            status: serf::MemberStatus::Alive,
+            status_ltime: 0,
+            since: Time::ZERO,
+        })
     }
 }
 
@@ -35,7 +57,6 @@ mod tests {
     use crate::node::{CommandId, Input, NodeConfig};
     use crate::serf::{Command, Tags};
     use crate::swim::profile::Profile;
-    use crate::time::Time;
 
     #[test]
     fn all_know_all_without_a_word_and_each_changes_its_own_view_alone() {

@@ -226,10 +226,11 @@ impl MemberList {
         alive.any(|entry| !cx.is_me(&entry.facts.name))
     }
 
-    /// The number of members that have this status. A member that is back but not announced also counts with
-    /// its old status, which listeners know.
-    pub fn count(&self, status: MemberStatus) -> usize {
-        let entries = self.iter().chain(self.unannounced.values());
+    /// The number of members that have failed, or of those that have left. A member that is back but not announced
+    /// also counts with its old status, which listeners know.
+    pub fn count_gone(&self, status: MemberStatus) -> usize {
+        let gone = self.gone_since.keys().filter_map(|&id| self.table.get(id));
+        let entries = gone.chain(self.unannounced.values());
         entries.filter(|entry| entry.status == status).count()
     }
 

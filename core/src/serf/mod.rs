@@ -535,8 +535,8 @@ impl Serf {
         let broadcasts = &self.cx.broadcasts;
         Stats {
             members: self.members.len(),
-            failed: self.members.count(MemberStatus::Failed),
-            left: self.members.count(MemberStatus::Left),
+            failed: self.members.count_gone(MemberStatus::Failed),
+            left: self.members.count_gone(MemberStatus::Left),
             has_merged: self.members.has_merged(),
             member_time: self.intents.clock.time(),
             event_time: self.events.clock.time(),

@@ -286,7 +286,9 @@ impl Swim {
     /// Replaces the list of members by that of a cluster that formed without messages. All broadcasts count
     /// as sent. Returns false, and changes nothing, if this node is not in the list.
     pub fn acquaint(&mut self, cx: &mut Context<'_>, members: &Members) -> bool {
-        self.detector.acquaint(cx, members)
+        let is_listed = self.detector.acquaint(cx, members);
+        self.path.note_own_tags(cx, &mut self.detector);
+        is_listed
     }
 
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.

@@ -57,7 +57,7 @@ fn crossing(world: &mut World, hosts: &[HostId]) -> usize {
 /// The bytes that cross in a second at rest, and for an event of 100 bytes.
 fn traffic(has_setting: bool) -> (usize, usize) {
     let (mut rest, mut with_event) = (0, 0);
-    const SEEDS: usize = 10;
+    const SEEDS: usize = 40;
     for seed in 1..=SEEDS as u64 {
         let (mut world, hosts) = three_sites(seed, 18, 0.0, has_setting);
         rest += crossing(&mut world, &hosts);

@@ -164,7 +164,7 @@ impl CutOff {
         }
         let others = members.iter().filter(|member| !member.state.is_gone());
         // If only one other member is left, its silence says nothing about this node.
-        let enough = MEMBERS.min(others.count().saturating_sub(1)).max(2);
+        let enough = others.skip(1).take(MEMBERS).count().max(2);
         let since = self.isolation.cut_off_since(enough);
         if let Some(since) = since {
             self.isolation.begin(since);

@@ -8,9 +8,10 @@
 //! All members know the same list, so they agree on the ring without a message. Hosts without a site count as one more
 //! site. Updates about members go everywhere at random, because failure detection depends on them.
 
+mod keepers;
 mod link;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ use super::relays::Relays;
 use crate::hash::stable_hash;
 use crate::names::IdSet;
 use crate::swim::Context;
+use crate::swim::members::census::Hosts;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::wire::Relay;
 use link::RingLinks;
@@ -50,15 +52,14 @@ const NEW: Pace = Pace {
 pub struct Crossing {
     /// The live hosts of each other site, from the next site on the ring to the previous one. Empty if broadcasts go
     /// everywhere at random.
-    sites: Vec<Vec<NodeId>>,
+    sites: Vec<Arc<Hosts>>,
     links: RingLinks,
-    /// The other live hosts of this node's site.
-    home: Vec<NodeId>,
-    home_addrs: BTreeSet<SocketAddr>,
+    /// The live hosts of this node's site.
+    home: Arc<Hosts>,
     /// The live hosts of all other sites.
     elsewhere: IdSet<Record>,
-    /// Those of them whose own site is large enough to watch them, if this node's site is, too.
-    abroad: IdSet<Record>,
+    /// The other sites whose hosts do not watch each other. `None` if this site is such a site, or if there is no ring.
+    unwatched: Option<Vec<Arc<Hosts>>>,
     /// The hashes of the messages that have arrived since the last send. Any other new message begins here.
     heard: BTreeSet<u64>,
     /// True while the network separates this node from some members. Broadcasts then also go everywhere at random.
@@ -66,32 +67,31 @@ pub struct Crossing {
 }
 
 impl Crossing {
-    /// Finds the ring and the links of this node. `sites` has the live members of each site by its name, and those
-    /// without a site under the empty name.
-    pub fn update(&mut self, members: &Members, own: &str, sites: &BTreeMap<String, Vec<NodeId>>) {
-        self.sites.clear();
-        self.links.clear();
-        (self.elsewhere, self.abroad) = Default::default();
-        let Some(home) = sites.get(own).filter(|_| (2..=SITES_MAX).contains(&sites.len())) else {
-            return;
-        };
-        self.home = home.iter().copied().filter(|&id| id != members.me()).collect();
-        self.home_addrs = addresses(members, &self.home);
-        let is_large = |name: &str, hosts: &[NodeId]| !name.is_empty() && hosts.len() >= HOSTS;
-        let after = sites.iter().filter(|(name, _)| name.as_str() > own);
-        let ring = after.chain(sites.iter().filter(|(name, _)| name.as_str() < own));
-        for (place, (name, hosts)) in ring.enumerate() {
-            for &id in hosts {
+    /// Finds the ring and the links of this node, whose site is `own`. `changed` has the members whose place in
+    /// [`Members::sites`] may differ from that at the last call, in ascending order; all members if `own` is new.
+    pub(crate) fn update(&mut self, members: &Members, own: &Arc<str>, changed: &[NodeId]) {
+        let sites = members.sites();
+        self.home = sites.get(own).cloned().unwrap_or_default();
+        for &id in changed {
+            let is_live = members.get(id).is_some_and(|record| !record.state.is_gone());
+            if is_live && !self.home.ids.contains(&id) {
                 self.elsewhere.insert(id);
-                if is_large(own, home) && is_large(name, hosts) {
-                    self.abroad.insert(id);
-                }
+            } else {
+                self.elsewhere.remove(id);
             }
-            if place == 0 || place == sites.len() - 2 {
-                self.links.add(members, (own, home), (name, hosts));
-            }
-            self.sites.push(hosts.clone());
         }
+        let has_ring = sites.contains_key(own) && (2..=SITES_MAX).contains(&sites.len());
+        let after = sites.iter().filter(|(name, _)| *name > own);
+        let ring = after.chain(sites.iter().filter(|(name, _)| *name < own));
+        let ring: Vec<_> = if has_ring { ring.collect() } else { Vec::new() };
+        self.sites = ring.iter().map(|(_, hosts)| Arc::clone(hosts)).collect();
+        let is_large = |name: &str, hosts: &Hosts| !name.is_empty() && hosts.ids.len() >= HOSTS;
+        let small = ring.iter().filter(|(name, hosts)| !is_large(name, hosts));
+        self.unwatched = (has_ring && is_large(own, &self.home))
+            .then(|| small.map(|(_, hosts)| Arc::clone(hosts)).collect());
+        let ends = ring.first().into_iter().chain(ring.iter().skip(1).next_back());
+        self.links
+            .update(members, (own, &self.home), ends.copied(), changed);
     }
 
     /// Returns true if broadcasts stay inside the site after their first send.
@@ -101,13 +101,14 @@ impl Crossing {
 
     /// Returns true if this member is at another site whose hosts watch each other, as those of this site do.
     pub fn is_abroad(&self, id: NodeId) -> bool {
-        self.abroad.contains(id)
+        let is_watched = |small: &Vec<Arc<Hosts>>| !small.iter().any(|hosts| hosts.ids.contains(&id));
+        self.elsewhere.contains(id) && self.unwatched.as_ref().is_some_and(is_watched)
     }
 
     /// Returns true if a packet to this address may carry broadcasts of the layer above. New messages have to cross
     /// before they go into other packets, because only their first send crosses.
     pub fn may_tell(&self, cx: &Context<'_>, to: SocketAddr) -> bool {
-        self.sites.is_empty() || (self.is_split || self.home_addrs.contains(&to)) && !cx.above.has_due(NEW)
+        self.sites.is_empty() || (self.is_split || self.home.has_address(to)) && !cx.above.has_due(NEW)
     }
 
     /// Notes a message of the layer above that has arrived from this address.
@@ -141,13 +142,25 @@ impl Crossing {
         relays: &Relays,
         count: usize,
     ) -> Vec<Arc<Facts>> {
-        let near: Vec<NodeId> = self
-            .home
-            .iter()
-            .copied()
-            .filter(|&id| !relays.is_far(id))
-            .collect();
-        let records = near.sample(cx.rng, count).filter_map(|&id| members.get(id));
+        let hosts = &self.home.ids;
+        let fits = |id: &NodeId| *id != members.me() && !relays.is_far(*id);
+        // Most hosts usually fit, so a few draws are enough, and the whole site is seldom searched.
+        let mut picked = Vec::with_capacity(count);
+        for _ in 0..4 * count {
+            if picked.len() == count || hosts.len() <= 4 * count {
+                break;
+            }
+            let drawn = hosts.get(cx.rng.random_range(0..hosts.len()));
+            picked.extend(drawn.filter(|id| fits(id) && !picked.contains(id)));
+        }
+        if picked.len() < count {
+            let rest: Vec<NodeId> = hosts
+                .iter()
+                .filter(|id| fits(id) && !picked.contains(id))
+                .collect();
+            picked.extend(rest.sample(cx.rng, count - picked.len()));
+        }
+        let records = picked.into_iter().filter_map(|id| members.get(id));
         let live = records.filter(|record| !record.state.is_gone());
         live.map(|record| Arc::clone(&record.facts)).collect()
     }
@@ -187,7 +200,7 @@ impl Crossing {
         let is_own = |message: &&[u8]| !self.heard.contains(&stable_hash([&message[1..]]));
         let own: Vec<&[u8]> = packet.messages().filter(is_own).collect();
         for (place, hosts) in self.sites.iter().enumerate().filter(|_| !own.is_empty()) {
-            let Some((id, to)) = pick(cx, members, hosts) else {
+            let Some((id, to)) = pick(cx, members, hosts, None) else {
                 continue;
             };
             if place != 0 && place != self.sites.len() - 1 {
@@ -202,23 +215,21 @@ impl Crossing {
     }
 }
 
-/// A random one of these hosts. Suspects come last.
-fn pick<'a>(cx: &mut Context<'_>, members: &'a Members, hosts: &[NodeId]) -> Option<(NodeId, &'a Facts)> {
-    let (before, behind) = hosts.split_at(cx.rng.random_range(0..hosts.len().max(1)));
+/// A random one of these hosts other than `except`. Suspects come last.
+fn pick<'a>(
+    cx: &mut Context<'_>,
+    members: &'a Members,
+    hosts: &Hosts,
+    except: Option<NodeId>,
+) -> Option<(NodeId, &'a Facts)> {
+    let first = cx.rng.random_range(0..hosts.ids.len().max(1));
     let with = |state| {
-        let mut records = behind
-            .iter()
-            .chain(before)
-            .filter_map(|&id| Some((id, members.get(id)?)));
+        let ids = hosts.ids.iter_from(first).filter(|&id| Some(id) != except);
+        let mut records = ids.filter_map(|id| Some((id, members.get(id)?)));
         records.find(|(_, record)| record.state == state)
     };
     let (id, record) = with(State::Alive).or_else(|| with(State::Suspect))?;
     Some((id, &record.facts))
-}
-
-fn addresses(members: &Members, hosts: &[NodeId]) -> BTreeSet<SocketAddr> {
-    let records = hosts.iter().filter_map(|&id| members.get(id));
-    records.map(|record| record.facts.socket()).collect()
 }
 
 /// A user message in the form in which another member passes it on to `to`.

@@ -114,18 +114,18 @@ impl Relays {
     }
 
     /// Call this when all of these hosts are behind a link that is down. `relay` has reached one of them.
-    pub fn note_dead_link(&mut self, hosts: &[NodeId], relay: NodeId) {
-        for &host in hosts.iter().filter(|&&host| host != relay) {
+    pub fn note_dead_link(&mut self, hosts: impl Iterator<Item = NodeId>, relay: NodeId) {
+        for host in hosts.filter(|&host| host != relay) {
             self.reached_by.insert(host, relay);
             self.near.remove(host);
         }
     }
 
     /// Call this when the link to these hosts works again.
-    pub fn note_restored_link(&mut self, hosts: &[NodeId]) {
+    pub fn note_restored_link(&mut self, hosts: impl Iterator<Item = NodeId>) {
         for host in hosts {
-            self.reached_by.remove(host);
-            self.silent.remove(*host);
+            self.reached_by.remove(&host);
+            self.silent.remove(host);
         }
         self.is_split &= !self.reached_by.is_empty();
     }

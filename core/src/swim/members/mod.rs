@@ -1,9 +1,11 @@
 //! The list of members: what each has announced, and its state.
 
+pub(crate) mod census;
 pub(crate) mod claim;
 mod forgotten;
 pub(super) mod near;
 pub mod pool;
+pub(crate) mod sorted;
 pub mod version;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,6 +21,7 @@ use crate::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP, MAX_MEMBERS};
 use crate::hash::stable_hash;
 use crate::names::{Id, IdSet, NameTable, Named};
 use crate::slots::grow_slowly;
+use crate::swim::members::census::{Census, HostsBySite};
 use crate::swim::members::forgotten::Forgotten;
 use crate::time::Time;
 use crate::wire::message::{Alive, Ping};
@@ -177,6 +180,8 @@ pub struct Members {
     /// Members that may have changed since `sum` and `ring` were updated. While a cluster of a thousand
     /// forms, updating both after each change would take a fifth and an eighth of the processor time.
     changed: IdSet<Record>,
+    /// `None` until [`Members::update_sites`] is called.
+    census: Option<Census>,
     /// True while no member reaches this node. It then probes, accuses and refutes nothing.
     pub(crate) is_withdrawn: bool,
 }
@@ -197,6 +202,12 @@ fn place(name: &str) -> Place {
     (stable_hash([name.as_bytes()]) >> 32) as Place
 }
 
+/// The facts of a member that is alive or suspect.
+fn live_facts(table: &NameTable<Record>, id: NodeId) -> Option<&Arc<Facts>> {
+    let record = table.get(id).filter(|record| !record.state.is_gone());
+    record.map(|record| &record.facts)
+}
+
 impl Members {
     /// Makes an empty list. The caller must insert the record of this node first.
     pub fn new(seed: u64) -> Self {
@@ -208,6 +219,7 @@ impl Members {
             sum: 0,
             ring: Arc::default(),
             changed: IdSet::default(),
+            census: None,
             is_withdrawn: false,
         }
     }
@@ -306,9 +318,30 @@ impl Members {
 
     /// Notes that the record of this member is about to change.
     fn touch(&mut self, id: NodeId) {
+        if let Some(census) = &mut self.census {
+            census.touch(id, live_facts(&self.table, id));
+        }
         if self.changed.insert(id) {
             self.sum = self.sum.wrapping_sub(self.summand(id));
         }
+    }
+
+    /// Brings [`Members::sites`] up to date. `tag` names the site of a member. Returns the members that have come, gone
+    /// or announced other facts since the last call, in ascending order.
+    pub(crate) fn update_sites(&mut self, tag: &str) -> Vec<NodeId> {
+        self.census.take_if(|census| *census.tag != *tag);
+        let census = self.census.get_or_insert_with(|| {
+            let mut census = Census::new(tag);
+            self.order.iter().for_each(|&id| census.touch(id, None));
+            census
+        });
+        census.update(|id| live_facts(&self.table, id))
+    }
+
+    /// The live members of each site at the last call of [`Members::update_sites`].
+    pub(crate) fn sites(&self) -> &HostsBySite {
+        static NONE: HostsBySite = HostsBySite::new();
+        self.census.as_ref().map_or(&NONE, |census| &census.sites)
     }
 
     /// Applies the noted changes to the digest and the ring.
@@ -431,6 +464,9 @@ impl Members {
     pub fn insert(&mut self, record: Record, place: usize) -> NodeId {
         let id = self.table.insert(record);
         self.changed.insert(id);
+        if let Some(census) = &mut self.census {
+            census.touch(id, None);
+        }
         let last = self.order.len();
         let order = Arc::make_mut(&mut self.order);
         grow_slowly(order);

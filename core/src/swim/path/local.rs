@@ -10,7 +10,8 @@
 
 mod route;
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -34,13 +35,16 @@ const SELDOM: f64 = 20.0;
 /// Answers the question at which address programs on this host, and this node, reach a member.
 #[derive(Debug, Default)]
 pub struct Nearby {
-    /// The digest of the member list from which `routes` was made.
+    /// The digest of the member list against which `routes` was last checked.
     digest: Option<u32>,
     /// The routes by the address that their member announces. This node has a route to itself, because programs
     /// on this host may not reach its announced address either.
     routes: BTreeMap<SocketAddr, Route>,
     /// The announced address for each address inside the site.
     announced: BTreeMap<SocketAddr, SocketAddr>,
+    /// The live members that have taken the address of a member with a route. If such a member goes, the other
+    /// one may need its route again.
+    successors: BTreeMap<SocketAddr, Arc<str>>,
     /// Pings that must go to exactly these addresses.
     pings: Outbox<(SocketAddr, Vec<u8>)>,
     /// True if messages that wait for a route may have one.
@@ -53,8 +57,9 @@ pub struct Nearby {
 impl Nearby {
     /// Pings some of the members that have such an address. Call this once in each probe interval.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &mut Members) {
-        if self.digest != Some(members.digest()) {
-            self.find(cx, members);
+        let digest = Some(members.digest());
+        if std::mem::replace(&mut self.digest, digest) != digest {
+            self.review(cx, members);
         }
         let living = self.routes.iter().filter(|(_, route)| route.is_living());
         let living: Vec<SocketAddr> = living.map(|(&announced, _)| announced).collect();
@@ -77,17 +82,53 @@ impl Nearby {
     /// join count, too.
     pub fn find(&mut self, cx: &mut Context<'_>, members: &mut Members) {
         self.digest = Some(members.digest());
+        self.find_at(cx, members, |_| true);
+    }
+
+    /// Corrects the routes whose members have gone or moved. [`Nearby::note`] has handled all other changes, so a node
+    /// without routes has nothing to do.
+    fn review(&mut self, cx: &mut Context<'_>, members: &Members) {
+        let lives_at = |name: &str, at: SocketAddr| {
+            let record = members.by_name(name);
+            record.is_some_and(|record| !record.state.is_gone() && record.facts.socket() == at)
+        };
+        let sought =
+            LazyCell::new(|| BTreeSet::from_iter(cx.above.sought().iter().map(|facts| facts.socket())));
+        let routes = self.routes.iter().filter(|(at, route)| match route.is_living() {
+            true => !lives_at(&route.name, **at),
+            false => !sought.contains(at),
+        });
+        let vacated = self.successors.iter().filter(|(at, name)| !lives_at(name, **at));
+        let stale: BTreeSet<SocketAddr> = routes
+            .map(|(at, _)| *at)
+            .chain(vacated.map(|(at, _)| *at))
+            .collect();
+        if !stale.is_empty() {
+            self.find_at(cx, members, |at| stale.contains(at));
+        }
+    }
+
+    /// Like [`Nearby::find`], for the announced addresses for which `counts` returns true.
+    fn find_at(&mut self, cx: &mut Context<'_>, members: &Members, counts: impl Fn(&SocketAddr) -> bool) {
+        self.successors.retain(|at, _| !counts(at));
         let mut known = BTreeMap::new();
         let sought = cx.above.sought();
         let living = members.iter().filter(|record| !record.state.is_gone());
         // A living member comes last, because it may have the address of a failed one.
         let all = sought.iter().map(|facts| (facts, false));
         for (facts, is_living) in all.chain(living.map(|record| (&record.facts, true))) {
-            if has_own_tag(&facts.meta) || known.contains_key(&facts.socket()) {
-                known.insert(facts.socket(), (facts, is_living));
+            let at = facts.socket();
+            if counts(&at) && (has_own_tag(&facts.meta) || known.contains_key(&at)) {
+                let earlier = known.insert(at, (facts, is_living));
+                if is_living && earlier.is_some() {
+                    self.successors.insert(at, Arc::clone(&facts.name));
+                }
             }
         }
-        let outdated = self.routes.keys().filter(|at| !known.contains_key(at));
+        let outdated = self
+            .routes
+            .keys()
+            .filter(|at| counts(at) && !known.contains_key(at));
         for announced in outdated.copied().collect::<Vec<_>>() {
             self.remove(cx, announced);
         }
@@ -100,6 +141,10 @@ impl Nearby {
 
     /// Call this when a live member has announced these facts.
     pub fn note(&mut self, cx: &mut Context<'_>, members: &Members, facts: &Facts) {
+        let at = facts.socket();
+        if self.routes.get(&at).is_some_and(|route| route.name != facts.name) {
+            self.successors.insert(at, Arc::clone(&facts.name));
+        }
         self.list(cx, members, facts, true);
     }
 
@@ -281,6 +326,7 @@ mod tests {
     fn working(swim: &mut Swim, lab: &mut Lab, now: &mut Time, answers: bool) -> (usize, bool) {
         let inside = "10.1.0.5:7946".parse().expect("an address");
         let announced = "10.0.0.2:7946".parse().expect("an address");
+        swim.path.follow(&mut lab.at(*now), &mut swim.detector);
         swim.path
             .nearby
             .tick(&mut lab.at(*now), &mut swim.detector.membership.roster.members);

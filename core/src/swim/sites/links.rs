@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::seq::IndexedRandom;
+use rand::RngExt;
 use tracing::{info, warn};
 
 use crate::swim::Context;
 use crate::swim::gossip::relays::{Path, Relays};
+use crate::swim::members::census::{Hosts, HostsBySite};
 use crate::swim::members::{Members, NodeId};
 use crate::time::Time;
 
@@ -41,8 +42,10 @@ pub struct DeadLink {
 
 #[derive(Debug, Default)]
 struct Link {
-    /// The live hosts of the site without this node, sorted.
-    hosts: Vec<NodeId>,
+    /// The live hosts of the site.
+    hosts: Arc<Hosts>,
+    /// This node, if it is one of them.
+    me: Option<NodeId>,
     round_trips: VecDeque<Duration>,
     /// The number of probes since the last direct answer that were answered only through a relay.
     relayed: u32,
@@ -51,29 +54,36 @@ struct Link {
     checked: Option<Time>,
 }
 
+impl Link {
+    /// The number of hosts without this node.
+    fn others(&self) -> usize {
+        self.hosts.ids.len() - usize::from(self.me.is_some())
+    }
+}
+
 /// The links to all sites by name. The hosts without a site have the empty name, and share no link.
 #[derive(Debug, Default)]
 pub struct Links {
-    links: BTreeMap<String, Link>,
-    own: String,
+    links: BTreeMap<Arc<str>, Link>,
+    own: Arc<str>,
 }
 
 impl Links {
     /// Takes the live members of each site.
-    pub fn update(&mut self, me: NodeId, own: &str, sites: &BTreeMap<String, Vec<NodeId>>) {
-        own.clone_into(&mut self.own);
+    pub fn update(&mut self, me: NodeId, own: &Arc<str>, sites: &HostsBySite) {
+        self.own = Arc::clone(own);
         self.links.retain(|name, _| sites.contains_key(name));
         for (name, hosts) in sites {
-            let link = self.links.entry(name.clone()).or_default();
-            link.hosts = hosts.iter().copied().filter(|&id| id != me).collect();
-            link.hosts.sort_unstable();
+            let link = self.links.entry(Arc::clone(name)).or_default();
+            link.hosts = Arc::clone(hosts);
+            link.me = Some(me).filter(|me| hosts.ids.contains(me));
         }
     }
 
-    fn of(&mut self, host: NodeId) -> Option<(&String, &mut Link)> {
+    fn of(&mut self, host: NodeId) -> Option<(&Arc<str>, &mut Link)> {
         self.links
             .iter_mut()
-            .find(|(_, link)| link.hosts.binary_search(&host).is_ok())
+            .find(|(_, link)| link.hosts.ids.contains(&host))
     }
 
     /// Notes the round trip of a direct ping.
@@ -98,7 +108,7 @@ impl Links {
         let is_own = self
             .links
             .get(&self.own)
-            .is_some_and(|own| own.hosts.binary_search(&host).is_ok());
+            .is_some_and(|own| own.hosts.ids.contains(&host));
         let Some((site, link)) = self.of(host).filter(|(site, _)| !is_own && !site.is_empty()) else {
             return;
         };
@@ -106,7 +116,7 @@ impl Links {
             link.relayed = 0;
             if link.dead.take().is_some() {
                 info!(target: "memberlist", "The link to site {tag}={site} is up again");
-                relays.note_restored_link(&link.hosts);
+                relays.note_restored_link(link.hosts.ids.iter());
             }
             return;
         };
@@ -114,14 +124,14 @@ impl Links {
         let Some(record) = members.get(relay).filter(|_| link.relayed >= RELAYED_PROBES) else {
             return;
         };
-        relays.note_dead_link(&link.hosts, relay);
+        relays.note_dead_link(link.hosts.ids.iter(), relay);
         let relay = Arc::clone(&record.facts.name);
         if link.dead.is_none() {
             warn!(target: "memberlist", "The link to site {tag}={site} is down: its hosts answer only through relays \
                 such as {relay}. Check the routes and firewalls between the two sites");
         }
         let since = link.dead.as_ref().map_or(cx.now, |dead| dead.since);
-        let site = site.clone();
+        let site = site.to_string();
         link.dead = Some(DeadLink { site, relay, since });
     }
 
@@ -136,10 +146,13 @@ impl Links {
         let due = self
             .links
             .values_mut()
-            .filter(|link| !link.hosts.is_empty() && (is_in_doubt(link) || is_due(link)));
+            .filter(|link| link.others() > 0 && (is_in_doubt(link) || is_due(link)));
         let link = due.min_by_key(|link| (!is_in_doubt(link), link.checked))?;
         link.checked = Some(cx.now);
-        link.hosts.choose(cx.rng).copied()
+        let rank = cx.rng.random_range(0..link.others());
+        let drawn = link.hosts.ids.get(rank).filter(|&id| Some(id) != link.me);
+        // The last host cannot be drawn if this node is among the hosts, so it takes this node's place.
+        drawn.or_else(|| link.hosts.ids.get(link.others()))
     }
 
     /// The median of the last round trips to a site. `None` if none was measured, or if the link is down.
@@ -147,7 +160,7 @@ impl Links {
         let link = self
             .links
             .get(site)
-            .filter(|link| link.dead.is_none() && !link.hosts.is_empty())?;
+            .filter(|link| link.dead.is_none() && link.others() > 0)?;
         let mut samples = Vec::from(link.round_trips.clone());
         samples.sort_unstable();
         samples.get(samples.len().saturating_sub(1) / 2).copied()

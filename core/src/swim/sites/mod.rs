@@ -7,16 +7,18 @@
 
 pub mod fast_time;
 pub(crate) mod links;
+mod round;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
-use rand::seq::SliceRandom;
 use tracing::{info, warn};
 
 use super::formulas::suspicion_bounds;
+use super::members::census::{Hosts, site_of};
+use super::members::sorted::SortedSet;
 use super::members::{Facts, Members, NodeId, State};
 use super::timers::Timer;
 use super::{Context, SwimConfig};
@@ -24,7 +26,7 @@ use crate::swim::gossip::crossing::Crossing;
 use crate::swim::gossip::relays::{self, Relays};
 use crate::swim::sites::fast_time::FastTime;
 use crate::swim::sites::links::Links;
-use crate::wire::{GUEST, decode_tags};
+use round::Round;
 
 /// The least number of neighbours that judge each other at the site's pace. With a single neighbour, no
 /// second accuser could confirm a failure.
@@ -84,8 +86,6 @@ impl SiteSettings {
 struct Path {
     shortest: Duration,
     measured: u32,
-    /// Whether the member is much further away than the other neighbours.
-    is_odd: bool,
 }
 
 /// Answers the questions which members are neighbours, and how much time they have.
@@ -94,14 +94,17 @@ pub struct Sites {
     settings: Option<SiteSettings>,
     /// True if the pace of the site is faster than that of the cluster.
     is_faster: bool,
-    /// The digest of the member list from which `paths` was made.
-    digest: Option<u32>,
-    /// The living members with the tag of this node's site.
+    /// This node's id and the name of its site at the last update.
+    own: Option<(NodeId, Arc<str>)>,
+    /// The live members with the tag of this node's site, including this node.
+    home: Arc<Hosts>,
+    /// The paths to those of them that have answered a probe.
     paths: BTreeMap<NodeId, Path>,
-    /// Those of them that are near, in the order of their ids.
-    near: Vec<NodeId>,
-    /// The neighbours that are still to be probed in this round, the next one last.
-    order: Vec<NodeId>,
+    /// The shortest round trip of each path that counts as measured.
+    round_trips: SortedSet<(Duration, NodeId)>,
+    /// The members that are much further away than the others. The rest of `home` are the neighbours.
+    odd: BTreeSet<NodeId>,
+    round: Round,
     /// Whether this node is far from all its neighbours. Then its own tag seems to be wrong.
     is_astray: bool,
     pub(crate) links: Links,
@@ -137,49 +140,50 @@ impl Sites {
 
     /// Whether this node has enough neighbours to use the site's timing.
     pub fn is_judging(&self) -> bool {
-        self.is_faster && self.near.len() >= NEIGHBOURS && !self.is_astray
+        self.is_faster && self.neighbours() >= NEIGHBOURS && !self.is_astray
     }
 
     /// Whether this member is probed with the site's timing.
     pub fn is_near(&self, id: NodeId) -> bool {
-        self.is_judging() && self.near.binary_search(&id).is_ok()
+        self.is_judging() && self.is_at_home(id) && !self.odd.contains(&id)
     }
 
-    /// Finds the neighbours again, and the links to other sites, if the list of members has changed.
+    /// Returns true for the other live members with the tag of this node's site.
+    fn is_at_home(&self, id: NodeId) -> bool {
+        self.own.as_ref().is_some_and(|(me, _)| *me != id) && self.home.ids.contains(&id)
+    }
+
+    fn neighbours(&self) -> usize {
+        self.home.ids.len().saturating_sub(1 + self.odd.len())
+    }
+
+    /// Applies the changes of the member list to the neighbours, and to the links to other sites.
     pub fn update(&mut self, members: &mut Members, crossing: &mut Crossing) {
-        let digest = Some(members.digest());
-        if self.settings.is_none() || self.digest == digest {
+        let Some(SiteSettings { tag, .. }) = &self.settings else {
+            return;
+        };
+        let mut changed = members.update_sites(tag);
+        if changed.is_empty() && self.own.is_some() {
             return;
         }
-        self.digest = digest;
-        let own = members.own().and_then(|record| self.site_of(&record.facts));
-        let mut sites: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
-        for id in (0..members.len()).filter_map(|place| members.at(place)) {
-            let living = members.get(id).filter(|record| !record.state.is_gone());
-            if let Some(record) = living {
-                let site = self.site_of(&record.facts).unwrap_or_default();
-                sites.entry(site).or_default().push(id);
+        let site = members.own().map(|own| site_of(tag, &own.facts));
+        let (me, site) = (members.me(), site.unwrap_or_default());
+        let own = Some((me, Arc::clone(&site)));
+        if std::mem::replace(&mut self.own, own) != self.own {
+            changed.extend(members.sites().values().flat_map(|hosts| hosts.ids.iter()));
+            changed.sort_unstable();
+            changed.dedup();
+        }
+        crossing.update(members, &site, &changed);
+        self.links.update(me, &site, members.sites());
+        let home = members.sites().get(&site).filter(|_| !site.is_empty());
+        self.home = home.cloned().unwrap_or_default();
+        for id in changed.into_iter().filter(|id| !self.home.ids.contains(id)) {
+            if let Some(path) = self.paths.remove(&id) {
+                self.round_trips.remove(&(path.shortest, id));
             }
         }
-        let name = own.as_deref().unwrap_or_default();
-        crossing.update(members, name, &sites);
-        self.links.update(members.me(), name, &sites);
-        let here = own.and_then(|own| sites.remove(&own)).unwrap_or_default();
-        let others = here.into_iter().filter(|&id| id != members.me());
-        let known = |id| (id, self.paths.get(&id).copied().unwrap_or_default());
-        self.paths = others.map(known).collect();
         self.compare(members);
-    }
-
-    /// The name of the site of the host with these facts. `None` for the guest of a gateway: its packets take a
-    /// longer way, and when the gateway restarts, the guest is silent for some seconds.
-    fn site_of(&self, facts: &Facts) -> Option<String> {
-        let tag = &self.settings.as_ref()?.tag;
-        let tags = decode_tags(&facts.meta);
-        let is_guest = tags.iter().any(|(name, _)| name == GUEST);
-        let site = tags.into_iter().find(|(name, _)| name == tag && !is_guest);
-        site.map(|(_, site)| site.into_owned())
-            .filter(|site| !site.is_empty())
     }
 
     /// Notes the path on which a member has answered a probe.
@@ -203,57 +207,48 @@ impl Sites {
     /// Notes how long the round trip of a direct ping took.
     pub fn note_round_trip(&mut self, members: &Members, id: NodeId, measured: Duration) {
         self.links.note_round_trip(id, measured);
-        let Some(path) = self.paths.get_mut(&id) else {
+        if !self.is_at_home(id) {
             return;
-        };
+        }
+        let path = self.paths.entry(id).or_default();
+        self.round_trips.remove(&(path.shortest, id));
         path.shortest = match path.measured {
             0 => measured,
             _ => measured.min(path.shortest + path.shortest / FORGET),
         };
         path.measured = path.measured.saturating_add(1);
+        if path.measured >= MEASURED {
+            self.round_trips.insert((path.shortest, id));
+        }
         self.compare(members);
     }
 
     /// Finds the hosts whose tag seems to be wrong, and with that the neighbours.
     fn compare(&mut self, members: &Members) {
-        let measured = |path: &&Path| path.measured >= MEASURED;
-        let mut known: Vec<Duration> = self
-            .paths
-            .values()
-            .filter(measured)
-            .map(|path| path.shortest)
-            .collect();
-        known.sort_unstable();
-        let usual = known.get(known.len().saturating_sub(1) / 2).copied();
-        let usual = usual.unwrap_or_default();
+        let median = self.round_trips.get(self.round_trips.len().saturating_sub(1) / 2);
+        let usual = median.map_or(Duration::ZERO, |(shortest, _)| shortest);
         let tag = self.settings.as_ref().map_or("", |settings| &settings.tag);
         if std::mem::replace(&mut self.is_astray, usual > FAR) != self.is_astray && self.is_astray {
             warn!(target: "memberlist", "The round-trip time to the other hosts with the same {tag} tag is \
                 {usual:?}; check this host's tag");
         }
-        for (&id, path) in &mut self.paths {
-            let is_odd = path.measured >= MEASURED && path.shortest > usual * SPREAD + FAR;
-            if std::mem::replace(&mut path.is_odd, is_odd) != is_odd
-                && is_odd
+        let was_odd = std::mem::take(&mut self.odd);
+        let slowest = self.round_trips.iter().rev();
+        for (shortest, id) in slowest.take_while(|(shortest, _)| *shortest > usual * SPREAD + FAR) {
+            self.odd.insert(id);
+            if !was_odd.contains(&id)
                 && !self.is_astray
                 && let Some(record) = members.get(id)
             {
-                warn!(target: "memberlist", "{} has this site's {tag} tag, but its round-trip time is {:?}, compared \
-                    with {usual:?} for the others; check its tag", record.facts.name, path.shortest);
+                warn!(target: "memberlist", "{} has this site's {tag} tag, but its round-trip time is {shortest:?}, \
+                    compared with {usual:?} for the others; check its tag", record.facts.name);
             }
-        }
-        let near = self.paths.iter().filter(|(_, path)| !path.is_odd);
-        let near: Vec<NodeId> = near.map(|(&id, _)| id).collect();
-        if near != self.near {
-            self.near = near;
-            self.order.clear();
         }
     }
 
     /// The names of the hosts whose tag seems to be wrong.
     pub fn misplaced(&self, members: &Members) -> Vec<Arc<str>> {
-        let odd = self.paths.iter().filter(|(_, path)| path.is_odd);
-        let odd = odd.map(|(&id, _)| id).filter(|_| !self.is_astray);
+        let odd = self.odd.iter().copied().filter(|_| !self.is_astray);
         let ids = odd.chain(self.is_astray.then(|| members.me()));
         ids.filter_map(|id| members.get(id))
             .map(|record| Arc::clone(&record.facts.name))
@@ -267,15 +262,17 @@ impl Sites {
             return None;
         }
         if let Some(id) = accused
-            && cx.rng.random::<f64>() * (self.near.len() as f64) < CHECKS
+            && cx.rng.random::<f64>() * (self.neighbours() as f64) < CHECKS
         {
             return Some(id);
         }
-        if self.order.is_empty() {
-            self.order.clone_from(&self.near);
-            self.order.shuffle(cx.rng);
+        // There are neighbours, so each round has one.
+        loop {
+            let id = self.home.ids.get(self.round.next(cx.rng, self.home.ids.len()))?;
+            if self.is_near(id) {
+                return Some(id);
+            }
         }
-        self.order.pop()
     }
 
     /// The time that a neighbour gets after an accusation by `accuser`. `None` if the accuser cannot tell,
@@ -293,7 +290,7 @@ impl Sites {
         }
         let pace = self.settings.as_ref()?.pace;
         let interval = pace.interval.saturating_add(cx.slowness.slack());
-        let (length, _) = suspicion_bounds(pace.suspicion_mult, 1, self.near.len() + 1, interval);
+        let (length, _) = suspicion_bounds(pace.suspicion_mult, 1, self.neighbours() + 1, interval);
         Some(FastTime::new(cx.now, length))
     }
 
@@ -326,7 +323,7 @@ mod tests {
     use crate::swim::gossip::queue::Token;
     use crate::swim::testing::{alive, start};
     use crate::time::Time;
-    use crate::wire::encode_tags;
+    use crate::wire::{GUEST, encode_tags};
 
     #[test]
     fn neighbours_have_the_same_site_and_are_no_guests_of_a_gateway() {

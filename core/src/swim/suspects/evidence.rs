@@ -470,9 +470,9 @@ impl Suspects {
             let member = members.by_name(name);
             member.is_some_and(|member| member.state == State::Alive)
         };
-        let others = members.iter().filter(|member| !member.state.is_gone()).count();
+        let others = members.iter().filter(|member| !member.state.is_gone());
         // This node and the suspect cannot be witnesses.
-        let wanted = profile.evidence_confirmations.min(others.saturating_sub(2));
+        let wanted = others.skip(2).take(profile.evidence_confirmations).count();
         let witnesses = evidence.witnesses.iter();
         let witnesses = witnesses.filter(|witness| present(witness)).count();
         if witnesses < wanted {

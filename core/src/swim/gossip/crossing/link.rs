@@ -5,15 +5,17 @@
 //! sender returns it. A broadcast that does not come has not arrived, so the watcher sends it to another host of
 //! that site, a few times. The only host of a site has both roles.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{addresses, pick, send_all};
+use super::keepers::{Keepers, NamedSite};
+use super::{pick, send_all};
 use crate::hash::stable_hash;
 use crate::swim::Context;
 use crate::swim::gossip::packet::PacketBuilder;
+use crate::swim::members::census::Hosts;
 use crate::swim::members::{Facts, Members, NodeId};
 use crate::swim::timers::Timer;
 use crate::time::Time;
@@ -36,9 +38,16 @@ struct Watched {
     site: Site,
     /// The other site's sender.
     sender: Arc<Facts>,
-    addrs: BTreeSet<SocketAddr>,
-    /// The hosts of the other site without its watcher, which may be dead if a message does not come back.
-    spares: Arc<[NodeId]>,
+    spares: Spares,
+}
+
+/// The hosts to which a watcher sends a message that has not come back.
+#[derive(Clone, Debug)]
+struct Spares {
+    /// All hosts of the other site.
+    hosts: Arc<Hosts>,
+    /// Its watcher, which may be dead, unless that is its only host.
+    except: Option<NodeId>,
 }
 
 /// A message that another site has to send, or else does not know.
@@ -50,12 +59,14 @@ struct Expected {
     until: Time,
     tries: u32,
     /// The spare hosts of the link. The link may pass to other hosts, but the message still has to get there.
-    spares: Arc<[NodeId]>,
+    spares: Spares,
 }
 
 /// This node's part in the links of its site.
 #[derive(Debug, Default)]
 pub(super) struct RingLinks {
+    /// The keepers at both ends of each link.
+    keepers: Vec<Keepers>,
     /// The watchers of the links for which this node is the sender.
     watchers: Vec<Arc<Facts>>,
     watched: Vec<Watched>,
@@ -65,44 +76,55 @@ pub(super) struct RingLinks {
 }
 
 impl RingLinks {
-    /// Gives up all roles. Expected messages stay expected.
-    pub fn clear(&mut self) {
-        self.watchers.clear();
-        self.watched.clear();
-    }
-
-    /// Takes this node's roles in the link between its own site and another one, each given by its name and hosts.
-    pub fn add(
+    /// Takes this node's roles in the links between `home` and its neighbours on the ring. `changed` is as for
+    /// [`Crossing::update`](super::Crossing::update). Expected messages stay expected.
+    pub fn update<'a>(
         &mut self,
         members: &Members,
-        (own, home): (&str, &[NodeId]),
-        (name, hosts): (&str, &[NodeId]),
+        home: NamedSite<'_>,
+        neighbours: impl Iterator<Item = NamedSite<'a>>,
+        changed: &[NodeId],
     ) {
-        let (Some(here), Some([sender, watcher])) =
-            (keepers(members, home, name), keepers(members, hosts, own))
-        else {
-            return;
-        };
-        if here[0].0 == members.me() {
-            self.watchers.push(Arc::clone(watcher.1));
-        }
-        if here[1].0 == members.me() {
-            let spares = hosts
-                .iter()
-                .copied()
-                .filter(|&id| id != watcher.0 || hosts.len() == 1);
-            self.watched.push(Watched {
-                site: stable_hash([name.as_bytes()]),
-                sender: Arc::clone(sender.1),
-                addrs: addresses(members, hosts),
-                spares: spares.collect(),
-            });
+        self.watchers.clear();
+        self.watched.clear();
+        let known = std::mem::take(&mut self.keepers);
+        for there @ (name, hosts) in neighbours {
+            let mut keepers = |site, other| {
+                let keepers = Keepers::find(members, site, other, &known, changed);
+                let roles = keepers.roles();
+                self.keepers.push(keepers);
+                roles
+            };
+            let Some(here) = keepers(home, name).filter(|here| here.contains(&members.me())) else {
+                continue;
+            };
+            let Some([sender, watcher]) = keepers(there, home.0) else {
+                continue;
+            };
+            let facts = |id| members.get(id).map(|record| Arc::clone(&record.facts));
+            if here[0] == members.me() {
+                self.watchers.extend(facts(watcher));
+            }
+            if here[1] == members.me() {
+                self.watched.extend(facts(sender).map(|sender| Watched {
+                    site: stable_hash([name.as_bytes()]),
+                    sender,
+                    spares: Spares {
+                        hosts: Arc::clone(hosts),
+                        except: (hosts.ids.len() > 1).then_some(watcher),
+                    },
+                }));
+            }
         }
     }
 
     /// Notes the hash of a message from this address. If that is at a watched site, the site knows the message.
     pub fn note(&mut self, from: SocketAddr, hash: u64) {
-        let Some(link) = self.watched.iter().find(|link| link.addrs.contains(&from)) else {
+        let Some(link) = self
+            .watched
+            .iter()
+            .find(|link| link.spares.hosts.has_address(from))
+        else {
             return;
         };
         let heard = (link.site, hash);
@@ -130,7 +152,7 @@ impl RingLinks {
                         message: message.to_vec(),
                         until,
                         tries: TRIES,
-                        spares: Arc::clone(&link.spares),
+                        spares: link.spares.clone(),
                     });
                 }
             }
@@ -153,7 +175,9 @@ impl RingLinks {
             by_site.entry(expected.site).or_default().push(expected);
         }
         for late in by_site.into_values() {
-            let Some((_, to)) = late.last().and_then(|newest| pick(cx, members, &newest.spares)) else {
+            let spares = late.last().map(|newest| &newest.spares);
+            let Some((_, to)) = spares.and_then(|spares| pick(cx, members, &spares.hosts, spares.except))
+            else {
                 continue;
             };
             let messages: Vec<&Vec<u8>> = late.iter().map(|expected| &expected.message).collect();
@@ -175,17 +199,6 @@ impl RingLinks {
             cx.timers.set(next, Timer::Crossing);
         }
     }
-}
-
-/// The hosts of a site that keep the link to the site of this name: the sender and the watcher.
-fn keepers<'a>(members: &'a Members, hosts: &[NodeId], other: &str) -> Option<[(NodeId, &'a Arc<Facts>); 2]> {
-    let mut hosts: Vec<_> = hosts
-        .iter()
-        .filter_map(|&id| Some((id, &members.get(id)?.facts)))
-        .collect();
-    hosts.sort_by_cached_key(|(_, facts)| stable_hash([other.as_bytes(), facts.name.as_bytes()]));
-    let sender = *hosts.first()?;
-    Some([sender, hosts.get(1).copied().unwrap_or(sender)])
 }
 
 /// The time within which a message comes back from another site: there and back, and the time in which it spreads.
