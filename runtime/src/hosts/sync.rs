@@ -19,10 +19,12 @@ use crate::problem::Problem;
 use fyrd_core::serf::host_keys::{Directory, Event, Input, Peer};
 use fyrd_core::serf::{Member, MemberEventKind, MemberStatus};
 
-/// The pause between two updates of the file, for each host in it: an update takes time in proportion.
-const PAUSE_PER_HOST: Duration = Duration::from_millis(5);
+/// The pause between two background updates of the file, for each host. An update takes about 20 µs for each, so this
+/// bounds their share of the CPU while a cluster forms or restarts. Commands update the file without a pause, and keys
+/// that a crash loses are requested again.
+const PAUSE_PER_HOST: Duration = Duration::from_millis(50);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// A new member that has not answered yet raises no alert for this time.
 const GRACE: Duration = Duration::from_secs(600);
@@ -64,8 +66,8 @@ impl Hosts {
         let save = async {
             loop {
                 // The log has the error.
-                let _ = self.read().await;
-                let hosts = u32::try_from(self.cached().seen.len()).unwrap_or(u32::MAX);
+                let members = self.read().await.map_or(0, |(_, members)| members.len());
+                let hosts = u32::try_from(members.max(self.cached().seen.len())).unwrap_or(u32::MAX);
                 sleep(
                     PAUSE_PER_HOST
                         .saturating_mul(hosts)
