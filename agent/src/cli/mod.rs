@@ -8,6 +8,7 @@ pub mod flags;
 pub mod help;
 
 mod agent;
+mod diff;
 mod drain;
 mod event;
 mod force_leave;

@@ -8,10 +8,9 @@ use std::path::Path;
 
 use clap::Command;
 use serde::Deserialize;
-use similar::TextDiff;
 
 use super::flags::Flags;
-use super::{Failure, Terminal, flags, members, rpc, snapshot};
+use super::{Failure, Terminal, diff, flags, members, rpc, snapshot};
 use crate::go;
 use crate::rpc::types::Member;
 use crate::templates::{Entry, View, render};
@@ -113,8 +112,7 @@ fn show(terminal: &mut Terminal<'_>, flags: &Flags, template: &Path, view: &View
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(unread(target, &error)),
     };
-    let diff = TextDiff::from_lines(&old, &text);
-    let diff = diff.unified_diff().header(target, &name).to_string();
+    let diff = diff::unified((target, &old), (&name, &text));
     if !diff.is_empty() {
         terminal.payload("", diff.strip_suffix('\n').unwrap_or(&diff).as_bytes());
     }
