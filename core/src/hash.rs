@@ -18,6 +18,35 @@ pub fn stable_hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     hash ^ (hash >> 33)
 }
 
+/// A hash that is as stable as [`stable_hash`], and several times faster because it takes eight bytes at a time.
+#[derive(Clone, Copy, Debug)]
+pub struct WordHash(u64);
+
+impl WordHash {
+    pub fn new(kind: u64) -> WordHash {
+        WordHash(0xcbf2_9ce4_8422_2325).word(kind)
+    }
+
+    pub fn word(self, word: u64) -> WordHash {
+        let product = u128::from(self.0 ^ word) * 0x9e37_79b9_7f4a_7c15;
+        WordHash(product as u64 ^ (product >> 64) as u64)
+    }
+
+    /// Adds the length, the whole words, and a last word that is padded with zeros. Words are little-endian.
+    pub fn bytes(self, bytes: &[u8]) -> WordHash {
+        let (words, rest) = bytes.as_chunks();
+        let words = words.iter().map(|word| u64::from_le_bytes(*word));
+        let last = rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte));
+        words
+            .fold(self.word(bytes.len() as u64), WordHash::word)
+            .word(last)
+    }
+
+    pub fn finish(self) -> u64 {
+        self.word(0).0
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

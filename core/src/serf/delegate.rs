@@ -17,7 +17,7 @@ use super::{Serf, Timer, coordinate, intents, responses};
 use crate::addr::RawAddr;
 use crate::swim::delegate::{Delegate, ExchangeId, JoinId, StreamId};
 use crate::swim::failure::Failure;
-use crate::swim::members::{Facts, State};
+use crate::swim::members::{Facts, Record, State};
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::Pace;
 use crate::time::Time;
@@ -105,6 +105,10 @@ impl Delegate for Serf {
         self.members.updated(&mut self.cx, facts);
     }
 
+    fn incarnation_raised(&mut self, facts: &Facts) {
+        self.members.record_incarnation(&mut self.cx, facts);
+    }
+
     fn name_conflict(&mut self, now: Time, known: &Facts, addr: RawAddr, port: u16) {
         if !self.cx.is_me(&known.name) {
             warn!(target: "serf", "Name conflict for '{}' both {}:{} and {addr}:{port} are claiming",
@@ -155,6 +159,14 @@ impl Delegate for Serf {
 
     fn sought(&self) -> Vec<Arc<Facts>> {
         self.members.sought().cloned().collect()
+    }
+
+    fn unmet(&self) -> Vec<(Record, u64)> {
+        self.members.unmet().collect()
+    }
+
+    fn remembers(&self, name: &str) -> bool {
+        self.members.was_alive(name)
     }
 
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr) {
@@ -274,6 +286,14 @@ impl Delegate for Serf {
 
     fn wants_older_events(&self, state: &[u8]) -> bool {
         Wishes::of(state).older_events
+    }
+
+    fn event_floor(&self) -> u64 {
+        self.events.ignored_before()
+    }
+
+    fn needs_full_state(&self) -> bool {
+        !self.members.has_company() || self.events.order.is_catching_up
     }
 
     /// Serf's part of a push/pull: the clocks, the last intent about each member, and recent events

@@ -181,6 +181,7 @@ impl MemberList {
     /// records.
     pub fn acquaint(&mut self, members: &Members) {
         self.table = members.clone();
+        self.has_merged = true;
     }
 
     pub fn find(&self, name: &str) -> Option<(MemberId, &MemberEntry)> {

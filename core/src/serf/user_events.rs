@@ -345,6 +345,11 @@ impl UserEvents {
         self.has_changed = true;
     }
 
+    /// Events before this Lamport time are ignored.
+    pub fn ignored_before(&self) -> u64 {
+        self.floor
+    }
+
     /// The floor for the next run. That run knows only the events of the store, so it must ignore all earlier
     /// events.
     pub fn floor(&self) -> u64 {

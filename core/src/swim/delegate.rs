@@ -10,7 +10,7 @@ use crate::addr::RawAddr;
 use crate::swim::failure::Failure;
 use crate::swim::gossip::packet::PacketBuilder;
 use crate::swim::gossip::queue::Pace;
-use crate::swim::members::{Facts, State};
+use crate::swim::members::{Facts, Record, State};
 use crate::time::Time;
 
 /// Identifies an exchange over a stream that this node has begun, until its result is known.
@@ -68,6 +68,8 @@ pub trait Delegate {
     fn member_gone(&mut self, now: Time, facts: &Arc<Facts>, gone: State);
     /// Called when a living node has changed its metadata.
     fn member_updated(&mut self, now: Time, facts: &Arc<Facts>);
+    /// Called when a living node has raised its incarnation.
+    fn incarnation_raised(&mut self, _facts: &Facts) {}
     /// Called when another node at this address claims the name of `known`.
     fn name_conflict(&mut self, now: Time, known: &Facts, addr: RawAddr, port: u16);
     /// Called when this node seems to be cut off, alone or with a few others, and again when the cut is over.
@@ -76,6 +78,15 @@ pub trait Delegate {
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
     /// The nodes that the layer above tries to join by their names: failed members, and those of the last run.
     fn sought(&self) -> Vec<Arc<Facts>>;
+    /// The members of the last run that this node has not met, each with the Lamport time of its last intent. A peer
+    /// probably lists them in the same way.
+    fn unmet(&self) -> Vec<(Record, u64)> {
+        Vec::new()
+    }
+    /// Returns true if this node has restarted a moment ago, and this member was alive in its last run.
+    fn remembers(&self, _name: &str) -> bool {
+        false
+    }
     /// Called when a node has pinged this node by its name. `by` is the name of that node, and `at` its
     /// address.
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr);
@@ -108,6 +119,14 @@ pub trait Delegate {
     }
     /// Returns true if the sender of this part of a push/pull wants older events in the answer.
     fn wants_older_events(&self, state: &[u8]) -> bool;
+    /// The layer above ignores events before this Lamport time.
+    fn event_floor(&self) -> u64 {
+        0
+    }
+    /// Returns true if the layer above takes the next state that it merges for all that the peer knows.
+    fn needs_full_state(&self) -> bool {
+        true
+    }
     /// The state of the layer above, for a push/pull.
     fn local_state(&self, with_older_events: bool) -> Vec<u8>;
     /// Called with the peer's part of a push/pull. `ignore_old` is true if the push/pull is a join of this

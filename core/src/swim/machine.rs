@@ -85,9 +85,30 @@ impl Swim {
         if matches!(result, Ok(Some(_))) && !matches!(exchange, Some(Exchange::Survey(_))) {
             self.detector.membership.hear(cx, None);
         }
-        if let Some(exchange) = exchange {
-            self.path
-                .handle_exchange(cx, &mut self.detector, exchange, result);
+        let list = match result {
+            Ok(Some(StreamMessage::PushPull(list))) => Some(list),
+            _ => None,
+        };
+        let (path, detector) = (&mut self.path, &mut self.detector);
+        match (exchange, list) {
+            (Some(Exchange::Ranges(open)), Some(list)) => {
+                let (exchange, request) = *open;
+                let (reply, mut state) = (request.read(list), Vec::new());
+                let restored = reply.as_ref().map(|reply| request.restore(reply, &mut state));
+                let restored = restored.map(StreamMessage::PushPull);
+                let result = restored.as_ref().map_or(result, |list| Ok(Some(list)));
+                path.handle_exchange(cx, detector, exchange, result);
+                request.follow_up(cx, detector.members(), reply.as_ref());
+            }
+            (Some(Exchange::Ranges(open)), None) => path.handle_exchange(cx, detector, open.0, result),
+            (Some(exchange), list) => {
+                if let (Exchange::Look(..), Some(list)) = (&exchange, list) {
+                    let members = &detector.membership.roster.members;
+                    detector.joins.keep_list(cx, members, list);
+                }
+                path.handle_exchange(cx, detector, exchange, result);
+            }
+            (None, _) => {}
         }
     }
 

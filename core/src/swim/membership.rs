@@ -45,6 +45,8 @@ pub struct Membership {
     pub after_cut: AfterCut,
     /// An address at which members list this node, and no agent answers to its name. The path layer takes it.
     pub vacated: Option<SocketAddr>,
+    /// True during the merge of a list whose members all others know already. They are not broadcast.
+    pub is_catching_up: bool,
 }
 
 impl Membership {
@@ -58,6 +60,7 @@ impl Membership {
             cut_off: CutOff::new(cx.now),
             after_cut: AfterCut::default(),
             vacated: None,
+            is_catching_up: false,
         }
     }
 
@@ -134,7 +137,9 @@ impl Membership {
         let is_news = members.is_restarted(claim.name, incarnation);
         let id = self.roster.list(cx, &facts, incarnation);
         cx.measures.alive += 1;
-        self.roster.broadcast_alive(id);
+        if !self.is_catching_up {
+            self.roster.broadcast_alive(id);
+        }
         if cx.above.member_joined(cx.now, &facts, is_news) {
             self.returns.begin(cx, &self.roster.members, id);
         }

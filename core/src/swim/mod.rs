@@ -252,7 +252,10 @@ impl Context<'_> {
 
     /// Sends a message over a stream. The result comes to [`Swim::handle_exchange`].
     fn dial(&mut self, exchange: Exchange, to: SocketAddr, plain: Vec<u8>, timeout: Duration) {
-        let expect_reply = !matches!(exchange, Exchange::UserMessage(_) | Exchange::PortCheck(_));
+        let expect_reply = !matches!(
+            exchange,
+            Exchange::UserMessage(_) | Exchange::PortCheck(_) | Exchange::FollowUp
+        );
         let id = self.questions.dial(exchange);
         self.above.exchange(id, to, plain, expect_reply, timeout);
     }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::delegate::{ExchangeId, JoinId, StreamId};
+use super::exchange::ranges::Request;
 use super::failure::Failure;
 use super::members::{Facts, NodeId};
 
@@ -29,7 +30,8 @@ pub enum Purpose {
     Return(NodeId),
     /// Is a member that failed during a partition still alive?
     AfterCut,
-    /// Is the member that a join expects at this address?
+    /// Is the member that a join expects at this address, and does it accept range digests? The name is empty if any node
+    /// will do.
     Join(JoinId, SocketAddr, Arc<str>),
     /// Does the gateway answer?
     Gateway,
@@ -73,6 +75,12 @@ pub enum Exchange {
     Ping(u32),
     /// A regular push/pull with this member.
     PushPull(Arc<Facts>),
+    /// A ping before such a push/pull, to learn whether the member accepts range digests.
+    Offer(Arc<Facts>),
+    /// A push/pull with range digests, and its purpose: `PushPull`, `Join` or `Look`.
+    Ranges(Box<(Exchange, Request)>),
+    /// The entries that the peer of such a push/pull lacks. It has no answer.
+    FollowUp,
     /// A message of the layer above, which has no answer.
     UserMessage(SocketAddr),
     /// A push/pull with this address, as part of a join.

@@ -68,6 +68,9 @@ impl Roster {
         let record = self.members.get_mut(id)?;
         record.incarnation = incarnation;
         let state = record.state;
+        if !state.is_gone() {
+            cx.above.incarnation_raised(&record.facts);
+        }
         if state != State::Alive {
             record.state = State::Alive;
             record.changed = cx.now;

@@ -11,6 +11,7 @@
 //! | digest and turn | fields of an ack | the failure detector |
 //! | `Reached` of an alive message, `Refused` of a suspicion | fields | the failure detector |
 //! | wish for older events | field of a push/pull | the Serf layer |
+//! | range digests | payload of a stream ping's ack, field of a push/pull | the failure detector |
 //! | answers over a stream | flag of a query | the Serf layer |
 //! | retry of a query, status of its handler | field and flag of a query, flags of a response | the Serf layer |
 //!

@@ -12,6 +12,7 @@
 //! user state of a push/pull carry a [`SerfMessage`]. The module [`msgpack`](crate::msgpack) describes
 //! structs by tables.
 
+pub(crate) mod contents;
 mod coordinate;
 mod datagram;
 mod error;
@@ -27,6 +28,7 @@ mod lzw_decode;
 mod lzw_encode;
 pub mod message;
 pub(crate) mod near;
+pub(crate) mod ranges;
 pub(crate) mod retry;
 pub(crate) mod rotation;
 pub mod serf;

@@ -37,6 +37,9 @@ const FEATURES: &[(&str, HasFeature)] = &[
     ("Serf members and guests", |plan| {
         has(plan, |host| host.role == Role::Serf) && has(plan, HostPlan::is_guest)
     }),
+    ("Serf members in a cluster that uses range digests", |plan| {
+        has(plan, |host| host.role == Role::Serf) && plan.nodes >= 16
+    }),
     ("one site", |plan| plan.sites.len() == 1),
     ("eight sites", |plan| plan.sites.len() == 8),
     ("a site without hairpinning", |plan| {

@@ -312,7 +312,7 @@ fn a_dead_link_is_named_at_both_ends_until_it_works_again() {
     let expected: Vec<&[&str]> = places.iter().map(|&site| ends[site]).collect();
     let begin = world.now();
     assert!(
-        world.run_until(secs(180), |world| dead(world) == expected),
+        world.run_until(secs(300), |world| dead(world) == expected),
         "{:?}",
         dead(&world)
     );

@@ -22,6 +22,7 @@ mod neighbours;
 mod order;
 mod queries;
 mod quorums;
+mod ranges;
 mod repair;
 mod replay;
 mod restarts;

@@ -98,7 +98,8 @@ fn missed_news_arrives_after_two_probes() {
 #[test]
 fn at_rest_push_pulls_are_rare_and_never_end() {
     let mut bytes = Vec::new();
-    for (profile, push_pulls) in [(lan(), 120..=180), (without(), 600..=620)] {
+    // A push/pull by range digests takes two streams.
+    for (profile, streams) in [(lan(), 240..=360), (without(), 600..=620)] {
         let (mut world, hosts) = at_rest(profile, 60, 4);
         let sum = |world: &World| -> u64 {
             let counters = hosts.iter().map(|&host| world.host(host).counters());
@@ -107,7 +108,7 @@ fn at_rest_push_pulls_are_rare_and_never_end() {
         let before = (dialled(&world, &hosts), sum(&world));
         world.run_for(secs(600));
         let dialled = dialled(&world, &hosts) - before.0;
-        assert!(push_pulls.contains(&dialled), "{dialled} push/pulls");
+        assert!(streams.contains(&dialled), "{dialled} streams");
         bytes.push(sum(&world) - before.1);
     }
     assert!(bytes[0] < bytes[1], "{bytes:?} bytes");
@@ -196,8 +197,9 @@ fn among_serf_peers_push_pulls_come_as_often_as_with_serf() {
     world.run_for(secs(60));
     let before = dialled(&world, &hosts);
     world.run_for(secs(300));
-    let push_pulls = dialled(&world, &hosts) - before;
-    assert!((190..=215).contains(&push_pulls), "{push_pulls} push/pulls");
+    // Each host starts ten push/pulls, and those of Fyrd begin with an offer of range digests.
+    let streams = dialled(&world, &hosts) - before;
+    assert!((285..=320).contains(&streams), "{streams} streams");
     assert!(world.all_see(&hosts, hosts[0], MemberStatus::Alive));
 }
 

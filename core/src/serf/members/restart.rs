@@ -9,10 +9,11 @@ use tracing::warn;
 
 use super::{MemberEntry, MemberId, MemberList};
 use crate::bounds::MAX_MEMBERS;
+use crate::serf::Ask;
 use crate::serf::context::Context;
 use crate::serf::memory::{MemberRecord, Record};
 use crate::serf::types::{MemberEventKind, MemberStatus};
-use crate::swim::members::Facts;
+use crate::swim::members::{self, Facts, State};
 use crate::time::Time;
 
 impl MemberList {
@@ -47,6 +48,37 @@ impl MemberList {
     /// The members that were alive in the last run and have not been met yet.
     pub fn absent(&self) -> impl Iterator<Item = &MemberRecord> {
         self.absent.values()
+    }
+
+    /// Returns true if this member was alive in the last run, until the absent members are listed as gone.
+    pub fn was_alive(&self, name: &str) -> bool {
+        self.absent.contains_key(name)
+    }
+
+    /// The absent members as a peer would list them, each with the Lamport time of its last intent.
+    ///
+    /// Lost members follow with incarnation 0, which no peer lists. So their ranges always differ, and bring the news
+    /// of a `force-leave`.
+    pub fn unmet(&self) -> impl Iterator<Item = (members::Record, u64)> {
+        let absent = self.absent().map(|record| (record, record.incarnation));
+        let all = absent.chain(self.lost().map(|record| (record, 0)));
+        let unmet = all.filter(|(record, _)| self.table.find(&record.facts.name).is_none());
+        unmet.map(|(record, incarnation)| {
+            let listed = members::Record {
+                facts: Arc::clone(&record.facts),
+                incarnation,
+                state: State::Alive,
+                changed: record.since,
+            };
+            (listed, record.status_ltime)
+        })
+    }
+
+    /// Records a member's new incarnation, so that the digests of the next run match those of its peers.
+    pub fn record_incarnation(&self, cx: &mut Context, facts: &Facts) {
+        if cx.config.records {
+            cx.asks.push_back(Ask::Record(Arc::clone(&facts.name)));
+        }
     }
 
     /// Returns true if the last run had other members, and this run has met none of them.

@@ -2,16 +2,17 @@
 
 use std::net::SocketAddr;
 
-use tracing::error;
+use tracing::{debug, error};
 
 use super::Detector;
 use crate::swim::delegate::StreamId;
-use crate::swim::exchange::push_pull;
+use crate::swim::exchange::{push_pull, ranges};
 use crate::swim::failure::Failure;
 use crate::swim::probe::answers;
 use crate::swim::questions::{Answer, Exchange, Purpose};
 use crate::swim::{Context, Trouble};
 use crate::wire::message::{Ack, Message, StreamMessage};
+use crate::wire::ranges::Ranges;
 
 impl Detector {
     /// Notes that a datagram of `len` bytes has arrived from the member that announces `speaker`.
@@ -100,27 +101,38 @@ impl Detector {
     }
 
     /// Handles the message of a stream that a peer has opened. If there is a reply, it is sent before this
-    /// method returns.
+    /// method returns. With `needs_full_list`, peers are not offered range digests.
     pub fn handle_stream(
         &mut self,
         cx: &mut Context<'_>,
         from: SocketAddr,
         stream: StreamId,
         message: &StreamMessage<'_>,
+        needs_full_list: bool,
     ) {
         let members = &self.membership.roster.members;
+        let accepts_ranges = ranges::are_on(cx) && !needs_full_list && !cx.above.needs_full_state();
         match message {
             StreamMessage::PushPull(remote) => {
-                let plain = self.state_answers.answer(cx, members, remote);
-                cx.above.reply(stream, plain);
-                push_pull::merge_request(cx, &mut self.membership, from, remote);
+                let request = Ranges::of(remote.user_state);
+                if !request.is_last {
+                    let plain = accepts_ranges.then(|| ranges::answer(cx, members, remote, &request));
+                    let plain = plain.flatten();
+                    let plain = plain.unwrap_or_else(|| self.state_answers.answer(cx, members, remote));
+                    cx.above.reply(stream, plain);
+                }
+                // This node may have restarted since its ack. Its full list then makes the peer send its own.
+                let is_full = request == Ranges::default();
+                if is_full || (accepts_ranges && !request.is_read_only) {
+                    push_pull::merge_request(cx, &mut self.membership, from, remote);
+                }
             }
             StreamMessage::Ping(ping) if answers::is_from_itself(cx, ping) => {
                 self.membership.leave_old_address(cx);
             }
             StreamMessage::Ping(ping) => {
                 if answers::is_for_me(cx, members, from, ping) {
-                    answers::answer_stream_ping(cx, from, stream, ping);
+                    answers::answer_stream_ping(cx, from, stream, ping, accepts_ranges);
                 }
             }
             StreamMessage::User(bytes) => cx.above.user_message(cx.now, bytes),
@@ -139,12 +151,26 @@ impl Detector {
     ) {
         match exchange {
             Exchange::Ping(seq_no) => {
+                let accepts_ranges = ranges::are_accepted(&result);
                 let answer = match result {
                     Ok(Some(StreamMessage::Ack(ack))) if ack.seq_no == seq_no => Answer::Ack,
                     Ok(_) => Answer::Other,
                     Err(failure) => Answer::Failed(failure),
                 };
-                self.end_stream_ping(cx, seq_no, answer);
+                self.end_stream_ping(cx, seq_no, answer, accepts_ranges);
+            }
+            Exchange::Offer(peer) if result.is_err() => {
+                self.handle_exchange(cx, Exchange::PushPull(peer), result)
+            }
+            Exchange::Offer(peer) if ranges::are_accepted(&result) => {
+                let to = peer.socket();
+                ranges::request(cx, self.members(), (Exchange::PushPull(peer), to), None);
+            }
+            Exchange::Offer(peer) => push_pull::start_in_full(cx, self.members(), &peer),
+            Exchange::FollowUp => {
+                if let Err(reason) = result {
+                    debug!(target: "memberlist", "Failed to send the last part of a push/pull: {reason}");
+                }
             }
             Exchange::PushPull(peer) => {
                 match push_pull::merge_reply(cx, &mut self.membership, result, false) {
@@ -161,12 +187,18 @@ impl Detector {
             Exchange::Join(id, to) => {
                 let ignore_old = self.joins.ignores_old(id);
                 let lists_me = push_pull::lists_me(cx, &result);
+                let is_partial =
+                    self.joins.began_alone(id) && push_pull::lacks_many(cx, self.members(), &result);
                 let merged = push_pull::merge_reply(cx, &mut self.membership, result, ignore_old);
                 if merged.is_ok() {
                     if !lists_me {
                         cx.above.came_back();
                     }
                     self.membership.answered_at(cx, to);
+                    // Another target's members were not broadcast, and this target may be in another cluster.
+                    if is_partial {
+                        push_pull::start(cx, self.members(), &push_pull::stand_in(cx, to));
+                    }
                 }
                 self.joins
                     .end_target(cx, &self.membership.roster.members, id, to, merged);
@@ -181,6 +213,8 @@ impl Detector {
                     error!(target: "memberlist", "Failed to send a message to {to} over a stream: {reason}");
                 }
             }
+            // These have become their inner exchange.
+            Exchange::Ranges(_) => {}
             // The path layer takes these.
             Exchange::Look(..)
             | Exchange::Survey(_)
@@ -192,7 +226,7 @@ impl Detector {
     }
 
     /// Handles the end of a ping over a stream. For some questions, an ack by datagram may still arrive.
-    fn end_stream_ping(&mut self, cx: &mut Context<'_>, seq_no: u32, answer: Answer) {
+    fn end_stream_ping(&mut self, cx: &mut Context<'_>, seq_no: u32, answer: Answer, accepts_ranges: bool) {
         let membership = &mut self.membership;
         match cx.questions.get(seq_no) {
             Some(Purpose::Probe) => self.prober.stream_ping_ended(cx, membership, seq_no, answer),
@@ -206,8 +240,13 @@ impl Detector {
             }
             Some(Purpose::Join(id, to, name)) => {
                 cx.questions.close(seq_no);
-                self.joins
-                    .ping_ended(cx, &membership.roster.members, (id, to), &name, answer);
+                self.joins.ping_ended(
+                    cx,
+                    &membership.roster.members,
+                    (id, to),
+                    &name,
+                    (answer, accepts_ranges),
+                );
             }
             _ => {}
         }

@@ -104,14 +104,7 @@ impl Detector {
             .chain(&sought)
             .find(is_peer)
             .cloned();
-        let facts = known.unwrap_or_else(|| {
-            Arc::new(Facts {
-                name: peer.to_string().into(),
-                addr: peer.ip().into(),
-                port: peer.port(),
-                ..cx.config.facts.clone()
-            })
-        });
+        let facts = known.unwrap_or_else(|| push_pull::stand_in(cx, peer));
         push_pull::start(cx, members, &facts);
     }
 

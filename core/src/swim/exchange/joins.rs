@@ -13,6 +13,7 @@ use crate::bounds::MAX_PARALLEL_JOINS;
 use crate::envelope::Mismatch;
 use crate::swim::delegate::{Contact, JoinId};
 use crate::swim::exchange::push_pull::encode_state;
+use crate::swim::exchange::ranges::{self, List, RANGES_FROM};
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::{Members, State};
 use crate::swim::questions::{Answer, Exchange, Purpose};
@@ -46,6 +47,8 @@ struct Join {
     waiting: VecDeque<Contact>,
     running: usize,
     ignore_old: bool,
+    /// True if this node had no other member when the join began.
+    began_alone: bool,
     contacted: usize,
     errors: Vec<(SocketAddr, Failure)>,
 }
@@ -57,6 +60,9 @@ pub struct Joins {
     mode: JoinMode,
     /// The number of member lists that may be read at a time, or 0 if no timer is set that raises the number.
     looks: usize,
+    /// The last list that a read-only join has read. A node without a list of its own sends the digests of this one, so
+    /// that it does not fetch the same list twice.
+    seen: Option<Arc<List>>,
     /// The last node that could not be joined because its encryption differs.
     pub mismatch: Option<(SocketAddr, Mismatch)>,
 }
@@ -79,6 +85,7 @@ impl Joins {
             waiting: targets.into(),
             running: 0,
             ignore_old,
+            began_alone: !members.has_others(),
             contacted: 0,
             errors: Vec::new(),
         };
@@ -142,9 +149,18 @@ impl Joins {
         }
     }
 
+    /// Call this with the list of a read-only join.
+    pub fn keep_list(&mut self, cx: &Context<'_>, members: &Members, list: &PushPull<'_>) {
+        let is_useful = ranges::are_on(cx) && list.nodes.len() >= RANGES_FROM;
+        if is_useful && !self.open.is_empty() && !ranges::are_worthwhile(cx, members) {
+            self.seen = Some(Arc::new(List::of_peer(cx, list)));
+        }
+    }
+
     /// Ends a join that has waited for an address of this node for too long.
     pub fn give_up(&mut self, cx: &mut Context<'_>, id: JoinId) {
         let Some(join) = self.open.remove(&id) else { return };
+        self.seen.take_if(|_| self.open.is_empty());
         let failure = || {
             Failure::new(
                 Cause::Local,
@@ -172,17 +188,27 @@ impl Joins {
             && let Some(Contact { addr: to, name }) = join.waiting.pop_front()
         {
             join.running += 1;
-            let Some(name) = name else {
+            let timeout = cx.config.profile.tcp_timeout;
+            if let Some(name) = name {
+                let seq_no = cx.questions.ask(Purpose::Join(id, to, name.clone()));
+                cx.ping_over_stream(to, &name, seq_no, timeout);
+            } else if self.seen.is_some() || ranges::are_worthwhile(cx, members) {
+                let seq_no = cx.questions.ask(Purpose::Join(id, to, Arc::default()));
+                cx.dial(
+                    Exchange::Ping(seq_no),
+                    to,
+                    ranges::anonymous_ping(seq_no),
+                    timeout,
+                );
+            } else {
                 dial(cx, members, id, to, self.mode);
-                continue;
-            };
-            let seq_no = cx.questions.ask(Purpose::Join(id, to, name.clone()));
-            cx.ping_over_stream(to, &name, seq_no, cx.config.profile.tcp_timeout);
+            }
         }
         if join.running == 0
             && join.waiting.is_empty()
             && let Some(join) = self.open.remove(&id)
         {
+            self.seen.take_if(|_| self.open.is_empty());
             cx.above.join_ended(cx.now, id, join.contacted, join.errors);
         }
     }
@@ -195,10 +221,16 @@ impl Joins {
         members: &Members,
         (id, to): (JoinId, SocketAddr),
         name: &str,
-        answer: Answer,
+        (answer, accepts_ranges): (Answer, bool),
     ) {
         let failure = match answer {
+            Answer::Ack if accepts_ranges && (self.seen.is_some() || ranges::are_worthwhile(cx, members)) => {
+                let exchange = exchange_for(id, to, self.mode);
+                return ranges::request(cx, members, (exchange, to), self.seen.clone());
+            }
+            Answer::Failed(failure) if name.is_empty() => failure,
             Answer::Ack => return dial(cx, members, id, to, self.mode),
+            Answer::Other if name.is_empty() => return dial(cx, members, id, to, self.mode),
             // Such a failure says nothing about which node is at the address.
             Answer::Failed(failure)
                 if failure.reached_nobody() || matches!(failure.cause, Cause::Encryption(_)) =>
@@ -270,6 +302,10 @@ impl Joins {
         self.open.get(&id).is_some_and(|join| join.ignore_old)
     }
 
+    pub fn began_alone(&self, id: JoinId) -> bool {
+        self.open.get(&id).is_some_and(|join| join.began_alone)
+    }
+
     pub fn len(&self) -> usize {
         self.open.len()
     }
@@ -278,11 +314,23 @@ impl Joins {
 /// Starts the push/pull with a target of a join. Unless joins are open, the message names no member, not even this
 /// node.
 fn dial(cx: &mut Context<'_>, members: &Members, id: JoinId, to: SocketAddr, mode: JoinMode) {
-    let (exchange, plain) = match mode {
-        JoinMode::Open => (Exchange::Join(id, to), encode_state(cx, members, true, false)),
-        JoinMode::ReadOnly | JoinMode::Closed => (Exchange::Look(id, to), empty_state()),
+    let plain = match mode {
+        JoinMode::Open => encode_state(cx, members, true, false),
+        JoinMode::ReadOnly | JoinMode::Closed => empty_state(),
     };
-    cx.dial(exchange, to, plain, cx.config.profile.tcp_timeout);
+    cx.dial(
+        exchange_for(id, to, mode),
+        to,
+        plain,
+        cx.config.profile.tcp_timeout,
+    );
+}
+
+fn exchange_for(id: JoinId, to: SocketAddr, mode: JoinMode) -> Exchange {
+    match mode {
+        JoinMode::Open => Exchange::Join(id, to),
+        JoinMode::ReadOnly | JoinMode::Closed => Exchange::Look(id, to),
+    }
 }
 
 /// A push/pull that names no member. The peer answers with its own list.

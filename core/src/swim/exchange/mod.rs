@@ -2,3 +2,4 @@
 
 pub mod joins;
 pub mod push_pull;
+pub mod ranges;

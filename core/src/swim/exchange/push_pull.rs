@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use tracing::{debug, error, warn};
 
+use super::ranges::{self, RANGES_FROM};
 use crate::addr::RawAddr;
+use crate::names::IdSet;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::version::{self, Speaker};
-use crate::swim::members::{Facts, Members, State};
+use crate::swim::members::{Facts, Members, Record, State};
 use crate::swim::membership::Membership;
 use crate::swim::questions::Exchange;
 use crate::swim::{Context, Trouble, encoded};
@@ -91,9 +93,23 @@ impl StateAnswers {
 /// events are added only for a peer that wants them.
 pub fn encode_state(cx: &Context<'_>, members: &Members, join: bool, with_older_events: bool) -> Vec<u8> {
     let user_state = cx.above.local_state(with_older_events);
-    // The list of a node that hears no gossip is out of date, and its own entry would bring back a dead address.
-    let listed = members.iter().filter(|_| !members.is_withdrawn);
-    let nodes = listed.map(|record| PushNodeState {
+    let message = PushPull {
+        join,
+        nodes: listed(members).map(wire_node).collect(),
+        user_state: &user_state,
+        refused: RefusedNodes::default(),
+    };
+    encoded(|out| message.encode(out))
+}
+
+/// The records for a push/pull. The list of a node that hears no gossip is out of date, and its own entry would bring
+/// back a dead address.
+pub fn listed(members: &Members) -> impl Iterator<Item = &Record> {
+    members.iter().filter(|_| !members.is_withdrawn)
+}
+
+pub fn wire_node(record: &Record) -> PushNodeState<'_> {
+    PushNodeState {
         name: &record.facts.name,
         addr: record.facts.addr.as_bytes(),
         port: record.facts.port,
@@ -101,19 +117,32 @@ pub fn encode_state(cx: &Context<'_>, members: &Members, join: bool, with_older_
         incarnation: record.incarnation,
         state: record.state.code(),
         vsn: &record.facts.vsn,
-    });
-    let message = PushPull {
-        join,
-        nodes: nodes.collect(),
-        user_state: &user_state,
-        refused: RefusedNodes::default(),
-    };
-    encoded(|out| message.encode(out))
+    }
+}
+
+/// The facts of a peer of which only the address is known.
+pub fn stand_in(cx: &Context<'_>, peer: SocketAddr) -> Arc<Facts> {
+    Arc::new(Facts {
+        name: peer.to_string().into(),
+        addr: peer.ip().into(),
+        port: peer.port(),
+        ..cx.config.facts.clone()
+    })
 }
 
 /// Starts a push/pull with a member. The answer comes to [`merge_reply`].
 pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
     debug!(target: "memberlist", "Initiating push/pull sync with: {} {}", peer.name, peer.socket());
+    if !ranges::are_worthwhile(cx, members) {
+        return start_in_full(cx, members, peer);
+    }
+    let plain = ranges::anonymous_ping(cx.questions.next());
+    let exchange = Exchange::Offer(Arc::clone(peer));
+    cx.dial(exchange, peer.socket(), plain, cx.config.profile.tcp_timeout);
+}
+
+/// Like [`start`], without asking whether the member accepts digests.
+pub fn start_in_full(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
     let plain = encode_state(cx, members, false, false);
     let exchange = Exchange::PushPull(Arc::clone(peer));
     cx.dial(exchange, peer.socket(), plain, cx.config.profile.tcp_timeout);
@@ -189,13 +218,62 @@ fn merge(
     });
     version::check(theirs.chain(ours))?;
     note_refused_nodes(cx, &remote.refused);
+    membership.is_catching_up = is_only_behind(cx, &membership.roster.members, remote);
     for node in &remote.nodes {
         merge_node(cx, membership, node);
     }
+    membership.is_catching_up = false;
     if !remote.user_state.is_empty() {
         cx.above.merge_state(cx.now, remote.user_state, ignore_old);
     }
     Ok(())
+}
+
+/// Returns true if a list has many new members that no other member needs to hear of from this node. That is so if the
+/// peer lists all live members of this node, except a few that have restarted as well and look for their members
+/// themselves. Otherwise this node may be the only link between two clusters.
+fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) -> bool {
+    let is_new = |node: &&PushNodeState<'_>| members.find(node.name).is_none();
+    let alive = || {
+        remote
+            .nodes
+            .iter()
+            .filter(|node| node.state == State::Alive.code())
+    };
+    if !ranges::are_on(cx) || alive().filter(is_new).nth(RANGES_FROM - 1).is_none() {
+        return false;
+    }
+    let unlisted = unlisted(cx, members, remote);
+    unlisted.len() < RANGES_FROM && unlisted.iter().all(|name| cx.above.remembers(name))
+}
+
+/// Returns true if the answer to a push/pull lacks so many live members that they may have been merged without a
+/// broadcast.
+pub fn lacks_many(
+    cx: &Context<'_>,
+    members: &Members,
+    result: &Result<Option<&StreamMessage<'_>>, Failure>,
+) -> bool {
+    let Ok(Some(StreamMessage::PushPull(remote))) = result else {
+        return false;
+    };
+    ranges::are_on(cx) && unlisted(cx, members, remote).len() >= RANGES_FROM
+}
+
+/// The other live members that a peer does not list as alive or suspect.
+fn unlisted<'a>(cx: &Context<'_>, members: &'a Members, remote: &PushPull<'_>) -> Vec<&'a str> {
+    let mut theirs = IdSet::default();
+    let live = remote.nodes.iter().filter(|node| node.state < State::Dead.code());
+    for id in live.filter_map(|node| members.find(node.name)) {
+        theirs.insert(id);
+    }
+    let ids = (0..members.len()).filter_map(|place| members.at(place));
+    let records = ids
+        .filter(|id| !theirs.contains(*id))
+        .filter_map(|id| members.get(id));
+    let names = records.filter(|record| !record.state.is_gone());
+    let names = names.map(|record| &*record.facts.name);
+    names.filter(|name| !cx.is_me(name)).collect()
 }
 
 /// Merges the entry of one node in a peer's state, as if it were a message about that node.

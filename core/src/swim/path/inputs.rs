@@ -123,7 +123,7 @@ impl Path {
                     }
                     _ => {}
                 }
-                detector.handle_stream(cx, from, stream, message);
+                detector.handle_stream(cx, from, stream, message, self.address.needs_full_list());
                 self.follow(cx, detector);
             }
         }

@@ -16,6 +16,7 @@ use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
 use crate::swim::{Context, Trouble, encoded};
 use crate::wire::message::{Ack, IndirectPing, Nack, Ping};
+use crate::wire::ranges::ACCEPTS_RANGES;
 
 /// The length of the longest answer to an indirect ping in bytes: an ack without payload.
 const LONGEST_RELAYED: usize = 22;
@@ -138,10 +139,20 @@ pub fn end_relay(cx: &mut Context<'_>, roster: &mut Roster, seq_no: u32, is_ack:
     }
 }
 
-/// Answers a ping over a stream.
-pub fn answer_stream_ping(cx: &mut Context<'_>, from: SocketAddr, stream: StreamId, ping: &Ping<'_>) {
+/// Answers a ping over a stream. The ack tells whether this node accepts range digests.
+pub fn answer_stream_ping(
+    cx: &mut Context<'_>,
+    from: SocketAddr,
+    stream: StreamId,
+    ping: &Ping<'_>,
+    accepts_ranges: bool,
+) {
     note_pinger(cx, reply_address(ping.source_addr, ping.source_port, from), ping);
-    let plain = encoded(|out| bare_ack(ping.seq_no).encode(out));
+    let ack = Ack {
+        payload: if accepts_ranges { ACCEPTS_RANGES } else { &[] },
+        ..bare_ack(ping.seq_no)
+    };
+    let plain = encoded(|out| ack.encode(out));
     cx.above.reply(stream, plain);
 }
 

@@ -191,6 +191,11 @@ impl Address {
         }
     }
 
+    /// Returns true if [`Address::note_visitor`] would look for this node's entry in a peer's list.
+    pub fn needs_full_list(&self) -> bool {
+        self.role != Role::Static && !self.is_tested && self.relay().is_none()
+    }
+
     /// Notes that a peer has sent its member list on a stream that it has opened. So it reaches this host, though perhaps
     /// at another address than the announced one. Returns false if the peer must get no answer yet.
     pub fn note_visitor(

@@ -1,0 +1,320 @@
+//! Push/pulls that carry only the ranges whose digests differ (docs/design.md#range-digests).
+//!
+//! 1. The ack of a stream ping shows whether the peer accepts digests. Any other peer gets the full list.
+//! 2. The request has this node's own entry, and the digests of the list that it expects the peer to have.
+//! 3. The reply has the ranges that differ. This node fills in the others from the expected list, so the merge and the
+//!    address checks see the peer's full list.
+//! 4. If the peer lacks anything, a second stream brings it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use rand::RngExt;
+
+use super::push_pull::{self, listed, wire_node};
+use crate::addr::RawAddr;
+use crate::swim::failure::Failure;
+use crate::swim::members::{Facts, Members, Record, State};
+use crate::swim::questions::Exchange;
+use crate::swim::{Context, encoded};
+use crate::wire::contents::{Contents, Layout, Subject, Summary};
+use crate::wire::message::{Ping, PushPull, StreamMessage};
+use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SENT};
+
+/// A list with fewer members is sent in full, because that costs less than the additional streams.
+pub const RANGES_FROM: usize = 12;
+
+/// A message takes no more ranges of members once they have this many bytes.
+const RANGE_BYTES_MAX: usize = 4 << 20;
+
+/// The highest number of requests in a row to a peer that defers ranges. It is enough for the largest list.
+const ROUNDS_MAX: u32 = 64;
+
+/// A member list at one moment.
+#[derive(Debug)]
+pub struct List {
+    nodes: Vec<Record>,
+    /// The encoded state of the layer above.
+    state: Vec<u8>,
+    /// The members of the last run that this node has not met, each with the Lamport time of its last intent.
+    unmet: Vec<(Record, u64)>,
+    /// True if a peer has sent the list.
+    is_peers: bool,
+}
+
+impl List {
+    /// This node's list, with the members that it remembers from its last run.
+    fn expected(cx: &Context<'_>, members: &Members) -> List {
+        List {
+            nodes: listed(members).cloned().collect(),
+            state: cx.above.local_state(false),
+            unmet: cx.above.unmet(),
+            is_peers: false,
+        }
+    }
+
+    /// A list that this node has read, but not merged.
+    pub fn of_peer(cx: &Context<'_>, list: &PushPull<'_>) -> List {
+        let states = [State::Alive, State::Suspect, State::Dead, State::Left];
+        let nodes = list.nodes.iter().filter_map(|node| {
+            let facts = Facts {
+                name: node.name.into(),
+                addr: RawAddr::from_bytes(node.addr)?,
+                port: node.port,
+                meta: node.meta.into(),
+                vsn: node.vsn.try_into().ok()?,
+            };
+            Some(Record {
+                facts: Arc::new(facts),
+                incarnation: node.incarnation,
+                state: *states.get(usize::from(node.state))?,
+                changed: cx.now,
+            })
+        });
+        List {
+            nodes: nodes.collect(),
+            state: list.user_state.to_vec(),
+            unmet: Vec::new(),
+            is_peers: true,
+        }
+    }
+
+    fn contents(&self) -> Contents<'_> {
+        let mut contents = contents_of(self.nodes.iter(), &self.state);
+        for (record, status_ltime) in &self.unmet {
+            contents.add_member(wire_node(record), *status_ltime);
+        }
+        contents
+    }
+}
+
+fn contents_of<'a>(nodes: impl Iterator<Item = &'a Record>, state: &'a [u8]) -> Contents<'a> {
+    Contents::read(nodes.map(wire_node).collect(), state).unwrap_or_default()
+}
+
+/// Returns true if the profile allows digests. Without repair, a node exchanges states as Serf does.
+pub fn are_on(cx: &Context<'_>) -> bool {
+    !cx.config.profile.repair_interval.is_zero()
+}
+
+/// Returns true if this node knows enough members for digests to save anything.
+pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
+    are_on(cx) && (members.len() >= RANGES_FROM || members.len() + cx.above.unmet().len() >= RANGES_FROM)
+}
+
+/// A ping that any node answers, and that tells it nothing about this node.
+pub fn anonymous_ping(seq_no: u32) -> Vec<u8> {
+    let ping = Ping {
+        seq_no,
+        ..Ping::default()
+    };
+    encoded(|out| ping.encode(out))
+}
+
+/// Returns true if this is the result of a stream ping to a node that accepts digests.
+pub fn are_accepted(result: &Result<Option<&StreamMessage<'_>>, Failure>) -> bool {
+    matches!(result, Ok(Some(StreamMessage::Ack(ack))) if ack.payload.starts_with(ACCEPTS_RANGES))
+}
+
+/// A request that waits for its reply.
+#[derive(Debug)]
+pub struct Request {
+    to: SocketAddr,
+    expected: Arc<List>,
+    layout: Layout,
+    /// The hash of this node's entries in the request. `None` if the request is read-only.
+    announced: Option<u64>,
+    round: u32,
+}
+
+/// The reply to a [`Request`].
+#[derive(Debug)]
+pub struct Reply<'a> {
+    message: &'a PushPull<'a>,
+    ranges: Ranges<'a>,
+    contents: Contents<'a>,
+}
+
+/// Starts `exchange` with a peer that accepts digests. `expected` replaces this node's own list as the subject of the
+/// digests.
+pub fn request(
+    cx: &mut Context<'_>,
+    members: &Members,
+    (exchange, to): (Exchange, SocketAddr),
+    expected: Option<Arc<List>>,
+) {
+    request_in_round(cx, members, (exchange, to), expected, 1);
+}
+
+fn request_in_round(
+    cx: &mut Context<'_>,
+    members: &Members,
+    (exchange, to): (Exchange, SocketAddr),
+    expected: Option<Arc<List>>,
+    round: u32,
+) {
+    let is_read_only = matches!(exchange, Exchange::Look(..));
+    let (me, event_floor) = (Subject::member(&cx.config.facts.name), cx.above.event_floor());
+    let own = Arc::new(List::expected(cx, members));
+    let expected = expected.unwrap_or_else(|| Arc::clone(&own));
+    let mut contents = expected.contents();
+    contents.retain_events(|ltime| ltime >= event_floor);
+    let layout = Layout::fitting(&contents);
+    let digests: Vec<u8> = contents
+        .summaries(layout)
+        .into_iter()
+        .flat_map(Summary::digest)
+        .collect();
+    if is_read_only {
+        contents = Contents::default();
+    } else if expected.is_peers {
+        contents = own.contents();
+    }
+    contents.retain(|subject| subject == me);
+    let announced = contents.hashes().get(&me).copied().unwrap_or(0);
+    let ranges = Ranges {
+        digests: &digests,
+        event_ranges: layout.event_ranges() as u32,
+        event_floor,
+        own: layout.range(me) as u32,
+        is_read_only,
+        ..Ranges::default()
+    };
+    let plain = encode(contents, !matches!(exchange, Exchange::PushPull(_)), ranges);
+    let request = Request {
+        to,
+        expected,
+        layout,
+        announced: (!is_read_only).then_some(announced),
+        round,
+    };
+    let exchange = Exchange::Ranges(Box::new((exchange, request)));
+    cx.dial(exchange, to, plain, cx.config.profile.tcp_timeout);
+}
+
+/// The reply to a push/pull, or `None` if that has no digests.
+pub fn answer(
+    cx: &mut Context<'_>,
+    members: &Members,
+    asked: &PushPull<'_>,
+    request: &Ranges<'_>,
+) -> Option<Vec<u8>> {
+    let layout = Layout::of(request).filter(|_| are_on(cx))?;
+    let state = cx
+        .above
+        .local_state(cx.above.wants_older_events(asked.user_state));
+    let mut contents = contents_of(listed(members), &state);
+    contents.retain_events(|ltime| ltime >= request.event_floor);
+    let summaries = contents.summaries(layout);
+    let pairs = summaries.iter().zip(request.digests.chunks(DIGEST_LEN));
+    let verdict = |(own, theirs): (&Summary, &[u8])| if own.digest() == theirs { SAME } else { SENT };
+    let mut verdicts: Vec<u8> = pairs.map(verdict).collect();
+    defer_excess(cx, layout, &summaries, &mut verdicts);
+    // The peer has to know how it is listed, even as dead or left.
+    if let Some(verdict) = verdicts.get_mut(request.own as usize) {
+        *verdict = SENT;
+    }
+    contents.retain(|subject| verdicts[layout.range(subject)] == SENT);
+    let ranges = Ranges {
+        verdicts: &verdicts,
+        event_floor: cx.above.event_floor(),
+        ..Ranges::default()
+    };
+    Some(encode(contents, asked.join, ranges))
+}
+
+/// Defers the ranges of members that exceed [`RANGE_BYTES_MAX`]. It begins at a random range, so that ranges which never
+/// agree cannot keep out the others. Events have their own limit.
+fn defer_excess(cx: &mut Context<'_>, layout: Layout, summaries: &[Summary], verdicts: &mut [u8]) {
+    let first = cx.rng.random_range(layout.event_ranges()..layout.len());
+    let mut bytes = 0;
+    for range in (first..layout.len()).chain(layout.event_ranges()..first) {
+        if verdicts[range] == SENT && bytes >= RANGE_BYTES_MAX {
+            verdicts[range] = DEFERRED;
+        } else if verdicts[range] == SENT {
+            bytes += summaries[range].size;
+        }
+    }
+}
+
+fn encode(contents: Contents<'_>, join: bool, ranges: Ranges<'_>) -> Vec<u8> {
+    let mut state = Vec::new();
+    let message = contents.into_message(join, ranges, &mut state);
+    encoded(|out| message.encode(out))
+}
+
+impl Request {
+    /// Returns `None` unless the message is a valid reply with ranges.
+    pub fn read<'a>(&self, message: &'a PushPull<'a>) -> Option<Reply<'a>> {
+        let ranges = Ranges::of(message.user_state);
+        if ranges.verdicts.len() != self.layout.len() {
+            return None;
+        }
+        Some(Reply {
+            message,
+            ranges,
+            contents: Contents::read(message.nodes.clone(), message.user_state)?,
+        })
+    }
+
+    /// The peer's list, without the deferred ranges. `state` receives the state of the layer above.
+    pub fn restore<'a>(&'a self, reply: &Reply<'a>, state: &'a mut Vec<u8>) -> PushPull<'a> {
+        let mut same = self.expected.contents();
+        if !self.expected.is_peers {
+            same.retain_hashed();
+            same.retain_events(|_| false);
+        }
+        same.retain(|subject| reply.ranges.verdicts[self.layout.range(subject)] == SAME);
+        let mut contents = reply.contents.clone();
+        contents.extend(same);
+        PushPull {
+            refused: reply.message.refused,
+            ..contents.into_message(reply.message.join, Ranges::default(), state)
+        }
+    }
+
+    /// Sends the peer what it lacks, and asks for the deferred ranges. Call this after the peer's list was merged.
+    /// `reply` is `None` if the peer has answered with its full list: it was replaced since its ack.
+    pub fn follow_up(&self, cx: &mut Context<'_>, members: &Members, reply: Option<&Reply<'_>>) {
+        let Some(announced) = self.announced else { return };
+        let Some(reply) = reply else {
+            return push_pull::start_in_full(cx, members, &push_pull::stand_in(cx, self.to));
+        };
+        self.push_missing(cx, members, reply, announced);
+        if reply.ranges.verdicts.contains(&DEFERRED) && self.round < ROUNDS_MAX {
+            let exchange = Exchange::PushPull(push_pull::stand_in(cx, self.to));
+            request_in_round(cx, members, (exchange, self.to), None, self.round + 1);
+        }
+    }
+
+    fn push_missing(&self, cx: &mut Context<'_>, members: &Members, reply: &Reply<'_>, announced: u64) {
+        let (layout, state) = (self.layout, cx.above.local_state(false));
+        let mut contents = contents_of(listed(members), &state);
+        // The digests of a peer's list say nothing about this node's own entries.
+        let may_differ = |subject| match reply.ranges.verdicts[layout.range(subject)] {
+            SAME => self.expected.is_peers,
+            verdict => verdict == SENT,
+        };
+        contents.retain(may_differ);
+        contents.retain_events(|ltime| ltime >= reply.ranges.event_floor);
+        let mut state = Vec::new();
+        let restored = self.expected.is_peers.then(|| self.restore(reply, &mut state));
+        let restored = restored.and_then(|list| Contents::read(list.nodes, list.user_state));
+        let mut theirs = restored.as_ref().unwrap_or(&reply.contents).hashes();
+        theirs.insert(Subject::member(&cx.config.facts.name), announced);
+        let ours = contents.hashes();
+        contents.retain(|subject| ours.get(&subject).unwrap_or(&0) != theirs.get(&subject).unwrap_or(&0));
+        if contents.is_empty() {
+            return;
+        }
+        let mut verdicts = vec![SENT; layout.len()];
+        defer_excess(cx, layout, &contents.summaries(layout), &mut verdicts);
+        contents.retain(|subject| verdicts[layout.range(subject)] == SENT);
+        let ranges = Ranges {
+            is_last: true,
+            ..Ranges::default()
+        };
+        let plain = encode(contents, false, ranges);
+        cx.dial(Exchange::FollowUp, self.to, plain, cx.config.profile.tcp_timeout);
+    }
+}
