@@ -137,6 +137,7 @@ fn seeds(target: &str) -> Vec<Vec<u8>> {
         "rotation" => seeds::rotation(),
         "token" => seeds::token(),
         "known_hosts" => seeds::known_hosts(),
+        "ranges" => seeds::ranges(),
         other => panic!("no seeds for {other}"),
     }
 }

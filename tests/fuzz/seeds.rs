@@ -4,7 +4,7 @@ use fyrd_core::wire::guest::{DialBack, GuestMessage, Parcel, Visit, Welcome, put
 use fyrd_core::wire::{Message, Ping};
 use fyrd_keys::{HostKey, Key};
 
-use crate::targets::encoded;
+use crate::targets::{encoded, member_list};
 
 const NEW_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
 
@@ -160,4 +160,20 @@ pub fn known_hosts() -> Vec<Vec<u8>> {
         &format!("yesterday {id} web-1\n2026-03-01 x25519:short web-2\n"),
         "\0\0\0\0",
     ])
+}
+
+/// Requests, replies with each verdict, a follow-up, and a full list. The target's node has 17 ranges.
+pub fn ranges() -> Vec<Vec<u8>> {
+    let request = |more: &[u8]| [b"\x83\xa7Digests\xac", &[7; 12][..], b"\xa6Events\x01", more].concat();
+    let reply = |verdict| [&b"\x82\xa5Floor\x01\xa8Verdicts\xb1"[..], &[verdict; 17]].concat();
+    let fields = [
+        request(b"\xa3Own\x02"),
+        request(b"\xa8ReadOnly\xc3"),
+        reply(0),
+        reply(1),
+        reply(2),
+        b"\x81\xa4Last\xc3".to_vec(),
+        Vec::new(),
+    ];
+    fields.iter().map(|field| member_list(15..17, field)).collect()
 }

@@ -15,11 +15,13 @@ mod node;
 mod rpc;
 mod wire;
 
+pub use node::member_list;
+
 /// A target: takes the input, and panics if a promise is broken.
 pub type Target = fn(&[u8]);
 
 /// All targets, by the name of their corpus.
-pub const TARGETS: [(&str, Target); 17] = [
+pub const TARGETS: [(&str, Target); 18] = [
     ("datagram", wire::datagram),
     ("stream", wire::stream),
     ("rpc_server", rpc::server),
@@ -37,6 +39,7 @@ pub const TARGETS: [(&str, Target); 17] = [
     ("rotation", hosts::rotation),
     ("token", hosts::token),
     ("known_hosts", hosts::known_hosts),
+    ("ranges", node::ranges),
 ];
 
 /// Runs one target by name.

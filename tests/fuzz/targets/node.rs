@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,7 +15,10 @@ use fyrd_core::serf::memory::{Keeper, Marks};
 use fyrd_core::serf::{Command, JoinTarget, LookedUp, QueryParams, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
-use fyrd_core::wire::{STREAM_MESSAGE_MAX, Scratch, decode_datagram, decode_stream};
+use fyrd_core::wire::{
+    Ack, PushNodeState, PushPull, PushPullState, RingEvent, STREAM_MESSAGE_MAX, Scratch, SerfMessage,
+    StreamMessage, UserEvents, decode_datagram, decode_stream,
+};
 use fyrd_keys::{Cipher, Key, Keyring};
 
 /// Nothing makes a node do more than this at once: a full datagram of indirect pings or suspicions, each
@@ -23,6 +27,12 @@ const EFFECTS_MAX: usize = 4096;
 
 /// The longest time by which one step moves the node's clock.
 const LONGEST_STEP: Duration = Duration::from_secs(3600);
+
+/// A node with at most this many members records each change at once.
+const FIRST_PEERS: usize = 8;
+
+/// The opcode of a message on a stream.
+const STREAM: u8 = 2;
 
 /// Why an exchange failed: a single byte names the cause, what is longer was an answer.
 fn cause_of(content: &[u8]) -> Cause {
@@ -60,6 +70,8 @@ struct Bench {
     now: Time,
     ring: Keyring,
     exchanges: VecDeque<ExchangeId>,
+    /// The message of the last exchange.
+    dialled: Vec<u8>,
     steps: u64,
     udp_limit: usize,
     /// The state that a restart would find.
@@ -68,25 +80,13 @@ struct Bench {
     /// True if the node is leaving. From then on, the messages of others only show how they see it go, and
     /// are not recorded.
     leaves: bool,
+    /// True once the node has had so many members that it may delay their records.
+    defers: bool,
 }
 
 /// Runs the steps of the input, and restarts the node.
 pub fn node(input: &[u8]) {
-    let profile = local();
-    let udp_limit = profile.udp_buffer_size;
-    let now = Time::from_nanos(1_000_000_000);
-    let mut bench = Bench {
-        node: Node::new(config_of(profile, 7), now).expect("a right configuration"),
-        now,
-        ring: Keyring::new(Key::from_bytes(Cipher::Aes128Gcm, &[7; 16]).expect("16 bytes")),
-        exchanges: VecDeque::new(),
-        steps: 0,
-        udp_limit,
-        keeper: Keeper::default(),
-        marks: Marks::default(),
-        leaves: false,
-    };
-    bench.drain();
+    let mut bench = Bench::new();
     for (opcode, content) in super::steps(input) {
         bench.step(opcode, content);
         bench.check();
@@ -94,7 +94,92 @@ pub fn node(input: &[u8]) {
     bench.restart();
 }
 
+/// Gives the input to a node that uses range digests: as a peer's request or follow-up, and as the reply to its own
+/// request.
+pub fn ranges(input: &[u8]) {
+    let mut bench = Bench::new();
+    bench.step(STREAM, &member_list(0..16, &[]));
+    bench.step(STREAM, input);
+    bench.check();
+
+    let mut bench = Bench::new();
+    bench.step(STREAM, &member_list(0..16, &[]));
+    bench.command(&[7]);
+    let mut scratch = Vec::new();
+    let Ok(StreamMessage::Ping(offer)) = decode_stream(&bench.dialled, &mut scratch, STREAM_MESSAGE_MAX)
+    else {
+        panic!("the join does not offer digests");
+    };
+    let ack = Ack {
+        seq_no: offer.seq_no,
+        payload: b"R",
+        ..Ack::default()
+    };
+    bench.end_exchange(&super::encoded(|out| ack.encode(out)));
+    assert!(bench.dialled.windows(7).any(|field| field == b"Digests"));
+    // The second reply answers a request for deferred ranges, or ends a follow-up.
+    for _ in 0..2 {
+        bench.end_exchange(input);
+        bench.check();
+    }
+    bench.restart();
+}
+
+/// A push/pull with these hosts and an event. `ranges` is the encoded value of the field `Ranges`, or empty.
+pub fn member_list(hosts: Range<u8>, ranges: &[u8]) -> Vec<u8> {
+    let hosts: Vec<_> = hosts.map(|host| (format!("n{host}"), [10, 0, 1, host])).collect();
+    let nodes = hosts.iter().map(|(name, addr)| PushNodeState {
+        name,
+        addr,
+        port: 7946,
+        meta: &[],
+        incarnation: 1,
+        state: 0,
+        vsn: &[1, 5, 2, 2, 5, 5],
+    });
+    let (name, payload) = ("deploy", &b"1"[..]);
+    let events = vec![RingEvent { name, payload }];
+    let state = PushPullState {
+        status_ltimes: hosts.iter().map(|(name, _)| (name.as_str(), 1)).collect(),
+        events: vec![Some(UserEvents { ltime: 1, events })],
+        ..PushPullState::default()
+    };
+    let mut state = super::encoded(|out| SerfMessage::PushPull(state).encode(out));
+    if !ranges.is_empty() {
+        // The map's header has the number of its fields.
+        state[1] += 1;
+        state.extend([b"\xa6Ranges", ranges].concat());
+    }
+    let list = PushPull {
+        nodes: nodes.collect(),
+        user_state: &state,
+        ..PushPull::default()
+    };
+    super::encoded(|out| StreamMessage::PushPull(list).encode(out))
+}
+
 impl Bench {
+    fn new() -> Bench {
+        let profile = local();
+        let udp_limit = profile.udp_buffer_size;
+        let now = Time::from_nanos(1_000_000_000);
+        let mut bench = Bench {
+            node: Node::new(config_of(profile, 7), now).expect("a right configuration"),
+            now,
+            ring: Keyring::new(Key::from_bytes(Cipher::Aes128Gcm, &[7; 16]).expect("16 bytes")),
+            exchanges: VecDeque::new(),
+            dialled: Vec::new(),
+            steps: 0,
+            udp_limit,
+            keeper: Keeper::default(),
+            marks: Marks::default(),
+            leaves: false,
+            defers: false,
+        };
+        bench.drain();
+        bench
+    }
+
     fn step(&mut self, opcode: u8, content: &[u8]) {
         self.steps += 1;
         let from: SocketAddr = ([10, 0, 0, opcode], 7946).into();
@@ -111,7 +196,7 @@ impl Bench {
                     messages,
                 });
             }
-            2 => {
+            STREAM => {
                 let mut scratch = Vec::new();
                 let Ok(message) = decode_stream(content, &mut scratch, STREAM_MESSAGE_MAX) else {
                     return;
@@ -247,6 +332,7 @@ impl Bench {
                 Effect::Exchange { id, plain, .. } => {
                     readable(&plain);
                     self.exchanges.push_back(id);
+                    self.dialled = plain;
                 }
                 Effect::Reply { plain, .. } => readable(&plain),
                 Effect::Keyring { id, op, key } => {
@@ -286,7 +372,8 @@ impl Bench {
         let marks = self.node.marks();
         assert!(marks.cover(&self.marks), "{:?}, then {marks:?}", self.marks);
         self.marks = marks;
-        if self.leaves {
+        self.defers |= members.len() > FIRST_PEERS;
+        if self.leaves || self.defers {
             return;
         }
         // The recorded members are the known ones.
