@@ -195,7 +195,8 @@ impl Node {
         // Coordinates take long to converge if most probes stay inside the site, so measurements replace them.
         let sites = self.swim.sites();
         for site in list.iter_mut().filter(|_| sites.tag() == Some(tag)) {
-            site.round_trip = sites.links.round_trip(&site.name);
+            let is_heard = site.silent_since.is_none();
+            site.round_trip = sites.links.round_trip(&site.name).filter(|_| is_heard);
         }
         list
     }
