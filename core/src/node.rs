@@ -122,6 +122,7 @@ impl Node {
             Input::Discovered(addrs) => serf.handle_discovered(now, &addrs),
             Input::Gateway(limits) => {
                 swim.gateway_mut().open(limits);
+                swim.address_mut().note_gateway_role();
                 self.set_own_tag(now, tags::GATEWAY, "1".to_owned());
             }
             Input::Inside { addr, tag } => self.set_own_tag(now, tags::INSIDE, format!("{addr}/{tag}")),

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use fyrd_core::node::{Obstacle, Reach};
+use fyrd_core::node::{GatewayLimits, Obstacle, Reach};
 use fyrd_core::serf::{Answer, MemberEventKind, MemberStatus, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
@@ -345,6 +345,20 @@ fn guests_take_the_nearest_gateway_whose_ports_are_open() {
     }
 }
 
+/// Each answer arrives after the guest has repeated its request.
+#[test]
+fn a_guest_gets_a_port_at_a_distant_gateway() {
+    for (seed, millis) in SEEDS.zip([130, 300, 450]) {
+        let (mut world, hosts) = cluster_of(wan(seed), 1);
+        let laptop = add(&mut world, "laptop");
+        hide(&mut world, laptop);
+        let far = Link::steady(Duration::from_millis(millis));
+        world.net.links.set(laptop, hosts[0], far);
+        start(&mut world, laptop, &hosts[4..]);
+        arrives(&mut world, &hosts, (laptop, hosts[0]), 30);
+    }
+}
+
 #[test]
 fn a_guest_tries_a_third_gateway() {
     for seed in 1..7 {
@@ -578,6 +592,174 @@ fn a_join_waits_for_a_tunnel_even_with_the_local_profile() {
         world.host(laptop).answers[&join].1,
         Answer::Joined { contacted: 1, .. }
     ));
+}
+
+fn wan(seed: u64) -> WorldConfig {
+    let mut config = WorldConfig::new(seed);
+    config.profile = Profile::builtin("wan").expect("a profile that is compiled in");
+    config
+}
+
+/// Adds a host that is down, and whose agent has no setting but `-gateway`.
+fn add_gateway(world: &mut World) -> HostId {
+    let gateway = add(world, "gateway");
+    world.host_mut(gateway).gateway = Some(GatewayLimits {
+        ports: 17_946..=17_999,
+        rate: 1 << 20,
+    });
+    gateway
+}
+
+/// Adds a member behind a NAT that blocks UDP.
+fn tunnelled(world: &mut World, seed: HostId, name: &str) -> HostId {
+    let host = add(world, name);
+    hide(world, host);
+    world.net.links.block_udp(host, true);
+    start(world, host, &[seed]);
+    world.run_for(secs(15));
+    host
+}
+
+/// A tunnelled packet leaves from the gateway's own host, so it reaches the bridge as well.
+#[test]
+fn a_restarted_gateway_does_not_announce_a_bridge_that_only_its_tunnelled_guests_reach() {
+    for seed in 1..7 {
+        for (servers, is_cut) in [(0, false), (2, false), (2, true)] {
+            let mut world = World::new(WorldConfig::new(seed));
+            let mut hosts = if servers > 0 {
+                world.cluster(servers)
+            } else {
+                Vec::new()
+            };
+            let gateway = add_gateway(&mut world);
+            start(&mut world, gateway, &hosts);
+            world.run_for(secs(5));
+            let laptops = ["one", "two", "three"].map(|name| tunnelled(&mut world, gateway, name));
+            world.crash(gateway);
+            world.add_address(gateway, BRIDGE.into(), "docker0", false);
+            world.run_for(secs(2 * seed));
+            if is_cut {
+                world.net.links.partition(&[gateway], &hosts);
+            }
+            world.start(gateway);
+            world.run_for(secs(15));
+            world.net.links.heal();
+            world.run_for(secs(60));
+            hosts.extend(laptops);
+            for host in laptops.into_iter().chain([gateway]) {
+                let state = world.node(gateway).reachability();
+                let story = format!("seed {seed}, {servers} servers, {is_cut}: {state:?}");
+                assert!(is_at(&world, &hosts, host, gateway), "{story}");
+            }
+        }
+    }
+}
+
+/// The only server probes few of its many failed members, and guests refute its suspicions.
+#[test]
+fn guests_on_a_wan_report_the_loss_of_their_only_gateway_before_members_notice_it() {
+    for seed in SEEDS {
+        let mut world = World::new(wan(seed));
+        let hosts = world.cluster(2);
+        world.make_gateway(hosts[0], 16);
+        world.join(hosts[0], hosts[1]);
+        world.run_for(secs(20));
+        let laptops = [1, 2, 3, 4, 5, 6].map(|number| {
+            let laptop = add(&mut world, &format!("laptop{number}"));
+            hide(&mut world, laptop);
+            start(&mut world, laptop, &hosts[1..]);
+            laptop
+        });
+        world.run_for(secs(60));
+        world.vanish(hosts[0]);
+        let admits = |world: &World, laptop| obstacle(world, laptop) == Some(Obstacle::GatewayDown);
+        let any_admits = |world: &World| laptops.iter().any(|&laptop| admits(world, laptop));
+        assert!(!world.run_until(secs(30), any_admits), "seed {seed}: a restart");
+        let all_admit = |world: &World| laptops.iter().all(|&laptop| admits(world, laptop));
+        assert!(world.run_until(secs(60), all_admit), "seed {seed}");
+    }
+}
+
+#[test]
+fn guests_on_a_wan_take_their_own_addresses_when_their_only_gateway_fails() {
+    for seed in SEEDS {
+        let (mut world, mut hosts) = cluster_of(wan(seed), 1);
+        let laptops = ["one", "two", "three"].map(|name| member(&mut world, &hosts, name, true));
+        world.run_for(secs(60));
+        let gateway = hosts.remove(0);
+        world.vanish(gateway);
+        laptops.iter().for_each(|&laptop| world.net.links.reveal(laptop));
+        hosts.extend(laptops);
+        let are_direct = |world: &World| laptops.iter().all(|&laptop| is_at(world, &hosts, laptop, laptop));
+        assert!(world.run_until(secs(45), are_direct), "seed {seed}");
+    }
+}
+
+/// The firewall lets the echo of the guest's own address in.
+#[test]
+fn a_guest_behind_a_stateful_firewall_keeps_its_port_after_a_partition() {
+    for (seed, outage) in (1..9).zip((25..).step_by(7)) {
+        let (mut world, hosts) = cluster_of(wan(seed), 1);
+        let laptop = add(&mut world, "laptop");
+        let own = world.host(laptop).addr();
+        world.net.links.hide(laptop, own);
+        let far = Link::steady(Duration::from_millis(100));
+        world.net.links.set(laptop, hosts[0], far);
+        start(&mut world, laptop, &hosts[4..]);
+        arrives(&mut world, &hosts, (laptop, hosts[0]), 30);
+        world.net.links.partition(&[laptop], &hosts);
+        world.run_for(secs(outage));
+        world.net.links.heal();
+        let has_moved = |world: &World| world.node(laptop).address() == own;
+        assert!(!world.run_until(secs(120), has_moved), "seed {seed}");
+    }
+}
+
+/// Each of them tells the others of its move at the ports that they have just lost.
+#[test]
+fn guests_that_fail_over_together_learn_of_each_other() {
+    for seed in 1..7 {
+        let mut world = World::new(wan(seed));
+        let mut hosts = world.cluster(12);
+        world.make_gateway(hosts[0], 16);
+        world.join(hosts[0], hosts[4]);
+        world.run_for(secs(20));
+        let laptops =
+            [1, 2, 3, 4, 5, 6, 7, 8].map(|n| tunnelled(&mut world, hosts[4], &format!("laptop{n}")));
+        world.make_gateway(hosts[1], 16);
+        world.join(hosts[1], hosts[4]);
+        world.run_for(secs(60));
+        world.vanish(hosts.remove(0));
+        hosts.extend(laptops);
+        let have_moved = |world: &World| {
+            laptops
+                .iter()
+                .all(|&laptop| is_at(world, &hosts, laptop, hosts[0]))
+        };
+        assert!(world.run_until(secs(30), have_moved), "seed {seed}");
+    }
+}
+
+/// The gateway still lists the failed server as alive, and waits for it to test the new address.
+#[test]
+fn a_gateway_whose_address_is_gone_follows_the_route_once_a_host_connects_to_it() {
+    for has_via in [false, true] {
+        let mut world = World::new(WorldConfig::new(1));
+        let server = world.add("server");
+        let gateway = add_gateway(&mut world);
+        start(&mut world, gateway, &[server]);
+        world.run_for(secs(10));
+        world.vanish(server);
+        world.renumber(gateway, "wlan0");
+        world.run_for(secs(60));
+        assert_eq!(obstacle(&world, gateway), Some(Obstacle::Vanished));
+        let laptop = add(&mut world, "laptop");
+        hide(&mut world, laptop);
+        world.host_mut(laptop).via = has_via.then(|| world.host(gateway).addr());
+        start(&mut world, laptop, &[gateway]);
+        arrives(&mut world, &[gateway], (gateway, gateway), 15);
+        arrives(&mut world, &[gateway, laptop], (laptop, gateway), 60);
+    }
 }
 
 /// Runs a story with and without a bug in one member. Returns what the checker finds with it.

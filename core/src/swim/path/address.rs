@@ -17,6 +17,7 @@
 //! | `candidates` | which local addresses may be announced |
 //! | `watch`, `survey` | whether members reach the announced address |
 //! | `check`, `holds` | whether they would reach another one |
+//! | `retest` | whether a guest can do without its gateway |
 //! | `signs` | the inputs |
 //! | `choice` | the transitions |
 
@@ -24,6 +25,7 @@ mod candidates;
 pub(in crate::swim) mod check;
 mod choice;
 mod holds;
+mod retest;
 mod signs;
 mod status;
 pub(in crate::swim) mod survey;
@@ -31,7 +33,6 @@ mod watch;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::client::{Home, Via};
 use crate::swim::Context;
@@ -41,6 +42,7 @@ use crate::time::Time;
 use candidates::Candidates;
 use check::{Check, SourcedPings};
 use holds::Holds;
+use retest::Retest;
 use survey::Survey;
 use watch::{Watch, Witnesses};
 
@@ -52,6 +54,7 @@ pub use status::{Obstacle, Reach, Reachability, Relay};
 pub struct Address {
     state: State,
     role: Role,
+    is_gateway: bool,
     /// The gateways, while this node has a port or asks for one.
     via: Option<Via>,
     candidates: Candidates,
@@ -69,6 +72,8 @@ pub struct Address {
     retest: Retest,
     /// The local address that the node has yet to announce.
     next: Option<Home>,
+    /// When to fetch the updates that members have sent to the address that this node has left.
+    catch_up: Option<Time>,
     sourced_pings: SourcedPings,
     /// The time for which the timer is set.
     wake: Option<Time>,
@@ -117,15 +122,6 @@ enum Goal {
     Repair,
     /// Can a guest do without its gateway?
     Return,
-}
-
-/// The schedule on which a guest tests its own addresses.
-#[derive(Clone, Copy, Debug, Default)]
-struct Retest {
-    at: Time,
-    pause: Duration,
-    /// The address that has passed the last test.
-    passed: Option<Home>,
 }
 
 impl Address {
@@ -201,9 +197,16 @@ impl Address {
     fn witnesses(&self, cx: &Context<'_>) -> Witnesses {
         match self.relay() {
             Some(_) => Witnesses::Beyond(cx.config.facts.addr.ip()),
+            None if self.doubts_guests() => Witnesses::Beyond(cx.config.facts.addr.ip()),
             None if self.watch.is_flapping(cx) => Witnesses::NoGateways,
             None => Witnesses::All,
         }
+    }
+
+    /// Returns true for a gateway with several addresses. The packets of its tunnelled guests leave from its own host, so
+    /// they reach any of these, even a container bridge.
+    fn doubts_guests(&self) -> bool {
+        self.is_gateway && self.candidates.has_choice()
     }
 
     /// Takes the address that this node has to announce from now on.

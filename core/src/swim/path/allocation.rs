@@ -27,6 +27,9 @@ const BY_UDP: u32 = 1 << 31;
 /// Refreshes that may still come back from the port, or be answered.
 const UNDER_WAY: u32 = 8;
 
+/// The pause between refreshes doubles at most this often because answers come late.
+const LATE_MAX: u32 = 3;
+
 /// An address for this node to announce: a port of a gateway.
 pub type Home = (RawAddr, u16);
 
@@ -48,6 +51,9 @@ pub struct Allocation {
     pass: u64,
     /// Refreshes without an answer.
     unanswered: u32,
+    /// Answers that came after the next refresh had left, since the port was last confirmed in time. Each refresh voids
+    /// the pass of the one before, so the pause must grow beyond the round trip.
+    late: u32,
     /// True if the gateway has answered a ping since the last answer to a refresh.
     is_pinged: bool,
     /// Refreshes that were answered at once by another.
@@ -81,6 +87,7 @@ impl Allocation {
             number: cx.rng.random(),
             pass: 0,
             unanswered: 0,
+            late: 0,
             is_pinged: false,
             hurries: 0,
             last_refresh: cx.now,
@@ -156,7 +163,7 @@ impl Allocation {
 
     /// When to refresh again while an answer is missing. The pause doubles after the second refresh, up to `most`.
     pub fn retry(&self, pause: Duration, most: Duration) -> Time {
-        let doublings = self.unanswered.saturating_sub(2).min(8);
+        let doublings = self.unanswered.saturating_sub(2).clamp(self.late, 8);
         self.last_refresh + (pause * (1 << doublings)).min(most)
     }
 
@@ -299,7 +306,7 @@ impl Allocation {
         self.ends = welcome.ends;
         if welcome.number != self.number {
             // It was under way for long, but the gateway is there.
-            self.unanswered = 0;
+            (self.unanswered, self.late) = (0, (self.late + 1).min(LATE_MAX));
             return false;
         }
         if self.unanswered > PATIENCE {
@@ -327,6 +334,9 @@ impl Allocation {
         self.hurries = 0;
         let given = (addr, welcome.port);
         if self.given.replace(given) == Some(given) {
+            if self.is_open {
+                self.late = 0;
+            }
             return false;
         }
         (self.port_checks, self.is_open, self.is_dialling) = (0, false, false);

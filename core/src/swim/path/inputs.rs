@@ -53,6 +53,7 @@ impl Path {
             (Err(error), _) => cx.refuse(format_args!("a message from={from}: {error}")),
             (Ok(message), Some(via)) => via.handle(cx, from, &message),
             (Ok(GuestMessage::Visit(request)), None) => {
+                self.address.note_caller(cx, from);
                 self.gateway.handle_visit(cx, members, from, &request)
             }
             (Ok(_), None) => {}

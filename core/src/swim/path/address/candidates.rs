@@ -148,9 +148,12 @@ impl Candidates {
 
     /// Returns true if this node's own sockets are at this address.
     pub fn is_own(&self, addr: SocketAddr) -> bool {
-        let is_local =
-            self.own_ip() == Some(addr.ip()) || self.all().iter().any(|local| local.ip == addr.ip());
-        is_local && self.own.is_some_and(|(_, port)| port == addr.port())
+        self.is_on_host(addr) && self.own.is_some_and(|(_, port)| port == addr.port())
+    }
+
+    /// Returns true for any port of this host.
+    pub fn is_on_host(&self, addr: SocketAddr) -> bool {
+        self.own_ip() == Some(addr.ip()) || self.all().iter().any(|local| local.ip == addr.ip())
     }
 
     fn all(&self) -> &[LocalAddress] {

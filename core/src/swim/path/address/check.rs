@@ -56,6 +56,7 @@ pub enum Standard {
 #[derive(Debug)]
 pub struct Check {
     pub survey: Survey,
+    pub begun: Time,
     subjects: Vec<Subject>,
     asked: usize,
     /// The gateways that have answered, the nearest first.
@@ -112,6 +113,7 @@ impl Check {
             pings: 0,
             next_ping: gateways.is_empty().then_some(cx.now),
             survey,
+            begun: cx.now,
         }
     }
 

@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use rand::seq::IteratorRandom;
 use tracing::{info, warn};
 
 use super::check::{Check, Evidence, Standard};
+use super::retest::{RETEST, Retest};
 use super::signs::incarnation;
-use super::survey::{GATEWAYS_MAX, Survey};
+use super::survey::Survey;
 use super::watch::{Witnesses, interval};
-use super::{Address, Goal, Obstacle, Retest, Role, State};
+use super::{Address, Goal, Obstacle, Role, State};
 use crate::swim::Context;
 use crate::swim::detector::Detector;
 use crate::swim::exchange::joins::{JoinMode, port_timeout};
@@ -18,27 +18,19 @@ use crate::swim::members::{Record, State as MemberState};
 use crate::swim::path::client::{Home, Via};
 use crate::swim::timers::Timer;
 use crate::time::Time;
-use crate::wire::{GATEWAY, GUEST, has_tag};
+use crate::wire::{GUEST, has_tag};
 
 /// A running node leaves an address only after it has failed for this long.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// The pause before a guest first tests its own address, and between two tests that it has to pass.
-const RETEST: Duration = Duration::from_secs(10);
-const RETEST_MAX: Duration = Duration::from_secs(300);
-
 /// The time that the search for another address gets before the log reports an unreachable host.
 const SEARCH_TIME: Duration = Duration::from_secs(8);
 
-impl Retest {
-    pub fn after(now: Time, pause: Duration) -> Retest {
-        Retest {
-            at: now + pause,
-            pause,
-            passed: None,
-        }
-    }
-}
+/// Members accept a new address one probe timeout after they hear of it. After this many, nothing goes to the old one.
+const CATCH_UP: u32 = 3;
+
+/// The probe timeouts that a silent gateway gets to answer after a member has. A partition may have just ended.
+const LAST_CHANCE: u32 = 2;
 
 impl Address {
     /// Handles the timer of this state machine.
@@ -61,6 +53,7 @@ impl Address {
         }
         self.follow_host(cx, detector);
         self.continue_test(cx, detector);
+        self.catch_up(cx, detector);
         match self.state {
             State::Allocating { until: Some(until) } if until <= cx.now => {
                 self.give_up_allocating(cx, detector)
@@ -77,6 +70,11 @@ impl Address {
     /// Call this when the node has announced the result of [`Address::take_home`].
     pub fn note_announced(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let was_member = matches!(self.state, State::Direct | State::Unreachable { .. });
+        if self.has_met {
+            let at = cx.now + cx.config.profile.probe_timeout * CATCH_UP;
+            self.catch_up = Some(at);
+            self.wake_at(cx, at);
+        }
         if self.relay().is_some() {
             self.cancel_check(cx);
             if self.state != State::Relayed {
@@ -91,6 +89,20 @@ impl Address {
         detector.release_joins(cx, self.join_mode());
     }
 
+    /// Starts a push/pull after a move. Guests that fail over together tell each other at the ports that they have lost.
+    fn catch_up(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+        match self.catch_up {
+            Some(at) if cx.now < at => self.wake_at(cx, at),
+            Some(_) => {
+                self.catch_up = None;
+                // A random member may be the gateway that has failed, or one of its guests.
+                let gateway = self.relay().and_then(Via::gateway);
+                detector.exchange_with(cx, gateway.or(self.watch.fresh_contact(cx)));
+            }
+            None => {}
+        }
+    }
+
     pub(super) fn wake_at(&mut self, cx: &mut Context<'_>, at: Time) {
         if self.wake.is_none_or(|wake| at < wake) {
             self.wake = Some(at.max(cx.now));
@@ -101,6 +113,11 @@ impl Address {
     /// Returns true if the announced address has a successor on its interface.
     pub(super) fn is_renumbered(&self) -> bool {
         self.relay().is_none() && self.candidates.is_replaced()
+    }
+
+    /// Returns true if the announced address is a port of a gateway that does not answer.
+    fn is_port_lost(&self) -> bool {
+        self.relay().is_some_and(|via| !via.is_ready())
     }
 
     /// Follows the host's addresses where no test is needed, or nobody can test.
@@ -225,11 +242,12 @@ impl Address {
         let is_last =
             !survey.has_others && self.candidates.forbidden().is_some() && self.watch.confirmed().is_none();
         let is_missed = survey.misses_me() || is_last || witnesses == Witnesses::NoGateways && is_witness;
-        let is_news = is_missed && self.watch.note_miss(cx);
-        if is_news {
+        // Members may list a guest as alive for minutes after its gateway has failed, because it refutes over TCP.
+        let is_port_lost = self.is_port_lost();
+        let is_news = (is_missed || is_port_lost) && self.watch.note_miss(cx);
+        if is_news && is_missed {
             detector.membership.accusations.add(cx.now, None);
         }
-        let is_port_lost = self.relay().is_some_and(|via| !via.is_ready());
         if is_news && self.watch.misses() == 1 && !is_merged && !is_port_lost && !self.is_unreachable() {
             // After a partition, a refutation is all that is needed.
             detector.exchange_with(cx, Some(survey.peer));
@@ -247,7 +265,7 @@ impl Address {
         let has_changed =
             self.relay().is_none() && self.changed.is_some_and(|at| at + GRACE > self.watch.proof());
         let has_failed = self.watch.has_verdict() || self.is_unreachable() || self.is_renumbered();
-        if !self.is_testing() && (has_failed || is_dead_port || has_changed && is_missed) {
+        if !self.is_testing() && (has_failed || is_port_lost || has_changed && is_missed) {
             self.plan(cx, Goal::Repair, survey);
         }
     }
@@ -296,34 +314,14 @@ impl Address {
         self.check = Some((goal, check));
     }
 
-    fn test_own_address(&mut self, cx: &mut Context<'_>, detector: &Detector) {
-        if self.is_testing() {
-            return;
-        }
-        let is_gateway =
-            |record: &&Record| record.state == MemberState::Alive && has_tag(&record.facts.meta, GATEWAY);
-        let gateways = detector.members().iter().filter(is_gateway);
-        let gateways = gateways
-            .map(|record| record.facts.socket())
-            .sample(cx.rng, GATEWAYS_MAX);
-        let Some(&peer) = gateways.first() else {
-            self.retest.at = cx.now + RETEST;
-            return;
-        };
-        self.candidates.aim_at(peer, false);
-        let survey = Survey {
-            peer,
-            witnesses: Vec::new(),
-            gateways,
-            listing: None,
-            has_others: true,
-        };
-        self.planned = Some((Goal::Return, survey));
-        self.wake_at(cx, cx.now);
-    }
-
     fn continue_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let is_urgent = self.is_renumbered() || self.watch.has_verdict();
+        let last_chance = cx.config.profile.probe_timeout * if self.is_port_lost() { LAST_CHANCE } else { 0 };
+        let last_sign = match self.witnesses(cx) {
+            // Guests in one network go on hearing each other without any gateway.
+            Witnesses::Beyond(_) => self.watch.proof(),
+            Witnesses::All | Witnesses::NoGateways => self.watch.heard(),
+        };
         let Some((goal, check)) = &mut self.check else {
             return;
         };
@@ -331,7 +329,7 @@ impl Address {
             check.tick(cx, &self.candidates, &mut self.sourced_pings);
         }
         let earliest = match goal {
-            Goal::Repair if !is_urgent => self.watch.heard() + GRACE,
+            Goal::Repair if !is_urgent => (last_sign + GRACE).max(check.begun + last_chance),
             _ => cx.now,
         };
         if !check.is_over() {
@@ -360,7 +358,9 @@ impl Address {
         if let Some(home) = check.best(Evidence::Reached) {
             return self.take(cx, detector, home);
         }
+        let by_route = self.candidates.routed().filter(|_| self.doubts_guests());
         if self.state == State::Direct
+            && by_route.is_none()
             && self.watch.confirmed().is_some()
             && check.best(Evidence::Echoed).is_none()
         {
@@ -390,6 +390,7 @@ impl Address {
         }
         match check
             .best(Evidence::Echoed)
+            .or(by_route)
             .or(self.candidates.to_test().first().copied())
         {
             Some(home) => self.take(cx, detector, home),
@@ -445,8 +446,15 @@ impl Address {
             .filter(|(addr, port)| addr.socket(*port) != own);
         let by_route = usable.iter().copied().find(|(home, _)| Some(*home) == routed);
         let by_route = by_route.filter(|_| self.via.is_none() && !check.is_refused());
-        let weak = with(Evidence::Echoed).or(by_route).filter(|_| !asks_for_port);
         let has_failed = self.watch.has_verdict() || self.is_unreachable() || self.is_renumbered();
+        // The gateway answers again, or another one may still take over.
+        let expects_port = self
+            .relay()
+            .is_some_and(|via| via.is_ready() || !gateways.is_empty())
+            && !has_failed;
+        let weak = with(Evidence::Echoed)
+            .or(by_route)
+            .filter(|_| !asks_for_port && !expects_port);
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
             if has_failed || evidence != Evidence::None {
                 self.holds.place(now, addr.socket(port), evidence);
@@ -502,26 +510,8 @@ impl Address {
         is_free && !is_fresh_verdict
     }
 
-    fn end_retest(&mut self, cx: &mut Context<'_>, detector: &mut Detector, check: &Check) {
-        let mut passed = None;
-        for ((addr, port), evidence) in check.results() {
-            let is_free = self.holds.weigh(cx.now, addr.socket(port), evidence);
-            if is_free && evidence == Evidence::Reached {
-                passed = passed.or(Some((addr, port)));
-            }
-        }
-        match passed {
-            Some((addr, port)) if passed == self.retest.passed => {
-                self.holds.place(cx.now, addr.socket(port), Evidence::Reached);
-                self.take(cx, detector, (addr, port));
-            }
-            Some(_) => (self.retest.at, self.retest.passed) = (cx.now + RETEST, passed),
-            None => self.retest = Retest::after(cx.now, (self.retest.pause * 2).clamp(RETEST, RETEST_MAX)),
-        }
-    }
-
     /// Announces a local address, which may be the present one.
-    fn take(&mut self, cx: &mut Context<'_>, detector: &mut Detector, home: Home) {
+    pub(super) fn take(&mut self, cx: &mut Context<'_>, detector: &mut Detector, home: Home) {
         let addr = home.0.socket(home.1);
         self.candidates.choose(cx.now, home);
         (self.via, self.is_tested) = (None, true);

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use super::check::Evidence;
 use super::holds::Holds;
+use super::retest::Retest;
 use super::survey::Survey;
 use super::watch::Witnesses;
-use super::{Address, Goal, LocalAddress, Retest, Role, State};
+use super::{Address, Goal, LocalAddress, Role, State};
 use crate::swim::Context;
 use crate::swim::delegate::Contact;
 use crate::swim::detector::Detector;
@@ -30,6 +31,11 @@ impl Address {
         if self.role == Role::Static {
             self.role = Role::Local;
         }
+    }
+
+    /// Notes that this node takes guests.
+    pub(crate) fn note_gateway_role(&mut self) {
+        self.is_gateway = true;
     }
 
     /// Takes the current addresses of the host. Returns true if one has appeared or vanished.
@@ -196,6 +202,18 @@ impl Address {
         self.role != Role::Static && !self.is_tested && self.relay().is_none()
     }
 
+    /// Notes that a host has reached this node at some address. If the announced one has vanished and no member can be
+    /// asked to test another, the route to that host decides. A withdrawn node never finds out that its members are down.
+    pub(crate) fn note_caller(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
+        let is_stranded = matches!(self.state, State::Unreachable { .. })
+            && self.via.is_none()
+            && self.candidates.vanished().is_some()
+            && self.watch.fresh_contact(cx).is_none();
+        if is_stranded && !self.is_testing() && !self.candidates.is_on_host(from) {
+            self.plan(cx, Goal::Repair, Survey::without_list(from, Vec::new()));
+        }
+    }
+
     /// Notes that a peer has sent its member list on a stream that it has opened. So it reaches this host, though perhaps
     /// at another address than the announced one. Returns false if the peer must get no answer yet.
     pub fn note_visitor(
@@ -205,6 +223,7 @@ impl Address {
         from: SocketAddr,
         list: &PushPull<'_>,
     ) -> bool {
+        self.note_caller(cx, from);
         if self.role == Role::Static || list.nodes.is_empty() || self.relay().is_some() {
             return true;
         }
@@ -312,8 +331,15 @@ impl Address {
     }
 
     /// Lets a test begin after the caller has seen the new route target.
-    pub(super) fn plan(&mut self, cx: &mut Context<'_>, goal: Goal, survey: Survey) {
-        self.candidates.aim_at(survey.peer, false);
+    pub(super) fn plan(&mut self, cx: &mut Context<'_>, goal: Goal, mut survey: Survey) {
+        let mut target = survey.peer;
+        if self.doubts_guests() && self.candidates.is_on_host(target) {
+            // The peer is a guest of this gateway, so neither its echo nor the route to its port tells anything.
+            survey.witnesses.retain(|witness| *witness != target);
+            let other = survey.witnesses.first().copied();
+            target = other.or(self.candidates.target()).unwrap_or(target);
+        }
+        self.candidates.aim_at(target, false);
         self.planned = Some((goal, survey));
         self.wake_at(cx, cx.now);
     }

@@ -65,6 +65,17 @@ impl Survey {
         }
     }
 
+    /// Stands in for a list where only the route to `peer` is known, and perhaps some gateways.
+    pub fn without_list(peer: SocketAddr, gateways: Vec<SocketAddr>) -> Survey {
+        Survey {
+            peer,
+            witnesses: Vec::new(),
+            gateways,
+            listing: None,
+            has_others: true,
+        }
+    }
+
     /// Returns true if the peer has declared this node failed, or has forgotten it.
     pub fn lists_failed(&self) -> bool {
         self.has_others && self.listing.is_none_or(|listing| listing.is_failed)

@@ -2,7 +2,8 @@
 //!
 //! Members send their pings and acks to the announced address, so a healthy node needs no packet of its own for this.
 //! When the signs stop, the node pings a member, and then reads member lists over TCP, without announcing anything.
-//! Only a list that misses this node counts against the address: silence alone may be a network partition.
+//! Silence alone may be a network partition. So only a list counts against the address: one that misses this node, or
+//! one that arrives while this guest's gateway does not answer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -34,8 +35,8 @@ const FLAPPING: u32 = 120;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Witnesses {
     All,
-    /// The address is a port of the gateway at this address, which proves nothing. Nor do other guests, because they
-    /// may still reach a gateway that has lost the servers.
+    /// The address belongs to the gateway at this IP address, which proves nothing. Nor do guests, because they may
+    /// still reach a gateway that has lost the servers.
     Beyond(IpAddr),
     /// This node fails again and again, although a gateway next to it may reach it.
     NoGateways,
