@@ -4,6 +4,8 @@
 //! waits for the flush, it begins at once. Otherwise it begins 100 ms after the last flush. A crash loses the
 //! waiting commits. A flush that is under way at a crash may succeed or not.
 
+mod contents;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,8 +14,10 @@ use rand::RngExt;
 use super::HostId;
 use super::happening::Happening;
 use super::net::Net;
+pub(super) use contents::CommonMembers;
+use contents::Contents;
 use fyrd_core::node::StoreNews;
-use fyrd_core::node::memory::{Commit, Keeper, Marks, Memory, Record};
+use fyrd_core::node::memory::{Commit, Marks, Memory, Record};
 use fyrd_core::time::Time;
 
 /// Shortest time between two flushes while no output waits for one.
@@ -37,7 +41,7 @@ pub enum Disk {
 pub(super) struct Store {
     disk: Disk,
     /// The records on the disk.
-    kept: Keeper,
+    kept: Contents,
     /// The clocks of the last commit that was flushed.
     flushed: Marks,
     /// True if the node was leaving at the last commit that was flushed.
@@ -78,7 +82,7 @@ impl Default for Store {
     fn default() -> Self {
         Store {
             disk: Disk::Swift,
-            kept: Keeper::default(),
+            kept: Contents::default(),
             flushed: Marks::default(),
             left: false,
             open: Vec::new(),
@@ -110,6 +114,11 @@ impl Store {
         self.told
     }
 
+    /// Stores the members that a host knows from the start.
+    pub fn share(&mut self, members: CommonMembers, own_name: &str) {
+        self.kept.share(members, own_name);
+    }
+
     pub fn memory(&self) -> Memory {
         self.kept.memory()
     }
@@ -128,7 +137,7 @@ impl Store {
     /// Loses the content of the disk without telling the node.
     #[cfg(feature = "campaign")]
     pub fn lose_memory(&mut self) {
-        self.kept = Keeper::default();
+        self.kept = Contents::default();
     }
 
     pub fn note(&mut self, record: Record) {
@@ -226,7 +235,7 @@ impl Store {
     fn flush_up_to(&mut self, now: Time, last: u64) {
         while let Some(batch) = self.waiting.pop_front_if(|batch| batch.commit.number <= last) {
             if batch.whole {
-                self.kept = Keeper::default();
+                self.kept = Contents::default();
             }
             batch
                 .records

@@ -264,9 +264,9 @@ impl Host {
     /// Starts the host's node. `change` adapts the configuration for this start only.
     pub(super) fn start(&mut self, net: &mut Net, change: impl FnOnce(&mut NodeConfig)) {
         self.config.seed = net.rng.random();
-        self.config.memory = self.store.memory();
         self.config.left = self.store.take_leave();
         let mut config = self.config.clone();
+        config.memory = self.store.memory();
         change(&mut config);
         self.transport.life += 1;
         self.power = Power::Up;
@@ -332,6 +332,16 @@ impl Host {
         self.wake_at = None;
         net.end_replies(self.id, self.is_silent);
         net.trace.note(net.now, "crash", self.id.0, &[]);
+    }
+
+    /// Erases the disk of a host that is down.
+    pub(super) fn scrap(&mut self) {
+        assert_eq!(
+            self.power,
+            Power::Down,
+            "only a host that is down can be scrapped"
+        );
+        (self.store, self.host_keys) = (Store::default(), None);
     }
 
     /// Wakes the node if its deadline has passed. Other wake-ups are outdated and do nothing.

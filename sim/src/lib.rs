@@ -441,10 +441,25 @@ impl World {
     /// Adds this number of hosts that know each other from the start. Use this for worlds that are too large
     /// to form by joining. The hosts have no broadcasts to send, and their listeners have received no events.
     pub fn acquainted(&mut self, count: usize) -> Vec<HostId> {
-        let hosts = self.add_many(count);
+        self.acquainted_with(count, |_| {})
+    }
+
+    /// Like [`World::acquainted`]. `change` adapts the configuration of each host. If that asks for records, the host
+    /// has all others on its disk.
+    pub fn acquainted_with(&mut self, count: usize, change: impl Fn(&mut NodeConfig)) -> Vec<HostId> {
+        let hosts: Vec<HostId> = (0..count)
+            .map(|i| self.add_with(&format!("n{i}"), &change))
+            .collect();
         let company = Company::of(hosts.iter().map(|&host| self.node(host)));
+        let records = company
+            .records()
+            .map(|record| (Arc::clone(&record.facts.name), record));
+        let records = Arc::new(records.collect());
         for &host in &hosts {
             let host = &mut self.hosts[host.0];
+            if host.config.records {
+                host.store.share(Arc::clone(&records), &host.config.name);
+            }
             let endpoint = host.endpoint.as_mut().expect("it has just started");
             endpoint.acquaint(self.net.now, &company);
             host.drain_outputs(&mut self.net);
@@ -468,6 +483,11 @@ impl World {
     /// refused.
     pub fn crash(&mut self, id: HostId) {
         self.hosts[id.0].crash(&mut self.net);
+    }
+
+    /// Erases the disk of a host that is down for good, to free its memory.
+    pub(crate) fn scrap(&mut self, id: HostId) {
+        self.hosts[id.0].scrap();
     }
 
     /// Starts a node on a host that is down, with the same name. If its configuration asks for records, the

@@ -3,6 +3,11 @@
 //!
 //! It measures convergence time, event latency, failure detection time, false positives and traffic.
 
+mod churn;
+mod deliveries;
+mod report;
+mod usage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -15,12 +20,17 @@ use serde::Serialize;
 
 use super::link::{Link, Map};
 use super::patience::Patience;
-use super::quantiles::{Quantiles, Samples};
+use super::quantiles::Samples;
 use super::{HostId, World, WorldConfig};
-use fyrd_core::node::SiteSettings;
+use deliveries::Deliveries;
+use fyrd_core::node::{NodeConfig, SiteSettings};
 use fyrd_core::serf::{Command, Event, MemberEventKind};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
+
+pub use churn::{Churn, ChurnReport, Period};
+pub use report::{DetectionReport, EventReport, FalsePositives, HiddenReport, Report, SiteTraffic, Traffic};
+pub use usage::machine_memory;
 
 /// The largest number of nodes of `fyrd simulate` that begin by joining each other. Each node has to receive the
 /// broadcast about each other node several times. 3,000 nodes had not finished after eight minutes.
@@ -69,111 +79,6 @@ pub struct Trial {
     pub seed: u64,
 }
 
-/// The results of a trial.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Report {
-    /// The number of nodes.
-    pub nodes: usize,
-    /// The profile's name.
-    pub profile: String,
-    /// The network between the nodes.
-    pub network: Network,
-    /// The fraction of datagrams that was lost.
-    pub loss: f64,
-    /// The seed.
-    pub seed: u64,
-    /// True if all nodes knew each other from the start, because there were too many to join each other.
-    pub acquainted: bool,
-    /// The seconds until every node saw all others. `None` if that did not happen, or if it was so from the
-    /// start.
-    pub formed_s: Option<f64>,
-    /// The spread of events.
-    pub events: EventReport,
-    /// The detection of crashes.
-    pub detection: DetectionReport,
-    /// Live nodes that were declared failed.
-    pub false_positives: FalsePositives,
-    /// The nodes behind NAT, and their gateways.
-    pub hidden: HiddenReport,
-    /// The traffic of an idle node.
-    pub rest: Traffic,
-    /// The traffic of a node over the whole trial.
-    pub whole: Traffic,
-    /// The whole simulated time in seconds.
-    pub simulated_s: f64,
-}
-
-/// The spread of user events.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct EventReport {
-    /// The number of events.
-    pub sent: usize,
-    /// The number of events that did not reach all observed nodes.
-    pub incomplete: usize,
-    /// The seconds from sending an event to its arrival at each other node.
-    pub delay_s: Quantiles,
-    /// The seconds from sending an event to its arrival at the last node.
-    pub everywhere_s: Quantiles,
-}
-
-/// The detection of crashes.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct DetectionReport {
-    /// The number of nodes that crashed.
-    pub killed: usize,
-    /// The number of crashed nodes that were not listed as failed everywhere in time.
-    pub undetected: usize,
-    /// The seconds from a crash until the first node declared it.
-    pub first_s: Quantiles,
-    /// The seconds from a crash until the last node knew of it.
-    pub everywhere_s: Quantiles,
-}
-
-/// Live nodes that were declared failed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct FalsePositives {
-    /// The number of times that a node declared a live node failed.
-    pub events: usize,
-    /// The number of live nodes that were declared failed.
-    pub nodes: usize,
-}
-
-/// The nodes behind NAT, and their gateways.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct HiddenReport {
-    /// The number of nodes behind NAT.
-    pub nodes: usize,
-    /// The number of gateways.
-    pub gateways: usize,
-    /// The traffic of an idle node behind NAT.
-    pub rest: Traffic,
-    /// The traffic of an idle gateway, including the datagrams that it relays.
-    pub gateway_rest: Traffic,
-}
-
-/// The datagrams between sites, in bytes with encryption, without the headers of UDP and IP.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-#[non_exhaustive]
-pub struct SiteTraffic {
-    /// The number of sites.
-    pub count: usize,
-    /// The bytes per node per second in an idle cluster.
-    pub rest_bytes_per_s: f64,
-    /// The bytes for one event, beyond the idle traffic. `None` if no event was sent.
-    pub event_bytes: Option<f64>,
-}
-
-/// The average traffic that one node sends per second.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Traffic {
-    /// The number of datagrams per second.
-    pub datagrams_per_s: f64,
-    /// The number of bytes per second in datagrams, encryption included, without the headers of UDP and IP.
-    pub datagram_bytes_per_s: f64,
-    /// The number of bytes per second in streams.
-    pub stream_bytes_per_s: f64,
-}
-
 /// The progress of a trial: the step, and the part of it that is done, from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Progress {
@@ -195,9 +100,7 @@ impl Trial {
     pub fn run(&self, progress: &mut dyn FnMut(Progress)) -> Report {
         let mut run = Run::new(self, None, progress);
         let formed = run.form();
-        run.quiet_down();
-        let rest = run.rest();
-        run.talk();
+        let (rest, _) = run.rest_and_talk(None);
         run.kill();
         run.report(formed, rest)
     }
@@ -207,25 +110,26 @@ impl Trial {
     pub fn run_with_sites(&self, sites: usize, progress: &mut dyn FnMut(Progress)) -> (Report, SiteTraffic) {
         let mut run = Run::new(self, Some(sites), progress);
         let formed = run.form();
-        run.quiet_down();
-        let (rest, rest_bytes, rest_s) = run.measure_crossing(Run::rest);
-        let ((), bytes, seconds) = run.measure_crossing(|run| {
-            run.talk();
-            run.quiet_down();
-        });
+        let (rest, traffic) = run.rest_and_talk(Some(sites));
         run.kill();
-        let at_rest = rest_bytes / rest_s;
-        let traffic = SiteTraffic {
-            count: sites,
-            rest_bytes_per_s: (at_rest / self.nodes as f64 * 1e3).round() / 1e3,
-            event_bytes: (self.events > 0)
-                .then(|| ((bytes - at_rest * seconds).max(0.0) / self.events as f64).round()),
-        };
-        (run.report(formed, rest), traffic)
+        (run.report(formed, rest), traffic.unwrap_or_default())
     }
 
-    fn begins_acquainted(&self) -> bool {
-        self.nodes > SIMULATED_JOINS_MAX
+    /// Runs the trial with a phase of churn before the crashes. `sites` is as for [`Trial::run_with_sites`]. The nodes
+    /// know each other from the start, so none of them can be behind NAT.
+    pub fn run_with_churn(
+        &self,
+        churn: Churn,
+        sites: Option<usize>,
+        progress: &mut dyn FnMut(Progress),
+    ) -> (Report, Option<SiteTraffic>, ChurnReport) {
+        let mut run = Run::new(self, sites, progress);
+        run.acquaint(churn::as_packaged);
+        run.world.share_host_keys(&run.hosts);
+        let (rest, traffic) = run.rest_and_talk(sites);
+        let churn = run.churn(churn);
+        run.kill();
+        (run.report(None, rest), traffic, churn)
     }
 
     /// The number of nodes that others reach. They come first.
@@ -279,6 +183,12 @@ struct Run<'a> {
     /// For each crashed node: the times at which the first and the last node noticed, and the number of nodes
     /// that noticed.
     noticed: BTreeMap<String, (Time, Time, usize)>,
+    /// The names of the nodes that the churn has replaced.
+    replaced: BTreeSet<String>,
+    /// The hosts that are in their first join, or in a restart up to their next start.
+    in_transit: BTreeSet<HostId>,
+    deliveries: Deliveries,
+    is_acquainted: bool,
     mistaken: BTreeSet<String>,
     mistakes: usize,
     spreads: BTreeMap<String, Spread>,
@@ -322,6 +232,10 @@ impl<'a> Run<'a> {
             alive: Vec::new(),
             dead: BTreeMap::new(),
             noticed: BTreeMap::new(),
+            replaced: BTreeSet::new(),
+            deliveries: Deliveries::default(),
+            in_transit: BTreeSet::new(),
+            is_acquainted: false,
             mistaken: BTreeSet::new(),
             mistakes: 0,
             spreads: BTreeMap::new(),
@@ -365,6 +279,29 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Measures the cluster at rest, and sends the events. With `sites`, also measures the traffic between them.
+    fn rest_and_talk(&mut self, sites: Option<usize>) -> ((Traffic, HiddenReport), Option<SiteTraffic>) {
+        self.quiet_down();
+        let Some(count) = sites else {
+            let rest = self.rest();
+            self.talk();
+            return (rest, None);
+        };
+        let (rest, rest_bytes, rest_s) = self.measure_crossing(Run::rest);
+        let ((), bytes, seconds) = self.measure_crossing(|run| {
+            run.talk();
+            run.quiet_down();
+        });
+        let (at_rest, Trial { nodes, events, .. }) = (rest_bytes / rest_s, self.trial);
+        let traffic = SiteTraffic {
+            count,
+            rest_bytes_per_s: (at_rest / *nodes as f64 * 1e3).round() / 1e3,
+            event_bytes: (*events > 0)
+                .then(|| ((bytes - at_rest * seconds).max(0.0) / *events as f64).round()),
+        };
+        (rest, Some(traffic))
+    }
+
     /// Runs a phase. Also returns the bytes of the datagrams between sites, and the seconds that it took.
     fn measure_crossing<T>(&mut self, phase: impl FnOnce(&mut Self) -> T) -> (T, f64, f64) {
         let start = self.world.now();
@@ -390,6 +327,9 @@ impl<'a> Run<'a> {
                         MemberEventKind::Join => {
                             self.alive[id.0] += 1;
                             self.last_join = self.last_join.max(at);
+                            if !self.in_transit.contains(&id) {
+                                self.deliveries.note_running(id);
+                            }
                         }
                         MemberEventKind::Failed => {
                             self.alive[id.0] = self.alive[id.0].saturating_sub(1);
@@ -400,6 +340,7 @@ impl<'a> Run<'a> {
                 }
             }
             Event::User { name, .. } => {
+                self.deliveries.note_received(at, id, name);
                 if let Some(spread) = self.spreads.get_mut(name)
                     && spread.sender != id
                 {
@@ -419,7 +360,7 @@ impl<'a> Run<'a> {
             *first = at.min(*first);
             *last = at.max(*last);
             *count += 1;
-        } else {
+        } else if !self.replaced.contains(name) {
             self.mistakes += 1;
             self.mistaken.insert(name.to_owned());
         }
@@ -430,10 +371,8 @@ impl<'a> Run<'a> {
     /// over.
     fn form(&mut self) -> Option<f64> {
         let nodes = self.trial.nodes;
-        if self.trial.begins_acquainted() {
-            self.tell("starting", 0.0);
-            self.hosts = self.world.acquainted(nodes);
-            self.alive = vec![nodes - 1; nodes];
+        if nodes > SIMULATED_JOINS_MAX {
+            self.acquaint(|_| {});
             return None;
         }
         let reachable = self.trial.reachable();
@@ -461,6 +400,15 @@ impl<'a> Run<'a> {
                 return None;
             }
         }
+    }
+
+    /// Starts all nodes with a complete member list.
+    fn acquaint(&mut self, change: fn(&mut NodeConfig)) {
+        let nodes = self.trial.nodes;
+        self.tell("starting", 0.0);
+        self.hosts = self.world.acquainted_with(nodes, change);
+        self.alive = vec![nodes - 1; nodes];
+        self.is_acquainted = true;
     }
 
     /// Adds a node: first the gateways, and at last the hidden nodes.
@@ -578,6 +526,14 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Crashes a node, or its whole host.
+    fn stop(&mut self, id: HostId) {
+        match self.trial.is_silent {
+            true => self.world.vanish(id),
+            false => self.world.crash(id),
+        }
+    }
+
     fn kill(&mut self) {
         let mut order = self.hosts.clone();
         order.shuffle(&mut self.rng);
@@ -585,10 +541,7 @@ impl<'a> Run<'a> {
         let now = self.world.now();
         for &id in &order {
             self.dead.insert(self.world.host(id).name().to_owned(), now);
-            match self.trial.is_silent {
-                true => self.world.vanish(id),
-                false => self.world.crash(id),
-            }
+            self.stop(id);
         }
         self.hosts.retain(|id| !order.contains(id));
         let (limit, all) = (now + self.patience().detect, self.hosts.len() * self.dead.len());
@@ -623,7 +576,7 @@ impl<'a> Run<'a> {
         };
         Report {
             nodes: self.trial.nodes,
-            acquainted: self.trial.begins_acquainted(),
+            acquainted: self.is_acquainted,
             profile: self.trial.profile.name.clone(),
             network: self.trial.network,
             loss: self.trial.loss,

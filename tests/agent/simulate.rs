@@ -159,3 +159,30 @@ fn the_text_output_has_all_headings() {
         assert!(text.contains(part), "{part:?} in {text}");
     }
 }
+
+#[test]
+fn churn_is_reported_only_when_it_is_asked_for() {
+    assert_eq!(report(&["-nodes=10"]).get("churn"), None);
+    let load = [
+        "-nodes=10",
+        "-churn=360",
+        "-rolling-restart",
+        "-restart-rate=0.5",
+        "-duration=10s",
+    ];
+    let report = report(&load);
+    for (path, expected) in [
+        ("/churn/replaced", 1.0),
+        ("/churn/restarts", 5.0),
+        ("/churn/lost_at_running", 0.0),
+        ("/false_positives/events", 0.0),
+    ] {
+        assert_eq!(number(&report, path), expected, "{path}");
+    }
+    assert!(number(&report, "/churn/churning/delay_s/p99") > 0.0);
+    let text = String::from_utf8(simulate(&load).stdout).expect("text");
+    assert!(
+        text.contains("\nChurn: 1 member replaced and 5 restarts in 10 s"),
+        "{text}"
+    );
+}

@@ -1,5 +1,7 @@
 //! `simulate`: runs a cluster in a simulated network.
 
+mod churn;
+
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
@@ -15,7 +17,9 @@ use fyrd_core::envelope::Envelope;
 use fyrd_core::node::{SiteSettings, limits};
 use fyrd_runtime::problem::Problem;
 use fyrd_sim::quantiles::Quantiles;
-use fyrd_sim::trial::{Network, Progress, Report, SIMULATED_JOINS_MAX, SiteTraffic, Traffic, Trial};
+use fyrd_sim::trial::{
+    ChurnReport, Network, Progress, Report, SIMULATED_JOINS_MAX, SiteTraffic, Traffic, Trial, machine_memory,
+};
 
 /// The maximum number of nodes of `fyrd simulate`. After the first crash, each node has a ring of all other nodes. With
 /// this number of nodes, the rings take 9 GB.
@@ -23,6 +27,9 @@ const SIMULATED_NODES_MAX: usize = 30_000;
 
 /// The maximum number of sites. The simulator keeps a link for each pair of them.
 const SIMULATED_SITES_MAX: i64 = 1000;
+
+/// The maximum of nodes times sites with `-site-tag`. Each node measures its link to each site, which then takes 3 GB.
+const SITE_LINKS_MAX: i64 = 10_000_000;
 
 const REDRAW: Duration = Duration::from_millis(200);
 const BAR: usize = 30;
@@ -39,11 +46,13 @@ pub(super) fn define() -> Command {
              a simulated clock. The report shows how long the cluster takes to converge, how fast user \
              events spread, how fast failures are detected, the number of false positives, and the traffic \
              per node.\n\n\
-             The same options and seed always give the same results.",
+             The same options and seed always give the same results, except for CPU time and memory.",
         )
         .after_help(
             "# Measure event delivery and failure detection on a lossy WAN\n\
              fyrd simulate -nodes=300 -profile=wan -loss=0.02 -events=5 -kill=3\n\
+             # Restart all nodes within 30 minutes, while a tenth of them is replaced every hour\n\
+             fyrd simulate -nodes=300 -churn=10% -rolling-restart\n\
              # Try a custom profile before you roll it out\n\
              fyrd simulate -profile=custom.toml -kill=1",
         )
@@ -109,6 +118,9 @@ pub(super) fn define() -> Command {
                 "0",
                 "Number of user events to send, ten per second, up to 10,000.",
             ),
+        ])
+        .args(churn::arguments())
+        .args([
             flags::integer("seed", "1", "Random seed, 0 or greater."),
             Format::argument(),
         ])
@@ -124,18 +136,23 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let format = Format::of(&flags)?;
     let trial = trial(&flags).map_err(Failure::Error)?;
     let sites = sites(&flags, &trial).map_err(Failure::Error)?;
+    let load = churn::load(&flags, &trial, machine_memory()).map_err(Failure::Error)?;
     let mut bar = terminal.takes_hints().then(Bar::default);
     let mut draw = |progress| {
         if let Some(bar) = &mut bar {
             bar.draw(terminal, progress);
         }
     };
-    let (report, sites) = match sites {
-        Some(count) => {
-            let (report, traffic) = trial.run_with_sites(count, &mut draw);
-            (report, Some(traffic))
+    let (report, sites, churn) = match (load, sites) {
+        (Some(load), sites) => {
+            let (report, traffic, churn) = trial.run_with_churn(load, sites, &mut draw);
+            (report, traffic, Some(churn))
         }
-        None => (trial.run(&mut draw), None),
+        (None, Some(count)) => {
+            let (report, traffic) = trial.run_with_sites(count, &mut draw);
+            (report, Some(traffic), None)
+        }
+        (None, None) => (trial.run(&mut draw), None, None),
     };
     if let Some(bar) = bar {
         bar.wipe(terminal);
@@ -143,9 +160,12 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let json = Json {
         report: &report,
         sites,
+        churn: churn.as_ref(),
     };
     format.print(terminal, &json, || {
-        text(&report) + &sites.map(site_text).unwrap_or_default()
+        text(&report)
+            + &sites.map(site_text).unwrap_or_default()
+            + &churn.as_ref().map(churn::text).unwrap_or_default()
     })?;
     Ok(())
 }
@@ -156,6 +176,8 @@ struct Json<'a> {
     report: &'a Report,
     #[serde(skip_serializing_if = "Option::is_none")]
     sites: Option<SiteTraffic>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    churn: Option<&'a ChurnReport>,
 }
 
 /// The value of `-sites`, if it is given.
@@ -163,7 +185,10 @@ fn sites(flags: &flags::Flags, trial: &Trial) -> Result<Option<usize>, Problem> 
     let Some(count) = flags.integer("sites") else {
         return Ok(None);
     };
-    let most = SIMULATED_SITES_MAX.min(trial.nodes as i64);
+    let mut most = SIMULATED_SITES_MAX.min(trial.nodes as i64);
+    if trial.site.is_some() {
+        most = most.min(SITE_LINKS_MAX / trial.nodes as i64);
+    }
     if !(2..=most).contains(&count) {
         return Err(format!("Invalid -sites={count}: must be from 2 to {most}").into());
     }
@@ -314,6 +339,9 @@ fn text(report: &Report) -> String {
         lines.push(format!("{} of them behind NAT, {gateways}", hidden.nodes));
     }
     lines.push(match report.formed_s {
+        _ if report.acquainted && report.nodes <= SIMULATED_JOINS_MAX => {
+            "\nFormed: skipped; a cluster with churn starts with a complete member list".to_owned()
+        }
         _ if report.acquainted => {
             "\nFormed: skipped; a cluster of this size starts with a complete member list".to_owned()
         }
@@ -420,6 +448,32 @@ mod tests {
     }
 
     #[test]
+    fn churn_adds_to_the_report_in_both_formats() {
+        let words = [
+            "-nodes=20",
+            "-churn=360",
+            "-rolling-restart",
+            "-restart-rate=1",
+            "-duration=20s",
+            "-kill=1",
+        ];
+        let (_, text) = simulate(&words);
+        for line in [
+            "Churn: 2 members replaced and 20 restarts in 20 s, 0 did not join in time",
+            "  lost events            0 at running members, 0 at restarted ones; 50 sent",
+            "Crashes: 1 node, 0 not detected by every node in time",
+            "False positives: 0",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}: {text}");
+        }
+        let json = |words: &[&str]| -> serde_json::Value {
+            serde_json::from_str(&simulate(&[words, &["-format=json"]].concat()).1).unwrap()
+        };
+        assert_eq!(json(&words)["churn"]["restarts"], 20);
+        assert_eq!(json(&words[..1]).get("churn"), None);
+    }
+
+    #[test]
     fn errors_say_which_values_are_valid() {
         for (words, text) in [
             (&["-nodes=1"][..], "Invalid -nodes=1: must be from 2 to 30000"),
@@ -483,6 +537,10 @@ mod tests {
             (
                 &["-sites=11", "-nodes=10"],
                 "Invalid -sites=11: must be from 2 to 10",
+            ),
+            (
+                &["-sites=1000", "-nodes=20000", "-site-tag=dc"],
+                "Invalid -sites=1000: must be from 2 to 500",
             ),
             (
                 &["-sites=4", "-network=lan"],

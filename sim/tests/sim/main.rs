@@ -4,6 +4,7 @@ mod address;
 mod bursts;
 mod campaign;
 mod checkers;
+mod churn;
 mod crossing;
 mod cut;
 mod evidence;

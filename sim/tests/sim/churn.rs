@@ -1,0 +1,56 @@
+//! A cluster whose members are replaced and restarted all the time.
+
+use std::time::Duration;
+
+use fyrd_core::node::SiteSettings;
+use fyrd_core::swim::profile::Profile;
+use fyrd_sim::trial::{Churn, ChurnReport, Network, Report, Trial};
+
+fn trial(nodes: usize, has_sites: bool) -> Trial {
+    let profile = Profile::builtin("lan").unwrap();
+    Trial {
+        nodes,
+        network: if has_sites { Network::Regions } else { Network::Lan },
+        label: String::new(),
+        loss: 0.0,
+        site: has_sites.then(|| SiteSettings::new("dc", profile.pace())),
+        profile: Profile::builtin(if has_sites { "wan" } else { "lan" }).unwrap(),
+        hidden: 0,
+        gateways: 0,
+        kill: 0,
+        is_silent: false,
+        events: 0,
+        seed: 1,
+    }
+}
+
+fn run(trial: &Trial, churn: Churn) -> (Report, ChurnReport) {
+    let (report, _, churn) = trial.run_with_churn(churn, None, &mut |_| {});
+    (report, churn)
+}
+
+#[test]
+fn churn_causes_no_false_failure_loses_no_event_and_hardly_delays_any() {
+    for has_sites in [false, true] {
+        let load = Churn::new(1000.0, 2.0, Duration::from_secs(36));
+        let (report, churn) = run(&trial(60, has_sites), load);
+        assert_eq!((churn.replaced, churn.restarts, churn.events), (10, 72, 66));
+        assert_eq!(
+            (report.false_positives.events, churn.not_joined),
+            (0, 0),
+            "{churn:?}"
+        );
+        assert_eq!(
+            (churn.lost_at_running, churn.lost_at_restarted),
+            (0, 0),
+            "{churn:?}"
+        );
+        assert!(churn.churning.delay_s.count > 36 * 40, "{churn:?}");
+        // Among so few events, a single one decides the 99th percentile.
+        assert!(
+            churn.churning.delay_s.p90 <= 2.0 * churn.quiet.delay_s.p90,
+            "{churn:?}"
+        );
+        assert!(churn.longest_queues.values().all(|&len| len <= 70), "{churn:?}");
+    }
+}
