@@ -269,6 +269,12 @@ impl Delegate for Serf {
         self.cx.broadcasts.has_due(pace, limit)
     }
 
+    fn has_urgent(&self, pace: Pace) -> bool {
+        let limit = sends(&self.cx.config.profile, self.members.len());
+        let broadcasts = &self.cx.broadcasts;
+        broadcasts.events.has_due(pace, limit) || broadcasts.queries.has_due(pace, limit)
+    }
+
     fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool {
         let limit = sends(&self.cx.config.profile, self.members.len());
         self.cx

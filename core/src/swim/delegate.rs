@@ -106,6 +106,10 @@ pub trait Delegate {
     fn is_quiet(&self) -> bool;
     /// Returns true if the layer above has a broadcast that may be sent at this pace.
     fn has_due(&self, pace: Pace) -> bool;
+    /// Like [`Delegate::has_due`], for the broadcasts that updates about members must not delay.
+    fn has_urgent(&self, _pace: Pace) -> bool {
+        false
+    }
     /// Fills the rest of a packet with broadcasts of the layer above. Returns true if a broadcast did not
     /// fit.
     fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool;

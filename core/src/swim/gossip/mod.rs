@@ -29,7 +29,7 @@ use packet::PacketBuilder;
 use queue::{GossipQueue, Lane, Pace, Part, Subject, Token};
 use relays::Relays;
 use stretch::Stretch;
-use waves::Waves;
+use waves::{Waiting, Waves};
 
 /// If the packets of a round cannot hold all messages, the next round follows after this fraction of the
 /// gossip interval.
@@ -239,10 +239,7 @@ impl Sender {
         if members.len() > 1 && (is_watching || self.has_news(cx)) {
             cx.timers.wake(cx.now, |timer| timer == Timer::Gossip);
         }
-        let is_repeated = [false, true]
-            .into_iter()
-            .find(|&is_repeated| self.has_early(cx, members, is_repeated));
-        self.waves.schedule(cx, members, is_repeated);
+        self.waves.schedule(cx, members, self.waiting(cx, members));
     }
 
     /// Returns true if a broadcast of the SWIM layer or of the layer above waits.
@@ -250,21 +247,27 @@ impl Sender {
         !self.queue.is_empty() || !cx.above.is_quiet()
     }
 
-    /// Returns true if a message may be sent in a wave. With `is_repeated`, messages that were sent in a wave
-    /// before count, too.
-    fn has_early(&self, cx: &Context<'_>, members: &Members, is_repeated: bool) -> bool {
-        let part = Part::Early(waves::share(cx, members, is_repeated));
-        let pace = Pace { part, lane: None };
+    /// The messages that may be sent in a wave.
+    fn waiting(&self, cx: &Context<'_>, members: &Members) -> Waiting {
+        let find = |has_due: &dyn Fn(Pace) -> bool| {
+            [false, true].into_iter().find(|&is_repeated| {
+                let part = Part::Early(waves::share(cx, members, is_repeated));
+                let pace = Pace { part, lane: None };
+                pace.sends_any() && has_due(pace)
+            })
+        };
         let limit = self.retransmit_limit(cx, members);
-        pace.sends_any() && (self.queue.has_due(pace, limit) || cx.above.has_due(pace))
+        let any = find(&|pace| self.queue.has_due(pace, limit) || cx.above.has_due(pace));
+        let urgent = any.and_then(|_| find(&|pace| cx.above.has_urgent(pace)));
+        Waiting { any, urgent }
     }
 
     /// Sends the next wave. Called when its timer fires.
     pub fn send_wave(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) {
-        let is_repeated = self.waves.begin(cx.now);
-        if !self.has_early(cx, members, is_repeated) || !self.waves.may_leave(cx, members) {
+        let waiting = self.waiting(cx, members);
+        let Some(is_repeated) = self.waves.begin(cx, members, waiting) else {
             return;
-        }
+        };
         let me = members.me();
         let targets = members.pick(cx.rng, cx.config.profile.gossip_nodes, |id, record| {
             id != me && !relays.is_far(id) && matches!(record.state, State::Alive | State::Suspect)
@@ -277,13 +280,13 @@ impl Sender {
         let part = Part::Early(waves::share(cx, members, is_repeated));
         let ring = neighbours(cx, members, relays);
         let sent = self.spread(cx, members, relays, &ring, targets, part);
-        self.waves.end(cx, sent.packets, sent.is_short);
+        self.waves.end(cx, waiting, sent.packets, sent.is_short);
     }
 
     /// Call this instead of [`Sender::send_wave`] if nothing may be sent when the timer fires. The next call of
     /// [`Sender::schedule`] then plans a new wave.
-    pub fn skip_wave(&mut self, cx: &Context<'_>) {
-        self.waves.begin(cx.now);
+    pub fn skip_wave(&mut self) {
+        self.waves.skip();
     }
 
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.

@@ -4,6 +4,10 @@
 //! Compared with memberlist, only the time of sending differs. A message is sent no more often, a wave goes
 //! to as many members as a round, and a part of the sends is left to the rounds. A token bucket limits the
 //! number of packets. Messages above this limit wait for the next wave or round.
+//!
+//! In a large cluster, updates about members never stop, and use up the limit. So user events and queries have a second
+//! limit, against which only their own waves count. These count against the first limit as well, so the long-term rate
+//! stays the same.
 
 use std::time::Duration;
 
@@ -49,6 +53,25 @@ pub(super) struct Waves {
     /// True if waves can be sent as soon as there is news. False if the bucket is empty, or if the cluster is
     /// forming.
     flows: bool,
+    /// Counts all waves.
+    all: Throttle,
+    /// Counts the waves that leave while an event or a query waits.
+    urgent: Throttle,
+    growth: Growth,
+}
+
+/// The messages that wait for a wave. Each value is true if all such messages were sent in a wave before, and `None`
+/// if there are none.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Waiting {
+    pub any: Option<bool>,
+    /// User events and queries.
+    pub urgent: Option<bool>,
+}
+
+/// Spaces waves out, and limits their packets.
+#[derive(Debug, Default)]
+struct Throttle {
     /// The earliest time for the next wave.
     next: Time,
     /// The pause before `next`.
@@ -56,7 +79,6 @@ pub(super) struct Waves {
     /// The earliest time for a wave with news that was sent in a wave before.
     repeats: Time,
     bucket: Bucket,
-    growth: Growth,
 }
 
 /// Detects whether the cluster is forming. News that is sent in that time reaches few members, because the
@@ -125,15 +147,19 @@ impl Waves {
         self.growth.last = cx.now;
     }
 
-    /// Sets the timer of the next wave. Call this after each input. `is_repeated` is true if all waiting
-    /// messages were sent in a wave before, and `None` if no message waits.
-    pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, is_repeated: Option<bool>) {
-        let not_before = self.not_before(cx, members);
-        self.flows = not_before <= cx.now;
-        let Some(is_repeated) = is_repeated else { return };
-        let soon = cx.now + cx.config.profile.eager_delay;
-        let repeats = if is_repeated { self.repeats } else { soon };
-        let at = soon.max(self.next).max(not_before).max(repeats);
+    /// Sets the timer of the next wave. Call this after each input.
+    pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: Waiting) {
+        self.flows = self.not_before(cx, members, &self.all) <= cx.now;
+        let any = waiting
+            .any
+            .map(|is_repeated| self.earliest(cx, members, &self.all, is_repeated));
+        let urgent = waiting
+            .urgent
+            .map(|is_repeated| self.earliest(cx, members, &self.urgent, is_repeated));
+        let Some(at) = any.into_iter().chain(urgent).min() else {
+            return;
+        };
+        let at = at.max(cx.now + cx.config.profile.eager_delay);
         if self.waits.is_none_or(|waits| at < waits) {
             if self.waits.is_some() {
                 cx.timers.cancel(|timer| *timer == Timer::Eager);
@@ -153,36 +179,56 @@ impl Waves {
         }
     }
 
-    /// The earliest time for a wave. The bucket must have enough packets, and the cluster must not be
-    /// forming.
-    fn not_before(&self, cx: &Context<'_>, members: &Members) -> Time {
-        let paid = self.bucket.has(cx, cx.config.profile.gossip_nodes);
+    /// The time from which the bucket has enough packets, and the cluster is not forming.
+    fn not_before(&self, cx: &Context<'_>, members: &Members, throttle: &Throttle) -> Time {
+        let paid = throttle.bucket.has(cx, cx.config.profile.gossip_nodes);
         let grown = self.growth.ends(cx, members.len());
         grown.map_or(paid, |grown| grown.max(paid))
     }
 
-    /// Called when the timer of a wave fires. Returns true if the wave may have messages that were sent in a
-    /// wave before.
-    pub fn begin(&mut self, now: Time) -> bool {
-        self.waits = None;
-        now >= self.repeats
+    /// The earliest time at which this throttle allows a wave.
+    fn earliest(&self, cx: &Context<'_>, members: &Members, throttle: &Throttle, is_repeated: bool) -> Time {
+        let at = throttle.next.max(self.not_before(cx, members, throttle));
+        if is_repeated { at.max(throttle.repeats) } else { at }
     }
 
-    /// Returns true if the bucket and the growth of the cluster allow a wave. If not, the next wave waits
-    /// until they do.
-    pub fn may_leave(&mut self, cx: &Context<'_>, members: &Members) -> bool {
-        let not_before = self.not_before(cx, members);
-        if not_before > cx.now {
-            self.next = not_before;
+    /// Called when the timer of a wave fires. Returns `None` if no wave may leave, and otherwise whether it may have
+    /// messages that were sent in a wave before.
+    pub fn begin(&mut self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<bool> {
+        self.skip();
+        let is_due = |is_repeated| self.earliest(cx, members, &self.urgent, is_repeated) <= cx.now;
+        if waiting.urgent.is_some_and(is_due) {
+            return Some(cx.now >= self.urgent.repeats);
         }
-        not_before <= cx.now
+        let may_repeat = cx.now >= self.all.repeats;
+        waiting.any.filter(|is_repeated| may_repeat || !is_repeated)?;
+        let not_before = self.not_before(cx, members, &self.all);
+        if not_before > cx.now {
+            self.all.next = not_before;
+        }
+        (not_before <= cx.now).then_some(may_repeat)
+    }
+
+    /// Called instead of [`Waves::begin`] if nothing may be sent.
+    pub fn skip(&mut self) {
+        self.waits = None;
     }
 
     /// Delays the next wave until this time.
     pub fn postpone(&mut self, until: Time) {
-        self.next = until;
+        (self.all.next, self.urgent.next) = (until, until);
     }
 
+    /// Ends the wave that began while these messages waited. [`Throttle::end`] explains the other parameters.
+    pub fn end(&mut self, cx: &Context<'_>, waiting: Waiting, packets: usize, is_short: bool) {
+        self.all.end(cx, packets, is_short);
+        if waiting.urgent.is_some() {
+            self.urgent.end(cx, packets, is_short);
+        }
+    }
+}
+
+impl Throttle {
     /// Ends a wave of this number of packets. `is_short` is true if the packets could not hold all due
     /// messages.
     ///
@@ -193,7 +239,7 @@ impl Waves {
     /// The pause between two waves with the same update is longer. It is a round trip, so that a short jam of the
     /// network does not hit both waves, but at most a gossip interval, because a round is due then anyway. If packets
     /// are full, this pause is not needed: sending all updates once takes long enough.
-    pub fn end(&mut self, cx: &Context<'_>, packets: usize, is_short: bool) {
+    fn end(&mut self, cx: &Context<'_>, packets: usize, is_short: bool) {
         let (now, profile) = (cx.now, &cx.config.profile);
         self.bucket.take(cx, packets);
         if now >= self.repeats && !is_short {
@@ -283,6 +329,7 @@ mod tests {
                     .roster
                     .sender
                     .waves
+                    .all
                     .bucket
                     .take(&lab.at(T), burst);
             }
@@ -317,6 +364,7 @@ mod tests {
                 .roster
                 .sender
                 .waves
+                .all
                 .bucket
                 .full_at
                 .since(T)

@@ -210,7 +210,7 @@ impl Path {
                 cx.timers
                     .set(cx.now + cx.config.profile.gossip_interval, Timer::Gossip);
             }
-            Timer::Eager if self.address.is_missing() => detector.membership.roster.sender.skip_wave(cx),
+            Timer::Eager if self.address.is_missing() => detector.membership.roster.sender.skip_wave(),
             // After a failed check, the join waits for the timeout of the allocation.
             Timer::Join(id) if self.address.needs_port() => {
                 detector.joins.give_up(cx, JoinId(id));
