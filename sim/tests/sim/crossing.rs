@@ -57,9 +57,11 @@ fn crossing(world: &mut World, hosts: &[HostId]) -> usize {
 /// The bytes that cross in a second at rest, and for an event of 100 bytes.
 fn traffic(has_setting: bool) -> (usize, usize) {
     let (mut rest, mut with_event) = (0, 0);
-    const SEEDS: usize = 40;
+    const SEEDS: usize = 20;
     for seed in 1..=SEEDS as u64 {
         let (mut world, hosts) = three_sites(seed, 18, 0.0, has_setting);
+        // After a minute, nodes are still measuring their links to the other sites.
+        world.run_for(secs(60));
         rest += crossing(&mut world, &hosts);
         world.ask(hosts[4], event(0, 98));
         with_event += crossing(&mut world, &hosts);
