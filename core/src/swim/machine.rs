@@ -101,13 +101,7 @@ impl Swim {
                 request.follow_up(cx, detector.members(), reply.as_ref());
             }
             (Some(Exchange::Ranges(open)), None) => path.handle_exchange(cx, detector, open.0, result),
-            (Some(exchange), list) => {
-                if let (Exchange::Look(..), Some(list)) = (&exchange, list) {
-                    let members = &detector.membership.roster.members;
-                    detector.joins.keep_list(cx, members, list);
-                }
-                path.handle_exchange(cx, detector, exchange, result);
-            }
+            (Some(exchange), _) => path.handle_exchange(cx, detector, exchange, result),
             (None, _) => {}
         }
     }

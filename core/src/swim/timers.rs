@@ -36,6 +36,8 @@ pub enum Timer {
     Eager,
     /// Start a push/pull with a random member.
     PushPull,
+    /// The extra push/pull of a new member.
+    AfterJoin,
     /// Start a push/pull if the gap in the user events is still open.
     Gap,
     /// Give up the join with this number, because the gateway has given this node no address in time.

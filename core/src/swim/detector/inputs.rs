@@ -164,7 +164,7 @@ impl Detector {
             }
             Exchange::Offer(peer) if ranges::are_accepted(&result) => {
                 let to = peer.socket();
-                ranges::request(cx, self.members(), (Exchange::PushPull(peer), to), None);
+                ranges::request(cx, self.members(), Exchange::PushPull(peer), to);
             }
             Exchange::Offer(peer) => push_pull::start_in_full(cx, self.members(), &peer),
             Exchange::FollowUp => {

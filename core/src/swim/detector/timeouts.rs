@@ -39,6 +39,7 @@ impl Detector {
                 roster.sender.send_wave(cx, &mut roster.members, &roster.relays);
             }
             Timer::PushPull => self.tick_push_pull(cx),
+            Timer::AfterJoin => self.exchange_states(cx, false),
             Timer::Gap => {
                 let roster = &mut membership.roster;
                 self.gaps.handle_timeout(cx, &roster.members, &mut roster.repair);

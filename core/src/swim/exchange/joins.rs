@@ -13,7 +13,7 @@ use crate::bounds::MAX_PARALLEL_JOINS;
 use crate::envelope::Mismatch;
 use crate::swim::delegate::{Contact, JoinId};
 use crate::swim::exchange::push_pull::encode_state;
-use crate::swim::exchange::ranges::{self, List, RANGES_FROM};
+use crate::swim::exchange::ranges;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::{Members, State};
 use crate::swim::questions::{Answer, Exchange, Purpose};
@@ -60,9 +60,6 @@ pub struct Joins {
     mode: JoinMode,
     /// The number of member lists that may be read at a time, or 0 if no timer is set that raises the number.
     looks: usize,
-    /// The last list that a read-only join has read. A node without a list of its own sends the digests of this one, so
-    /// that it does not fetch the same list twice.
-    seen: Option<Arc<List>>,
     /// The last node that could not be joined because its encryption differs.
     pub mismatch: Option<(SocketAddr, Mismatch)>,
 }
@@ -149,18 +146,9 @@ impl Joins {
         }
     }
 
-    /// Call this with the list of a read-only join.
-    pub fn keep_list(&mut self, cx: &Context<'_>, members: &Members, list: &PushPull<'_>) {
-        let is_useful = ranges::are_on(cx) && list.nodes.len() >= RANGES_FROM;
-        if is_useful && !self.open.is_empty() && !ranges::are_worthwhile(cx, members) {
-            self.seen = Some(Arc::new(List::of_peer(cx, list)));
-        }
-    }
-
     /// Ends a join that has waited for an address of this node for too long.
     pub fn give_up(&mut self, cx: &mut Context<'_>, id: JoinId) {
         let Some(join) = self.open.remove(&id) else { return };
-        self.seen.take_if(|_| self.open.is_empty());
         let failure = || {
             Failure::new(
                 Cause::Local,
@@ -192,7 +180,7 @@ impl Joins {
             if let Some(name) = name {
                 let seq_no = cx.questions.ask(Purpose::Join(id, to, name.clone()));
                 cx.ping_over_stream(to, &name, seq_no, timeout);
-            } else if self.seen.is_some() || ranges::are_worthwhile(cx, members) {
+            } else if ranges::are_worthwhile(cx, members) {
                 let seq_no = cx.questions.ask(Purpose::Join(id, to, Arc::default()));
                 cx.dial(
                     Exchange::Ping(seq_no),
@@ -208,7 +196,6 @@ impl Joins {
             && join.waiting.is_empty()
             && let Some(join) = self.open.remove(&id)
         {
-            self.seen.take_if(|_| self.open.is_empty());
             cx.above.join_ended(cx.now, id, join.contacted, join.errors);
         }
     }
@@ -224,9 +211,9 @@ impl Joins {
         (answer, accepts_ranges): (Answer, bool),
     ) {
         let failure = match answer {
-            Answer::Ack if accepts_ranges && (self.seen.is_some() || ranges::are_worthwhile(cx, members)) => {
+            Answer::Ack if accepts_ranges && ranges::are_worthwhile(cx, members) => {
                 let exchange = exchange_for(id, to, self.mode);
-                return ranges::request(cx, members, (exchange, to), self.seen.clone());
+                return ranges::request(cx, members, exchange, to);
             }
             Answer::Failed(failure) if name.is_empty() => failure,
             Answer::Ack => return dial(cx, members, id, to, self.mode),

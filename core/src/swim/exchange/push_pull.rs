@@ -14,6 +14,7 @@ use crate::swim::members::version::{self, Speaker};
 use crate::swim::members::{Facts, Members, Record, State};
 use crate::swim::membership::Membership;
 use crate::swim::questions::Exchange;
+use crate::swim::timers::Timer;
 use crate::swim::{Context, Trouble, encoded};
 use crate::time::Time;
 use crate::wire::deflate;
@@ -27,6 +28,9 @@ const ANSWER_PER_MEMBER: Duration = Duration::from_micros(100);
 /// With fewer members than this, each push/pull gets an answer of its own. That costs little, and sixty nodes
 /// that start together know each other at once.
 const MANY: usize = 200;
+
+/// The number of gossip intervals after which most members know a new member.
+const SETTLING: u32 = 3;
 
 /// An answer to a push/pull that may be used again.
 #[derive(Debug)]
@@ -219,6 +223,12 @@ fn merge(
     version::check(theirs.chain(ours))?;
     note_refused_nodes(cx, &remote.refused);
     membership.is_catching_up = is_only_behind(cx, &membership.roster.members, remote);
+    // Updates that are spreading now may miss both this list and this node, which few members know yet. A restarted node
+    // asks several members anyway.
+    if membership.is_catching_up && cx.above.unmet().is_empty() {
+        let at = cx.now + cx.config.profile.gossip_interval * SETTLING;
+        cx.timers.set(at, Timer::AfterJoin);
+    }
     for node in &remote.nodes {
         merge_node(cx, membership, node);
     }

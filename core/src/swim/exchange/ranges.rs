@@ -7,14 +7,12 @@
 //! 4. If the peer lacks anything, a second stream brings it.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use rand::RngExt;
 
 use super::push_pull::{self, listed, wire_node};
-use crate::addr::RawAddr;
 use crate::swim::failure::Failure;
-use crate::swim::members::{Facts, Members, Record, State};
+use crate::swim::members::{Members, Record};
 use crate::swim::questions::Exchange;
 use crate::swim::{Context, encoded};
 use crate::wire::contents::{Contents, Layout, Subject, Summary};
@@ -22,7 +20,7 @@ use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SENT};
 
 /// A list with fewer members is sent in full, because that costs less than the additional streams.
-pub const RANGES_FROM: usize = 12;
+pub(super) const RANGES_FROM: usize = 12;
 
 /// A message takes no more ranges of members once they have this many bytes.
 const RANGE_BYTES_MAX: usize = 4 << 20;
@@ -32,14 +30,12 @@ const ROUNDS_MAX: u32 = 64;
 
 /// A member list at one moment.
 #[derive(Debug)]
-pub struct List {
+struct List {
     nodes: Vec<Record>,
     /// The encoded state of the layer above.
     state: Vec<u8>,
     /// The members of the last run that this node has not met, each with the Lamport time of its last intent.
     unmet: Vec<(Record, u64)>,
-    /// True if a peer has sent the list.
-    is_peers: bool,
 }
 
 impl List {
@@ -49,33 +45,6 @@ impl List {
             nodes: listed(members).cloned().collect(),
             state: cx.above.local_state(false),
             unmet: cx.above.unmet(),
-            is_peers: false,
-        }
-    }
-
-    /// A list that this node has read, but not merged.
-    pub fn of_peer(cx: &Context<'_>, list: &PushPull<'_>) -> List {
-        let states = [State::Alive, State::Suspect, State::Dead, State::Left];
-        let nodes = list.nodes.iter().filter_map(|node| {
-            let facts = Facts {
-                name: node.name.into(),
-                addr: RawAddr::from_bytes(node.addr)?,
-                port: node.port,
-                meta: node.meta.into(),
-                vsn: node.vsn.try_into().ok()?,
-            };
-            Some(Record {
-                facts: Arc::new(facts),
-                incarnation: node.incarnation,
-                state: *states.get(usize::from(node.state))?,
-                changed: cx.now,
-            })
-        });
-        List {
-            nodes: nodes.collect(),
-            state: list.user_state.to_vec(),
-            unmet: Vec::new(),
-            is_peers: true,
         }
     }
 
@@ -120,7 +89,7 @@ pub fn are_accepted(result: &Result<Option<&StreamMessage<'_>>, Failure>) -> boo
 #[derive(Debug)]
 pub struct Request {
     to: SocketAddr,
-    expected: Arc<List>,
+    expected: List,
     layout: Layout,
     /// The hash of this node's entries in the request. `None` if the request is read-only.
     announced: Option<u64>,
@@ -135,28 +104,15 @@ pub struct Reply<'a> {
     contents: Contents<'a>,
 }
 
-/// Starts `exchange` with a peer that accepts digests. `expected` replaces this node's own list as the subject of the
-/// digests.
-pub fn request(
-    cx: &mut Context<'_>,
-    members: &Members,
-    (exchange, to): (Exchange, SocketAddr),
-    expected: Option<Arc<List>>,
-) {
-    request_in_round(cx, members, (exchange, to), expected, 1);
+/// Starts `exchange` with a peer that accepts digests.
+pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr) {
+    request_in_round(cx, members, exchange, to, 1);
 }
 
-fn request_in_round(
-    cx: &mut Context<'_>,
-    members: &Members,
-    (exchange, to): (Exchange, SocketAddr),
-    expected: Option<Arc<List>>,
-    round: u32,
-) {
+fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr, round: u32) {
     let is_read_only = matches!(exchange, Exchange::Look(..));
     let (me, event_floor) = (Subject::member(&cx.config.facts.name), cx.above.event_floor());
-    let own = Arc::new(List::expected(cx, members));
-    let expected = expected.unwrap_or_else(|| Arc::clone(&own));
+    let expected = List::expected(cx, members);
     let mut contents = expected.contents();
     contents.retain_events(|ltime| ltime >= event_floor);
     let layout = Layout::fitting(&contents);
@@ -167,8 +123,6 @@ fn request_in_round(
         .collect();
     if is_read_only {
         contents = Contents::default();
-    } else if expected.is_peers {
-        contents = own.contents();
     }
     contents.retain(|subject| subject == me);
     let announced = contents.hashes().get(&me).copied().unwrap_or(0);
@@ -260,10 +214,8 @@ impl Request {
     /// The peer's list, without the deferred ranges. `state` receives the state of the layer above.
     pub fn restore<'a>(&'a self, reply: &Reply<'a>, state: &'a mut Vec<u8>) -> PushPull<'a> {
         let mut same = self.expected.contents();
-        if !self.expected.is_peers {
-            same.retain_hashed();
-            same.retain_events(|_| false);
-        }
+        same.retain_hashed();
+        same.retain_events(|_| false);
         same.retain(|subject| reply.ranges.verdicts[self.layout.range(subject)] == SAME);
         let mut contents = reply.contents.clone();
         contents.extend(same);
@@ -283,24 +235,16 @@ impl Request {
         self.push_missing(cx, members, reply, announced);
         if reply.ranges.verdicts.contains(&DEFERRED) && self.round < ROUNDS_MAX {
             let exchange = Exchange::PushPull(push_pull::stand_in(cx, self.to));
-            request_in_round(cx, members, (exchange, self.to), None, self.round + 1);
+            request_in_round(cx, members, exchange, self.to, self.round + 1);
         }
     }
 
     fn push_missing(&self, cx: &mut Context<'_>, members: &Members, reply: &Reply<'_>, announced: u64) {
         let (layout, state) = (self.layout, cx.above.local_state(false));
         let mut contents = contents_of(listed(members), &state);
-        // The digests of a peer's list say nothing about this node's own entries.
-        let may_differ = |subject| match reply.ranges.verdicts[layout.range(subject)] {
-            SAME => self.expected.is_peers,
-            verdict => verdict == SENT,
-        };
-        contents.retain(may_differ);
+        contents.retain(|subject| reply.ranges.verdicts[layout.range(subject)] == SENT);
         contents.retain_events(|ltime| ltime >= reply.ranges.event_floor);
-        let mut state = Vec::new();
-        let restored = self.expected.is_peers.then(|| self.restore(reply, &mut state));
-        let restored = restored.and_then(|list| Contents::read(list.nodes, list.user_state));
-        let mut theirs = restored.as_ref().unwrap_or(&reply.contents).hashes();
+        let mut theirs = reply.contents.hashes();
         theirs.insert(Subject::member(&cx.config.facts.name), announced);
         let ours = contents.hashes();
         contents.retain(|subject| ours.get(&subject).unwrap_or(&0) != theirs.get(&subject).unwrap_or(&0));
