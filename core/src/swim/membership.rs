@@ -230,6 +230,7 @@ impl Membership {
             // The member may return to the facts that it announced before. Messages with these facts must
             // then count as news.
             self.roster.sender.forget(&known);
+            self.roster.sender.restarts().note_change();
         }
         self.roster.broadcast_alive(id);
         if is_back {

@@ -71,9 +71,12 @@ impl Roster {
         if !state.is_gone() {
             cx.above.incarnation_raised(&record.facts);
         }
-        if state != State::Alive {
+        if state == State::Alive {
+            self.sender.restarts().note_raise(cx);
+        } else {
             record.state = State::Alive;
             record.changed = cx.now;
+            self.sender.restarts().note_change();
         }
         Some(state)
     }

@@ -224,7 +224,42 @@ fn new_members_do_not_gossip_the_list_that_they_have_fetched() {
     form(&mut world, 100, Duration::from_millis(25));
     world.run_for(secs(10));
     let traffic = Traffic::take(&mut world);
-    assert!(traffic.bytes("") / 100 < 35_000, "{traffic:?}");
+    assert!(traffic.bytes("udp with alive") / 100 < 32_000, "{traffic:?}");
+}
+
+#[test]
+fn a_new_member_soon_fetches_what_gossip_has_not_brought_it() {
+    let mut world = world(7);
+    let hosts = world.cluster(20);
+    world.run_for(secs(5));
+    let new = world.add("new");
+    world.net.links.block_udp(new, true);
+    join(&mut world, new, hosts[0]);
+    send_event(&mut world, hosts[3], "missed");
+    world.run_for(Duration::from_millis(400));
+    assert!(events(&world, new).is_empty());
+    world.run_for(Duration::from_millis(300));
+    assert_eq!(events(&world, new), ["missed"]);
+}
+
+#[test]
+fn a_series_of_quick_restarts_takes_few_packets_and_delays_no_visible_change() {
+    let mut world = world(8);
+    let pause = Duration::from_millis(40);
+    let hosts = form(&mut world, 60, Duration::ZERO);
+    world.run_for(secs(15));
+    let sent = |world: &World| -> u64 {
+        let counters = hosts.iter().map(|&host| world.host(host).counters());
+        counters.map(|of| of.datagrams_sent).sum()
+    };
+    let before = sent(&world);
+    restart(&mut world, &hosts, &hosts[20..], pause);
+    let packets = (sent(&world) - before) / 60;
+    assert!(packets < 90, "{packets} packets per agent");
+    world.command(hosts[3], Command::SetTags(Tags::new()));
+    let knows = |world: &World, host| world.node(host).members()[3].tags.is_empty();
+    let all_know = |world: &World| hosts[..50].iter().all(|&host| knows(world, host));
+    assert!(world.run_until(Duration::from_millis(150), all_know));
 }
 
 #[test]

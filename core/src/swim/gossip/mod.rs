@@ -11,6 +11,7 @@ pub mod packet;
 pub mod queue;
 pub mod relays;
 pub mod repair;
+pub mod restarts;
 pub mod stretch;
 pub mod waves;
 
@@ -28,6 +29,7 @@ use echoes::Echoes;
 use packet::PacketBuilder;
 use queue::{GossipQueue, Lane, Pace, Part, Subject, Token};
 use relays::Relays;
+use restarts::Restarts;
 use stretch::Stretch;
 use waves::{Waiting, Waves};
 
@@ -114,6 +116,11 @@ impl Sender {
         write: impl FnOnce(&mut Vec<u8>),
     ) {
         self.queue.write(subject, token, write);
+        self.waves.restarts.note_change();
+    }
+
+    pub fn restarts(&mut self) -> &mut Restarts {
+        &mut self.waves.restarts
     }
 
     /// The tokens of the broadcasts that have ended since the last call.

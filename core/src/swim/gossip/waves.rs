@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use super::queue::{Part, Share};
+use super::restarts::Restarts;
 use crate::swim::Context;
 use crate::swim::members::Members;
 use crate::swim::timers::Timer;
@@ -41,6 +42,9 @@ pub const BURST: usize = 200;
 /// A cluster is forming if more than 1/`FORMING` of its members are new.
 const FORMING: usize = 10;
 
+/// Growth counts from the start again after this number of gossip intervals without a new member.
+const GROWTH_GAP: u32 = 5;
+
 /// The pause between waves can grow to this multiple of its least value. It grows while news keeps arriving
 /// but does not fill packets.
 const LONGEST_PAUSE: u32 = 8;
@@ -58,6 +62,7 @@ pub(super) struct Waves {
     /// Counts the waves that leave while an event or a query waits.
     urgent: Throttle,
     growth: Growth,
+    pub(super) restarts: Restarts,
 }
 
 /// The messages that wait for a wave. Each value is true if all such messages were sent in a wave before, and `None`
@@ -141,18 +146,20 @@ pub fn share(cx: &Context<'_>, members: &Members, is_repeated: bool) -> Share {
 impl Waves {
     /// Call this when a member was added to the list. `members` is the number of members before.
     pub fn note_growth(&mut self, cx: &Context<'_>, members: usize) {
-        if cx.now.since(self.growth.last) >= cx.config.profile.gossip_interval {
+        if cx.now.since(self.growth.last) >= cx.config.profile.gossip_interval * GROWTH_GAP {
             self.growth.from = members;
         }
         self.growth.last = cx.now;
+        self.restarts.note_change();
     }
 
     /// Sets the timer of the next wave. Call this after each input.
     pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: Waiting) {
-        self.flows = self.not_before(cx, members, &self.all) <= cx.now;
+        let held = self.restarts.hold(cx);
+        self.flows = self.not_before(cx, members, &self.all).max(held) <= cx.now;
         let any = waiting
             .any
-            .map(|is_repeated| self.earliest(cx, members, &self.all, is_repeated));
+            .map(|is_repeated| self.earliest(cx, members, &self.all, is_repeated).max(held));
         let urgent = waiting
             .urgent
             .map(|is_repeated| self.earliest(cx, members, &self.urgent, is_repeated));
@@ -199,6 +206,9 @@ impl Waves {
         let is_due = |is_repeated| self.earliest(cx, members, &self.urgent, is_repeated) <= cx.now;
         if waiting.urgent.is_some_and(is_due) {
             return Some(cx.now >= self.urgent.repeats);
+        }
+        if self.restarts.hold(cx) > cx.now {
+            return None;
         }
         let may_repeat = cx.now >= self.all.repeats;
         waiting.any.filter(|is_repeated| may_repeat || !is_repeated)?;
@@ -507,6 +517,8 @@ mod tests {
             swim.detector
                 .membership
                 .handle_alive(&mut lab.at(at), &alive(&name, host, 2 + number));
+            // These stand for visible changes.
+            swim.detector.membership.roster.sender.restarts().note_change();
             swim.spread(&mut lab.at(at));
             let before = lab.sent.len();
             swim.handle_tick(&mut lab.at(at));
