@@ -65,6 +65,8 @@ pub(super) struct Hold {
     hurried: u64,
     /// All commits up to this number are on the disk.
     stored: u64,
+    /// The last commit with clocks that output has shown without waiting, because the disk was slow.
+    shown_in: u64,
     disk: Disk,
     datagrams: VecDeque<Held<Effect>>,
     streams: VecDeque<Held<Effect>>,
@@ -112,6 +114,7 @@ impl Hold {
             leave_told: false,
             hurried: 0,
             stored: 0,
+            shown_in: 0,
             disk: Disk::KeepsUp,
             datagrams: VecDeque::new(),
             streams: VecDeque::new(),
@@ -147,7 +150,13 @@ impl Hold {
             Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.marks_in),
             _ => return Some(effect),
         };
-        if !self.keeps || self.disk != Disk::KeepsUp || needs <= self.stored {
+        if !self.keeps || needs <= self.stored {
+            return Some(effect);
+        }
+        if self.disk != Disk::KeepsUp {
+            // A clock that peers have seen must not wait with the changes to other members.
+            self.deferred.note_urgent(self.now);
+            self.shown_in = self.shown_in.max(needs);
             return Some(effect);
         }
         queue.push_back(Held {
@@ -269,7 +278,7 @@ impl Hold {
     /// Returns true if output waits for the store. Then everything that was sent is in the store, and so
     /// holds after a restart.
     pub fn vouches(&self) -> bool {
-        self.keeps && self.disk == Disk::KeepsUp
+        self.keeps && self.disk == Disk::KeepsUp && self.shown_in <= self.stored
     }
 
     /// The time when [`Hold::look`] must be called again.
@@ -519,6 +528,20 @@ mod tests {
             assert_eq!(cause(&mut scene).last().unwrap(), "record");
             assert_eq!((scene.commit.number, scene.commit.marks.member), (2, 1));
         }
+    }
+
+    #[test]
+    fn a_member_clock_that_was_shown_past_a_slow_disk_is_committed_at_once() {
+        let mut scene = joined();
+        scene.say("own");
+        assert_eq!(scene.pass_time(250), ["own"]);
+        scene.member_clock += 1;
+        assert_eq!(scene.step(vec![reply(1)]), ["reply 1"]);
+        assert_eq!((scene.commit.number, scene.commit.marks.member), (3, 1));
+        scene.hear(StoreNews::Stored(2));
+        assert!(!scene.hold.vouches());
+        scene.hear(StoreNews::Stored(3));
+        assert!(scene.hold.vouches());
     }
 
     #[test]
