@@ -127,6 +127,18 @@ fn a_running_host_follows_its_new_address() {
 }
 
 #[test]
+fn a_sleep_does_not_restart_the_wait_for_a_vanished_address() {
+    for (seed, gateways) in SEEDS.zip([0, 1, 1]) {
+        let (mut world, hosts) = cluster(seed, gateways);
+        let host = member(&mut world, &hosts, "server", false);
+        world.renumber(host, "wg0");
+        world.run_for(secs(8));
+        world.jump_clock(host, secs(37));
+        arrives(&mut world, &hosts, (host, host), 7);
+    }
+}
+
+#[test]
 fn an_address_that_is_back_within_ten_seconds_is_kept() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);

@@ -315,7 +315,10 @@ impl Address {
     }
 
     fn continue_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        let is_urgent = self.is_renumbered() || self.watch.has_verdict();
+        // A sleep restarts the watch, but the time for which the address has been gone still counts.
+        let vanished = self.candidates.vanished().filter(|_| self.relay().is_none());
+        let is_long_gone = vanished.is_some_and(|since| since + GRACE <= cx.now);
+        let is_urgent = self.is_renumbered() || self.watch.has_verdict() || is_long_gone;
         let last_chance = cx.config.profile.probe_timeout * if self.is_port_lost() { LAST_CHANCE } else { 0 };
         let last_sign = match self.witnesses(cx) {
             // Guests in one network go on hearing each other without any gateway.
