@@ -23,13 +23,17 @@ use fyrd_runtime::snapshot::{State, Status};
 pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let Shared { driver, handlers, .. } = agent;
     let ports = agent.guest_ports;
-    let read = driver.read(move |node| (Outlook::of(node), node.tags().clone(), gateway(node, ports)));
-    let (read, keys) = tokio::join!(read, driver.keys());
+    let read = driver.read(move |node| {
+        let groups = (gateway(node, ports), dead_links(node));
+        (Outlook::of(node), node.tags().clone(), groups)
+    });
+    // Together, the requests wake the driver only once.
+    let (read, keys, held) = tokio::join!(read, driver.keys(), held_back(driver));
     if agent.snapshot.is_some() {
         // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
         let _ = driver.settled().await;
     }
-    let (outlook, tags, gateway) = read.unwrap_or_default();
+    let (outlook, tags, (gateway, site_links)) = read.unwrap_or_default();
     let stats = outlook.stats;
     let mut groups = Pairs::from_iter([
         ("agent", group([("name", agent.name.clone().into())])),
@@ -43,7 +47,7 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         let mut group = encryption(driver.sealed_by_primary(), driver.sealed_by_all());
         group.add("cipher", text(keys.cipher));
         group.add("primary_key", text(keys.fingerprint));
-        group.add("held_back", held_back(driver).await.into());
+        group.add("held_back", held.into());
         let status = driver.key_store().status().await;
         group.add("source", status.source.into());
         for (name, text) in [
@@ -69,7 +73,7 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     add_filled("gateway", gateway);
     add_filled("handlers", texts(handlers.figures()));
     add_filled("checks", agent.checks.reports().iter().map(check).collect());
-    add_filled("site_links", driver.read(dead_links).await.unwrap_or_default());
+    add_filled("site_links", site_links);
     add_filled("refused", refused(&counters, &stats));
     add_filled("templates", texts(agent.templates.reports()));
     let others = [counters.datagrams_mislabelled, counters.streams_mislabelled];
