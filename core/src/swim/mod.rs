@@ -36,6 +36,7 @@ mod path;
 mod probe;
 pub mod profile;
 mod questions;
+mod range_request;
 mod reach;
 mod roster;
 pub mod sites;

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::delegate::{ExchangeId, JoinId, StreamId};
-use super::exchange::ranges::Request;
 use super::failure::Failure;
 use super::members::{Facts, NodeId};
+use super::range_request::Request;
 
 /// A ping without an answer is forgotten after this number of newer pings, at the latest.
 const KEPT: u32 = 10_000;

@@ -6,6 +6,7 @@ use tracing::{debug, error};
 
 use super::Detector;
 use crate::swim::delegate::StreamId;
+use crate::swim::exchange::full_list;
 use crate::swim::exchange::{push_pull, ranges};
 use crate::swim::failure::Failure;
 use crate::swim::probe::answers;
@@ -166,7 +167,7 @@ impl Detector {
                 let to = peer.socket();
                 ranges::request(cx, self.members(), Exchange::PushPull(peer), to);
             }
-            Exchange::Offer(peer) => push_pull::start_in_full(cx, self.members(), &peer),
+            Exchange::Offer(peer) => full_list::start(cx, self.members(), &peer),
             Exchange::FollowUp => {
                 if let Err(reason) = result {
                     debug!(target: "memberlist", "Failed to send the last part of a push/pull: {reason}");
@@ -197,7 +198,7 @@ impl Detector {
                     self.membership.answered_at(cx, to);
                     // Another target's members were not broadcast, and this target may be in another cluster.
                     if is_partial {
-                        push_pull::start(cx, self.members(), &push_pull::stand_in(cx, to));
+                        push_pull::start(cx, self.members(), &full_list::stand_in(cx, to));
                     }
                 }
                 self.joins

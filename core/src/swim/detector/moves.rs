@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::Detector;
 use crate::addr::RawAddr;
 use crate::swim::Context;
+use crate::swim::exchange::full_list;
 use crate::swim::exchange::push_pull;
 use crate::swim::members::{Facts, State, may_accuse};
 use crate::wire::message::PushPull;
@@ -104,7 +105,7 @@ impl Detector {
             .chain(&sought)
             .find(is_peer)
             .cloned();
-        let facts = known.unwrap_or_else(|| push_pull::stand_in(cx, peer));
+        let facts = known.unwrap_or_else(|| full_list::stand_in(cx, peer));
         push_pull::start(cx, members, &facts);
     }
 

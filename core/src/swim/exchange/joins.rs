@@ -12,7 +12,7 @@ use crate::addr::RawAddr;
 use crate::bounds::MAX_PARALLEL_JOINS;
 use crate::envelope::Mismatch;
 use crate::swim::delegate::{Contact, JoinId};
-use crate::swim::exchange::push_pull::encode_state;
+use crate::swim::exchange::full_list::encode_state;
 use crate::swim::exchange::ranges;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::{Members, State};

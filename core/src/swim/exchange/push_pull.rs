@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use tracing::{debug, error, warn};
 
+use super::full_list::{self, encode_state};
 use super::ranges::{self, RANGES_FROM};
 use crate::addr::RawAddr;
 use crate::names::IdSet;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::version::{self, Speaker};
-use crate::swim::members::{Facts, Members, Record, State};
+use crate::swim::members::{Facts, Members, State};
 use crate::swim::membership::Membership;
 use crate::swim::questions::Exchange;
 use crate::swim::timers::Timer;
-use crate::swim::{Context, Trouble, encoded};
+use crate::swim::{Context, Trouble};
 use crate::time::Time;
 use crate::wire::deflate;
 use crate::wire::message::{Alive, PushNodeState, PushPull, RefusedNodes, StreamMessage};
@@ -93,62 +94,14 @@ impl StateAnswers {
     }
 }
 
-/// Encodes the state of this node: all listed nodes, itself included, and the state of the layer above. Older
-/// events are added only for a peer that wants them.
-pub fn encode_state(cx: &Context<'_>, members: &Members, join: bool, with_older_events: bool) -> Vec<u8> {
-    let user_state = cx.above.local_state(with_older_events);
-    let message = PushPull {
-        join,
-        nodes: listed(members).map(wire_node).collect(),
-        user_state: &user_state,
-        refused: RefusedNodes::default(),
-    };
-    encoded(|out| message.encode(out))
-}
-
-/// The records for a push/pull. The list of a node that hears no gossip is out of date, and its own entry would bring
-/// back a dead address.
-pub fn listed(members: &Members) -> impl Iterator<Item = &Record> {
-    members.iter().filter(|_| !members.is_withdrawn)
-}
-
-pub fn wire_node(record: &Record) -> PushNodeState<'_> {
-    PushNodeState {
-        name: &record.facts.name,
-        addr: record.facts.addr.as_bytes(),
-        port: record.facts.port,
-        meta: &record.facts.meta,
-        incarnation: record.incarnation,
-        state: record.state.code(),
-        vsn: &record.facts.vsn,
-    }
-}
-
-/// The facts of a peer of which only the address is known.
-pub fn stand_in(cx: &Context<'_>, peer: SocketAddr) -> Arc<Facts> {
-    Arc::new(Facts {
-        name: peer.to_string().into(),
-        addr: peer.ip().into(),
-        port: peer.port(),
-        ..cx.config.facts.clone()
-    })
-}
-
 /// Starts a push/pull with a member. The answer comes to [`merge_reply`].
 pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
     debug!(target: "memberlist", "Initiating push/pull sync with: {} {}", peer.name, peer.socket());
     if !ranges::are_worthwhile(cx, members) {
-        return start_in_full(cx, members, peer);
+        return full_list::start(cx, members, peer);
     }
     let plain = ranges::anonymous_ping(cx.questions.next());
     let exchange = Exchange::Offer(Arc::clone(peer));
-    cx.dial(exchange, peer.socket(), plain, cx.config.profile.tcp_timeout);
-}
-
-/// Like [`start`], without asking whether the member accepts digests.
-pub fn start_in_full(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
-    let plain = encode_state(cx, members, false, false);
-    let exchange = Exchange::PushPull(Arc::clone(peer));
     cx.dial(exchange, peer.socket(), plain, cx.config.profile.tcp_timeout);
 }
 

@@ -10,10 +10,11 @@ use std::net::SocketAddr;
 
 use rand::RngExt;
 
-use super::push_pull::{self, listed, wire_node};
+use super::full_list::{self, listed, wire_node};
 use crate::swim::failure::Failure;
 use crate::swim::members::{Members, Record};
 use crate::swim::questions::Exchange;
+use crate::swim::range_request::{List, Request};
 use crate::swim::{Context, encoded};
 use crate::wire::contents::{Contents, Layout, Subject, Summary};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
@@ -27,16 +28,6 @@ const RANGE_BYTES_MAX: usize = 4 << 20;
 
 /// The highest number of requests in a row to a peer that defers ranges. It is enough for the largest list.
 const ROUNDS_MAX: u32 = 64;
-
-/// A member list at one moment.
-#[derive(Debug)]
-struct List {
-    nodes: Vec<Record>,
-    /// The encoded state of the layer above.
-    state: Vec<u8>,
-    /// The members of the last run that this node has not met, each with the Lamport time of its last intent.
-    unmet: Vec<(Record, u64)>,
-}
 
 impl List {
     /// This node's list, with the members that it remembers from its last run.
@@ -83,17 +74,6 @@ pub fn anonymous_ping(seq_no: u32) -> Vec<u8> {
 /// Returns true if this is the result of a stream ping to a node that accepts digests.
 pub fn are_accepted(result: &Result<Option<&StreamMessage<'_>>, Failure>) -> bool {
     matches!(result, Ok(Some(StreamMessage::Ack(ack))) if ack.payload.starts_with(ACCEPTS_RANGES))
-}
-
-/// A request that waits for its reply.
-#[derive(Debug)]
-pub struct Request {
-    to: SocketAddr,
-    expected: List,
-    layout: Layout,
-    /// The hash of this node's entries in the request. `None` if the request is read-only.
-    announced: Option<u64>,
-    round: u32,
 }
 
 /// The reply to a [`Request`].
@@ -230,11 +210,11 @@ impl Request {
     pub fn follow_up(&self, cx: &mut Context<'_>, members: &Members, reply: Option<&Reply<'_>>) {
         let Some(announced) = self.announced else { return };
         let Some(reply) = reply else {
-            return push_pull::start_in_full(cx, members, &push_pull::stand_in(cx, self.to));
+            return full_list::start(cx, members, &full_list::stand_in(cx, self.to));
         };
         self.push_missing(cx, members, reply, announced);
         if reply.ranges.verdicts.contains(&DEFERRED) && self.round < ROUNDS_MAX {
-            let exchange = Exchange::PushPull(push_pull::stand_in(cx, self.to));
+            let exchange = Exchange::PushPull(full_list::stand_in(cx, self.to));
             request_in_round(cx, members, exchange, self.to, self.round + 1);
         }
     }

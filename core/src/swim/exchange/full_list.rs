@@ -1,0 +1,57 @@
+//! The full member list in a push/pull, as Serf sends and expects it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::swim::members::{Facts, Members, Record};
+use crate::swim::questions::Exchange;
+use crate::swim::{Context, encoded};
+use crate::wire::message::{PushNodeState, PushPull, RefusedNodes};
+
+/// Starts a push/pull without asking whether the member accepts digests.
+pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
+    let plain = encode_state(cx, members, false, false);
+    let exchange = Exchange::PushPull(Arc::clone(peer));
+    cx.dial(exchange, peer.socket(), plain, cx.config.profile.tcp_timeout);
+}
+
+/// Encodes the state of this node: all listed nodes, itself included, and the state of the layer above. Older
+/// events are added only for a peer that wants them.
+pub fn encode_state(cx: &Context<'_>, members: &Members, join: bool, with_older_events: bool) -> Vec<u8> {
+    let user_state = cx.above.local_state(with_older_events);
+    let message = PushPull {
+        join,
+        nodes: listed(members).map(wire_node).collect(),
+        user_state: &user_state,
+        refused: RefusedNodes::default(),
+    };
+    encoded(|out| message.encode(out))
+}
+
+/// The records for a push/pull. The list of a node that hears no gossip is out of date, and its own entry would bring
+/// back a dead address.
+pub fn listed(members: &Members) -> impl Iterator<Item = &Record> {
+    members.iter().filter(|_| !members.is_withdrawn)
+}
+
+pub fn wire_node(record: &Record) -> PushNodeState<'_> {
+    PushNodeState {
+        name: &record.facts.name,
+        addr: record.facts.addr.as_bytes(),
+        port: record.facts.port,
+        meta: &record.facts.meta,
+        incarnation: record.incarnation,
+        state: record.state.code(),
+        vsn: &record.facts.vsn,
+    }
+}
+
+/// The facts of a peer of which only the address is known.
+pub fn stand_in(cx: &Context<'_>, peer: SocketAddr) -> Arc<Facts> {
+    Arc::new(Facts {
+        name: peer.to_string().into(),
+        addr: peer.ip().into(),
+        port: peer.port(),
+        ..cx.config.facts.clone()
+    })
+}
