@@ -670,9 +670,10 @@ mod tests {
         assert_eq!(scene.say("three"), ["three"]);
         assert!(!scene.hold.vouches());
         assert_eq!(scene.hear(StoreNews::Stored(2)), NOTHING);
-        assert!(scene.hold.vouches());
+        assert!(!scene.hold.vouches(), "the clock of the third is not stored yet");
         assert_eq!(scene.say("four"), NOTHING);
         assert_eq!(scene.hear(StoreNews::Stored(4)), ["four"]);
+        assert!(scene.hold.vouches());
     }
 
     #[test]
