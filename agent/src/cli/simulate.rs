@@ -51,7 +51,7 @@ pub(super) fn define() -> Command {
         .after_help(
             "# Measure event delivery and failure detection on a lossy WAN\n\
              fyrd simulate -nodes=300 -profile=wan -loss=0.02 -events=5 -kill=3\n\
-             # Restart all nodes within 30 minutes, while a tenth of them is replaced every hour\n\
+             # A rolling restart, while a tenth of the nodes is replaced every hour\n\
              fyrd simulate -nodes=300 -churn=10% -rolling-restart\n\
              # Try a custom profile before you roll it out\n\
              fyrd simulate -profile=custom.toml -kill=1",

@@ -93,7 +93,7 @@ pub(super) fn load(flags: &Flags, trial: &Trial, memory: Option<u64>) -> Result<
     }
 }
 
-fn churn_rate(text: &str, nodes: f64) -> Result<f64, String> {
+fn churn_rate(text: &str, nodes: f64) -> Result<f64, Problem> {
     let most = nodes * 3600.0 / REPLACED_AFTER_S;
     let rate = match text.strip_suffix('%') {
         Some(percent) => percent.parse().map(|percent: f64| percent * nodes / 100.0),
@@ -101,27 +101,27 @@ fn churn_rate(text: &str, nodes: f64) -> Result<f64, String> {
     };
     rate.ok().filter(|rate| (0.0..=most).contains(rate)).ok_or_else(|| {
         let text = go::quote(text);
-        format!("Invalid -churn={text}: must be from 0 to {most} members per hour, or a percentage such as 10%")
+        format!("Invalid -churn={text}: must be from 0 to {most} members per hour, or a percentage such as 10%").into()
     })
 }
 
-fn restart_rate(text: &str, nodes: f64) -> Result<f64, String> {
+fn restart_rate(text: &str, nodes: f64) -> Result<f64, Problem> {
     let most = nodes / RESTARTED_AFTER_S;
     let rate = text.parse().ok().filter(|rate| *rate > 0.0 && *rate <= most);
     rate.ok_or_else(|| {
         let text = go::quote(text);
-        format!("Invalid -restart-rate={text}: must be above 0 and at most {most} restarts per second")
+        format!("Invalid -restart-rate={text}: must be above 0 and at most {most} restarts per second").into()
     })
 }
 
-fn duration(flags: &Flags) -> Result<Duration, String> {
+fn duration(flags: &Flags) -> Result<Duration, Problem> {
     let Some(given) = flags.duration("duration") else {
         return Ok(DURATION);
     };
     let duration = u64::try_from(given.nanos).map(Duration::from_nanos).ok();
     duration
         .filter(|duration| (DURATION_MIN..=DURATION_MAX).contains(duration))
-        .ok_or_else(|| format!("Invalid -duration={given}: must be from 1s to 24h"))
+        .ok_or_else(|| format!("Invalid -duration={given}: must be from 1s to 24h").into())
 }
 
 pub(super) fn text(report: &ChurnReport) -> String {
