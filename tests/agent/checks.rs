@@ -120,6 +120,11 @@ fn an_unfit_host_never_looks_fit() {
     assert!(start.elapsed() < Duration::from_secs(40), "but not for ever");
     host.says("Check slow is marked as failing: no result after 10s");
     has_tag(&other, "host", "unready", Some("web,slow"));
+    // A join that still waits for its handler takes on newer tags.
+    eventually("the handler has seen the join", PATIENCE, || {
+        let seen = other.read("seen");
+        seen.contains("host\t").then_some(()).ok_or(seen)
+    });
     host.write("web", "");
     has_tag(&other, "host", "unready", Some("slow"));
     eventually("the handler has seen both", PATIENCE, || {
