@@ -171,3 +171,24 @@ fn a_rotation_belongs_to_its_connection_and_stops_with_it() {
     assert!(new.len() == 1 && !keys(&lost).contains(&new[0]));
     assert_eq!([keys(&n2), keys(&n3)], [new.clone(), new]);
 }
+
+#[test]
+fn a_waiting_rotation_is_abandoned_when_another_one_excludes_a_host() {
+    let [lead, n2, mut n3, lost] = cluster();
+    let stopped = std::thread::scope(|scope| {
+        n3.kill();
+        let waiting = scope.spawn(|| rotate(&lead, &["-timeout=60s"]));
+        lead.says("Initiating key rotation");
+        until("n3 has failed", || {
+            n2.statuses().is_ok_and(|seen| seen["n3"] == "failed")
+        });
+        rotate(&n2, &["-without=lost"]).success();
+        waiting.join().expect("the command")
+    });
+    assert!(
+        stopped.code == Some(1) && stopped.stdout.contains("do not use its key again"),
+        "{stopped:?}"
+    );
+    assert!(!stopped.stdout.contains("resume"), "{stopped:?}");
+    assert!(keys(&lead).len() == 1 && keys(&lead) == keys(&n2) && keys(&lost) == [KEY_32]);
+}

@@ -27,6 +27,8 @@ pub(super) const NO_HOST_KEYS: &str =
 const NOT_STARTED: &str =
     "no rotation was started on this connection, or the agent has restarted: start the rotation again";
 
+const SUPERSEDED: &str = "another rotation or command has changed this agent's keys";
+
 /// Performs the action of a `rotate` request, and waits a moment for progress.
 pub(super) async fn rotate(
     agent: &Agent,
@@ -195,10 +197,12 @@ fn note_stop(response: &mut RotateResponse, stop: Stop) {
     if let Some(stage) = stop.stage {
         note_stage(response, stage);
     }
+    response.superseded = stop.cause == Cause::Superseded;
     (response.cause, response.reason) = match stop.cause {
         Cause::Timeout => (StopCause::Timeout, String::new()),
         Cause::Refused => (StopCause::Refused, String::new()),
         Cause::Rival(leader) => (StopCause::Rival, leader),
+        Cause::Superseded => (StopCause::Error, SUPERSEDED.to_owned()),
         Cause::Invalid(reason) => (StopCause::Error, reason),
         _ => (
             StopCause::Error,

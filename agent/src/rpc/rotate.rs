@@ -88,6 +88,9 @@ pub struct RotateResponse {
     pub removes: String,
     /// With `began` and `stopped`: the stage.
     pub stage: RotationStage,
+    /// With the cause `error`: true if the agent's keys were changed by something else, so that the rotation must not
+    /// be resumed.
+    pub superseded: bool,
     /// With `surveyed`: the keys of all members.
     pub survey: KeyResponse,
 }

@@ -25,6 +25,12 @@ impl Node {
         self.swim.gateway_mut().drop_streams();
     }
 
+    /// Stops the retries of this node's key changes, because the keyring has changed since they began. `cause` is the
+    /// query that has changed it.
+    pub(crate) fn stop_repeating_key_changes(&mut self, cause: Option<KeyringId>) {
+        self.serf.stop_repeating_key_changes(cause);
+    }
+
     pub(crate) fn key_claim(&self, id: KeyringId) -> Option<Claim> {
         self.serf.key_claim(id)
     }

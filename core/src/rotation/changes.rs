@@ -92,6 +92,12 @@ impl<R> Changes<R> {
         self.ended.pop_front()
     }
 
+    /// The receipt of the change that is being saved, unless that change leaves the keys as they are.
+    pub fn changing(&self, cx: &Context<'_>) -> Option<&R> {
+        let (_, receipt, new) = self.saving.as_ref()?;
+        (!has_same_keys(cx.ring.as_ref(), new)).then_some(receipt)
+    }
+
     /// Ends the change that was being saved. Returns true if it is by hand, or a key is held back before or after it. Then all waiting
     /// requests of peers are refused, except those of the same rotation: they arrived under keys that may be stolen.
     pub fn finish(&mut self, cx: &mut Context<'_>, saved: Result<(), String>) -> bool {
@@ -151,7 +157,7 @@ impl Request {
 
     fn needs_saving(&self, old: Option<&Keyring>, new: &Keyring) -> bool {
         let rewrites = matches!(self, Request::Operator(_) | Request::Query { rewrites: true, .. });
-        rewrites || !old.is_some_and(|old| old.keys().eq(new.keys()))
+        rewrites || !has_same_keys(old, new)
     }
 
     fn what(&self) -> String {
@@ -179,6 +185,10 @@ impl Request {
             None => format!("{done} no key"),
         }
     }
+}
+
+fn has_same_keys(old: Option<&Keyring>, new: &Keyring) -> bool {
+    old.is_some_and(|old| old.keys().eq(new.keys()))
 }
 
 fn apply_by_hand(ring: &mut Keyring, change: &Change) -> Result<(), HoldError> {

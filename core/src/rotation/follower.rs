@@ -71,6 +71,15 @@ enum Waiting {
     Store(Confirmation),
 }
 
+/// What has happened to this node's keyring or lease without its own rotation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Interference {
+    /// A key query, which any member can send, has changed the keyring.
+    Query,
+    /// The operator or another rotation has changed the keyring, or has taken over the lease.
+    Takeover,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Follower {
     changes: Changes<Receipt>,
@@ -80,6 +89,8 @@ pub(super) struct Follower {
     challenge: Option<(Challenge, Time)>,
     jobs: BTreeMap<JobId, Waiting>,
     run: Option<u64>,
+    /// Set by the last input, for the leader on this node.
+    pub interference: Option<Interference>,
 }
 
 impl Follower {
@@ -88,6 +99,19 @@ impl Follower {
     }
 
     pub fn handle_saved(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
+        if let Some(receipt) = self.changes.changing(cx).filter(|_| result.is_ok()) {
+            let query = match receipt {
+                Receipt::Query(Source::Peer(id), _) => Some(*id),
+                _ => None,
+            };
+            cx.node.stop_repeating_key_changes(query);
+            self.interference = match receipt {
+                Receipt::Query(Source::Own(_), _) => None,
+                Receipt::Query(..) => Some(Interference::Query),
+                Receipt::Step(step) if step.to.is_own() => None,
+                Receipt::Step(_) | Receipt::Operator(_) => Some(Interference::Takeover),
+            };
+        }
         if self.changes.finish(cx, result) {
             self.challenge = None;
         }
@@ -311,7 +335,12 @@ impl Follower {
         leader: &str,
         step: Confirmation,
     ) -> Option<Confirmation> {
-        match self.lease.claim(cx, owner, leader, step.to.is_own()) {
+        let was_own = self.lease.is_own();
+        let claimed = self.lease.claim(cx, owner, leader, step.to.is_own());
+        if was_own && !self.lease.is_own() {
+            self.interference = Some(Interference::Takeover);
+        }
+        match claimed {
             Ok(()) => return Some(step),
             Err(busy) => self.confirm(cx, step, Err(busy.to_string())),
         }

@@ -91,6 +91,11 @@ impl Lease {
         self.live(cx).map(|grant| grant.leader.as_str())
     }
 
+    /// Returns true if this node's own rotation has the lease.
+    pub fn is_own(&self) -> bool {
+        self.0.as_ref().is_some_and(|grant| grant.is_own)
+    }
+
     /// Ends the lease of a leader on another node.
     pub fn release(&mut self, owner: &Owner) {
         self.0.take_if(|grant| grant.owner.is(owner) && !grant.is_own);

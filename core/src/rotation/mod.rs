@@ -118,19 +118,13 @@ impl Manager {
     pub fn work(&mut self, cx: &mut Context<'_>) {
         while let Some(input) = self.inputs.pop_front() {
             self.handle_input(cx, input);
+            self.check_interference(cx);
         }
         if let Some(leader) = &mut self.leader
             && leader.next_deadline() <= cx.now
             && let Some(result) = leader.work(cx, &mut self.follower)
         {
-            report(cx, leader.id(), result);
-            self.follower.release_own();
-            self.leader = None;
-            match self.next.take() {
-                Some(next) if next.until.is_none() => self.start(cx, next.id, next.plan, next.timeout),
-                Some(next) => refuse_second(cx, next.id),
-                None => {}
-            }
+            self.end_rotation(cx, result);
         }
         if let Some(next) = self
             .next
@@ -187,7 +181,29 @@ impl Manager {
             }
             _ => {}
         }
+        self.check_interference(cx);
         self.pass_own_answers(cx);
+    }
+
+    fn check_interference(&mut self, cx: &mut Context<'_>) {
+        if let Some(interference) = self.follower.interference.take()
+            && let Some(leader) = &mut self.leader
+            && let Some(result) = leader.handle_interference(cx, interference)
+        {
+            self.end_rotation(cx, result);
+        }
+    }
+
+    fn end_rotation(&mut self, cx: &mut Context<'_>, result: Progress) {
+        if let Some(leader) = self.leader.take() {
+            report(cx, leader.id(), result);
+        }
+        self.follower.release_own();
+        match self.next.take() {
+            Some(next) if next.until.is_none() => self.start(cx, next.id, next.plan, next.timeout),
+            Some(next) => refuse_second(cx, next.id),
+            None => {}
+        }
     }
 
     fn handle_input(&mut self, cx: &mut Context<'_>, input: Input) {

@@ -328,4 +328,7 @@ pub enum Cause {
     Cancelled,
     /// The plan cannot work, for this reason.
     Invalid(String),
+    /// Another rotation has taken over this node's lease, or something else has changed its keyring. The rotation must
+    /// not be resumed: its key may be known to a host that has been locked out since.
+    Superseded,
 }

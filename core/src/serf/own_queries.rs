@@ -12,7 +12,7 @@ use super::broadcasts::user_message;
 use super::conflict::Vote;
 use super::context::Context;
 use super::effect::{CommandId, Effect};
-use super::keyring::{INTERNAL_PREFIX, KeyReport};
+use super::keyring::{INTERNAL_PREFIX, KeyOp, KeyReport};
 use super::members::MemberList;
 use super::open_queries::QUERY_TIMEOUT_MAX;
 use super::queries::Queries;
@@ -53,6 +53,8 @@ struct OwnQuery {
     wants_acks: bool,
     /// True if the query ends as soon as no response is missing.
     ends_early: bool,
+    /// True if the query installs, uses or removes a key on all members.
+    changes_keys: bool,
     retries: Option<Retries>,
 }
 
@@ -125,6 +127,8 @@ impl OwnQueries {
         let query_state = OwnQuery {
             acks: BTreeSet::new(),
             responses: BTreeSet::new(),
+            changes_keys: matches!(asker, Asker::Keys { .. })
+                && !params.name.ends_with(KeyOp::List.query_name()),
             asker,
             wants_acks: params.request_ack,
             ends_early: to.is_some() || expect == Some(Expect::Report),
@@ -208,6 +212,18 @@ impl OwnQueries {
             Some(pause) => cx.wait(pause, Timer::Retry(key)),
             None if query.is_over() => self.end(cx, key),
             None => {}
+        }
+    }
+
+    /// Stops the retries of all key changes but one. They still collect answers.
+    pub fn stop_repeating_key_changes(&mut self, except: Option<QueryKey>) {
+        for (key, query) in &mut self.running {
+            if let Some(retries) = &mut query.retries
+                && query.changes_keys
+                && Some(*key) != except
+            {
+                retries.stop();
+            }
         }
     }
 

@@ -159,6 +159,11 @@ impl Retries {
         true
     }
 
+    /// Sends no further retry.
+    pub fn stop(&mut self) {
+        self.timeout = Duration::ZERO;
+    }
+
     /// Returns true if no response is missing.
     pub fn is_complete(&self) -> bool {
         self.awaited.is_empty()

@@ -20,6 +20,10 @@ impl Serf {
         queries.retain(|message| !Holding::Primary.blocks(&message[1..]));
     }
 
+    pub(crate) fn stop_repeating_key_changes(&mut self, cause: Option<KeyringId>) {
+        self.own_queries.stop_repeating_key_changes(cause.map(|id| id.0));
+    }
+
     pub(crate) fn holding(&self) -> Holding {
         self.cx.holding
     }

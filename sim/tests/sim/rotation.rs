@@ -220,11 +220,75 @@ fn of_two_rotations_that_overlap_at_most_one_removes_a_key() {
             "seed {seed}: {all:?}"
         );
         // One that begins on a host where the other is complete waits for the host that is now excluded.
-        let is_explained = |led: &&Led| matches!(led.cause(), None | Some(Cause::Rival(_) | Cause::Refused));
+        let is_explained = |led: &&Led| {
+            matches!(
+                led.cause(),
+                None | Some(Cause::Rival(_) | Cause::Refused | Cause::Superseded)
+            )
+        };
         assert!(all.iter().all(is_explained), "seed {seed}: {all:?}");
         successes += all.iter().filter(|led| led.is_done()).count();
     }
     assert!(successes > 10, "{successes}");
+}
+
+/// Replaces the key of these hosts with the key 2, by an exclusive rotation or by the three rounds of `-here`.
+fn replace_key(world: &mut World, hosts: &[HostId], is_by_hand: bool) {
+    if !is_by_hand {
+        rotate_among(world, hosts[1], hosts, 2);
+        let end = outcome(world, hosts[1]);
+        return assert!(matches!(end, Progress::Done { .. }), "{end:?}");
+    }
+    for change in [
+        Change::Install(key(2)),
+        Change::Use(String::new()),
+        Change::RemoveOthers,
+    ] {
+        for &host in hosts {
+            world.change_by_hand(host, change.clone());
+        }
+        world.run_for(millis(100));
+    }
+}
+
+#[test]
+fn a_waiting_leader_stops_for_good_when_another_hand_replaces_the_key() {
+    for (is_by_hand, missing) in [(false, 3), (false, 4), (true, 3), (true, 4)] {
+        let (mut world, hosts) = cluster(9, 5);
+        world.host_mut(hosts[missing]).keys.save_time = Duration::from_secs(20);
+        rotate(&mut world, hosts[0], 1);
+        run_to(&mut world, hosts[0], Stage::Install);
+        world.run_for(millis(500));
+        replace_key(&mut world, &hosts[..3], is_by_hand);
+        assert_eq!(led(&world, hosts[0]).cause(), Some(&Cause::Superseded));
+        world.run_for(Duration::from_secs(60));
+        assert_rings(&world, &hosts[..3], &[2]);
+    }
+}
+
+#[test]
+fn a_leader_goes_on_after_its_leases_have_expired() {
+    let (mut world, hosts) = cluster(10, 4);
+    rotate(&mut world, hosts[0], 1);
+    run_to(&mut world, hosts[0], Stage::Install);
+    world.freeze(hosts[0]);
+    world.run_for(LEASE + Duration::from_secs(1));
+    world.thaw(hosts[0]);
+    let end = outcome(&mut world, hosts[0]);
+    assert!(matches!(end, Progress::Done { members: 4, .. }), "{end:?}");
+}
+
+#[test]
+fn a_key_query_is_not_repeated_after_another_hand_has_replaced_the_key() {
+    let (mut world, hosts) = cluster(11, 3);
+    world.net.links.partition(&hosts[..2], &hosts[2..]);
+    let (op, key) = (KeyOp::Install, KeyBytes(key(1).to_wire()));
+    world.command(hosts[0], Command::Keys { op, key });
+    world.run_for(millis(300));
+    replace_key(&mut world, &hosts, true);
+    world.net.links.heal();
+    world.run_for(Duration::from_secs(10));
+    assert_rings(&world, &hosts, &[2]);
 }
 
 #[test]

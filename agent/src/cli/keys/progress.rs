@@ -12,6 +12,9 @@ use crate::rpc::types::{RotateEvent, RotateRequest, RotateResponse};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Follows the reason why a rotation was superseded. Its key may be known to a host that has been locked out since.
+pub(super) const ABANDONED: &str = "This rotation is abandoned: do not use its key again. When the other change has finished, check 'fyrd keys list'.";
+
 /// The time for which each stage waits for missing members.
 pub(super) fn timeout(flags: &Flags) -> Duration {
     let nanos = flags

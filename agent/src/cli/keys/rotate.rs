@@ -124,6 +124,7 @@ fn expect(
         return Ok(response);
     }
     let state = match (choice, response.primary) {
+        _ if response.superseded => progress::ABANDONED.to_owned(),
         (None, _) => outcome::UNCHANGED.to_owned(),
         (Some(choice), RotationPrimary::Unchanged) => {
             outcome::unused(&choice.new, response.holders, response.members)

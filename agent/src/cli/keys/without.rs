@@ -179,6 +179,10 @@ impl Steps<'_, '_> {
             _ => "install",
         };
         let why = match response.cause {
+            _ if response.superseded => {
+                let (why, advice) = (response.reason, progress::ABANDONED);
+                return Err(Failure::error(format!("\n{FAILED}: {why}.\n{advice}")));
+            }
             StopCause::Timeout | StopCause::Refused => return Err(self.unconfirmed(step, &response.doubts)),
             StopCause::Rival => progress::rival(&response),
             StopCause::Error => response.reason,

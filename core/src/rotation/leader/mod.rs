@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use fyrd_keys::{Key, Keyring};
 
-use super::follower::Follower;
+use super::follower::{Follower, Interference};
 use super::{
     Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RotationId, Stage,
     Step, Stop, report,
@@ -123,8 +123,6 @@ pub(super) struct Leader {
     notes: Vec<String>,
     /// The keys that members had at the survey.
     surveyed: KeyReport,
-    /// The keys of this node at the start.
-    first_keys: Vec<Key>,
     tasks: Vec<Task>,
     /// The number of tasks that are open to members, and the highest number so far.
     open: usize,
@@ -207,7 +205,6 @@ impl Leader {
             fallback: None,
             notes: Vec::new(),
             surveyed: KeyReport::default(),
-            first_keys: cx.ring.iter().flat_map(Keyring::keys).cloned().collect(),
             tasks,
             open: 0,
             furthest: 0,
@@ -289,6 +286,20 @@ impl Leader {
             _ => return,
         }
         (self.is_paused, self.deadline) = (false, cx.now + time);
+    }
+
+    /// Returns the last report if the rotation must end at once. It sends nothing more, not even a release: a request
+    /// would leave under the newer key, and could bring back a key that an excluded host knows.
+    pub fn handle_interference(&mut self, cx: &mut Context<'_>, what: Interference) -> Option<Progress> {
+        // Such a query was accepted before the key was held back, and may come from the host that is to be excluded.
+        if what == Interference::Query && self.kind.is_sealed() {
+            return None;
+        }
+        if !matches!(self.result, Some(Progress::Done { .. })) {
+            self.stop(cx, Cause::Superseded);
+        }
+        self.abandon_requests(cx);
+        self.result.take()
     }
 
     /// Makes one pass over the members. Returns the last report when the rotation has ended.
@@ -392,7 +403,7 @@ impl Leader {
     fn stop(&mut self, cx: &mut Context<'_>, cause: Cause) {
         let goes_back = self.may_go_back() && matches!(cause, Cause::Timeout | Cause::Refused);
         let mut doubts = self.doubts();
-        if matches!(cause, Cause::Rival(_) | Cause::Cancelled) {
+        if matches!(cause, Cause::Rival(_) | Cause::Cancelled | Cause::Superseded) {
             doubts.retain(|_, doubt| *doubt != Doubt::Silent);
         }
         let live = || self.peers.values().filter(|peer| peer.absence.is_none());

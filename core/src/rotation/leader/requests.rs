@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_keys::{Key, Keyring};
+use fyrd_keys::Key;
 
 use super::{Kind, Leader, Mode, Task, Ticket};
 use crate::rotation::follower::{Follower, Source};
@@ -464,14 +464,7 @@ impl Leader {
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
-        let is_other = |key: &&Key| Some(*key) != self.key.as_ref();
-        let own_keys = || cx.ring.iter().flat_map(Keyring::keys).filter(is_other);
-        if let Some(Doubt::Busy(leader)) = peer.doubt.take()
-            && !own_keys().eq(self.first_keys.iter().filter(is_other))
-        {
-            // The other rotation has run to its end between two requests.
-            self.rival = Some(leader);
-        }
+        peer.doubt = None;
         if !self.kind.is_sealed() && matches!(asked.expects, Expects::KeyResponse) {
             peer.is_current = status.is_some();
         }
