@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_keys::Keyring;
+use fyrd_keys::{Key, Keyring};
 use rand::RngExt;
 
 use super::disk::Store;
@@ -69,6 +69,8 @@ pub struct Host {
     pub(super) endpoint: Option<Endpoint>,
     /// The keyring while the host is down. Every change of keys outlasts a restart, as with a keyring file.
     keyring_file: Option<Keyring>,
+    /// The primary key at the end of the last life; `None` before that, or without encryption.
+    last_primary: Option<Key>,
     /// The stored host keys, if the host takes part in their exchange.
     host_keys: Option<fyrd_core::serf::host_keys::Directory>,
     label: Vec<u8>,
@@ -113,6 +115,7 @@ impl Host {
             faults: fault::Faults::default(),
             endpoint: None,
             keyring_file: cluster.key.clone().map(Keyring::new),
+            last_primary: None,
             host_keys: None,
             label: cluster.label.clone(),
             replay_window: cluster.replay_window,
@@ -294,7 +297,9 @@ impl Host {
             node.addr = private.unwrap_or(Ipv4Addr::UNSPECIFIED.into()).into();
             addresses = Addresses::Local(local);
         }
+        let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
+            .with_other_key(keys.is_some_and(|(ring, last)| !ring.contains(last)))
             .with_addresses(addresses)
             .with_keyring(self.keyring().cloned())
             .with_label(self.label.clone())
@@ -320,6 +325,9 @@ impl Host {
         }
         self.vouched = self.node().is_none_or(Node::vouches);
         self.keyring_file = self.keyring().cloned();
+        if let Some(endpoint) = &self.endpoint {
+            self.last_primary = endpoint.keyring().map(|ring| ring.primary().clone());
+        }
         self.save_host_keys();
         self.lose_key_state(net);
         self.endpoint = None;

@@ -18,6 +18,7 @@ pub struct Config {
     node: NodeConfig,
     keyring: Option<Keyring>,
     manages_keys: bool,
+    has_other_key: bool,
     label: Vec<u8>,
     replay_window: Option<Duration>,
     nat_mode: NatMode,
@@ -80,6 +81,7 @@ impl Config {
             node,
             keyring: None,
             manages_keys: false,
+            has_other_key: false,
             label: Vec::new(),
             replay_window: None,
             nat_mode: NatMode::Off,
@@ -101,6 +103,14 @@ impl Config {
     /// then gets an [`Output::Keys`](super::Output::Keys) in place of each [`Effect::Keyring`](crate::node::Effect).
     pub fn with_key_management(mut self) -> Config {
         self.manages_keys = true;
+        self
+    }
+
+    /// Says whether the keyring lacks the primary key of the last run, or only one of the two runs encrypts. The member
+    /// may then be in another cluster, so it passes on none of the user events in its memory.
+    #[doc(hidden)]
+    pub fn with_other_key(mut self, has_other_key: bool) -> Config {
+        self.has_other_key = has_other_key;
         self
     }
 
@@ -178,6 +188,9 @@ impl Config {
         let mut node =
             Node::sharing(config, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
+        if self.has_other_key {
+            node.note_other_key(now);
+        }
         let settings = [
             self.inside.map(|(addr, tag)| Input::Inside { addr, tag }),
             match self.nat_mode {

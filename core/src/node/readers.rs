@@ -129,6 +129,13 @@ impl Node {
         self.serf.missed_before()
     }
 
+    /// User events before this Lamport time were fetched after the restart, so the last run may have handled them
+    /// without storing that.
+    #[doc(hidden)]
+    pub fn fetched_before(&self) -> u64 {
+        self.serf.fetched_before()
+    }
+
     /// The number of user events of other members that did not arrive, and that no member sends any more. The
     /// real number may be higher.
     pub fn missed_events(&self) -> u64 {

@@ -81,6 +81,12 @@ impl Node {
         Ok(node)
     }
 
+    /// Tells a node that has just started that its keyring lacks the primary key of its last run.
+    pub(crate) fn note_other_key(&mut self, now: Time) {
+        self.serf.note_other_key();
+        self.collect(now);
+    }
+
     /// Tells a node that has just started which other nodes are in its cluster, without messages and without
     /// events. A node that does not belong to `company` stays unchanged.
     pub fn acquaint(&mut self, now: Time, company: &Company) {

@@ -10,10 +10,11 @@ use tracing::{error, info, warn};
 use super::broadcasts::{sends, verbatim};
 use super::conflict::Vote;
 use super::effect::Effect;
+use super::home::Peer;
 use super::own_queries::Asker;
 use super::responses::CONFLICT_QUERY;
 use super::types::{Event, Member, MemberStatus, QueryParams};
-use super::{Serf, Timer, coordinate, intents, responses};
+use super::{Serf, coordinate, intents, responses};
 use crate::addr::RawAddr;
 use crate::swim::delegate::{Delegate, ExchangeId, JoinId, StreamId};
 use crate::swim::failure::Failure;
@@ -21,6 +22,7 @@ use crate::swim::members::{Facts, Record, State};
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::Pace;
 use crate::time::Time;
+use crate::wire::ranges::Ranges;
 use crate::wire::{PushPullState, SerfMessage, WireCoordinate, Wishes, add_failures, failures_in};
 
 impl Serf {
@@ -65,16 +67,11 @@ impl Delegate for Serf {
         self.cx.now = now;
         if contacted > 0 {
             self.events.end_doubt();
+            self.home.has_joined |= self.members.has_company();
         }
         let has_joined = self
             .dialer
             .end_join(&mut self.cx, &self.members, id, contacted, errors);
-        if has_joined && !self.home.is_empty() {
-            // The joined node may have been away as well, and this node is about to join other nodes. So this
-            // node waits a while before it treats the missed events as complete.
-            let soon = self.cx.config.profile.serf.reconnect_interval;
-            self.cx.wait(soon, Timer::CaughtUp);
-        }
         // While this node leaves, it must not announce a join. That would take the leave back.
         if has_joined && !self.cx.is_leaving {
             self.intents.announce_join(&mut self.cx, &mut self.members);
@@ -324,7 +321,12 @@ impl Delegate for Serf {
         let mut out = Vec::with_capacity(1024);
         SerfMessage::PushPull(state).encode(&mut out);
         let older_events = self.events.wants_older();
-        Wishes { older_events }.add_to(&mut out);
+        let age = self.home.events_age(self.cx.now).filter(|_| self.cx.repairs());
+        Wishes {
+            events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
+            older_events,
+        }
+        .add_to(&mut out);
         if self.shares_failures() {
             add_failures(self.members.wire_failures(self.cx.now), &mut out);
         }
@@ -371,32 +373,28 @@ impl Delegate for Serf {
             clock.witness(seen);
         }
         self.queries.level_clocks(&mut self.cx);
-        self.events.meet(remote.event_ltime);
         let is_first = !self.members.has_merged();
+        self.events.meet(remote.event_ltime, is_first);
         self.members.note_merge(&mut self.cx);
         self.dialer.note_company(&mut self.cx, &self.members);
         self.intents.merge(&mut self.cx, &mut self.members, &remote);
         let failures = failures_in(state).filter(|_| self.shares_failures());
         self.members.inherit(&mut self.cx, failures.as_deref());
+        let mut failed = failures.iter().flatten();
+        let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));
         // A peer may reconnect before this node's own join has ended. That join then finds this node listed as alive.
-        if is_first
-            && failures
-                .iter()
-                .flatten()
-                .any(|failure| self.cx.is_me(failure.name))
-        {
+        if is_first && has_failed_there {
             self.came_back();
         }
-        let me = &self.cx.facts.name;
-        if self.home.has(me, &self.members, &remote) {
-            self.events.want_missed();
-        } else if ignore_old {
-            self.events.doubt(remote.event_ltime);
-            // No other target of the join can bring these events back, so later ones need not wait for its end.
-            if self.home.is_empty() {
-                self.events.order.skip_to(remote.event_ltime);
-            }
-        }
+        let age = Wishes::of(state).events_age;
+        let peer = Peer {
+            state: &remote,
+            is_whole: Ranges::of(state) == Ranges::default(),
+            lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
+            events_age: (age > 0).then(|| Duration::from_millis(age)),
+            ignore_old,
+        };
+        self.home.meet(&self.cx, &self.members, &mut self.events, &peer);
         if !self.misses_events() {
             self.events
                 .merge(&mut self.cx, remote.event_ltime, &remote.events);

@@ -1,47 +1,186 @@
-//! Recognises the cluster of the last run by the names of its members.
+//! Decides which user events belong to this node (docs/design.md#whose-events).
 //!
-//! A restarted node has missed user events in that cluster. Its next joins bring these events, even if the
-//! user wants no events from before a join. In a cluster that the node does not know, it has missed nothing.
+//! A restarted node has missed events in the cluster of its last run, and may have some that others have missed. With
+//! any other cluster, it exchanges no events from before its join.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::NodeConfig;
+use super::context::Context;
 use super::members::MemberList;
 use super::memory::Memory;
+use super::types::MemberStatus;
+use super::user_events::{History, UserEvents};
+use crate::time::Time;
 use crate::wire::PushPullState;
 
-/// The names of the members that this node knows from its last run. There are none if the node was in no
-/// cluster, has left it for good, or has received the missed events.
-#[derive(Debug, Default)]
-pub(super) struct Home(BTreeSet<Arc<str>>);
+/// What this node knows of the cluster of its last run, and of its arrival in the present one.
+#[derive(Debug)]
+pub(super) struct Home {
+    /// The members of the last run, until a peer has proved to be in that cluster. There are none if the node was in no
+    /// cluster, has left it for good, or is a clone.
+    names: BTreeSet<Arc<str>>,
+    /// False if the keyring lacks the primary key of the last run.
+    pub shares_key: bool,
+    /// The time at which the node first met the cluster of its last run again.
+    returned: Option<Time>,
+    /// The highest event clock of the peers that the node has met just after that.
+    pub fetched_before: u64,
+    /// True once a join has ended, or a peer has started a push/pull.
+    pub has_joined: bool,
+    pub newcomer: Newcomer,
+    /// A time by which the cluster's first event had been sent.
+    first_event: Option<Time>,
+}
+
+/// Whether a node without a last cluster still has to skip the events from before its join.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Newcomer {
+    /// It has met no other node.
+    Alone,
+    /// Since this time, it has been with nodes that had no events either.
+    AmongNew(Time),
+    /// It has skipped them, or wants them.
+    No,
+}
+
+/// The state of a peer, and how it has arrived.
+pub(super) struct Peer<'a> {
+    pub state: &'a PushPullState<'a>,
+    /// False if the state has only the ranges that differ.
+    pub is_whole: bool,
+    /// True if the peer lists this node, even as failed.
+    pub lists_me: bool,
+    /// The least time since the first event in the peer's cluster. Serf and older versions do not tell.
+    pub events_age: Option<Duration>,
+    /// True if the state answers a join that wants no events from before it.
+    pub ignore_old: bool,
+}
 
 impl Home {
     /// Reads the names from the memory of the last run.
-    pub fn of(memory: &Memory, config: &NodeConfig) -> Home {
+    pub fn of(memory: &Memory, config: &NodeConfig, now: Time) -> Home {
         let has_left = config.left && !config.rejoin_after_leave;
         let members = memory.members.iter().filter(|_| !has_left);
         let names = members.map(|member| Arc::clone(&member.facts.name));
-        Home(names.filter(|name| **name != *config.name).collect())
-    }
-
-    /// Returns true if the sender of a push/pull is in the cluster of the last run. That is so if its state
-    /// names a member that this node knows from that run, even if the member has failed or left since.
-    ///
-    /// In that case, the other members that the state names become known, too. The next peer may be so new
-    /// that it knows only those members.
-    pub fn has(&mut self, me: &str, members: &MemberList, state: &PushPullState<'_>) -> bool {
-        let names = || state.status_ltimes.iter().map(|(name, _)| *name);
-        let is_known = names().any(|name| self.0.contains(name));
-        if is_known {
-            let entries = names().filter_map(|name| members.find(name));
-            let names = entries.map(|(_, entry)| Arc::clone(&entry.facts.name));
-            self.0.extend(names.filter(|name| **name != *me));
+        let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
+        Home {
+            newcomer: match names.is_empty() && !config.replay {
+                true => Newcomer::Alone,
+                false => Newcomer::No,
+            },
+            names,
+            shares_key: true,
+            returned: None,
+            fetched_before: 0,
+            has_joined: false,
+            first_event: (memory.marks.event > 1).then_some(now),
         }
-        is_known
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Call this when the event clock may have moved.
+    pub fn note_clock(&mut self, now: Time, clock: u64) {
+        if clock > 1 {
+            self.first_event.get_or_insert(now);
+        }
+    }
+
+    /// The least time since the cluster's first event, if it has had one.
+    pub fn events_age(&self, now: Time) -> Option<Duration> {
+        self.first_event.map(|first| now.since(first))
+    }
+
+    /// Decides which events this node takes from a peer, and which it offers from now on. Call this after the peer's
+    /// members are merged, and before its events are.
+    pub fn meet(&mut self, cx: &Context, members: &MemberList, events: &mut UserEvents, peer: &Peer<'_>) {
+        let first_event = peer.events_age.map(|age| cx.now - age);
+        self.first_event = self.first_event.into_iter().chain(first_event).min();
+        // A node may be its own seed.
+        if peer.state.status_ltimes.iter().all(|(name, _)| cx.is_me(name)) {
+            return;
+        }
+        if self.recognise(cx, members, events, peer) {
+            self.returned.get_or_insert(cx.now);
+            events.want_missed();
+        } else if peer.ignore_old && !self.is_member(cx, peer) {
+            events.doubt(peer.state.event_ltime);
+            // No other target of the join can bring these events back, so later ones need not wait for its end.
+            if self.names.is_empty() {
+                events.order.skip_to(peer.state.event_ltime);
+            }
+        }
+        if self.is_just_back(cx) {
+            self.fetched_before = self.fetched_before.max(peer.state.event_ltime);
+        }
+        self.skip_as_newcomer(cx.now, events, peer);
+        self.has_joined |= !peer.ignore_old;
+    }
+
+    /// Returns true if the peer seems to be in the cluster of the last run. The restored events are offered only on
+    /// better evidence, because a wrong guess runs them on every host of another cluster.
+    fn recognise(
+        &mut self,
+        cx: &Context,
+        members: &MemberList,
+        events: &mut UserEvents,
+        peer: &Peer<'_>,
+    ) -> bool {
+        let listed = peer.state.status_ltimes.iter().map(|(name, _)| *name);
+        let listed = listed.filter(|name| !cx.is_me(name));
+        let known = listed.clone().filter(|name| self.names.contains(*name)).count();
+        let (mut is_home, mut is_proved) = (false, false);
+        if known > 0 {
+            let live = listed.filter(|name| members.status_of(name) == Some(MemberStatus::Alive));
+            let (old, new): (Vec<_>, Vec<_>) = live.partition(|name| self.names.contains(*name));
+            let knows_most = peer.is_whole && old.len() > new.len();
+            let history = events.compare(&peer.state.events);
+            is_proved = self.shares_key && (knows_most || history == History::Same);
+            is_home = match history {
+                History::Same => true,
+                History::Unknown => self.shares_key || (knows_most && 2 * known > self.names.len()),
+                // The sides of a partition use the same Lamport times, too.
+                History::Different => is_proved,
+            };
+        }
+        if is_proved {
+            self.names.clear();
+            events.offer_restored();
+        } else if peer.is_whole {
+            events.disown_restored();
+        }
+        is_home
+    }
+
+    /// Returns true if this node was in the peer's cluster before this join, which then skips nothing. Just after a
+    /// return, the peer may be too new to list this node or any member of its last run.
+    fn is_member(&self, cx: &Context, peer: &Peer<'_>) -> bool {
+        // Without an age, new nodes cannot tell their own first events from those of an older cluster.
+        let may_be_older = matches!(self.newcomer, Newcomer::AmongNew(_)) && peer.events_age.is_none();
+        (self.has_joined && peer.lists_me && !may_be_older) || self.is_just_back(cx)
+    }
+
+    fn is_just_back(&self, cx: &Context) -> bool {
+        let soon = cx.config.profile.serf.reconnect_interval;
+        self.returned.is_some_and(|returned| cx.now < returned + soon)
+    }
+
+    /// Skips the events of the first existing cluster that a new node meets, whoever has started the push/pull.
+    fn skip_as_newcomer(&mut self, now: Time, events: &mut UserEvents, peer: &Peer<'_>) {
+        let clock = peer.state.event_ltime;
+        self.newcomer = match self.newcomer {
+            Newcomer::Alone if clock > 1 => {
+                events.raise_floor(clock);
+                Newcomer::No
+            }
+            _ if events.has_witnessed_first() => Newcomer::No,
+            Newcomer::Alone => Newcomer::AmongNew(now),
+            Newcomer::AmongNew(since) if peer.events_age.is_some_and(|age| age > now.since(since)) => {
+                events.skip_unless_gossiped(clock);
+                Newcomer::No
+            }
+            unchanged => unchanged,
+        };
     }
 }

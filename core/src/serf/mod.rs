@@ -16,7 +16,7 @@
 //! | `keys`, `rotating` | changes of the keyring |
 //! | `host_keys` | the exchange of the hosts' public keys |
 //! | `coordinate` | network coordinates |
-//! | `home` | which events a restarted node has missed |
+//! | `home` | which events a new or restarted node takes and offers |
 //! | `dial` | joins without a user's command: the last run, failed members, seeds, discovery |
 //! | `broadcasts` | the three queues of broadcasts |
 
@@ -78,7 +78,7 @@ use rand::{RngExt, SeedableRng};
 use crate::serf::context::Context;
 use crate::serf::coordinate::Coordinates;
 use crate::serf::dial::Dialer;
-use crate::serf::home::Home;
+use crate::serf::home::{Home, Newcomer};
 use crate::serf::intents::Intents;
 use crate::serf::keyring::{HELD_BACK, Holding, KeyBytes, KeyOp, KeyringResult};
 use crate::serf::measures::SerfMeasures;
@@ -141,8 +141,6 @@ enum Timer {
     /// Treat the events from before the timer was set as complete. They have had the time to reach all
     /// members.
     Settled,
-    /// Treat the missed events as complete. Joins have had the time to bring them.
-    CaughtUp,
     /// List as gone the members of the last run that this node has not met.
     Absent,
     /// End a query of this node.
@@ -176,7 +174,7 @@ impl Serf {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         let coordinates = Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(rng.random()));
         let mut members = MemberList::new(coordinates, rng.random());
-        let home = Home::of(memory, &config);
+        let home = Home::of(memory, &config, now);
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());
         let mut cx = Context::new(now, config, facts, rng);
@@ -204,6 +202,12 @@ impl Serf {
     /// The configuration, without the memory and the tags.
     pub fn config(&self) -> &NodeConfig {
         &self.cx.config
+    }
+
+    /// Call this at the start if the keyring lacks the primary key of the last run.
+    pub(crate) fn note_other_key(&mut self) {
+        self.home.shares_key = false;
+        self.events.disown_restored();
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {
@@ -241,7 +245,6 @@ impl Serf {
                         .check(&cx.config.profile, members.len(), &mut cx.measures);
                 }
                 Timer::Gap => self.events.handle_timeout(cx, members.len()),
-                Timer::CaughtUp => self.home = Home::default(),
                 Timer::Settled => self.events.fade_settled(cx),
                 Timer::Dial => self.dialer.handle_timer(cx, members),
                 Timer::Absent => members.list_absent(cx),
@@ -285,6 +288,9 @@ impl Serf {
 
     /// Joins these nodes. The command is answered once each node has answered or failed.
     pub fn join(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
+        if !ignore_old {
+            self.home.newcomer = Newcomer::No;
+        }
         self.dialer.join(&mut self.cx, id, targets, ignore_old);
     }
 
@@ -458,6 +464,7 @@ impl Serf {
     /// and no records.
     pub fn acquaint(&mut self, members: &Members) {
         self.members.acquaint(members);
+        (self.home.has_joined, self.home.newcomer) = (true, Newcomer::No);
     }
 
     /// The number of known members, including failed and left members.
@@ -499,6 +506,10 @@ impl Serf {
     /// it. Such events may still arrive.
     pub fn missed_before(&self) -> u64 {
         self.events.missed_before
+    }
+
+    pub(crate) fn fetched_before(&self) -> u64 {
+        self.home.fetched_before
     }
 
     /// The least number of user events that did not arrive.
@@ -597,6 +608,7 @@ impl Serf {
     /// Delivers the events that need not wait. Once this node has left, no gap closes any more: held events are left
     /// to the next run, or delivered at once if there is no store.
     fn deliver_events(&mut self) {
+        self.home.note_clock(self.cx.now, self.events.clock.time());
         if self.misses_events() && self.events.order.first().is_some() {
             if self.cx.config.records {
                 return;

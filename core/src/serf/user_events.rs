@@ -56,6 +56,14 @@ fn hash(ltime: u64, name: &str, payload: &[u8]) -> u32 {
     stable_hash([&ltime.to_be_bytes()[..], name.as_bytes(), payload]) as u32
 }
 
+/// How the events of a peer compare with the restored ones, at the Lamport times for which both have any.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum History {
+    Same,
+    Different,
+    Unknown,
+}
+
 #[derive(Debug)]
 pub(super) struct UserEvents {
     pub clock: LamportClock,
@@ -63,6 +71,13 @@ pub(super) struct UserEvents {
     pub missed_before: u64,
     /// Events before this Lamport time are ignored.
     floor: u64,
+    /// The floor for events that arrive by gossip. It is never above `floor`.
+    gossip_floor: u64,
+    /// The next run ignores events before this Lamport time, and so does not offer them.
+    next_floor: u64,
+    /// The restored events that may belong to another cluster, by Lamport time and place. They serve only to recognise
+    /// repetitions, and are in no push/pull or digest.
+    withheld: BTreeSet<(u64, u32)>,
     /// Events before this Lamport time are ignored as well, until it is clear whether this node has missed
     /// them.
     doubtful_before: u64,
@@ -112,6 +127,9 @@ impl UserEvents {
             clock: LamportClock::from_time(marks.event),
             missed_before: 0,
             floor: marks.event_floor,
+            gossip_floor: 0,
+            next_floor: 0,
+            withheld: BTreeSet::new(),
             doubtful_before: 0,
             window: window as u64,
             ring: window.min(RING) as u64,
@@ -139,15 +157,54 @@ impl UserEvents {
         }
         // The store does not have the events before this floor. The node would take them for new events, so
         // it ignores them.
-        events.floor = events.floor();
+        events.raise_floor(events.floor());
         for event in seen {
-            if event.ltime < events.ring_start() {
+            if event.ltime < events.floor {
                 cx.record(|| Record::ForgetEvents(event.ltime));
-            } else {
-                events.remember(cx, event.clone());
+            } else if events.remember(cx, event.clone()) {
+                events.withheld.insert((event.ltime, event.place));
             }
         }
         events
+    }
+
+    /// Compares the ring of a push/pull with the withheld events.
+    pub fn compare(&self, ring: &[Option<WireSlot<'_>>]) -> History {
+        let (mut same, mut different) = (0, 0);
+        for slot in ring.iter().flatten() {
+            let keys = self.withheld.range((slot.ltime, 0)..=(slot.ltime, u32::MAX));
+            let mut own = keys.filter_map(|key| self.recent.get(key)).peekable();
+            if own.peek().is_some() && !slot.events.is_empty() {
+                let is_theirs = |SeenEvent { name, payload, .. }: &SeenEvent| {
+                    slot.events.contains(&RingEvent { name, payload })
+                };
+                match own.any(|(event, _)| is_theirs(event)) {
+                    true => same += 1,
+                    false => different += 1,
+                }
+            }
+        }
+        match (same, different) {
+            (0, 0) => History::Unknown,
+            _ if same > different => History::Same,
+            _ => History::Different,
+        }
+    }
+
+    /// Call this when a peer has proved to be in the cluster of the last run.
+    pub fn offer_restored(&mut self) {
+        self.withheld.clear();
+    }
+
+    /// Keeps the next run from offering the withheld events. It would take the members of this run for their cluster.
+    pub fn disown_restored(&mut self) {
+        let end = self.withheld.last().map_or(0, |(ltime, _)| ltime + 1);
+        self.next_floor = self.next_floor.max(end);
+    }
+
+    /// Returns true if this node has, or had in its last run, the first event of a cluster.
+    pub fn has_witnessed_first(&self) -> bool {
+        self.restored > 1 || self.recent.contains_key(&(1, 0))
     }
 
     /// Returns true if members would receive another event of this node in time. Newer events are sent before
@@ -195,7 +252,7 @@ impl UserEvents {
         check(message.len() - 1, "encoded user event", "reasonable", "after")?;
         self.clock.stamp();
         // The node's own event is never held: the caller is told that it was sent, so it has to be in the store.
-        if let Some(event) = self.accept(cx, &event) {
+        if let Some(event) = self.accept(cx, &event, self.floor) {
             self.tell(cx, Held { event, coalesce });
         }
         cx.broadcasts.events.push(None, message, None);
@@ -204,7 +261,7 @@ impl UserEvents {
 
     /// Handles a user event that gossip has brought in `message`.
     pub fn receive(&mut self, cx: &mut Context, event: UserEvent<'_>, message: &[u8]) {
-        if self.hold(cx, &event) {
+        if self.hold(cx, &event, self.gossip_floor) {
             cx.broadcasts.events.push(None, verbatim(message), None);
         }
     }
@@ -236,7 +293,7 @@ impl UserEvents {
                     coalesce,
                 };
                 let fits = name.len() + payload.len() <= cx.config.profile.udp_buffer_size / 2;
-                if self.hold(cx, &event) && fits && awaited.contains(&ltime) {
+                if self.hold(cx, &event, self.floor) && fits && awaited.contains(&ltime) {
                     let message = user_message(&SerfMessage::UserEvent(event));
                     cx.broadcasts.events.push(None, message, None);
                 }
@@ -245,9 +302,9 @@ impl UserEvents {
     }
 
     /// Passes a peer's event to the order. Returns true if the event was new.
-    fn hold(&mut self, cx: &mut Context, event: &UserEvent<'_>) -> bool {
+    fn hold(&mut self, cx: &mut Context, event: &UserEvent<'_>, floor: u64) -> bool {
         let coalesce = event.coalesce;
-        let Some(event) = self.accept(cx, event) else {
+        let Some(event) = self.accept(cx, event, floor) else {
             return false;
         };
         self.order.push(cx.now, Held { event, coalesce });
@@ -311,6 +368,7 @@ impl UserEvents {
             .is_some_and(|since| since + timeout <= cx.now)
         {
             self.stop_waiting(cx.now - timeout);
+            self.count_missed(self.order.expected());
         }
     }
 
@@ -341,6 +399,13 @@ impl UserEvents {
 
     /// Ignores events before this Lamport time from now on.
     pub fn raise_floor(&mut self, ltime: u64) {
+        self.gossip_floor = self.gossip_floor.max(ltime);
+        self.skip_unless_gossiped(ltime);
+    }
+
+    /// Like [`UserEvents::raise_floor`], for a node that is a member already. Events that are still being gossiped may
+    /// have been sent since it joined.
+    pub fn skip_unless_gossiped(&mut self, ltime: u64) {
         self.floor = self.floor.max(ltime);
         self.has_changed = true;
     }
@@ -353,7 +418,7 @@ impl UserEvents {
     /// The floor for the next run. That run knows only the events of the store, so it must ignore all earlier
     /// events.
     pub fn floor(&self) -> u64 {
-        self.floor.max(self.ring_start())
+        self.floor.max(self.next_floor).max(self.ring_start())
     }
 
     /// Call this when a join has reached a peer that does not know the cluster of this node's last run. The
@@ -373,8 +438,8 @@ impl UserEvents {
         self.raise_floor(self.doubtful_before);
     }
 
-    /// Remembers a user event. Returns it if it is new.
-    fn accept(&mut self, cx: &mut Context, event: &UserEvent<'_>) -> Option<SeenEvent> {
+    /// Remembers a user event. Returns it if it is new, and not before `floor`.
+    fn accept(&mut self, cx: &mut Context, event: &UserEvent<'_>, floor: u64) -> Option<SeenEvent> {
         let UserEvent {
             ltime, name, payload, ..
         } = *event;
@@ -388,7 +453,7 @@ impl UserEvents {
             return None;
         }
         self.clock.witness(ltime);
-        if ltime < self.floor.max(self.doubtful_before) {
+        if ltime < floor.max(self.doubtful_before) {
             return None;
         }
         if self.is_old(ltime) {
@@ -421,14 +486,15 @@ impl UserEvents {
     }
 
     /// The place of a new event after the other events of its Lamport time. `None` if the event was handled
-    /// before.
-    fn place(&self, event: &UserEvent<'_>) -> Option<u32> {
+    /// before. Such an event is no longer withheld, because this cluster has it.
+    fn place(&mut self, event: &UserEvent<'_>) -> Option<u32> {
         let UserEvent {
             ltime, name, payload, ..
         } = *event;
         let mut place = 0;
         for (&(_, last), (seen, _)) in self.recent.range((ltime, 0)..=(ltime, u32::MAX)) {
             if *seen.name == *name && *seen.payload == *payload {
+                self.withheld.remove(&(ltime, last));
                 return None;
             }
             place = last + 1;
@@ -483,6 +549,11 @@ impl UserEvents {
         while let Some(first) = self.recent.first_entry().filter(|first| first.key().0 < until) {
             let (event, hash) = first.remove();
             self.bytes -= size(&event);
+            // A hash would count in the digest.
+            if self.withheld.remove(&(event.ltime, event.place)) {
+                self.raise_floor(event.ltime + 1);
+                continue;
+            }
             let entry = (event.ltime, hash);
             self.older
                 .insert(self.older.partition_point(|older| *older < entry), entry);
@@ -541,7 +612,9 @@ impl UserEvents {
 
     /// Call this when a member's event clock becomes known. Events from before this node became a member do
     /// not count as missed.
-    pub fn meet(&mut self, clock: u64) {
+    pub fn meet(&mut self, clock: u64, is_first: bool) {
+        // The gossip of a member has revealed a gap among the cluster's first events.
+        self.is_new &= is_first || self.order.first().is_none();
         if self.is_new {
             self.accounted = self.accounted.max(clock);
             self.exchanged = self.accounted;
@@ -617,8 +690,14 @@ impl UserEvents {
         from < self.floor || (clock == own && sum == self.digest(from))
     }
 
+    /// The events from this Lamport time on that peers may have, each with its hash.
+    fn offered(&self, from: u64) -> impl Iterator<Item = &(SeenEvent, u32)> {
+        let recent = self.recent.range((from, 0)..);
+        recent.filter_map(|(key, event)| (!self.withheld.contains(key)).then_some(event))
+    }
+
     fn digest(&self, from: u64) -> u32 {
-        let recent = self.recent.range((from, 0)..).map(|(_, (_, hash))| *hash);
+        let recent = self.offered(from).map(|(_, hash)| *hash);
         let first = self.older.partition_point(|(ltime, _)| *ltime < from);
         let older = self.older.range(first..).map(|(_, hash)| *hash);
         recent.chain(older).fold(0, u32::wrapping_add)
@@ -630,7 +709,8 @@ impl UserEvents {
         let length = if with_older { self.window } else { self.ring };
         let first = self.clock.time().saturating_sub(length);
         let mut slots: Vec<WireSlot<'_>> = Vec::new();
-        for (&(ltime, _), (event, _)) in self.recent.range((first, 0)..) {
+        for (event, _) in self.offered(first) {
+            let ltime = event.ltime;
             let event = RingEvent {
                 name: &event.name,
                 payload: &event.payload,

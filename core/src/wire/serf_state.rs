@@ -40,10 +40,12 @@ table! {
 }
 
 table! {
-    /// The wishes of a push/pull's sender for the answer. Only Fyrd knows these fields. They are part of the
+    /// What the sender of a push/pull adds about user events. Only Fyrd knows these fields. They are part of the
     /// encoded state, where Serf skips them.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct Wishes, "serf push/pull" {
+        /// The least number of milliseconds since the first user event in the sender's cluster; 0 if it has had none.
+        9 EventsAge: Omit<Plain> => pub(crate) events_age: u64,
         /// True if the answer should also have user events from before the ring.
         6 OlderEvents: Omit<Plain> => pub(crate) older_events: bool,
     }
@@ -61,15 +63,15 @@ impl Wishes {
     }
 }
 
-/// Appends the only field of `table` to an encoded state, unless the table leaves it out.
+/// Appends the fields of `table` to an encoded state, except those that the table leaves out.
 pub(super) fn add_field<'a>(table: &impl Table<'a>, state: &mut Vec<u8>) {
     let mut own = Vec::new();
     table.write(&mut Writer::new(&mut own));
-    if let (Some(fields), Some((1, field))) = (
+    if let (Some(fields), Some((added, field))) = (
         state.get_mut(1),
         own.split_first().map(|(n, rest)| (n & 0xf, rest)),
     ) {
-        *fields += 1;
+        *fields += added;
         state.extend_from_slice(field);
     }
 }
@@ -250,10 +252,13 @@ mod tests {
         let plain = bytes.clone();
         Wishes::default().add_to(&mut bytes);
         assert_eq!((Wishes::of(&bytes), &bytes), (Wishes::default(), &plain));
-        let wishes = Wishes { older_events: true };
+        let wishes = Wishes {
+            events_age: 5,
+            older_events: true,
+        };
         wishes.add_to(&mut bytes);
         assert_eq!(Wishes::of(&bytes), wishes);
-        assert_eq!(bytes[1], plain[1] + 1);
+        assert_eq!(bytes[1], plain[1] + 2);
         assert_eq!(state(&bytes), Ok(PushPullState::default()));
         assert_eq!(Wishes::of(b""), Wishes::default());
     }

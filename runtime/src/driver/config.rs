@@ -150,6 +150,7 @@ impl DriverConfig {
             ..self.node.clone()
         };
         let mut config = Config::new(node)
+            .with_other_key(self.past.had_other_key(self.keyring.as_ref()))
             .with_keyring(self.keyring.take())
             .with_key_management()
             .with_label(self.label.as_str())

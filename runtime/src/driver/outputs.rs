@@ -173,6 +173,7 @@ impl Driver {
             }
             Effect::Commit(commit) => {
                 if let Some(recorder) = &mut self.recorder {
+                    recorder.note_keyring(self.endpoint.keyring());
                     recorder.commit(commit);
                 }
             }

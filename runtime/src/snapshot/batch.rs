@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::runs::{Run, RunId};
@@ -22,6 +23,8 @@ pub(super) struct Batch {
     pub runs: BTreeMap<RunId, Option<Arc<Run>>>,
     /// True if the node has left.
     pub left: bool,
+    /// Identifies the primary key. `None` keeps the stored value.
+    pub key: Option<NonZeroU64>,
 }
 
 /// The changes at one Lamport time.

@@ -20,6 +20,7 @@
 //! bytes, address behind a length u8, tags behind a length u16.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::batch::Batch;
@@ -105,6 +106,8 @@ pub(super) struct Checkpoint {
     pub serial: u64,
     /// The sum of the tree `runs`; empty if the version that wrote it did not know that tree.
     pub runs: Sum,
+    /// Identifies the node's primary key. See [`key_tag`](super::last_run::key_tag).
+    pub key: Option<NonZeroU64>,
 }
 
 /// A fingerprint of a tree. It does not depend on the order of the entries, so it can follow a change without reading
@@ -374,6 +377,7 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
     let rest = [checkpoint.written].into_iter().chain(sums.into_iter().flatten());
     let numbers = clocks.into_iter().chain(rest).chain([checkpoint.serial]);
     let numbers = numbers.chain([runs.count, runs.bytes, runs.checks]);
+    let numbers = numbers.chain(checkpoint.key.map(u64::from));
     let mut out = marks.incarnation.to_be_bytes().to_vec();
     numbers.for_each(|number| out.extend(number.to_be_bytes()));
     out
@@ -411,6 +415,7 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
         } else {
             sum(&mut fields)?
         },
+        key: fields.u64().and_then(NonZeroU64::new),
     })
 }
 
@@ -542,7 +547,13 @@ mod tests {
                 bytes: 16,
                 checks: 17,
             },
+            key: None,
         };
+        let with_key = Checkpoint {
+            key: NonZeroU64::new(18),
+            ..checkpoint
+        };
+        assert_eq!(decode_checkpoint(&encode_checkpoint(&with_key)), Some(with_key));
         let value = encode_checkpoint(&checkpoint);
         assert_eq!(decode_checkpoint(&value), Some(checkpoint));
         let (without_serial, without_runs) = (value.len() - 32, value.len() - 24);

@@ -58,6 +58,7 @@ impl Image {
             marks: batch.marks,
             written: now.as_nanos(),
             serial,
+            key: batch.key,
             ..Checkpoint::default()
         };
         Image::new(

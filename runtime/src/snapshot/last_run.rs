@@ -1,10 +1,12 @@
 //! Opens this node's snapshot and reads the state of the last run.
 
+use std::num::NonZeroU64;
 use std::path::Path;
 
 use fyrd_core::node::NodeConfig;
 use fyrd_core::node::memory::{MemberRecord, Memory};
 use fyrd_core::serf::MemberStatus;
+use fyrd_keys::{Key, Keyring};
 use tracing::{info, warn};
 
 use crate::clock;
@@ -20,6 +22,8 @@ pub struct Past {
     pub left: bool,
     /// True if the last run had another node name.
     pub is_foreign: bool,
+    /// The [`key_tag`] of the last run's primary key, if the snapshot has it.
+    pub key: Option<NonZeroU64>,
     /// Records the state of this run.
     pub recorder: Option<Recorder>,
     /// Reports the state of the snapshot.
@@ -63,6 +67,7 @@ impl Past {
             memory: loaded.memory,
             left: loaded.left,
             is_foreign: loaded.is_foreign,
+            key: loaded.key,
             watch: Some(recorder.watch()),
             recorder: Some(recorder),
         })
@@ -73,4 +78,18 @@ impl Past {
         let lived = |member: &MemberRecord| member.status == MemberStatus::Alive;
         !self.left && self.memory.members.iter().any(lived)
     }
+
+    /// True if this keyring lacks the primary key of the last run, or only one of the two runs encrypts.
+    pub(crate) fn had_other_key(&self, ring: Option<&Keyring>) -> bool {
+        self.key.is_some_and(|last| match ring {
+            Some(ring) => ring.keys().all(|key| key_tag(Some(key)) != last),
+            None => key_tag(None) != last,
+        })
+    }
+}
+
+/// The number by which a snapshot identifies a key: 1 for none, otherwise 2 plus its fingerprint, which is no secret.
+pub(super) fn key_tag(key: Option<&Key>) -> NonZeroU64 {
+    let fingerprint = key.and_then(|key| u64::from_str_radix(&key.fingerprint().to_string(), 16).ok());
+    NonZeroU64::MIN.saturating_add(fingerprint.map_or(0, |fingerprint| fingerprint + 1))
 }

@@ -29,6 +29,7 @@ mod store;
 mod worker;
 
 use std::fs;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -71,6 +72,8 @@ pub struct Loaded {
     pub left: bool,
     /// True if a node with another name has written the snapshot.
     pub is_foreign: bool,
+    /// Identifies the primary key of the last run; `None` if the version that wrote the snapshot did not store it.
+    pub key: Option<NonZeroU64>,
     /// The number of members that the node would rejoin if it had not left.
     pub not_rejoined: usize,
     /// The path to which Serf's text snapshot was moved, if this start has imported one.

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::batch::highest;
+use super::last_run::key_tag;
 use super::mailbox::{Backlog, Mailbox};
 use super::worker::Progress;
 use crate::clock;
@@ -16,6 +17,7 @@ use fyrd_core::node::StoreNews;
 use fyrd_core::node::memory::{Commit, Marks, MemberRecord, Record};
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
+use fyrd_keys::Keyring;
 
 /// The maximum number of records that wait for the snapshot's thread. If there are more, all are dropped, and the store
 /// is rebuilt from the node's current state. The limit is twice the number of members, because the removal of a member
@@ -170,6 +172,12 @@ impl Recorder {
             }
             parcel.overflowed
         });
+    }
+
+    /// Notes which key is the primary one. Call this before each commit.
+    pub(crate) fn note_keyring(&mut self, ring: Option<&Keyring>) {
+        let key = key_tag(ring.map(Keyring::primary));
+        self.mailbox.change(|parcel| parcel.batch.key = Some(key));
     }
 
     /// Commits the records that were noted since the last commit, with these clocks. No clock runs backwards.

@@ -61,7 +61,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
     let path = folder.path.display();
     let refused;
     (loaded.memory, refused) = image.memory(now);
-    loaded.left = image.left;
+    (loaded.left, loaded.key) = (image.left, image.checkpoint.key);
     let stored_runs = image.runs();
     drop(image.entries);
     if image.is_whole && refused > 0 {
@@ -105,7 +105,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
         Ok(Some(store)) => Disk::resume(&folder, &owner, store, &forgotten, time),
         Ok(None) => {
             let mut batch = Batch::of(loaded.memory.clone());
-            batch.left = forgotten.left;
+            (batch.left, batch.key) = (forgotten.left, loaded.key);
             runs.record_all(&mut batch);
             Disk::create(&folder, &owner, &batch, time)
         }

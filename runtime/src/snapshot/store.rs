@@ -232,6 +232,7 @@ impl Store {
                     marks: batch.marks,
                     written: now.as_nanos(),
                     serial: self.checkpoint.serial + 1,
+                    key: batch.key.or(self.checkpoint.key),
                     ..self.checkpoint
                 };
                 for (kind, key, value) in changes {

@@ -1,9 +1,10 @@
-//! Which user events a restarted node has missed: those of its last cluster, and no others
-//! (docs/protocol.md#b8-user-events).
+//! A node takes and offers only the user events of its own cluster, and none from before its join
+//! (docs/design.md#whose-events).
 
 use std::time::Duration;
 
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds};
+use fyrd_keys::{Cipher, Key};
 use fyrd_sim::{HostId, World, WorldConfig};
 
 const SEEDS: [u64; 4] = [61, 62, 63, 64];
@@ -177,5 +178,254 @@ fn a_node_that_was_the_only_seed_gets_no_old_events_when_it_finds_others() {
         send(&mut world, a, "new");
         world.run_for(secs(60));
         assert_eq!(heard(&world, b), ["new"], "seed {seed}");
+    }
+}
+
+fn key(byte: u8) -> Key {
+    Key::from_bytes(Cipher::Aes256Gcm, &[byte; 32]).unwrap()
+}
+
+/// A cluster of new hosts with this key.
+fn cluster(world: &mut World, names: &[&str], key: &Key) -> Vec<HostId> {
+    let all = hosts(world, names);
+    for &host in &all {
+        world.set_key(host, Some(key.clone()));
+    }
+    for &host in &all[1..] {
+        join(world, host, &all[..1]);
+    }
+    world.run_for(secs(10));
+    all
+}
+
+fn encrypted(seed: u64) -> World {
+    World::new(WorldConfig {
+        key: Some(key(1)),
+        ..WorldConfig::new(seed)
+    })
+}
+
+fn send_all(world: &mut World, from: HostId, names: &[&str]) {
+    for name in names {
+        send(world, from, name);
+    }
+    world.run_for(secs(5));
+}
+
+fn assert_heard(world: &World, hosts: &[HostId], expected: &[&str], case: &str) {
+    for &host in hosts {
+        assert_eq!(
+            heard(world, host),
+            expected,
+            "{case}: {}",
+            world.host(host).name()
+        );
+    }
+}
+
+#[test]
+fn hosts_that_are_moved_in_turn_bring_no_events_and_run_no_old_ones() {
+    for (seed, production_key, has_events) in [(61, 2, true), (62, 2, false), (63, 1, true), (64, 1, false)] {
+        let mut world = encrypted(seed);
+        let staging = cluster(&mut world, &["s1", "s2", "s3"], &key(1));
+        let production = cluster(&mut world, &["p1", "p2", "p3"], &key(production_key));
+        let mut expected = if has_events { vec!["v1"] } else { Vec::new() };
+        send_all(&mut world, production[0], &expected);
+        send_all(&mut world, staging[0], &["reset-db", "seed-db"]);
+        staging.iter().for_each(|&host| world.crash(host));
+        for &moved in &staging[1..] {
+            world.take_events(moved);
+            world.set_key(moved, Some(key(production_key)));
+            world.start(moved);
+            join(&mut world, moved, &production[..1]);
+            world.run_for(secs(90));
+            // Its last run is now one in production.
+            world.crash(moved);
+            world.start(moved);
+            world.run_for(secs(60));
+        }
+        send(&mut world, production[1], "v2");
+        world.run_for(secs(60));
+        expected.push("v2");
+        let case = format!("seed {seed}");
+        assert_heard(&world, &production, &expected, &case);
+        assert_heard(&world, &staging[1..], &["v2"], &case);
+    }
+}
+
+#[test]
+fn equal_host_names_under_another_key_are_another_cluster() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let staging = cluster(&mut world, &["web1", "web2", "web3"], &key(1));
+        let production = cluster(&mut world, &["web1", "web2"], &key(2));
+        send_all(&mut world, staging[0], &["v1", "reset-db"]);
+        send_all(&mut world, production[0], &["v1", "v2", "v3"]);
+        let moved = staging[2];
+        world.crash(moved);
+        world.take_events(moved);
+        world.set_key(moved, Some(key(2)));
+        // After this start, the key is that of the last run.
+        if seed % 2 == 0 {
+            world.start(moved);
+            world.run_for(secs(5));
+            world.crash(moved);
+        }
+        world.start(moved);
+        join(&mut world, moved, &production);
+        world.run_for(secs(120));
+        let case = format!("seed {seed}");
+        assert_heard(&world, &production, &["v1", "v2", "v3"], &case);
+        if seed % 2 == 1 {
+            assert_heard(&world, &[moved], &[], &case);
+        }
+    }
+}
+
+#[test]
+fn a_moved_host_gets_an_event_whose_lamport_time_its_old_cluster_has_used() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let staging = cluster(&mut world, &["s1", "s2"], &key(1));
+        let production = cluster(&mut world, &["p1", "p2"], &key(2));
+        send_all(&mut world, staging[0], &["reset-db"]);
+        let moved = staging[1];
+        world.crash(moved);
+        world.take_events(moved);
+        world.set_key(moved, Some(key(2)));
+        world.start(moved);
+        join(&mut world, moved, &production[..1]);
+        send(&mut world, production[1], "v1");
+        world.run_for(secs(60));
+        assert_heard(&world, &[moved, production[0]], &["v1"], &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn a_clone_offers_no_events_even_to_the_members_of_its_original() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let staging = cluster(&mut world, &["a", "clone"], &key(1));
+        send_all(&mut world, staging[0], &["reset-db"]);
+        staging.iter().for_each(|&host| world.crash(host));
+        let production = cluster(&mut world, &["a", "b"], &key(1));
+        world.start_with(staging[1], |config| drop(config.memory.forget_members()));
+        join(&mut world, staging[1], &production);
+        world.run_for(secs(120));
+        assert_heard(&world, &production, &[], &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn a_cluster_that_is_rebuilt_around_one_old_disk_runs_none_of_its_events() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let old = cluster(&mut world, &["a", "b", "c"], &key(1));
+        send_all(&mut world, old[0], &["reset-db"]);
+        old.iter().for_each(|&host| world.crash(host));
+        let new = cluster(&mut world, &["x", "y"], &key(1));
+        world.start(old[0]);
+        join(&mut world, old[0], &new);
+        world.run_for(secs(120));
+        assert_heard(&world, &new, &[], &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn a_cluster_whose_hosts_all_restart_passes_on_what_some_had_missed() {
+    // From 12 members on, push/pulls carry only the ranges that differ.
+    for (seed, size) in SEEDS.into_iter().zip([2, 3, 5, 14]) {
+        let mut world = encrypted(seed);
+        let names: Vec<String> = (0..size).map(|number| format!("n{number}")).collect();
+        let all = cluster(
+            &mut world,
+            &names.iter().map(String::as_str).collect::<Vec<_>>(),
+            &key(1),
+        );
+        all[1..].iter().for_each(|&host| world.crash(host));
+        send_all(&mut world, all[0], &["v1", "v2"]);
+        world.crash(all[0]);
+        all.iter().for_each(|&host| world.start(host));
+        world.run_for(secs(60));
+        assert_heard(&world, &all, &["v1", "v2"], &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn a_host_that_missed_a_rotation_catches_up() {
+    for (seed, before) in SEEDS.into_iter().zip([&[][..], &["v1"]].into_iter().cycle()) {
+        let mut world = encrypted(seed);
+        let all = cluster(&mut world, &["a", "b", "away"], &key(1));
+        send_all(&mut world, all[0], before);
+        world.crash(all[2]);
+        all.iter().for_each(|&host| world.set_key(host, Some(key(2))));
+        send_all(&mut world, all[0], &["missed"]);
+        world.start(all[2]);
+        join(&mut world, all[2], &all[..1]);
+        world.run_for(secs(30));
+        assert_heard(
+            &world,
+            &all,
+            &[before, &["missed"]].concat(),
+            &format!("seed {seed}"),
+        );
+    }
+}
+
+/// Three hosts that have run two events. The first two have then lost their state, and are down.
+fn seeds_without_state(world: &mut World) -> [HostId; 3] {
+    let all = world.cluster(3);
+    send_all(world, all[2], &["v1", "v2"]);
+    for &seed in &all[..2] {
+        world.crash(seed);
+        world.take_events(seed);
+    }
+    world.run_for(secs(120));
+    [all[0], all[1], all[2]]
+}
+
+#[test]
+fn a_fresh_node_that_is_dialled_skips_old_events_unless_it_replays() {
+    for (seed, replay) in SEEDS.into_iter().zip([false, false, false, true]) {
+        let mut world = World::new(WorldConfig::new(seed));
+        let [fresh, _, member] = seeds_without_state(&mut world);
+        world.start_with(fresh, |config| config.replay = replay);
+        assert!(world.run_until(secs(300), |world| world.all_alive(&[fresh, member])));
+        send(&mut world, member, "v3");
+        world.run_for(secs(60));
+        let expected = &["v1", "v2", "v3"][if replay { 0 } else { 2 }..];
+        assert_heard(&world, &[fresh], expected, &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn two_fresh_seeds_that_meet_each_other_first_skip_old_events_and_no_new_one() {
+    for seed in 61..81 {
+        let mut world = World::new(WorldConfig::new(seed));
+        let all = seeds_without_state(&mut world);
+        all[..2].iter().for_each(|&host| world.start(host));
+        join(&mut world, all[1], &all[..1]);
+        assert!(world.run_until(secs(300), |world| world.all_alive(&all)));
+        send(&mut world, all[2], "v3");
+        world.run_for(secs(60));
+        assert_heard(&world, &all[..2], &["v3"], &format!("seed {seed}"));
+    }
+}
+
+/// Slow seeds, or an operator, make a member join its own cluster again.
+#[test]
+fn an_event_that_is_sent_after_the_join_is_not_skipped() {
+    for (seed, joins_again) in SEEDS.into_iter().zip([false, true].into_iter().cycle()) {
+        let mut world = encrypted(seed);
+        let all = cluster(&mut world, &["a", "b"], &key(1));
+        // No packet reaches `b`, so only a push/pull can bring the cluster's first event.
+        world.set_key(all[1], Some(key(2)));
+        send_all(&mut world, all[0], &["v1"]);
+        world.set_key(all[1], Some(key(1)));
+        if joins_again {
+            join(&mut world, all[1], &all[..1]);
+        }
+        world.run_for(secs(120));
+        assert_heard(&world, &all, &["v1"], &format!("seed {seed}"));
     }
 }

@@ -162,6 +162,7 @@ fn a_gap_that_cannot_close_delays_events_once_and_causes_few_push_pulls() {
     world.run_for(secs(12));
     assert!(all_have(&world, &[]));
     assert!(world.run_until(secs(2), |world| all_have(world, &[2])));
+    assert_eq!(world.node(others[0]).missed_events(), 1);
     let dialled = dials(&world) - before;
     assert!((2..=8).contains(&dialled), "{dialled}");
     deploy(&mut world, sender, 3);
