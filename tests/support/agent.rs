@@ -299,10 +299,21 @@ impl Agent {
     /// Starts the ended agent again with the same flags on the same ports.
     #[track_caller]
     pub fn restart(&mut self) {
-        assert!(self.child.is_none(), "{} still runs", self.plan.name);
-        if let Err(ended) = self.launch() {
+        if let Err(ended) = self.try_restart() {
             panic!("{} did not start again: {ended:?}", self.plan.name);
         }
+    }
+
+    /// Starts the ended agent again; if it ends instead of running, says how.
+    #[track_caller]
+    pub fn try_restart(&mut self) -> Result<(), Ended> {
+        assert!(self.child.is_none(), "{} still runs", self.plan.name);
+        self.launch()
+    }
+
+    /// Replaces the flags of its plan from its next start on.
+    pub fn set_args(&mut self, args: Vec<String>) {
+        self.plan.args = args;
     }
 
     /// Has the ended agent gossip on another port from its next start on.

@@ -1,0 +1,103 @@
+//! What an operator can do. Hosts are numbered from 0, in the order in which they were added.
+
+use std::time::Duration;
+
+/// The number of hosts at the start.
+pub const HOSTS: usize = 5;
+
+/// The host that runs Serf, if one does.
+pub const SERF_HOST: usize = 4;
+
+/// How the hosts are configured.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Setup {
+    /// `-keyring-file` and the profile `lan`, with which a host fails soon enough for `-offline`. Otherwise the hosts
+    /// have the plain set-up: `-encrypt` and `wan`.
+    pub has_keyring_files: bool,
+    /// [`SERF_HOST`] runs Serf.
+    pub has_serf: bool,
+    /// `-handler-order=independent`.
+    pub has_independent_handlers: bool,
+    /// The hosts of the second cluster have the names of the first two hosts.
+    pub has_equal_names: bool,
+}
+
+/// One step of an operator. A step that needs a running agent does nothing if the host is down.
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// Sends the next event from this host.
+    Send(usize),
+    /// Starts a key command on this host and lets it run. It follows the previous one, unless that fails.
+    Keys(usize, KeyStep),
+    /// Waits for the key command, but no longer than this.
+    AwaitKeys(Duration),
+    /// Makes the cluster's key the configured key of this host. The agent sees it at its next start.
+    ConfigureKey(usize),
+    /// Signals these hosts at once, and waits until they have exited.
+    Stop(Vec<usize>, Signal),
+    Start(usize),
+    /// Starts the agent with a `-join` address at which no agent runs.
+    FailToStart(usize),
+    /// Waits until the snapshot has all that this host has done, so that a crash excuses no repeat.
+    Flush(usize),
+    /// Runs `force-leave` on the first host for the second.
+    ForceLeave(usize, usize),
+    /// Waits until the first host lists the second as failed.
+    AwaitFailure(usize, usize),
+    /// Makes the handler `deploy` of this host slow: its runs last until they are released.
+    Hold(usize),
+    /// Waits until a slow run has begun, and two more are queued.
+    AwaitBacklog(usize),
+    /// Lets the slow runs that have begun finish. Later ones are slow again.
+    ReleaseRuns(usize),
+    Reload(usize, HandlerChange),
+    /// Deletes the snapshot of a stopped host.
+    DeleteSnapshot(usize, Contact),
+    /// Makes a backup of the snapshot of a stopped host.
+    CopySnapshot(usize),
+    /// Replaces the snapshot of a stopped host with its backup.
+    RestoreSnapshot(usize),
+    /// Starts a new host with the cluster's key.
+    AddHost(Contact),
+    /// Starts two new hosts, which form a second cluster with another key.
+    FormSecondCluster,
+    /// Gives a stopped host the key and the seeds of the second cluster.
+    Move(usize),
+    Pause(Duration),
+    /// Starts all hosts, readmits those that are locked out, finishes the rotation, and checks the invariants.
+    Settle,
+}
+
+/// A command of the rotation from the cluster's key to the next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyStep {
+    Install,
+    Use,
+    Remove,
+    Rotate,
+    RotateOffline,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Signal {
+    Int,
+    Term,
+    Kill,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum HandlerChange {
+    /// `deploy` gets another timeout, and stays the same handler.
+    Timeout,
+    /// `audit` gets another command line, which makes it a new handler.
+    Command,
+}
+
+/// How a host without a snapshot meets its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contact {
+    /// It has `-retry-join`.
+    Dials,
+    /// It has no seeds, and a peer joins it.
+    IsDialled,
+}

@@ -1,0 +1,475 @@
+//! Carries out an operator's actions on real agents, and tells the model about them.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::actions::{Action, Contact, HOSTS, HandlerChange, KeyStep, SERF_HOST, Setup, Signal};
+use super::findings::Finding;
+use super::host::{Config, Host, SECOND_KEY, key};
+use super::journal::Journal;
+use super::model::events::Events;
+use super::model::keys::Keys;
+use super::model::runs::{FAILING_START, Handler, Run};
+use crate::support::port::Port;
+use crate::support::{Finished, Kind, eventually};
+
+/// Long enough for two push/pulls with `wan` on a busy machine.
+pub const PATIENCE: Duration = Duration::from_secs(180);
+
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The hosts of both clusters, and the model of them.
+pub struct Cluster {
+    pub setup: Setup,
+    pub hosts: Vec<Host>,
+    pub events: Events,
+    pub keys: Keys,
+    key_command: Option<KeyCommand>,
+    /// The last field, so that it is printed below the logs of the agents.
+    pub journal: Journal,
+}
+
+/// A key command that runs in the background. Its output goes to the file `keys.out` of its host.
+struct KeyCommand {
+    leader: usize,
+    child: Child,
+}
+
+/// Forms a cluster, carries out the actions, and lets it settle. Panics at the first broken invariant.
+pub fn run(title: &str, setup: Setup, actions: &[Action]) {
+    let mut cluster = Cluster {
+        setup,
+        hosts: Vec::new(),
+        events: Events::default(),
+        keys: Keys::default(),
+        key_command: None,
+        journal: Journal::new(title),
+    };
+    cluster.journal.note(format_args!("{setup:?}"));
+    (0..HOSTS).for_each(|_| cluster.add_host(0, Contact::Dials));
+    cluster.settle();
+    actions.iter().for_each(|action| cluster.perform(action));
+    cluster.settle();
+}
+
+impl Cluster {
+    fn perform(&mut self, action: &Action) {
+        match *action {
+            Action::Send(host)
+            | Action::Keys(host, _)
+            | Action::Flush(host)
+            | Action::ForceLeave(host, _)
+            | Action::Reload(host, _)
+                if !self.hosts[host].is_up => {}
+            Action::Send(host) => self.send(host),
+            Action::Keys(host, step) => self.begin_key_command(host, step),
+            Action::AwaitKeys(limit) => self.await_key_command(limit),
+            Action::ConfigureKey(host) => self.configure_key(host, self.keys.current),
+            Action::Stop(ref hosts, signal) => self.stop(hosts, signal),
+            Action::Start(host) => self.start(host),
+            Action::FailToStart(host) => self.fail_to_start(host),
+            Action::Flush(host) => self.flush(host),
+            Action::ForceLeave(by, host) => self.force_leave(by, host),
+            Action::AwaitFailure(by, host) => self.await_failure(by, host),
+            Action::Hold(host) => self.shell(host, "touch hold"),
+            Action::AwaitBacklog(host) => self.await_backlog(host),
+            Action::ReleaseRuns(host) => self.release_runs(host),
+            Action::Reload(host, change) => self.reload(host, change),
+            Action::DeleteSnapshot(host, contact) => self.delete_snapshot(host, contact),
+            Action::CopySnapshot(host) => {
+                self.shell(host, "rm -rf backup && cp -a state backup");
+                self.events.copy_snapshot(host);
+            }
+            Action::RestoreSnapshot(host) => {
+                self.shell(host, "rm -r state && cp -a backup state");
+                self.events.restore_snapshot(host);
+                self.keys.lose_snapshot(host);
+            }
+            Action::AddHost(contact) => self.add_host(0, contact),
+            Action::FormSecondCluster => (0..2).for_each(|_| self.add_host(1, Contact::Dials)),
+            Action::Move(host) => self.move_host(host),
+            Action::Pause(time) => thread::sleep(time),
+            Action::Settle => self.settle(),
+        }
+    }
+
+    /// The hosts of a cluster. The first one never moves or loses its snapshot.
+    pub fn members(&self, cluster: usize) -> Vec<usize> {
+        (0..self.hosts.len())
+            .filter(|&host| self.hosts[host].cluster == cluster)
+            .collect()
+    }
+
+    /// Runs a command of the agent's program, and records it.
+    pub fn cli(&mut self, host: usize, words: &[&str]) -> Finished {
+        let host = &self.hosts[host];
+        self.journal
+            .command(&host.label, format_args!("{} {}", program(host), words.join(" ")));
+        let done = host.agent.cli(words);
+        if done.code != Some(0) {
+            self.journal.note(format_args!(
+                "{}{}exit code {:?}",
+                done.stdout, done.stderr, done.code
+            ));
+        }
+        done
+    }
+
+    /// Runs a shell command in the host's directory, and records it.
+    pub fn shell(&mut self, host: usize, line: &str) {
+        let host = &self.hosts[host];
+        self.journal.command(&host.label, line);
+        let status = Command::new("sh")
+            .args(["-c", line])
+            .current_dir(host.agent.file(""))
+            .status();
+        assert!(status.expect("sh").success(), "{line}");
+    }
+
+    /// Fails the run, unless all of these faults are expected.
+    pub fn report(&mut self, findings: impl IntoIterator<Item = Finding>) {
+        let mut broken = Vec::new();
+        for Finding {
+            fault, host, detail, ..
+        } in findings
+        {
+            let text = format!("{fault:?} on {}: {detail}", self.hosts[host].label);
+            match fault.excuse() {
+                Some(reason) => self.journal.note(format_args!("expected: {text} ({reason})")),
+                None => broken.push(text),
+            }
+        }
+        if !broken.is_empty() {
+            self.journal.note(broken.join("\n"));
+            panic!("{}", broken.join("\n"));
+        }
+    }
+}
+
+/// Events and handlers.
+impl Cluster {
+    pub fn send(&mut self, host: usize) {
+        if self.events.may_send(host) {
+            let number = self.events.send(host).to_string();
+            self.cli(host, &["event", "-coalesce=false", "deploy", &number])
+                .success();
+        }
+    }
+
+    pub fn flush(&mut self, host: usize) {
+        if self.hosts[host].is_fyrd() {
+            let runs = self.hosts[host].runs();
+            self.hosts[host].flush();
+            self.events.flush(host, &runs);
+        }
+    }
+
+    fn await_backlog(&mut self, host: usize) {
+        let host = &self.hosts[host];
+        self.journal
+            .note(format_args!("waiting for a backlog on {}", host.label));
+        eventually("a slow run has begun, and two are queued", PATIENCE, || {
+            let is_slow = |run: &Run| run.handler == Handler::Deploy && run.ended.is_none();
+            let handlers = host.agent.info().remove("handlers").unwrap_or_default();
+            let deploy = handlers.iter().find(|(name, _)| name.contains("handler deploy"));
+            let queued = deploy
+                .and_then(|(_, counts)| counts.strip_prefix("queued=")?.split(' ').next()?.parse().ok());
+            let has_backlog = queued >= Some(2_u32) && host.runs().iter().any(is_slow);
+            has_backlog.then_some(()).ok_or(format!("{handlers:?}"))
+        });
+    }
+
+    fn release_runs(&mut self, host: usize) {
+        let unfinished = self.hosts[host]
+            .runs()
+            .into_iter()
+            .filter(|run| run.ended.is_none());
+        for run in unfinished.filter(|run| run.handler == Handler::Deploy) {
+            self.shell(host, &format!("touch release-{}", run.event));
+        }
+    }
+
+    fn reload(&mut self, number: usize, change: HandlerChange) {
+        match change {
+            HandlerChange::Timeout => self.hosts[number].config.deploy_minutes += 1,
+            HandlerChange::Command => {
+                self.hosts[number].config.audit_version += 1;
+                self.events.replace_audit(number);
+            }
+        }
+        if self.setup.has_independent_handlers {
+            self.events.reload_queue(number);
+        }
+        self.shell(
+            number,
+            &format!("echo '{}' >handlers.json", self.hosts[number].config.handlers()),
+        );
+        let host = &self.hosts[number];
+        let reloads = host.agent.times_said("Configuration reloaded");
+        self.journal.command(&host.label, "kill -HUP $agent");
+        host.agent.signal("HUP");
+        host.agent.says_times("Configuration reloaded", reloads + 1);
+    }
+}
+
+/// The life of a host.
+impl Cluster {
+    fn add_host(&mut self, cluster: usize, contact: Contact) {
+        let number = self.hosts.len();
+        let is_serf = self.setup.has_serf && number == SERF_HOST;
+        let kind = if is_serf { Kind::Serf } else { Kind::Fyrd };
+        let name = match cluster == 1 && self.setup.has_equal_names {
+            true => format!("h{}", self.members(cluster).len()),
+            false => format!("h{number}"),
+        };
+        let label = if cluster == 0 {
+            name.clone()
+        } else {
+            format!("{name}.second")
+        };
+        let key = if cluster == 0 {
+            self.keys.current
+        } else {
+            SECOND_KEY
+        };
+        let config = Config::new(kind, self.setup, key, self.seeds(cluster, contact));
+        let mut host = Host::new(&name, label, cluster, config);
+        host.needs_dial = contact == Contact::IsDialled;
+        self.journal
+            .command(&host.label, start_command(&host, &host.config.flags()));
+        self.hosts.push(host);
+        self.events.add_host(cluster, is_serf);
+        self.keys.add_host();
+        self.keys.start(number, false, Instant::now());
+    }
+
+    fn seeds(&self, cluster: usize, contact: Contact) -> Vec<String> {
+        let first = self
+            .hosts
+            .iter()
+            .find(|host| host.cluster == cluster && contact == Contact::Dials);
+        first.map(|host| host.agent.address()).into_iter().collect()
+    }
+
+    pub fn stop(&mut self, hosts: &[usize], signal: Signal) {
+        let hosts: Vec<usize> = hosts
+            .iter()
+            .copied()
+            .filter(|&host| self.hosts[host].is_up)
+            .collect();
+        let name = format!("{signal:?}").to_uppercase();
+        self.await_key_command(Duration::ZERO);
+        for &host in &hosts {
+            self.journal
+                .command(&self.hosts[host].label, format_args!("kill -{name} $agent"));
+            self.keys.stop(host, signal == Signal::Int, Instant::now());
+            self.events.stop(host, signal == Signal::Kill);
+            self.hosts[host].agent.signal(&name);
+        }
+        for host in hosts {
+            self.hosts[host].agent.ended();
+            self.hosts[host].is_up = false;
+        }
+    }
+
+    pub fn start(&mut self, number: usize) {
+        let host = &mut self.hosts[number];
+        if host.is_up {
+            return;
+        }
+        let is_reconfigured = !host.config.has_keyring_file() && host.config.key != host.started_with;
+        self.journal
+            .command(&host.label, start_command(host, &host.config.flags()));
+        host.start();
+        self.keys.start(number, is_reconfigured, Instant::now());
+        self.observe_keys(number);
+    }
+
+    fn fail_to_start(&mut self, number: usize) {
+        let (host, unused) = (&mut self.hosts[number], Port::reserve());
+        let mut flags = host.config.flags();
+        flags.extend([
+            format!("-join=127.0.0.1:{}", unused.number()),
+            FAILING_START.to_owned(),
+        ]);
+        self.journal.command(&host.label, start_command(host, &flags));
+        host.agent.set_args(flags);
+        let ended = host.agent.try_restart().expect_err("the join fails");
+        self.journal.note(format_args!("exit code {:?}", ended.code));
+        self.events.fail_to_start(number);
+        self.events.stop(number, false);
+    }
+
+    fn force_leave(&mut self, by: usize, host: usize) {
+        let name = self.hosts[host].agent.name().to_owned();
+        self.cli(by, &["force-leave", &name]);
+        self.keys.force_leave(host);
+    }
+
+    fn await_failure(&mut self, by: usize, host: usize) {
+        let (agent, name) = (&self.hosts[by].agent, self.hosts[host].agent.name());
+        self.journal.note(format_args!(
+            "waiting until {} lists {name} as failed",
+            agent.name()
+        ));
+        eventually("the host has failed", PATIENCE, || {
+            let statuses = agent.statuses()?;
+            (statuses[name] == "failed")
+                .then_some(())
+                .ok_or(format!("{statuses:?}"))
+        });
+        self.keys.fail(host);
+    }
+
+    fn delete_snapshot(&mut self, number: usize, contact: Contact) {
+        self.shell(number, "rm -r state");
+        self.hosts[number].config.seeds = self.seeds(0, contact);
+        let host = &mut self.hosts[number];
+        host.needs_dial = contact == Contact::IsDialled;
+        self.events.lose_snapshot(number);
+        self.keys.lose_snapshot(number);
+        if !host.config.has_keyring_file() {
+            self.keys.fall_back(number, host.config.key);
+        }
+    }
+
+    fn move_host(&mut self, host: usize) {
+        self.hosts[host].config.seeds = self.seeds(1, Contact::Dials);
+        self.hosts[host].cluster = 1;
+        self.configure_key(host, SECOND_KEY);
+        self.events.move_to(host, 1);
+    }
+}
+
+/// Keys.
+impl Cluster {
+    pub fn configure_key(&mut self, host: usize, number: usize) {
+        self.hosts[host].config.key = number;
+        match self.hosts[host].config.has_keyring_file() {
+            true => self.shell(
+                host,
+                &format!("echo '{}' >ring", self.hosts[host].config.keyring()),
+            ),
+            false => self.journal.note(format_args!(
+                "{} gets key {number} in -encrypt",
+                self.hosts[host].label
+            )),
+        }
+    }
+
+    /// Shows the model the keys of a Fyrd host of the first cluster.
+    pub fn observe_keys(&mut self, number: usize) {
+        let host = &self.hosts[number];
+        if host.is_up && host.is_fyrd() && host.cluster == 0 {
+            let finding = self.keys.observe(number, &host.ring());
+            self.report(finding);
+        }
+    }
+
+    fn begin_key_command(&mut self, leader: usize, step: KeyStep) {
+        self.await_key_command(PATIENCE);
+        if self.keys.has_failed_command() {
+            return;
+        }
+        let (old, new) = (
+            key(self.keys.current).to_text(),
+            key(self.keys.current + 1).to_text(),
+        );
+        let words = match step {
+            KeyStep::Install => vec!["install", &new],
+            KeyStep::Use => vec!["use", &new],
+            KeyStep::Remove => vec!["remove", &old],
+            KeyStep::Rotate => vec!["rotate", &new],
+            KeyStep::RotateOffline => vec!["rotate", "-offline=1h", &new],
+        };
+        let host = &self.hosts[leader];
+        self.journal
+            .command(&host.label, format_args!("fyrd keys {} &", words.join(" ")));
+        self.keys.begin_command(leader, step, Instant::now());
+        let output = File::create(host.agent.file("keys.out")).expect("a file");
+        let child = Command::new(Kind::Fyrd.program())
+            .args(["keys", &format!("-rpc-addr=127.0.0.1:{}", host.agent.rpc_port())])
+            .args(words)
+            .stdin(Stdio::null())
+            .stdout(output.try_clone().expect("a file"))
+            .stderr(output)
+            .spawn()
+            .expect("the command");
+        self.key_command = Some(KeyCommand { leader, child });
+    }
+
+    /// Returns when the command has ended, or after `limit`. It must end within [`PATIENCE`].
+    pub fn await_key_command(&mut self, limit: Duration) {
+        let Some(command) = &mut self.key_command else {
+            return;
+        };
+        let began = Instant::now();
+        let status = eventually("the key command ends", PATIENCE, || {
+            match command.child.try_wait().expect("its state") {
+                None if began.elapsed() < limit || limit >= PATIENCE => Err("it runs".to_owned()),
+                status => Ok(status),
+            }
+        });
+        let Some(status) = status else {
+            return;
+        };
+        let output = self.hosts[command.leader].agent.read("keys.out");
+        self.key_command = None;
+        self.journal.note(format_args!("{output}{status}"));
+        // A line that shows progress warns of nothing.
+        let warnings = output
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("waiting"));
+        let words: Vec<&str> = warnings
+            .flat_map(|line| line.split([' ', ',', '.', ':']))
+            .collect();
+        let mut named = self.members(0);
+        named.retain(|&host| words.contains(&self.hosts[host].agent.name()));
+        self.keys.end_command(status.success(), &named, Instant::now());
+        (0..self.hosts.len()).for_each(|host| self.observe_keys(host));
+    }
+}
+
+impl Drop for KeyCommand {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Keeps the whole logs of a run that has failed.
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        let Some(first) = self.hosts.first().filter(|_| thread::panicking()) else {
+            return;
+        };
+        let name = format!("operator-campaign-{}", first.agent.gossip_port());
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+        let _ = fs::create_dir_all(&directory);
+        for host in &self.hosts {
+            let _ = fs::write(directory.join(format!("{}.log", host.label)), host.agent.log());
+            let _ = fs::write(
+                directory.join(format!("{}.runs", host.label)),
+                host.agent.read("runs"),
+            );
+        }
+        self.journal
+            .note(format_args!("the logs are in {}", directory.display()));
+    }
+}
+
+fn program(host: &Host) -> &'static str {
+    if host.is_fyrd() { "fyrd" } else { "serf" }
+}
+
+fn start_command(host: &Host, flags: &[String]) -> String {
+    let (name, address) = (host.agent.name(), host.agent.address());
+    format!(
+        "{} agent -node={name} -bind={address} {} &",
+        program(host),
+        flags.join(" ")
+    )
+}

@@ -1,0 +1,110 @@
+//! The ways in which a run can break an invariant.
+
+/// Known faults, each with its reason. A run notes such a finding in its journal and goes on; any other fails it.
+#[rustfmt::skip]
+const EXPECTED_FAILURES: &[(Fault, &str)] = &[
+    (Fault::ForeignEvent, "a moved host offers the events in its snapshot to any peer"),
+    (Fault::OldEventAfterMove, "one shared host name makes a host take a cluster for that of its last run"),
+    (Fault::OldEvent, "a fresh agent skips old events only in a join that it has begun"),
+    (Fault::KilledScript, "a graceful stop kills the running handler after 3 s"),
+    (Fault::RunInFailedStart, "stored runs resume before the start has succeeded"),
+    (Fault::SecondQueue, "a reload that changes a handler's timeout gives it a new queue"),
+
+    (Fault::LockoutAfterLeaderRestart, "key commands ignore members of the last run that have not been met yet"),
+
+    (Fault::RetiredKey, "a newly configured key replaces the stored keyring, even if the host has retired it"),
+    (Fault::RestartNotAwaited, "key commands do not wait for a member that has just left"),
+    (Fault::UnusedKeyNotNamed, "a host that has the new key but missed `use` logs only a wrong node name"),
+    (Fault::NoReturnAfterInstall, "a host that crashed after `install` gets no token"),
+    (Fault::NoReturnOfMajority, "only a host that has lost half of its members fetches a token"),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// A handler has not run an event that it is owed.
+    MissedEvent,
+    /// A handler ran an event again, and neither a crash nor a lost snapshot explains it.
+    RepeatedEvent,
+    /// A handler ran one sender's events in another order than they were sent.
+    WrongOrder,
+    /// A handler ran twice at the same time.
+    OverlappingRuns,
+    /// One of the last two, after a reload with independent handlers.
+    SecondQueue,
+    /// A handler ran an event of another cluster.
+    ForeignEvent,
+    /// A host without a snapshot ran an event from before it joined.
+    OldEvent,
+    /// A moved host ran an event that its new cluster had before it came.
+    OldEventAfterMove,
+    /// A script did not finish after its agent was stopped.
+    KilledScript,
+    /// A start that failed has begun or lost a queued run.
+    RunInFailedStart,
+
+    /// A key that the host had removed is its primary key, or a key that it had used has displaced newer ones.
+    RetiredKey,
+    /// A host whose snapshot was deleted has other keys than the configured one.
+    KeysSurviveDeletion,
+    /// A host is locked out, and no command has named it.
+    SilentLockout,
+    /// The same, and the agent that ran the command had just restarted.
+    LockoutAfterLeaderRestart,
+    /// A host is locked out by a command that should have waited for its restart.
+    RestartNotAwaited,
+    /// The log of a locked-out host does not name the key as the cause.
+    CauseNotNamed,
+    /// The log of a locked-out host that has the new key does not say how to use it.
+    UnusedKeyNotNamed,
+    /// A locked-out host does not use the new key after the steps that its log or the manual names.
+    CureFails,
+    /// A host that `-offline` has listed does not get the new key.
+    NoReturn,
+    /// The same, and it had crashed after `install`.
+    NoReturnAfterInstall,
+    /// The same, and most hosts were offline.
+    NoReturnOfMajority,
+
+    /// All hosts run and share a key, but do not list exactly each other as alive, or never stop gossiping an event.
+    NoConvergence,
+    /// All hosts are alive, but `keys rotate` does not leave them with only the new key.
+    StuckRotation,
+}
+
+impl Fault {
+    /// The reason for which this fault is expected, if it is.
+    pub fn excuse(self) -> Option<&'static str> {
+        let entry = EXPECTED_FAILURES.iter().find(|(fault, _)| *fault == self);
+        entry.map(|(_, reason)| *reason)
+    }
+}
+
+/// A broken invariant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    pub fault: Fault,
+    pub host: usize,
+    pub detail: String,
+    /// Something has not happened yet, so waiting may help.
+    pub is_pending: bool,
+}
+
+impl Finding {
+    pub fn new(fault: Fault, host: usize, detail: String) -> Finding {
+        Finding {
+            fault,
+            host,
+            detail,
+            is_pending: false,
+        }
+    }
+
+    pub fn pending(fault: Fault, host: usize, detail: String) -> Finding {
+        Finding {
+            fault,
+            host,
+            detail,
+            is_pending: true,
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! One host: its configuration, its agent, and what can be seen on it.
+
+use fyrd::{Cipher, Key};
+use serde_json::json;
+
+use super::actions::Setup;
+use super::model::events::Evidence;
+use super::model::keys::Ring;
+use super::model::runs::{self, Run};
+use crate::support::{Agent, Kind, PATIENCE, Plan, eventually};
+
+/// The key of the second cluster, which no rotation of the first one reaches.
+pub const SECOND_KEY: usize = 99;
+
+pub fn key(number: usize) -> Key {
+    let byte = u8::try_from(number + 1).expect("a small number");
+    Key::from_bytes(Cipher::Aes256Gcm, &[byte; 32]).expect("a key")
+}
+
+/// What the next start of an agent gets.
+pub struct Config {
+    pub kind: Kind,
+    pub setup: Setup,
+    /// The key for `-encrypt`, or the first content of the keyring file.
+    pub key: usize,
+    /// The addresses for `-retry-join`.
+    pub seeds: Vec<String>,
+    pub deploy_minutes: u32,
+    pub audit_version: u32,
+}
+
+pub struct Host {
+    pub agent: Agent,
+    pub config: Config,
+    pub cluster: usize,
+    /// Its name in the journal, which differs between the clusters.
+    pub label: String,
+    pub is_up: bool,
+    /// It has neither seeds nor a snapshot with members.
+    pub needs_dial: bool,
+    /// The configured key at its latest start.
+    pub started_with: usize,
+    /// The length of the log before its latest start.
+    log_start: usize,
+}
+
+impl Config {
+    pub fn new(kind: Kind, setup: Setup, key: usize, seeds: Vec<String>) -> Config {
+        Config {
+            kind,
+            setup,
+            key,
+            seeds,
+            deploy_minutes: 10,
+            audit_version: 0,
+        }
+    }
+
+    /// Serf keeps a rotated key only in a keyring file.
+    pub fn has_keyring_file(&self) -> bool {
+        self.setup.has_keyring_files || self.kind == Kind::Serf
+    }
+
+    pub fn flags(&self) -> Vec<String> {
+        let profile = if self.setup.has_keyring_files {
+            "lan"
+        } else {
+            "wan"
+        };
+        let mut flags = vec![format!("-profile={profile}")];
+        flags.push(match self.has_keyring_file() {
+            true => "-keyring-file=ring".to_owned(),
+            false => format!("-encrypt={}", *key(self.key).to_text()),
+        });
+        flags.extend(["-snapshot=state", "-rejoin", "-config-file=handlers.json"].map(str::to_owned));
+        if self.setup.has_independent_handlers && self.kind == Kind::Fyrd {
+            flags.push("-handler-order=independent".to_owned());
+        }
+        flags.extend(self.seeds.iter().map(|seed| format!("-retry-join={seed}")));
+        flags.extend(self.seeds.first().map(|_| "-retry-interval=1s".to_owned()));
+        flags
+    }
+
+    /// The content of `handlers.json`.
+    pub fn handlers(&self) -> String {
+        let deploy = match self.kind {
+            Kind::Serf => json!("user:deploy=./handler deploy 0"),
+            _ => {
+                json!({"command": "./handler deploy 0", "on": "user:deploy", "timeout": format!("{}m", self.deploy_minutes)})
+            }
+        };
+        let audit = format!("user:deploy=./handler audit {}", self.audit_version);
+        json!({"event_handlers": [deploy, audit]}).to_string()
+    }
+
+    /// The content of a keyring file with only the configured key.
+    pub fn keyring(&self) -> String {
+        json!([*key(self.key).to_text()]).to_string()
+    }
+}
+
+impl Host {
+    /// Starts a new host.
+    pub fn new(name: &str, label: String, cluster: usize, config: Config) -> Host {
+        let agent = Plan::new(config.kind, name)
+            .with_file("handler", runs::SCRIPT)
+            .with_file("handlers.json", &config.handlers())
+            .with_file("ring", &config.keyring())
+            .args(config.flags())
+            .start();
+        Host {
+            agent,
+            cluster,
+            label,
+            is_up: true,
+            needs_dial: false,
+            started_with: config.key,
+            log_start: 0,
+            config,
+        }
+    }
+
+    pub fn is_fyrd(&self) -> bool {
+        self.config.kind == Kind::Fyrd
+    }
+
+    pub fn start(&mut self) {
+        // Serf does not replace the file atomically, so a kill can leave it empty.
+        if !self.is_fyrd() && self.agent.read("ring").is_empty() {
+            self.agent.write("ring", &self.config.keyring());
+        }
+        (self.log_start, self.started_with) = (self.agent.log().len(), self.config.key);
+        self.agent.set_args(self.config.flags());
+        self.agent.restart();
+        self.is_up = true;
+    }
+
+    /// Waits until the snapshot has all that the agent has done: the query moves a clock, and `info` answers only when
+    /// the clocks are on the disk.
+    pub fn flush(&self) {
+        self.agent
+            .cli(&["query", "-no-ack", "-timeout=1ms", "flush"])
+            .success();
+        self.agent.info();
+    }
+
+    pub fn log_since_start(&self) -> String {
+        self.agent.log().split_off(self.log_start)
+    }
+
+    pub fn runs(&self) -> Vec<Run> {
+        runs::parse(&self.agent.read("runs"))
+    }
+
+    pub fn evidence(&self) -> Evidence {
+        Evidence {
+            runs: self.runs(),
+            log: self.agent.log(),
+        }
+    }
+
+    /// The keys of the running agent.
+    pub fn ring(&self) -> Ring {
+        let fingerprints: Vec<String> = match self.config.kind {
+            Kind::Serf => eventually("Serf has written its keyring", PATIENCE, || {
+                let keys: Vec<String> =
+                    serde_json::from_str(&self.agent.read("ring")).map_err(|error| error.to_string())?;
+                let fingerprint = |text: &String| Key::parse(text).expect("a key").fingerprint().to_string();
+                Ok(keys.iter().map(fingerprint).collect())
+            }),
+            _ => {
+                let table = self.agent.cli(&["keys", "list", "-here"]).success();
+                table
+                    .lines()
+                    .filter_map(|row| row.split(' ').next())
+                    .map(str::to_owned)
+                    .collect()
+            }
+        };
+        let number = |fingerprint: &String| {
+            let found =
+                (0..=SECOND_KEY).find(|&number| key(number).fingerprint().to_string() == *fingerprint);
+            found.unwrap_or_else(|| panic!("{} has the unknown key {fingerprint}", self.label))
+        };
+        fingerprints.iter().map(number).collect()
+    }
+}

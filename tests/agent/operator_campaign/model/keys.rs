@@ -1,0 +1,305 @@
+//! Which keys a host may have, and when it may be locked out (docs/keys.md).
+//!
+//! Keys are numbered. Each rotation goes from the cluster's key to the next number, so a lower number is an older key.
+
+use std::time::{Duration, Instant};
+
+use super::super::actions::KeyStep;
+use super::super::findings::{Fault, Finding};
+
+/// A member that left up to two minutes ago gets 30 s to return. These leave a margin for a busy machine.
+const RECENT_LEAVE: Duration = Duration::from_secs(90);
+const QUICK_RETURN: Duration = Duration::from_secs(15);
+
+/// The keys of a host, the primary one first.
+pub type Ring = Vec<usize>;
+
+#[derive(Default)]
+pub struct Keys {
+    /// The only key of the first cluster when it last settled.
+    pub current: usize,
+    hosts: Vec<Host>,
+    /// The key commands since then.
+    commands: Vec<Command>,
+}
+
+#[derive(Default)]
+struct Host {
+    /// It was seen without any key below this one.
+    oldest: usize,
+    /// It runs Serf, is new, or has lost its snapshot, so no command has to know of it.
+    is_exempt: bool,
+    /// The only key that it can have after the deletion of its stored keyring.
+    stale_key: Option<usize>,
+    /// It has started with a newly configured key.
+    is_reconfigured: bool,
+    /// Its latest start, if that was after the cluster settled.
+    started: Option<Instant>,
+    /// It has left by itself, and nobody has run `force-leave` for it.
+    left: Option<Instant>,
+    /// It has returned while a command had to wait for it.
+    is_awaited: bool,
+    is_failed: bool,
+    is_warned: bool,
+    is_promised_return: bool,
+}
+
+struct Command {
+    step: KeyStep,
+    leader: usize,
+    leader_started: Option<Instant>,
+    began: Instant,
+    ended: Option<Instant>,
+    has_failed: bool,
+}
+
+/// What the operator does.
+impl Keys {
+    pub fn add_host(&mut self) {
+        self.hosts.push(Host {
+            is_exempt: true,
+            ..Host::default()
+        });
+    }
+
+    pub fn stop(&mut self, host: usize, leaves: bool, now: Instant) {
+        (self.hosts[host].left, self.hosts[host].is_awaited) = (leaves.then_some(now), false);
+        // A command that loses its agent has failed in plain sight, and cannot name anybody.
+        if self
+            .commands
+            .last()
+            .is_some_and(|last| last.leader == host && last.ended.is_none())
+        {
+            self.hosts.iter_mut().for_each(|host| host.is_warned = true);
+        }
+    }
+
+    pub fn start(&mut self, host: usize, is_reconfigured: bool, now: Instant) {
+        let host = &mut self.hosts[host];
+        host.is_awaited = host.left.take().is_some_and(|left| {
+            let mut waiting = self
+                .commands
+                .iter()
+                .filter(|command| command.step != KeyStep::Install);
+            let first = waiting.find(|command| command.ended.is_none_or(|ended| ended > left));
+            first.is_some_and(|command| {
+                command.leader_started < Some(left)
+                    && command.began < left + RECENT_LEAVE
+                    && now < command.began + QUICK_RETURN
+            })
+        });
+        host.is_reconfigured |= is_reconfigured;
+        host.started = Some(now);
+    }
+
+    pub fn force_leave(&mut self, host: usize) {
+        self.hosts[host].left = None;
+    }
+
+    /// The leader of the next command lists this host as failed.
+    pub fn fail(&mut self, host: usize) {
+        self.hosts[host].is_failed = true;
+    }
+
+    /// The host has lost its snapshot, and with it the stored keyring if it has no keyring file.
+    pub fn lose_snapshot(&mut self, host: usize) {
+        self.hosts[host] = Host {
+            is_exempt: true,
+            ..Host::default()
+        };
+    }
+
+    /// The host has no stored keyring, so it starts with this configured key.
+    pub fn fall_back(&mut self, host: usize, key: usize) {
+        self.hosts[host].stale_key = (key < self.current).then_some(key);
+    }
+
+    pub fn replace_key(&mut self, host: usize) {
+        self.hosts[host].stale_key = None;
+    }
+
+    pub fn is_exempt(&self, host: usize) -> bool {
+        self.hosts[host].is_exempt
+    }
+
+    /// Whether a rotation has begun since the cluster settled.
+    pub fn is_rotating(&self) -> bool {
+        !self.commands.is_empty()
+    }
+
+    pub fn has_failed_command(&self) -> bool {
+        self.commands.iter().any(|command| command.has_failed)
+    }
+
+    pub fn begin_command(&mut self, leader: usize, step: KeyStep, now: Instant) {
+        let leader_started = self.hosts[leader].started;
+        self.commands.push(Command {
+            step,
+            leader,
+            leader_started,
+            began: now,
+            ended: None,
+            has_failed: false,
+        });
+    }
+
+    /// `named` are the hosts that the command has warned about.
+    pub fn end_command(&mut self, has_succeeded: bool, named: &[usize], now: Instant) {
+        let command = self.commands.last_mut().expect("a command");
+        (command.ended, command.has_failed) = (Some(now), !has_succeeded);
+        for (number, host) in self.hosts.iter_mut().enumerate() {
+            host.is_warned |= named.contains(&number);
+            host.is_promised_return |=
+                host.is_failed && has_succeeded && command.step == KeyStep::RotateOffline;
+        }
+    }
+
+    /// All hosts have only this key. `serf` is the host that runs Serf.
+    pub fn settle(&mut self, key: usize, serf: Option<usize>) {
+        self.current = key;
+        self.commands.clear();
+        for (number, host) in self.hosts.iter_mut().enumerate() {
+            *host = Host {
+                oldest: key,
+                is_exempt: serf == Some(number),
+                ..Host::default()
+            };
+        }
+    }
+}
+
+/// The invariants. `rings` has the hosts of the first cluster with their keys.
+impl Keys {
+    /// Checks the keys that a Fyrd host has now.
+    pub fn observe(&mut self, host: usize, ring: &Ring) -> Option<Finding> {
+        let state = &mut self.hosts[host];
+        if let Some(key) = state.stale_key.take().filter(|key| *ring != [*key]) {
+            let detail = format!("it has the keys {ring:?} instead of the configured key {key}");
+            return Some(Finding::new(Fault::KeysSurviveDeletion, host, detail));
+        }
+        let is_retired = ring[0] < state.oldest;
+        state.oldest = *ring.iter().min().expect("a key");
+        let detail = format!("the removed key {} is its primary key", ring[0]);
+        is_retired.then(|| Finding::new(Fault::RetiredKey, host, detail))
+    }
+
+    /// The newest key that is in use.
+    pub fn newest(&self, rings: &[(usize, Ring)]) -> usize {
+        rings
+            .iter()
+            .map(|(_, ring)| ring[0])
+            .fold(self.current, usize::max)
+    }
+
+    /// Whether a host with these keys cannot talk to all hosts that use the newest key.
+    pub fn is_locked_out(&self, ring: &Ring, rings: &[(usize, Ring)]) -> bool {
+        let newest = self.newest(rings);
+        let rejects = |(_, other): &(usize, Ring)| other[0] == newest && !other.contains(&ring[0]);
+        !ring.contains(&newest) || rings.iter().any(rejects)
+    }
+
+    /// The fault if this locked-out host does not get the key by itself; `None` if it need not.
+    pub fn owed_return(&self, host: usize, ring: &Ring, rings: &[(usize, Ring)]) -> Option<Fault> {
+        let offline = self.hosts.iter().filter(|host| host.is_promised_return).count();
+        self.hosts[host]
+            .is_promised_return
+            .then(|| match ring.contains(&self.newest(rings)) {
+                true => Fault::NoReturnAfterInstall,
+                false if 2 * offline > rings.len() => Fault::NoReturnOfMajority,
+                false => Fault::NoReturn,
+            })
+    }
+
+    /// Checks that this host may be locked out.
+    pub fn judge_lockout(&self, host: usize) -> Option<Finding> {
+        let (fault, detail) = match self.hosts[host] {
+            Host { is_exempt: true, .. } => return None,
+            Host {
+                is_reconfigured: true,
+                is_warned: false,
+                ..
+            } => (Fault::RetiredKey, "its new configuration has locked it out"),
+            Host { is_awaited: true, .. } => (Fault::RestartNotAwaited, "a restart has locked it out"),
+            Host { is_warned: false, .. }
+                if self
+                    .commands
+                    .iter()
+                    .any(|command| command.leader_started.is_some()) =>
+            {
+                (Fault::LockoutAfterLeaderRestart, "no command has named it")
+            }
+            Host { is_warned: false, .. } => (
+                Fault::SilentLockout,
+                "it is locked out, and no command has named it",
+            ),
+            _ => return None,
+        };
+        Some(Finding::new(fault, host, detail.to_owned()))
+    }
+
+    /// Checks the log of a locked-out host since its start. `cure` is the command that it must name if it has the key.
+    pub fn judge_log(&self, host: usize, log: &str, cure: Option<&str>) -> Option<Finding> {
+        let (fault, texts) = match cure {
+            Some(cure) => (Fault::UnusedKeyNotNamed, vec![cure]),
+            None => (
+                Fault::CauseNotNamed,
+                vec!["different key", "No installed keys could decrypt"],
+            ),
+        };
+        let is_fine = self.hosts[host].is_exempt || texts.iter().any(|text| log.contains(text));
+        (!is_fine).then(|| Finding::pending(fault, host, format!("its log has none of {texts:?}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two hosts with the key 1.
+    fn settled() -> Keys {
+        let mut model = Keys::default();
+        (0..2).for_each(|_| model.add_host());
+        model.settle(1, None);
+        model
+    }
+
+    fn fault(finding: Option<Finding>) -> Option<Fault> {
+        finding.map(|finding| finding.fault)
+    }
+
+    #[test]
+    fn a_removed_key_may_be_primary_only_after_the_loss_of_the_snapshot() {
+        assert_eq!(fault(settled().observe(0, &vec![1, 2])), None);
+        assert_eq!(fault(settled().observe(0, &vec![0, 1])), Some(Fault::RetiredKey));
+        for (key, expected) in [(0, None), (1, Some(Fault::KeysSurviveDeletion))] {
+            let mut model = settled();
+            model.lose_snapshot(0);
+            model.fall_back(0, 0);
+            assert_eq!(fault(model.observe(0, &vec![key])), expected);
+        }
+    }
+
+    #[test]
+    fn a_lockout_needs_a_warning_a_long_absence_and_a_cause_in_the_log() {
+        for (named, seconds, expected) in [
+            (&[1][..], 60, None),
+            (&[], 60, Some(Fault::SilentLockout)),
+            (&[1], 5, Some(Fault::RestartNotAwaited)),
+        ] {
+            let (mut model, now) = (settled(), Instant::now());
+            model.stop(1, true, now);
+            model.begin_command(0, KeyStep::Rotate, now);
+            model.end_command(true, named, now + Duration::from_secs(1));
+            model.start(1, false, now + Duration::from_secs(seconds));
+            assert_eq!(fault(model.judge_lockout(1)), expected);
+        }
+        assert_eq!(
+            fault(settled().judge_log(1, "h0 uses a different key", None)),
+            None
+        );
+        assert_eq!(
+            fault(settled().judge_log(1, "Join failed", None)),
+            Some(Fault::CauseNotNamed)
+        );
+    }
+}

@@ -1,0 +1,144 @@
+//! Sequences of actions that have broken an invariant. Unlike a seed, they stay the same when the generator changes.
+
+use std::time::Duration;
+
+use super::actions::Action::{self, *};
+use super::actions::{Contact, HOSTS, HandlerChange, KeyStep, Setup, Signal};
+use super::cluster::{PATIENCE, run};
+
+fn all() -> Vec<usize> {
+    (0..HOSTS).collect()
+}
+
+fn keys(step: KeyStep) -> Vec<Action> {
+    vec![Keys(0, step), AwaitKeys(PATIENCE)]
+}
+
+fn backlog(host: usize) -> Vec<Action> {
+    vec![Hold(host), Send(0), Send(0), Send(0), AwaitBacklog(host)]
+}
+
+fn with_keyring_files() -> Setup {
+    Setup {
+        has_keyring_files: true,
+        ..Setup::default()
+    }
+}
+
+#[test]
+fn a_cluster_survives_two_rotations_with_crashes_and_replays_events_once_and_in_order() {
+    let mut actions = Vec::new();
+    for _ in 0..2 {
+        for (victim, step) in [(1, KeyStep::Install), (2, KeyStep::Use), (3, KeyStep::Remove)] {
+            actions.extend([Flush(victim), Keys(0, step), Stop(vec![victim], Signal::Kill)]);
+            actions.extend([Send(0), Send(0), Start(victim), Send(0)]);
+        }
+        // No member is left to remind another of the key.
+        actions.extend([Settle, Stop(all(), Signal::Kill), Settle]);
+    }
+    actions.pop();
+    run("rotations with crashes", Setup::default(), &actions);
+}
+
+#[test]
+fn hosts_that_move_in_turn_neither_bring_events_nor_run_old_ones() {
+    let mut actions = vec![FormSecondCluster];
+    for host in [3, 4] {
+        actions.extend([Settle, Stop(vec![host], Signal::Int), Move(host)]);
+    }
+    run(
+        "moved hosts",
+        Setup {
+            has_equal_names: true,
+            ..Setup::default()
+        },
+        &actions,
+    );
+}
+
+#[test]
+fn a_host_without_a_snapshot_skips_old_events_when_a_peer_dials_it() {
+    let actions = [Stop(vec![1], Signal::Kill), DeleteSnapshot(1, Contact::IsDialled)];
+    run("deleted snapshot", Setup::default(), &actions);
+}
+
+#[test]
+fn a_running_script_finishes_and_queued_runs_outlast_starts_that_fail() {
+    let stops = vec![
+        Stop(vec![1], Signal::Int),
+        ReleaseRuns(1),
+        FailToStart(1),
+        FailToStart(1),
+    ];
+    run("failed starts", Setup::default(), &[backlog(1), stops].concat());
+}
+
+#[test]
+fn a_handler_keeps_its_queue_when_a_reload_changes_its_timeout() {
+    let setup = Setup {
+        has_independent_handlers: true,
+        ..Setup::default()
+    };
+    let reload = vec![
+        Reload(1, HandlerChange::Timeout),
+        Send(1),
+        Pause(Duration::from_secs(1)),
+    ];
+    run("reloaded timeout", setup, &[backlog(1), reload].concat());
+}
+
+#[test]
+fn a_configured_key_that_was_retired_does_not_come_back() {
+    let mut actions = keys(KeyStep::Rotate);
+    actions.push(Settle);
+    actions.extend(all().into_iter().map(ConfigureKey));
+    actions.extend(keys(KeyStep::Rotate));
+    actions.push(Stop(all(), Signal::Term));
+    run("retired key", Setup::default(), &actions);
+}
+
+#[test]
+fn a_rotation_waits_for_a_host_that_restarts() {
+    let actions = [
+        Stop(vec![1], Signal::Int),
+        Keys(0, KeyStep::Rotate),
+        AwaitKeys(Duration::from_secs(8)),
+        Start(1),
+    ];
+    run("restart during a rotation", Setup::default(), &actions);
+}
+
+#[test]
+fn a_rotation_just_after_a_power_cut_waits_for_the_hosts_that_are_still_down() {
+    let mut actions = vec![Stop(all(), Signal::Kill), Start(0), Start(1)];
+    actions.extend([Keys(0, KeyStep::Rotate), AwaitKeys(Duration::from_secs(4))]);
+    run("rotation after a power cut", Setup::default(), &actions);
+}
+
+#[test]
+fn hosts_that_missed_all_or_part_of_a_rotation_name_the_key_and_catch_up() {
+    let retire = |host| vec![Stop(vec![host], Signal::Int), ForceLeave(0, host), Send(0)];
+    let actions = [
+        retire(1),
+        keys(KeyStep::Install),
+        retire(2),
+        keys(KeyStep::Use),
+        keys(KeyStep::Remove),
+    ];
+    run("missed rotation", Setup::default(), &actions.concat());
+}
+
+#[test]
+fn an_offline_host_returns_even_if_it_crashed_after_the_install() {
+    let crash = |host| vec![Stop(vec![host], Signal::Kill), AwaitFailure(0, host)];
+    let actions = [keys(KeyStep::Install), crash(1), keys(KeyStep::RotateOffline)];
+    run("offline after install", with_keyring_files(), &actions.concat());
+}
+
+#[test]
+fn offline_hosts_return_even_if_they_are_the_majority() {
+    let mut actions = vec![Stop(vec![2, 3, 4], Signal::Kill)];
+    actions.extend([2, 3, 4].map(|host| AwaitFailure(0, host)));
+    actions.extend(keys(KeyStep::RotateOffline));
+    run("offline majority", with_keyring_files(), &actions);
+}

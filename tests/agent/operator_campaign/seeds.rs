@@ -1,0 +1,277 @@
+//! Turns a seed into a set-up and a sequence of actions.
+//!
+//! A run has a few rounds, and the cluster settles after each. A round interleaves several tasks at random, as if each
+//! had its own operator: events, often a rotation, and trouble on some hosts.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+
+use super::actions::{Action, Contact, HOSTS, HandlerChange, KeyStep, SERF_HOST, Setup, Signal};
+use super::cluster::PATIENCE;
+
+const ROUNDS: usize = 4;
+
+/// The actions of one operator, which keep their order.
+type Task = Vec<Action>;
+
+struct Generator {
+    rng: StdRng,
+    setup: Setup,
+    /// The hosts of the first cluster.
+    members: Vec<usize>,
+    /// The hosts that formed the second cluster.
+    second: Vec<usize>,
+    next_host: usize,
+    /// The host that has a backup of its snapshot.
+    backup: Option<usize>,
+    /// The hosts that no task of this round has taken.
+    idle: Vec<usize>,
+}
+
+/// Half of the seeds have the plain set-up and only Fyrd, a quarter have keyring files, and a quarter include Serf.
+pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let setup = Setup {
+        has_keyring_files: seed % 4 == 2 || seed % 8 == 7,
+        has_serf: seed % 4 == 3,
+        has_independent_handlers: rng.random(),
+        has_equal_names: rng.random(),
+    };
+    let mut generator = Generator {
+        rng,
+        setup,
+        members: (0..HOSTS).collect(),
+        second: Vec::new(),
+        next_host: HOSTS,
+        backup: None,
+        idle: Vec::new(),
+    };
+    let rounds: Vec<Task> = (0..ROUNDS).map(|_| generator.round()).collect();
+    (setup, rounds.join(&Action::Settle))
+}
+
+impl Generator {
+    fn round(&mut self) -> Task {
+        self.idle = self.members.clone();
+        self.idle.shuffle(&mut self.rng);
+        let mut tasks = vec![self.events()];
+        let leader = self.take_fyrd(0).expect("a Fyrd host");
+        match self.rng.random_range(0..10) {
+            0..4 if self.setup.has_keyring_files && !self.setup.has_serf => tasks.push(self.offline(leader)),
+            0..5 if !self.second.is_empty() && self.members.len() > 3 => tasks.push(self.move_host(leader)),
+            0 | 1 | 5 => {
+                tasks.push(self.restart(self.members.clone()));
+                tasks.extend(self.rng.random_bool(0.6).then(|| self.rotation(leader)));
+            }
+            6 => tasks.push(self.missed_rotation(leader)),
+            _ => {
+                tasks.extend(self.rng.random_bool(0.6).then(|| self.rotation(leader)));
+                tasks.extend(self.rng.random_bool(0.2).then(|| self.restart(vec![leader])));
+                tasks.extend(self.rng.random_bool(0.5).then(|| self.snapshot_trouble()));
+                tasks.extend(self.rng.random_bool(0.4).then(|| self.backlog()));
+                tasks.extend(self.idle.pop().map(|host| self.restart(vec![host])));
+                tasks.extend(
+                    self.take_fyrd(0)
+                        .map(|host| vec![Action::Reload(host, self.handler_change())]),
+                );
+            }
+        }
+        let mut round = self.interleave(tasks);
+        if self.second.is_empty() && self.rng.random_bool(0.2) {
+            self.second = vec![self.next_host, self.next_host + 1];
+            self.next_host += 2;
+            round.push(Action::FormSecondCluster);
+        }
+        round
+    }
+
+    /// Merges the tasks so that all end at about the same time, and adds short pauses.
+    fn interleave(&mut self, mut tasks: Vec<Task>) -> Task {
+        let turns = tasks
+            .iter()
+            .enumerate()
+            .flat_map(|(index, task)| vec![index; task.len()]);
+        let mut turns: Vec<usize> = turns.collect();
+        turns.shuffle(&mut self.rng);
+        let mut round = Vec::new();
+        for turn in turns {
+            round.push(tasks[turn].remove(0));
+            round.extend(self.rng.random_bool(0.3).then(|| Action::Pause(self.up_to(600))));
+        }
+        round
+    }
+
+    /// Most events have one sender, because only those have an order.
+    fn events(&mut self) -> Task {
+        let all = [self.members.as_slice(), &self.second].concat();
+        let main = self.members[self.rng.random_range(0..self.members.len())];
+        let count = self.rng.random_range(3..9);
+        let mut sender = || match self.rng.random_bool(0.8) {
+            true => main,
+            false => *all.choose(&mut self.rng).expect("a host"),
+        };
+        (0..count).map(|_| Action::Send(sender())).collect()
+    }
+
+    fn rotation(&mut self, leader: usize) -> Task {
+        let mut task = Vec::new();
+        if !self.setup.has_keyring_files && self.rng.random_bool(0.4) {
+            let hosts = self.members.iter().filter(|&&host| self.is_fyrd(host));
+            task.extend(hosts.map(|&host| Action::ConfigureKey(host)));
+        }
+        let steps = match self.rng.random() {
+            true => &[KeyStep::Rotate][..],
+            false => &[KeyStep::Install, KeyStep::Use, KeyStep::Remove],
+        };
+        task.extend(steps.iter().map(|&step| Action::Keys(leader, step)));
+        task.push(Action::AwaitKeys(self.up_to(5_000)));
+        task
+    }
+
+    /// A host is taken out of service before a rotation, or after its first step.
+    fn missed_rotation(&mut self, leader: usize) -> Task {
+        let host = self.idle[0];
+        let mut task = self.install_or_not(leader);
+        task.extend([
+            Action::Stop(vec![host], Signal::Int),
+            Action::ForceLeave(leader, host),
+        ]);
+        task.extend([Action::Keys(leader, KeyStep::Rotate), Action::AwaitKeys(PATIENCE)]);
+        task
+    }
+
+    fn offline(&mut self, leader: usize) -> Task {
+        let asleep = self.idle[..self.rng.random_range(1..=self.idle.len().min(3))].to_vec();
+        let mut task = self.install_or_not(leader);
+        task.push(Action::Stop(asleep.clone(), Signal::Kill));
+        task.extend(asleep.iter().map(|&host| Action::AwaitFailure(leader, host)));
+        task.extend([
+            Action::Keys(leader, KeyStep::RotateOffline),
+            Action::AwaitKeys(PATIENCE),
+        ]);
+        task
+    }
+
+    fn install_or_not(&mut self, leader: usize) -> Task {
+        match self.rng.random_bool(0.4) {
+            true => vec![
+                Action::Keys(leader, KeyStep::Install),
+                Action::AwaitKeys(PATIENCE),
+            ],
+            false => Vec::new(),
+        }
+    }
+
+    fn restart(&mut self, mut hosts: Vec<usize>) -> Task {
+        let mut task = self.stop(&hosts);
+        hosts.shuffle(&mut self.rng);
+        task.extend(hosts.into_iter().map(Action::Start));
+        task
+    }
+
+    fn stop(&mut self, hosts: &[usize]) -> Task {
+        let signals = [Signal::Int, Signal::Term, Signal::Kill, Signal::Kill];
+        let signal = *signals.choose(&mut self.rng).expect("a signal");
+        let mut task = Vec::new();
+        if signal == Signal::Kill && self.rng.random() {
+            task.extend(hosts.iter().map(|&host| Action::Flush(host)));
+        }
+        task.push(Action::Stop(hosts.to_vec(), signal));
+        task
+    }
+
+    /// At most one host in a round is without its past, so that each meets a peer that has one.
+    fn snapshot_trouble(&mut self) -> Task {
+        let contact = if self.rng.random() {
+            Contact::Dials
+        } else {
+            Contact::IsDialled
+        };
+        if let Some(host) = self.backup.take_if(|host| self.idle.contains(host)) {
+            self.idle.retain(|&idle| idle != host);
+            return [
+                self.stop(&[host]),
+                vec![Action::RestoreSnapshot(host), Action::Start(host)],
+            ]
+            .concat();
+        }
+        let Some(host) = self.take_fyrd(1).filter(|_| self.rng.random_bool(0.75)) else {
+            self.members.push(self.next_host);
+            self.next_host += 1;
+            return vec![Action::AddHost(contact)];
+        };
+        let mut task = self.stop(&[host]);
+        if self.backup.is_none() && self.rng.random() {
+            self.backup = Some(host);
+            task.push(Action::CopySnapshot(host));
+        } else {
+            let has_key_flag = !self.setup.has_keyring_files;
+            task.extend((has_key_flag && self.rng.random()).then_some(Action::ConfigureKey(host)));
+            task.push(Action::DeleteSnapshot(host, contact));
+        }
+        task.push(Action::Start(host));
+        task
+    }
+
+    /// A slow handler has queued runs when its agent restarts or reloads.
+    fn backlog(&mut self) -> Task {
+        let Some(host) = self.take_fyrd(0) else {
+            return Vec::new();
+        };
+        let mut task = vec![Action::Hold(host)];
+        task.extend(vec![Action::Send(host); 3]);
+        task.push(Action::AwaitBacklog(host));
+        if self.rng.random_bool(0.4) {
+            task.extend([Action::Reload(host, self.handler_change()), Action::Send(host)]);
+            return task;
+        }
+        task.extend(self.stop(&[host]));
+        if self.rng.random() {
+            task.extend([Action::ReleaseRuns(host), Action::FailToStart(host)]);
+        }
+        task.push(Action::Start(host));
+        task
+    }
+
+    fn move_host(&mut self, by: usize) -> Task {
+        // The first two hosts stay, because the second cluster may have their names.
+        let Some(host) = self.take_fyrd(2) else {
+            return Vec::new();
+        };
+        self.members.retain(|&member| member != host);
+        vec![
+            Action::Stop(vec![host], Signal::Int),
+            Action::ForceLeave(by, host),
+            Action::Move(host),
+            Action::Start(host),
+        ]
+    }
+
+    /// Takes an idle Fyrd host with at least this number.
+    fn take_fyrd(&mut self, first: usize) -> Option<usize> {
+        let index = self
+            .idle
+            .iter()
+            .position(|&host| host >= first && self.is_fyrd(host))?;
+        Some(self.idle.remove(index))
+    }
+
+    fn is_fyrd(&self, host: usize) -> bool {
+        !self.setup.has_serf || host != SERF_HOST
+    }
+
+    fn handler_change(&mut self) -> HandlerChange {
+        if self.rng.random_bool(0.6) {
+            HandlerChange::Timeout
+        } else {
+            HandlerChange::Command
+        }
+    }
+
+    fn up_to(&mut self, millis: u64) -> Duration {
+        Duration::from_millis(self.rng.random_range(0..millis))
+    }
+}

@@ -1,0 +1,243 @@
+//! Brings the cluster to rest as an operator would by the manual, and checks the invariants on the way.
+
+use std::collections::BTreeSet;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::actions::{SERF_HOST, Signal};
+use super::cluster::{Cluster, PATIENCE, POLL_INTERVAL};
+use super::findings::{Fault, Finding};
+use super::host::{Host, key};
+use super::model::events::Evidence;
+use super::model::keys::Ring;
+use crate::theft_away::install;
+
+/// The wait for something that a known fault prevents.
+const PATIENCE_IF_EXPECTED: Duration = Duration::from_secs(10);
+
+impl Cluster {
+    pub fn settle(&mut self) {
+        self.journal.note("settling");
+        for host in 0..self.hosts.len() {
+            self.start(host);
+            if self.hosts[host].agent.file("hold").exists() {
+                self.shell(host, "rm hold");
+            }
+        }
+        self.await_key_command(PATIENCE);
+        self.readmit();
+        self.require(Cluster::check_members);
+        self.finish_rotation();
+        self.settle_events();
+        if self.setup.has_keyring_files {
+            self.require(Cluster::check_host_keys);
+        }
+        for host in 0..self.hosts.len() {
+            self.flush(host);
+            // From now on only its snapshot finds the cluster. Serf forgets its members when it leaves.
+            let host = &mut self.hosts[host];
+            host.needs_dial = false;
+            if host.is_fyrd() {
+                host.config.seeds.clear();
+            }
+        }
+        self.journal.note("settled");
+    }
+
+    /// Checks until no finding is pending or the patience has run out, and returns the last findings.
+    fn poll(&mut self, mut check: impl FnMut(&mut Cluster) -> Vec<Finding>) -> Vec<Finding> {
+        let began = Instant::now();
+        loop {
+            let findings = check(self);
+            let is_worth_waiting = |finding: &Finding| {
+                let patience = finding.fault.excuse().map_or(PATIENCE, |_| PATIENCE_IF_EXPECTED);
+                finding.is_pending && began.elapsed() < patience
+            };
+            if !findings.iter().any(is_worth_waiting) {
+                return findings;
+            }
+            thread::sleep(POLL_INTERVAL.max(began.elapsed() / 10));
+        }
+    }
+
+    fn require(&mut self, check: impl FnMut(&mut Cluster) -> Vec<Finding>) {
+        let findings = self.poll(check);
+        self.report(findings);
+    }
+
+    fn rings(&self) -> Vec<(usize, Ring)> {
+        self.members(0)
+            .into_iter()
+            .map(|host| (host, self.hosts[host].ring()))
+            .collect()
+    }
+
+    /// Judges each lockout, and ends it.
+    fn readmit(&mut self) {
+        let rings = self.rings();
+        let newest = self.keys.newest(&rings);
+        let mut locked_out = rings.clone();
+        locked_out.retain(|(_, ring)| self.keys.is_locked_out(ring, &rings));
+        if locked_out.is_empty() {
+            return;
+        }
+        self.journal.note(format_args!(
+            "hosts with their keys: {rings:?}; locked out: {locked_out:?}"
+        ));
+        let cure = advice(newest);
+        self.require(|cluster| {
+            let judge = |(host, ring): &(usize, Ring)| {
+                let (model, seen) = (&cluster.keys, &cluster.hosts[*host]);
+                if let Some(fault) = model.owed_return(*host, ring, &rings) {
+                    let detail = format!("it has not fetched key {newest}");
+                    return vec![(seen.ring()[0] != newest).then(|| Finding::pending(fault, *host, detail))];
+                }
+                let cure = ring.contains(&newest).then_some(cure.as_str());
+                vec![
+                    model.judge_lockout(*host),
+                    model.judge_log(*host, &seen.log_since_start(), cure),
+                ]
+            };
+            locked_out.iter().flat_map(judge).flatten().collect()
+        });
+        // Not only those that are locked out: a host with just the new key cannot read one that still uses the old key.
+        for (host, _) in rings.iter().filter(|(_, ring)| ring[0] != newest) {
+            self.events.replace_key(*host);
+            if self.hosts[*host].ring()[0] != newest {
+                self.give_key(*host, newest, &rings);
+            }
+        }
+    }
+
+    /// Follows the advice in the host's log if there is any, and otherwise docs/keys.md#a-member-missed-a-rotation.
+    fn give_key(&mut self, host: usize, number: usize, rings: &[(usize, Ring)]) {
+        let fingerprint = key(number).fingerprint().to_string();
+        let knows_host_keys = |host| self.setup.has_keyring_files && !self.keys.is_exempt(host);
+        let can_issue = |(issuer, ring): &&(usize, Ring)| *ring == [number] && knows_host_keys(*issuer);
+        let issuer = rings.iter().find(can_issue).filter(|_| knows_host_keys(host));
+        if self.hosts[host].log_since_start().contains(&advice(number)) {
+            self.cli(host, &["keys", "use", &fingerprint]);
+        } else if let Some(&(issuer, _)) = issuer {
+            let name = self.hosts[host].agent.name().to_owned();
+            let token = self.cli(issuer, &["keys", "token", &name]).stdout;
+            self.journal.command(&name, "fyrd keys install -here <token");
+            self.journal.note(install(&self.hosts[host].agent, &token).stderr);
+        } else {
+            self.stop(&[host], Signal::Term);
+            self.configure_key(host, number);
+            self.keys.replace_key(host);
+            self.start(host);
+        }
+        self.require(|cluster| {
+            let ring = cluster.hosts[host].ring();
+            let detail = format!("it has the keys {ring:?}");
+            Vec::from_iter((ring[0] != number).then(|| Finding::pending(Fault::CureFails, host, detail)))
+        });
+    }
+
+    /// Each host lists exactly the hosts of its cluster as alive. Hosts that cannot find it are joined by a peer.
+    fn check_members(&mut self) -> Vec<Finding> {
+        for number in 0..self.hosts.len() {
+            if self.hosts[number].needs_dial {
+                let address = self.hosts[number].agent.address();
+                self.hosts[number].needs_dial = self.cli(0, &["join", &address]).code != Some(0);
+            }
+        }
+        let check = |(number, host): (usize, &Host)| {
+            let peers = self.hosts.iter().filter(|peer| peer.cluster == host.cluster);
+            let wanted: BTreeSet<String> = peers.map(|peer| peer.agent.address()).collect();
+            let members = host.agent.members().expect("the agent answers");
+            let alive = members.iter().filter(|member| member.status == "alive");
+            let is_right = alive.map(|member| member.addr.clone()).collect::<BTreeSet<_>>() == wanted;
+            let listed: Vec<_> = members
+                .iter()
+                .map(|member| (&member.name, &member.status))
+                .collect();
+            (!is_right)
+                .then(|| Finding::pending(Fault::NoConvergence, number, format!("it lists {listed:?}")))
+        };
+        Vec::from_iter(self.hosts.iter().enumerate().find_map(check))
+    }
+
+    /// `-offline` needs the host keys of all Fyrd hosts.
+    fn check_host_keys(&mut self) -> Vec<Finding> {
+        let mut hosts = self.members(0);
+        hosts.retain(|&host| self.hosts[host].is_fyrd());
+        let check = |&host: &usize| {
+            let known = self.hosts[host].agent.read("ring.known-hosts");
+            let mut names = hosts
+                .iter()
+                .filter(|&&peer| peer != host)
+                .map(|&peer| self.hosts[peer].agent.name());
+            let unknown = names.find(|name| !known.split_whitespace().any(|word| word == *name))?;
+            Some(Finding::pending(
+                Fault::NoConvergence,
+                host,
+                format!("it lacks the host key of {unknown}"),
+            ))
+        };
+        hosts.iter().filter_map(check).collect()
+    }
+
+    /// Repeats an unfinished rotation until all hosts have only the new key.
+    fn finish_rotation(&mut self) {
+        let new = self.keys.current + usize::from(self.keys.is_rotating());
+        self.require(|cluster| {
+            let Some((host, ring)) = cluster.rings().into_iter().find(|(_, ring)| *ring != [new]) else {
+                return Vec::new();
+            };
+            cluster.cli(0, &["keys", "rotate", &key(new).to_text()]);
+            vec![Finding::pending(
+                Fault::StuckRotation,
+                host,
+                format!("it has the keys {ring:?}"),
+            )]
+        });
+        self.keys.settle(new, self.setup.has_serf.then_some(SERF_HOST));
+    }
+
+    /// Waits for the events so far, and then for one more, which is also owed to the hosts that have just joined.
+    fn settle_events(&mut self) {
+        self.events.converge();
+        let findings = self.poll(|cluster| cluster.events.check(&cluster.evidence()));
+        self.report(
+            findings
+                .into_iter()
+                .filter(|finding| finding.fault.excuse().is_none()),
+        );
+        for cluster in 0..2 {
+            if let Some(&first) = self.members(cluster).first() {
+                self.send(first);
+            }
+        }
+        let mut evidence = Vec::new();
+        self.require(|cluster| {
+            evidence = cluster.evidence();
+            cluster.events.check(&evidence)
+        });
+        self.events.settle(&evidence);
+        self.require(Cluster::check_gossip_has_ended);
+    }
+
+    /// An event that is still gossiped would be new to the next host that joins.
+    fn check_gossip_has_ended(&mut self) -> Vec<Finding> {
+        let busy = self
+            .hosts
+            .iter()
+            .position(|host| host.agent.info()["serf"]["event_queue"] != "0");
+        Vec::from_iter(
+            busy.map(|host| {
+                Finding::pending(Fault::NoConvergence, host, "it still gossips an event".to_owned())
+            }),
+        )
+    }
+
+    fn evidence(&self) -> Vec<Evidence> {
+        self.hosts.iter().map(Host::evidence).collect()
+    }
+}
+
+/// The command that readmits a host which has this key, but does not use it.
+fn advice(number: usize) -> String {
+    format!("fyrd keys use {}", key(number).fingerprint())
+}
