@@ -21,6 +21,27 @@ jobs:
         env:
           FYRD_SEEDS: "5000"
 
+  # Operator actions on real agents. The container has Debian's Serf, and its init reaps handlers that outlive their agent.
+  operator-campaign:
+    runs-on: ubuntu-latest
+    container:
+      image: debian:bookworm
+      options: --init
+    timeout-minutes: 120
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev serf
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --test agent -- --include-ignored --nocapture chosen_seeds
+        env:
+          FYRD_SEEDS: "150"
+      - uses: actions/upload-artifact@v6
+        if: failure()
+        with:
+          name: operator-campaign-logs
+          path: target/tmp/operator-campaign-*
+
   # Advisories appear without a commit.
   advisories:
     runs-on: ubuntu-latest
