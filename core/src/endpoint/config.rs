@@ -1,6 +1,7 @@
 //! The settings of an endpoint.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fyrd_keys::Keyring;
@@ -19,6 +20,7 @@ pub struct Config {
     keyring: Option<Keyring>,
     manages_keys: bool,
     has_other_key: bool,
+    former_members: Vec<Arc<str>>,
     label: Vec<u8>,
     replay_window: Option<Duration>,
     nat_mode: NatMode,
@@ -82,6 +84,7 @@ impl Config {
             keyring: None,
             manages_keys: false,
             has_other_key: false,
+            former_members: Vec::new(),
             label: Vec::new(),
             replay_window: None,
             nat_mode: NatMode::Off,
@@ -111,6 +114,14 @@ impl Config {
     #[doc(hidden)]
     pub fn with_other_key(mut self, has_other_key: bool) -> Config {
         self.has_other_key = has_other_key;
+        self
+    }
+
+    /// Names the members that are not in the memory because the last run has left them for good. If the member joins
+    /// them again, it passes on the user events that they have missed.
+    #[doc(hidden)]
+    pub fn with_former_members(mut self, names: Vec<Arc<str>>) -> Config {
+        self.former_members = names;
         self
     }
 
@@ -188,9 +199,7 @@ impl Config {
         let mut node =
             Node::sharing(config, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
-        if self.has_other_key {
-            node.note_other_key(now);
-        }
+        node.note_last_run(now, self.has_other_key, self.former_members);
         let settings = [
             self.inside.map(|(addr, tag)| Input::Inside { addr, tag }),
             match self.nat_mode {

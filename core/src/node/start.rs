@@ -81,9 +81,9 @@ impl Node {
         Ok(node)
     }
 
-    /// Tells a node that has just started that its keyring lacks the primary key of its last run.
-    pub(crate) fn note_other_key(&mut self, now: Time) {
-        self.serf.note_other_key();
+    /// Tells a node that has just started what its memory does not say about its last run.
+    pub(crate) fn note_last_run(&mut self, now: Time, has_other_key: bool, former_members: Vec<Arc<str>>) {
+        self.serf.note_last_run(has_other_key, former_members);
         self.collect(now);
     }
 

@@ -20,8 +20,10 @@ use crate::wire::PushPullState;
 #[derive(Debug)]
 pub(super) struct Home {
     /// The members of the last run, until a peer has proved to be in that cluster. There are none if the node was in no
-    /// cluster, has left it for good, or is a clone.
-    names: BTreeSet<Arc<str>>,
+    /// cluster, or is a clone.
+    pub names: BTreeSet<Arc<str>>,
+    /// True if the node has left that cluster for good. It has then missed nothing there.
+    has_left: bool,
     /// False if the keyring lacks the primary key of the last run.
     pub shares_key: bool,
     /// The time at which the node first met the cluster of its last run again.
@@ -63,15 +65,15 @@ impl Home {
     /// Reads the names from the memory of the last run.
     pub fn of(memory: &Memory, config: &NodeConfig, now: Time) -> Home {
         let has_left = config.left && !config.rejoin_after_leave;
-        let members = memory.members.iter().filter(|_| !has_left);
-        let names = members.map(|member| Arc::clone(&member.facts.name));
+        let names = memory.members.iter().map(|member| Arc::clone(&member.facts.name));
         let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
         Home {
-            newcomer: match names.is_empty() && !config.replay {
+            newcomer: match (has_left || names.is_empty()) && !config.replay {
                 true => Newcomer::Alone,
                 false => Newcomer::No,
             },
             names,
+            has_left,
             shares_key: true,
             returned: None,
             fetched_before: 0,
@@ -101,13 +103,13 @@ impl Home {
         if peer.state.status_ltimes.iter().all(|(name, _)| cx.is_me(name)) {
             return;
         }
-        if self.recognise(cx, members, events, peer) {
+        if self.recognise(cx, members, events, peer) && !self.has_left {
             self.returned.get_or_insert(cx.now);
             events.want_missed();
         } else if peer.ignore_old && !self.is_member(cx, peer) {
             events.doubt(peer.state.event_ltime);
             // No other target of the join can bring these events back, so later ones need not wait for its end.
-            if self.names.is_empty() {
+            if self.has_left || self.names.is_empty() {
                 events.order.skip_to(peer.state.event_ltime);
             }
         }

@@ -204,10 +204,13 @@ impl Serf {
         &self.cx.config
     }
 
-    /// Call this at the start if the keyring lacks the primary key of the last run.
-    pub(crate) fn note_other_key(&mut self) {
-        self.home.shares_key = false;
-        self.events.disown_restored();
+    /// See [`Config::with_other_key`](crate::endpoint::Config::with_other_key) and the setter after it.
+    pub(crate) fn note_last_run(&mut self, has_other_key: bool, former_members: Vec<Arc<str>>) {
+        self.home.names.extend(former_members);
+        if has_other_key {
+            self.home.shares_key = false;
+            self.events.disown_restored();
+        }
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {

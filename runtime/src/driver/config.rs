@@ -11,7 +11,7 @@ use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
 use crate::clock;
 use crate::go;
 use crate::problem::Problem;
-use crate::snapshot::Past;
+use crate::snapshot::{Past, Recorder};
 use fyrd_core::addr::{RawAddr, is_private};
 use fyrd_core::endpoint::{Addresses, Config, Endpoint, NatMode};
 use fyrd_core::node::{NodeConfig, SiteSettings};
@@ -151,6 +151,7 @@ impl DriverConfig {
         };
         let mut config = Config::new(node)
             .with_other_key(self.past.had_other_key(self.keyring.as_ref()))
+            .with_former_members(self.past.recorder.iter().flat_map(Recorder::parked).collect())
             .with_keyring(self.keyring.take())
             .with_key_management()
             .with_label(self.label.as_str())

@@ -146,6 +146,11 @@ impl Recorder {
         self.parked = members;
     }
 
+    /// The names of those members.
+    pub(crate) fn parked(&self) -> impl Iterator<Item = Arc<str>> {
+        self.parked.iter().map(|member| Arc::clone(&member.facts.name))
+    }
+
     /// Stores a user event for the handlers. Call this before the commit that marks the event as seen.
     pub fn note_event(&mut self, event: &Arc<Event>) {
         if matches!(**event, Event::User { .. }) {

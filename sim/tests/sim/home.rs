@@ -352,6 +352,21 @@ fn a_cluster_whose_hosts_all_restart_passes_on_what_some_had_missed() {
 }
 
 #[test]
+fn a_host_that_has_left_and_joins_again_passes_on_what_others_had_missed() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let all = cluster(&mut world, &["a", "b"], &key(1));
+        world.crash(all[1]);
+        send_all(&mut world, all[0], &["v1"]);
+        leave(&mut world, all[0]);
+        all.iter().for_each(|&host| world.start(host));
+        join(&mut world, all[0], &all[1..]);
+        world.run_for(secs(60));
+        assert_heard(&world, &all, &["v1"], &format!("seed {seed}"));
+    }
+}
+
+#[test]
 fn a_host_that_missed_a_rotation_catches_up() {
     for (seed, before) in SEEDS.into_iter().zip([&[][..], &["v1"]].into_iter().cycle()) {
         let mut world = encrypted(seed);
