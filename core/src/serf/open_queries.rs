@@ -2,7 +2,6 @@
 //! same answer without running the handler again (docs/protocol.md#retries).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use tracing::debug;
@@ -168,19 +167,19 @@ impl OpenQueries {
         }
     }
 
-    /// Replies to a retry with the cached answer, or else with the status. `via` has relayed the retry.
-    pub fn repeat(&mut self, cx: &mut Context, members: &MemberList, key: QueryKey, via: Option<SocketAddr>) {
-        let Some(entry) = self.entries.get_mut(&key) else {
+    /// Replies to a retry with the cached answer, or else with the status.
+    pub fn repeat(&mut self, cx: &mut Context, members: &MemberList, retry: &OpenQuery) {
+        let Some(entry) = self.entries.get_mut(&retry.key) else {
             return;
         };
-        entry.query.reroute(via);
+        entry.query.reroute(retry);
         let status = match &entry.progress {
             Progress::Running => FLAG_RUNNING,
             Progress::Finished | Progress::Answered(None) => FLAG_FINISHED,
             Progress::Answered(Some(answer)) => {
                 let is_stream = answer.len() > cx.config.query_response_size_limit;
                 // While a stream waits, a status would make the asker trust a path that may not carry the answer.
-                if (!is_stream || entry.streams[usize::from(via.is_some())].allows(cx))
+                if (!is_stream || entry.streams[usize::from(retry.via.is_some())].allows(cx))
                     && let Err(reason) = entry.query.respond(cx, members, answer)
                 {
                     debug!(target: "serf", "response not resent: {reason}");

@@ -108,8 +108,8 @@ impl Queries {
         let is_new = is_private || !may_have_run && self.admit(cx, key, name);
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
         if self.open.contains(key) {
-            if retry.is_some() {
-                self.open.repeat(cx, members, key, via);
+            if let Some(retry) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
+                self.open.repeat(cx, members, &retry);
             }
         } else if is_new && self.accepts(cx, query) {
             if let Some(open) = OpenQuery::new(cx, query, key, via) {

@@ -48,7 +48,7 @@ pub(super) struct OpenQuery {
     /// True if the node that asks repeats the query, and wants to know how far the handlers are.
     pub takes_status: bool,
     /// The member that has relayed the last retry. Responses take the same path back.
-    via: Option<SocketAddr>,
+    pub via: Option<SocketAddr>,
 }
 
 impl OpenQuery {
@@ -86,9 +86,11 @@ impl OpenQuery {
         }
     }
 
-    /// Call this when a retry has arrived. The asker now chooses the relays, so random ones are not needed.
-    pub fn reroute(&mut self, via: Option<SocketAddr>) {
-        (self.via, self.relay_factor) = (via, 0);
+    /// Sends further responses the way that a retry names. The asker now chooses the relays, so random ones are not
+    /// needed.
+    pub fn reroute(&mut self, retry: &OpenQuery) {
+        (self.addr, self.port) = (retry.addr, retry.port);
+        (self.via, self.relay_factor) = (retry.via, 0);
     }
 
     /// Sends an answer.

@@ -248,7 +248,13 @@ impl Retries {
             ltime: original.ltime,
             via: "",
         };
-        let query = SerfMessage::Query(self.copy_for(&member, original, clock, age));
+        // This node may have moved since the query began.
+        let own = cx.facts.addr;
+        let query = SerfMessage::Query(Query {
+            addr: own.as_bytes(),
+            port: cx.facts.port,
+            ..self.copy_for(&member, original, clock, age)
+        });
         let encode = |via| {
             let mut message = user_message(&query);
             Retry { via, ..retry }.add_to(&mut message, 2);

@@ -19,7 +19,7 @@ use super::members::{Facts, Members, NodeId, Record, State, may_accuse, may_clai
 use super::questions::Answer;
 use super::roster::{Roster, refuse_incarnation};
 use super::timers::Timer;
-use super::{Context, Trouble};
+use super::{Context, Trouble, encoded};
 use crate::bounds::MAX_MEMBERS;
 use crate::swim::members::claim::Claim;
 use crate::swim::reach::after_cut::AfterCut;
@@ -153,10 +153,16 @@ impl Membership {
         };
         // Most alive messages repeat what is known. They end here, before anything is copied.
         if id != me && claim.incarnation <= record.incarnation && claim.is_from(&record.facts) {
-            if claim.incarnation == record.incarnation && record.state == State::Alive {
-                self.roster.note_copy(cx, id);
+            if claim.incarnation < record.incarnation || record.state != State::Alive {
+                return;
             }
-            return;
+            if claim.says(&record.facts) {
+                return self.roster.note_copy(cx, id);
+            }
+            // The member has restarted and used an incarnation twice. Digests do not show that, and only the member
+            // knows which tags are right. It refutes this node's record if that is the wrong one.
+            let plain = encoded(|out| record.facts.alive(record.incarnation).encode(out));
+            return cx.send(&record.facts, plain);
         }
         let (known, current, incarnation) = (&record.facts, record.incarnation, claim.incarnation);
         let mut reclaimed = false;
@@ -610,7 +616,7 @@ impl Membership {
     /// notice which members have died.
     pub fn resume(&mut self, cx: &mut Context<'_>, pause: Duration) {
         self.cut_off.excuse(cx.now, pause);
-        self.disputes.extend(cx, pause);
+        self.disputes.extend(cx);
         let (now, grace) = (cx.now, cx.config.profile.probe_timeout);
         self.suspects
             .postpone(cx, |suspicion| suspicion.resume(now, pause, grace));

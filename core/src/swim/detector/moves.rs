@@ -44,6 +44,7 @@ impl Detector {
         if members.has_others() {
             self.membership.disputes.note_move(cx.now, members.me(), left);
             self.calls.begin(cx, members, asks);
+            self.membership.returns.ask_again(cx, members);
         }
     }
 

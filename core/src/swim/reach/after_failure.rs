@@ -59,6 +59,14 @@ impl Returns {
         self.await_turn(cx, members, id);
     }
 
+    /// Pings all returned members again. Call this after a move, because their answers went to the old address.
+    pub fn ask_again(&mut self, cx: &mut Context<'_>, members: &Members) {
+        for id in self.ids().collect::<Vec<_>>() {
+            self.forget(cx, id);
+            self.begin(cx, members, id);
+        }
+    }
+
     /// Sets the timer for this node's next ping to the end of a random probe interval. The first ping is
     /// never sent at once. The returned member would fill its ack with the news of its return, and waste a
     /// send on a node that knows of it already.

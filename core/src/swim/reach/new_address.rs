@@ -236,10 +236,10 @@ impl Disputes {
         }
     }
 
-    /// Extends all disputes after a pause of this process, because no answer could be read during the pause.
-    pub fn extend(&mut self, cx: &mut Context<'_>, pause: Duration) {
+    /// Gives all disputes the time of one more ping, because no answer could be read during a pause of this process.
+    pub fn extend(&mut self, cx: &mut Context<'_>) {
         for (&id, dispute) in &mut self.open {
-            dispute.next = (dispute.next + pause).max(cx.now);
+            dispute.next = dispute.next.max(cx.now + cx.config.profile.probe_timeout / PINGS);
             cx.timers.set(dispute.next, Timer::Look(id));
         }
     }
