@@ -170,12 +170,12 @@ fn a_killed_member_is_probed_within_two_intervals_if_all_agree_on_turns() {
     // The pause between two refusals, and how long acks and neighbours are waited for.
     let within = secs(2) + secs(2) + millis(500);
     let late = |in_turns| {
-        let times = (61..=120).map(|seed| noticed_in_turns(seed, in_turns));
+        let times = (1..=150).map(|seed| noticed_in_turns(seed, in_turns));
         times.filter(|time| *time > within).count()
     };
     let [with, without] = [true, false].map(late);
     assert_eq!(with, 0);
-    // Chance leaves one in eight alone for so long.
+    // Chance leaves one in 15 alone for so long, so about 10 are expected.
     assert!(without > 2, "{without} late without turns");
 }
 

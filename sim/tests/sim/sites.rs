@@ -5,7 +5,7 @@ use std::time::Duration;
 use fyrd_core::serf::{Answer, Command, QueryParams};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 4..14;
+const SEEDS: std::ops::Range<u64> = 1..11;
 
 fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
