@@ -5,16 +5,15 @@
 //! for a while. Then the faults end, and the cluster has time to heal. Finally, in a network that loses nothing, there
 //! is some more load, and the key rotation begins or continues. In some worlds, a host is then stolen.
 
-mod host_keys;
 mod journal;
 mod networks;
+mod plain;
 mod plan;
 mod rotation;
 mod setup;
 mod strike;
 mod theft;
 
-pub use host_keys::exchange_host_keys;
 pub use plan::{HostPlan, Plan, Role, SitePlan, Theft, Trouble};
 
 use std::collections::BTreeMap;
@@ -55,6 +54,8 @@ pub struct Outcome {
     pub plan: Plan,
     /// The promises that were broken.
     pub findings: Vec<Finding>,
+    /// The number of cases that the checkers have judged, by promise.
+    pub obligations: BTreeMap<&'static str, u64>,
     /// What happened, in the order of time. Only [`run_with_journal`] fills this.
     pub journal: Vec<String>,
     /// The fingerprint of the whole run.
@@ -111,9 +112,7 @@ impl Run {
             watch.add(Readable::default());
             watch.add(Sealed::new(ring, label, vec![MARK.as_bytes().to_vec()]));
         }
-        if keys.is_some() || plan.remembers {
-            world.tap();
-        }
+        world.tap();
         let mut run = Run {
             seed,
             plan,
@@ -143,6 +142,7 @@ impl Run {
             seed: self.seed,
             plan: self.plan,
             findings: [self.watch.findings(), &self.findings].concat(),
+            obligations: self.watch.obligations().clone(),
             journal: self
                 .journal
                 .map_or_else(Vec::new, |journal| journal.finish(&self.world)),
@@ -196,7 +196,10 @@ impl Run {
 
     /// Does what is due before time passes.
     fn operate(&mut self) {
-        self.name_seeds();
+        match self.plan.is_plain {
+            true => self.join_new_hosts(),
+            false => self.name_seeds(),
+        }
         self.note_changes();
     }
 
@@ -282,6 +285,11 @@ impl Run {
             }
         }
         self.pause(1..2);
+        self.update_outdated_keys();
+        self.pause(1..2);
+        if self.plan.is_plain {
+            self.join_strangers();
+        }
         for gateway in self.hosts_where(|run, host| run.plan_of(host).role == Role::Gateway) {
             if self.world.host(gateway).power() == Power::Down && lacks_gateway(&self.world) {
                 self.start(gateway);

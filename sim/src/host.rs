@@ -24,7 +24,7 @@ use super::{Disk, HostId, WorldConfig};
 use fyrd_core::addr::is_private;
 use fyrd_core::endpoint::{Addresses, Config, Endpoint, Link, LinkEvent, NatMode};
 use fyrd_core::envelope::Envelope;
-use fyrd_core::node::memory::Marks;
+use fyrd_core::node::memory::{Marks, Record};
 use fyrd_core::node::{CommandId, Effect, GatewayLimits, Input, Node, NodeConfig, SiteSettings};
 use fyrd_core::serf::{
     Answer, Command, Event, MemberEventKind, MemberStatus, QueryKey, QueryUpdate, QueryUpdateKind, keyring,
@@ -67,7 +67,7 @@ pub struct Host {
     #[cfg(feature = "campaign")]
     faults: fault::Faults,
     pub(super) endpoint: Option<Endpoint>,
-    /// The keyring while the host is down. Every change of keys outlasts a restart, as with a keyring file.
+    /// The keyring while the host is down.
     keyring_file: Option<Keyring>,
     /// The primary key at the end of the last life; `None` before that, or without encryption.
     last_primary: Option<Key>,
@@ -92,6 +92,8 @@ pub struct Host {
     pub(super) born: Marks,
     /// True if the store had the whole state that the node sent in its last life.
     pub(super) vouched: bool,
+    /// The members that the snapshot gave this life to look for.
+    pub(super) remembered: Vec<Arc<str>>,
 }
 
 impl Host {
@@ -129,6 +131,7 @@ impl Host {
             forgotten: Vec::new(),
             born: Marks::default(),
             vouched: true,
+            remembered: Vec::new(),
         }
     }
 
@@ -271,6 +274,10 @@ impl Host {
         let mut config = self.config.clone();
         config.memory = self.store.memory();
         change(&mut config);
+        let returns = !config.left || config.rejoin_after_leave;
+        let members = config.memory.members.iter();
+        let sought = members.filter(|member| returns && member.status == MemberStatus::Alive);
+        self.remembered = sought.map(|member| Arc::clone(&member.facts.name)).collect();
         self.transport.life += 1;
         self.power = Power::Up;
         self.is_silent = false;
@@ -452,7 +459,10 @@ impl Host {
                 self.tell(net, Input::LookedUp(looked_up));
             }
             Effect::JoinFailed { again, .. } => self.failed_joins.push((net.now, again)),
-            Effect::Record(record) => self.store.note(record),
+            Effect::Record(record) => {
+                note_record(net, self.id, &record);
+                self.store.note(record);
+            }
             Effect::Commit(commit) => {
                 if self.store.take(net, self.id, commit, self.events.len()) {
                     // The caller carries out the effects.
@@ -482,6 +492,7 @@ impl Host {
     pub(super) fn set_disk(&mut self, net: &mut Net, disk: Disk) {
         if self.store.disk() != disk {
             self.store.set_disk(net, self.id, disk);
+            self.retry_saving(net);
             self.tell_news(net);
         }
     }
@@ -567,5 +578,14 @@ impl Host {
             }
             (Power::Down, _) => {}
         }
+    }
+}
+
+/// Adds a record of the snapshot to the trace. Only the campaign compares traces, and formatting would slow down
+/// `fyrd simulate`.
+fn note_record(net: &mut Net, id: HostId, record: &Record) {
+    if cfg!(feature = "campaign") {
+        let text = format!("{record:?}");
+        net.trace.note(net.now, "record", id.0, text.as_bytes());
     }
 }

@@ -64,6 +64,8 @@ pub(super) struct Exchange {
     pub is_connected: bool,
     /// Without a reply, the exchange ends when its message has been sent.
     pub expects_reply: bool,
+    #[cfg(feature = "campaign")]
+    pub deadline: fyrd_core::time::Time,
 }
 
 /// Sends the packets of a host, and keeps the state that is needed to receive answers.
@@ -178,6 +180,8 @@ impl Transport {
             to,
             is_connected: false,
             expects_reply,
+            #[cfg(feature = "campaign")]
+            deadline: net.now + timeout,
         };
         self.exchanges.insert(exchange, begun);
         let life = self.life;

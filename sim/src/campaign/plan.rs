@@ -1,5 +1,8 @@
 //! The plan of a world: its hosts, their features and the kinds of faults. It follows from the seed.
 //!
+//! A third of the worlds have the plain set-up, `-profile=wan -bind=IP:PORT -encrypt=KEY -snapshot=PATH`, and nothing
+//! else. The others have seeds, `-replay` and keyring files, and draw further features.
+//!
 //! To add a feature, write a function that changes the plan and list it in [`FEATURES`]. Each feature has its
 //! own random numbers, so worlds that do not draw the new one keep their traces.
 
@@ -49,6 +52,19 @@ const FEATURES: &[(f64, Feature)] = &[
     (0.4, draw_blocked_udp),
     (0.35, draw_changing_networks),
     (0.8, draw_theft),
+    (0.5, |plan, _| plan.rotates_before_theft = plan.theft.is_some()),
+    (0.3, |plan, _| plan.troubles.push(Trouble::ForceLeaves)),
+    (0.4, |plan, _| plan.has_host_keys = true),
+];
+
+/// The same for the worlds with the plain set-up.
+const PLAIN_FEATURES: &[(f64, Feature)] = &[
+    (0.4, |plan, _| plan.overlapping = true),
+    (0.6, |plan, _| plan.rotates_under_faults = true),
+    (0.5, |plan, _| plan.troubles.push(Trouble::Blackouts)),
+    (1.0, |plan, rng| {
+        plan.draw_troubles(rng, &[Trouble::Crashes, Trouble::Restarts])
+    }),
 ];
 
 /// A kind of fault that is injected into a world.
@@ -99,6 +115,10 @@ pub enum Trouble {
     Travel,
     /// A gateway loses all hosts but its guests.
     GatewayLinks,
+    /// All hosts go down at once, and come back one by one.
+    Blackouts,
+    /// An operator runs `force-leave`, usually for a host that is down.
+    ForceLeaves,
 }
 
 /// The faults that need no feature.
@@ -188,9 +208,12 @@ pub struct SitePlan {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Plan {
+    /// True for the plain set-up. Its hosts have no seeds, and store their keyrings in their snapshots.
+    pub is_plain: bool,
     /// The number of hosts at the start.
     pub nodes: usize,
-    /// All hosts, including those that may join later. The first one is everyone's seed and never goes down.
+    /// All hosts, including those that may join later. Unless the set-up is plain, the first one is everyone's seed and
+    /// never goes down.
     pub hosts: Vec<HostPlan>,
     /// The sites; empty if the agents have no `-site-tag`.
     pub sites: Vec<SitePlan>,
@@ -204,6 +227,10 @@ pub struct Plan {
     pub rotates_under_faults: bool,
     /// What happens at the end, if a host is stolen.
     pub theft: Option<Theft>,
+    /// True if an ordinary rotation is under way when operators react to the theft.
+    pub rotates_before_theft: bool,
+    /// True if the hosts exchange host keys.
+    pub has_host_keys: bool,
     /// True if nodes compress their messages.
     pub compress: bool,
     /// True if the cluster has a label.
@@ -226,7 +253,9 @@ impl Plan {
     /// Draws the plan of a world.
     pub fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
         let nodes = rng.random_range(NODES).min(rng.random_range(NODES));
+        let is_plain = rng.random_ratio(1, 3);
         let (profile, seconds) = match rng.random_range(0..10) {
+            _ if is_plain => ("wan", 120..480),
             0..6 => ("lan", 30..150),
             6..8 => ("wan", 120..480),
             _ => ("local", 30..150),
@@ -239,12 +268,12 @@ impl Plan {
                 .choose(rng)
                 .unwrap_or(&Network::Lan),
         };
-        let keys = rng.random::<bool>().then(|| rng.random_range(0..KEYS.len()));
+        let keys = (is_plain || rng.random()).then(|| rng.random_range(0..KEYS.len()));
         let mut troubles: Vec<Trouble> = TROUBLES
             .into_iter()
             .filter(|_| rng.random_range(0..3) == 0)
             .collect();
-        let remembers = rng.random();
+        let remembers = is_plain || rng.random();
         troubles.retain(|trouble| match trouble {
             Trouble::Damage => keys.is_some(),
             Trouble::SlowDisks | Trouble::HungDisks | Trouble::FullDisks => remembers,
@@ -260,6 +289,7 @@ impl Plan {
             has_bridge: false,
         };
         let mut plan = Plan {
+            is_plain,
             nodes,
             hosts: vec![server; nodes * 4 / 3],
             sites: Vec::new(),
@@ -268,8 +298,10 @@ impl Plan {
             keys,
             rotates_under_faults: false,
             theft: None,
-            compress: rng.random(),
-            labelled: rng.random_range(0..3) == 0,
+            rotates_before_theft: false,
+            has_host_keys: false,
+            compress: is_plain || rng.random(),
+            labelled: !is_plain && rng.random_range(0..3) == 0,
             translated: false,
             remembers,
             troubles,
@@ -278,7 +310,8 @@ impl Plan {
             trouble_for: Duration::from_secs(rng.random_range(seconds)),
         };
         let seed: u64 = rng.random();
-        for (number, (share, draw)) in (0..).zip(FEATURES) {
+        let features = if is_plain { PLAIN_FEATURES } else { FEATURES };
+        for (number, (share, draw)) in (0..).zip(features) {
             let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed.wrapping_add(number));
             if rng.random_bool(*share) {
                 draw(&mut plan, &mut rng);
@@ -303,9 +336,12 @@ impl std::fmt::Display for Plan {
         let (nodes, profile, network) = (self.nodes, self.profile, self.network);
         write!(f, "{nodes} hosts, profile {profile}, network {network:?}")?;
         for (is_on, name) in [
+            (self.is_plain, "plain set-up"),
             (self.keys.is_some(), "encrypted"),
             (self.rotates_under_faults, "rotation under faults"),
             (self.theft.is_some(), "theft"),
+            (self.rotates_before_theft, "rotation before the theft"),
+            (self.has_host_keys, "host keys"),
             (self.compress, "compressed"),
             (self.labelled, "label"),
             (self.remembers, "snapshots"),

@@ -24,13 +24,34 @@ pub(super) struct Rotation {
     is_complete: bool,
 }
 
-impl Rotation {
-    pub fn is_under_way(&self) -> bool {
-        self.has_begun && !self.is_complete
-    }
-}
-
 impl Run {
+    /// Returns true if an operator knows which key a new host needs.
+    pub(super) fn has_current_key(&self) -> bool {
+        !self.rotation.has_begun || self.rotation.is_complete
+    }
+
+    /// Restarts the hosts that have lost a key change with the current keys, as the warning of the key command advises.
+    pub(super) fn update_outdated_keys(&mut self) {
+        let is_outdated = |host: &HostId| self.world.host(*host).keys.is_outdated;
+        let (outdated, intact): (Vec<HostId>, Vec<HostId>) =
+            self.hosts.iter().copied().partition(is_outdated);
+        let current = match intact.first() {
+            Some(&host) => self.world.host(host).keyring().cloned(),
+            None => self.world.config.key.clone().map(Keyring::new),
+        };
+        for id in outdated {
+            let was_running = self.is_citizen(id);
+            self.note(format!("{} gets the current keys", id.0));
+            self.world.crash(id);
+            let host = self.world.host_mut(id);
+            host.change_keyring(|ring| ring.clone_from(&current));
+            host.keys.is_outdated = false;
+            if was_running {
+                self.start(id);
+            }
+        }
+    }
+
     /// The key at the start and the key after the rotation; `None` without encryption.
     pub(super) fn keys(pair: Option<usize>) -> Option<[Key; 2]> {
         Some(KEYS[pair?].map(|text| text.parse().expect("a key")))
@@ -84,11 +105,7 @@ impl Run {
         else {
             return;
         };
-        let down = self.hosts.iter().filter(|host| !running.contains(host));
-        let down = down
-            .map(|&host| self.world.host(host).name().to_owned())
-            .collect();
-        self.start_rotation(leader, new, down, 0);
+        self.start_rotation(leader, new, self.names_of_down_hosts(), 0);
         // The loop ends, because each stage has a timeout.
         while self.is_leading(leader) {
             self.watch.run_for(&mut self.world, Duration::from_millis(100));
@@ -104,6 +121,12 @@ impl Run {
         }
         self.watch.run_for(&mut self.world, Duration::from_secs(10));
         self.talk();
+    }
+
+    pub(super) fn names_of_down_hosts(&self) -> BTreeSet<String> {
+        let hosts = self.hosts.iter().map(|&host| self.world.host(host));
+        let down = hosts.filter(|host| host.power() == Power::Down);
+        down.map(|host| host.name().to_owned()).collect()
     }
 
     pub(super) fn is_leading(&self, host: HostId) -> bool {

@@ -59,16 +59,18 @@ impl Run {
         let id = self.world.add_with(&format!("{MARK}-{number}"), |config| {
             config.tags = tags;
             config.records = self.plan.remembers;
-            // A host that joins again after a partition needs the events that it missed, because the checkers
-            // count them.
-            config.replay = true;
+            config.replay = !self.plan.is_plain;
             if planned.role == Role::Serf {
                 config.profile = serf_profile(self.plan.profile);
             }
         });
         self.world.crash(id);
         self.hosts.push(id);
+        if self.plan.has_host_keys && planned.role != Role::Serf {
+            self.world.install_host_key(id);
+        }
         let host = self.world.host_mut(id);
+        host.keys.is_stored = self.plan.is_plain;
         host.keys.is_as_serf = planned.role == Role::Serf;
         host.responder = Some(format!("{MARK} answer").into_bytes());
         host.may_need_gateway = matches!(planned.role, Role::Server | Role::Guest { via: None });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::{Role, Run, Trouble};
 use crate::{Disk, HostId, Power};
@@ -104,8 +104,7 @@ impl Run {
             Trouble::HungDisks => self.trouble_disk(Disk::Hangs),
             Trouble::FullDisks => self.trouble_disk(Disk::Fails),
             Trouble::Churn => {
-                // An operator adds no host while the keys change, because it would get a stale keyring.
-                let may_grow = self.hosts.len() < self.plan.hosts.len() && !self.rotation.is_under_way();
+                let may_grow = self.hosts.len() < self.plan.hosts.len() && self.has_current_key();
                 if self.rng.random() && may_grow {
                     let host = self.add_host();
                     self.start(host);
@@ -114,6 +113,9 @@ impl Run {
                 }
             }
             Trouble::Restarts => self.restart_some_host(),
+            Trouble::Blackouts if self.rng.random_range(0..4) > 0 => {}
+            Trouble::Blackouts => self.restart_all_hosts(),
+            Trouble::ForceLeaves => self.force_leave(),
             Trouble::GatewayOutages => self.toggle_gateway(),
             Trouble::Roaming => {
                 let guests = self.hosts_where(|run, host| run.plan_of(host).is_guest());
@@ -152,8 +154,8 @@ impl Run {
     }
 
     fn some_host(&mut self, power: Power) -> Option<HostId> {
-        // The first host is never taken down, so that the other hosts can join it.
-        let others = self.hosts.iter().copied().skip(1);
+        // Where the first host is everyone's seed, it is never taken down.
+        let others = self.hosts.iter().copied().skip(usize::from(!self.plan.is_plain));
         let fitting: Vec<HostId> = others
             .filter(|&host| self.world.host(host).power() == power)
             .collect();
@@ -192,6 +194,35 @@ impl Run {
         if let Some(other) = other {
             self.pause(1..3000);
             self.start(other);
+        }
+    }
+
+    fn restart_all_hosts(&mut self) {
+        let mut running = self.hosts_where(|run, host| run.world.host(host).power() != Power::Down);
+        for &host in &running {
+            self.take_down(host);
+        }
+        self.pause(1..60_000);
+        running.shuffle(&mut self.rng);
+        for host in running {
+            self.start(host);
+            self.pause(1..3000);
+        }
+    }
+
+    /// One time in four the operator names a live member, which has to refute.
+    fn force_leave(&mut self) {
+        let power = if self.rng.random_range(0..4) == 0 {
+            Power::Up
+        } else {
+            Power::Down
+        };
+        let subject = self.some_host(power);
+        let others = self.hosts_where(|run, host| run.is_citizen(host) && Some(host) != subject);
+        if let Some((subject, &host)) = subject.zip(others.choose(&mut self.rng)) {
+            let (name, prune) = (self.world.host(subject).name().to_owned(), self.rng.random());
+            self.note(format!("{} forces {name} to leave, prune: {prune}", host.0));
+            self.world.command(host, Command::ForceLeave { name, prune });
         }
     }
 

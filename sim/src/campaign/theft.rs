@@ -10,10 +10,10 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::{Role, Run, Theft, Trouble};
-use crate::check::{Finding, HandWins, Readable, TrueSuccess, Watch};
+use crate::check::{Finding, HandWins, Readable, TrueSuccess};
 use crate::thief::{Tactic, Thief, draw_key};
 use crate::{HostId, Power};
-use fyrd_core::rotation::{Change, Plan};
+use fyrd_core::rotation::{Change, Plan, Progress};
 
 /// The faults of this act, if the plan has them.
 const TROUBLES: [Trouble; 4] = [
@@ -45,16 +45,44 @@ impl Run {
             self.world.host_mut(host).keys.save_time =
                 Duration::from_millis(self.rng.random_range(0..millis));
         }
-        self.findings.extend_from_slice(self.watch.findings());
+        if self.plan.rotates_before_theft {
+            self.begin_ordinary_rotation(&mut able);
+        }
         match theft {
             Theft::TwoOperators => self.rotate_twice(&able),
             Theft::Active(tactic) => self.fight_thief(able[0], &able[1..], tactic),
         }
     }
 
+    /// Starts an ordinary rotation that gives its key to the stolen host, and then waits: for a host that crashes, which
+    /// is taken out of `able`, or for the stolen host itself.
+    fn begin_ordinary_rotation(&mut self, able: &mut Vec<HostId>) {
+        self.watch.replace(Vec::new());
+        let leader = *able[2..].choose(&mut self.rng).expect("a leader");
+        let skip = self.names_of_down_hosts();
+        let key = draw_key(&mut self.rng);
+        self.note(format!("{} rotates to {key:?}", leader.0));
+        self.world.rotate(leader, Plan::Ordinary { skip }, key, |_| {});
+        let is_surveying = |run: &Run| {
+            let led = run.world.host(leader).keys.led.last().expect("a rotation");
+            let is_surveyed = |(_, progress): &(_, Progress)| matches!(progress, Progress::Surveyed(_));
+            led.is_running() && !led.progress.iter().any(is_surveyed)
+        };
+        while is_surveying(self) {
+            self.world.run_for(Duration::from_micros(100));
+        }
+        let may_crash =
+            |&host: &HostId| host != leader && host.0 != 0 && self.plan_of(host).role != Role::Gateway;
+        match able[2..].iter().position(may_crash).filter(|_| self.rng.random()) {
+            Some(place) => self.world.crash(able.remove(2 + place)),
+            None => self.world.host_mut(able[0]).keys.save_time = PATIENCE * 2,
+        }
+        self.interfere(None, 0..1000);
+    }
+
     fn rotate_twice(&mut self, able: &[HostId]) {
         let remaining = &able[2..];
-        self.watch = Watch::with(vec![
+        self.watch.replace(vec![
             Box::new(Readable::among(remaining.to_vec())),
             Box::new(TrueSuccess::new(None)),
         ]);
@@ -69,7 +97,7 @@ impl Run {
 
     fn fight_thief(&mut self, stolen: HostId, remaining: &[HostId], tactic: Tactic) {
         let mut thief = Thief::new(stolen, tactic, self.rng.random());
-        self.watch = Watch::with(vec![Box::new(TrueSuccess::new(Some(stolen)))]);
+        self.watch.replace(vec![Box::new(TrueSuccess::new(Some(stolen)))]);
         if self.rng.random_range(0..4) > 0 {
             self.interfere(Some(&mut thief), 0..300);
             self.exclude_all_but(remaining, remaining);
@@ -86,8 +114,7 @@ impl Run {
         }) {
             return;
         }
-        self.findings.extend_from_slice(self.watch.findings());
-        self.watch = Watch::with(vec![Box::new(HandWins::new(stolen))]);
+        self.watch.replace(vec![Box::new(HandWins::new(stolen))]);
         self.change_by_hand(&mut thief, remaining);
     }
 

@@ -37,6 +37,9 @@ const PASSING: [&str; 14] = [
     "event broadcasts",
 ];
 
+/// Those of the tables in which each entry waits for a dial.
+const DIALLING: [&str; 3] = ["joins under way", "exchanges", "running joins"];
+
 /// The longest time for which such a table may have entries without a break. This is longer than any time-out
 /// of a stream or query in the profiles, and longer than a burst of broadcasts.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(300);
@@ -95,8 +98,11 @@ impl Checker for WithinBounds {
             let Some(node) = sight.world.host(id).node() else {
                 continue;
             };
+            sight.count(1);
             let stats = node.stats();
             let is_alone = stats.members - stats.failed - stats.left <= 1;
+            let dials = sight.world.host(id).transport.exchanges.values();
+            let dials = dials.filter(|dial| sight.now <= dial.deadline).count();
             for (table, len) in node.lengths() {
                 let bound = bound(table, node, sight);
                 if len > bound {
@@ -107,7 +113,9 @@ impl Checker for WithinBounds {
                 }
                 // A node that is alone keeps its broadcasts until another node joins.
                 let waits_for_company = is_alone && table.ends_with("broadcasts");
-                let has_cause = waits_for_company || (table == "suspicions" && !settled);
+                // Dials to silent hosts can overlap for as long as these hosts are seeds or failed members.
+                let waits_for_peers = DIALLING.contains(&table) && len <= dials;
+                let has_cause = waits_for_company || waits_for_peers || (table == "suspicions" && !settled);
                 if len > 0 && PASSING.contains(&table) && !has_cause {
                     self.filled.note((id, table));
                 }

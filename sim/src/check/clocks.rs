@@ -47,6 +47,7 @@ impl Checker for NeverBack {
                 Some((_, _, stored)) if sight.world.host(id).config.records => stored,
                 _ => continue,
             };
+            sight.count(1);
             for ((what, before), time) in CLOCKS.iter().zip(before).zip(times) {
                 if time < before {
                     report.push(format!(

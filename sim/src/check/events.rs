@@ -1,6 +1,6 @@
 //! Checks that each user event reaches every connected node exactly once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::lasting::Lasting;
 use super::{Checker, Sight};
@@ -15,45 +15,69 @@ type Key = (u64, String, Vec<u8>);
 ///
 /// An event exists once any node has announced it to its listeners. This is usually the sender. A node may
 /// get an event again after a restart if it has no store, or if it had not stored the event.
+///
+/// A host is owed the events that were sent after it joined. That includes those sent while it was down, if its snapshot
+/// led it back to the cluster. A host that has the event only in its snapshot has to pass it on if hosts have done nothing
+/// but restart since. After other changes, it may not recognise its cluster (docs/events.md#old-events).
 #[derive(Debug, Default)]
 pub struct ExactlyOnce {
     /// All events. Each has the time when a node first announced it.
     events: Vec<(Key, Time)>,
     numbers: BTreeMap<Key, usize>,
-    /// For each host: its life, and the number of its events that have been read.
-    read: Vec<(u32, usize)>,
-    /// For each host: the events that it has announced in this life. If the host has a store, events from
-    /// earlier lives count as well.
-    heard: Vec<BTreeSet<usize>>,
-    /// For each host: the places of these events in its list of events.
-    places: Vec<BTreeMap<usize, usize>>,
+    hosts: BTreeMap<HostId, Receiver>,
+    /// The last time at which a host was leaving, joining, or left with outdated keys.
+    changed: Time,
     missing: Lasting<(usize, HostId)>,
+}
+
+#[derive(Debug, Default)]
+struct Receiver {
+    life: u32,
+    /// The number of the host's events that have been read, now and at the beginning of this life.
+    read: usize,
+    read_before: usize,
+    /// The events that it has announced, each with its place in the host's list. Those of earlier lives count if the host
+    /// has stored them.
+    heard: BTreeMap<usize, usize>,
+    joined: Option<Joined>,
+}
+
+/// The beginning of a host's membership.
+#[derive(Clone, Copy, Debug)]
+struct Joined {
+    at: Time,
+    /// The host's event clock. Without `-replay` it skips lower Lamport times, which a sender may still use if it has
+    /// missed events itself.
+    ltime: u64,
+}
+
+impl Joined {
+    fn of(sight: &Sight<'_>, id: HostId) -> Option<Joined> {
+        let host = sight.world.host(id);
+        let stats = host.node()?.stats();
+        if host.config.replay {
+            let at = sight.standing(id).born;
+            return Some(Joined { at, ltime: 0 });
+        }
+        // The member clock moves with the first push/pull, whereas gossip alone may bring a member.
+        (stats.members > 1 && stats.member_time > host.born.member).then_some(Joined {
+            at: sight.now,
+            ltime: stats.event_time,
+        })
+    }
 }
 
 impl ExactlyOnce {
     fn read_host(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) {
-        if self.read.len() <= id.0 {
-            self.read.resize(id.0 + 1, (0, 0));
-            self.heard.resize(id.0 + 1, BTreeSet::new());
-            self.places.resize(id.0 + 1, BTreeMap::new());
+        let (host, standing) = (sight.world.host(id), sight.standing(id));
+        let receiver = self.hosts.entry(id).or_default();
+        if std::mem::replace(&mut receiver.life, standing.life) != standing.life {
+            let is_stored = |place| host.config.records && !host.has_forgotten(place);
+            receiver.heard.retain(|_, place| is_stored(*place));
+            receiver.read_before = receiver.read;
+            receiver.joined.take_if(|_| host.remembered.is_empty());
         }
-        let (life, seen) = self.read[id.0];
-        let host = sight.world.host(id);
-        let heard = &mut self.heard[id.0];
-        if life != sight.standing(id).life {
-            if !host.config.records {
-                heard.clear();
-                self.places[id.0].clear();
-            }
-            self.places[id.0].retain(|place, number| {
-                let is_forgotten = host.has_forgotten(*place);
-                if is_forgotten {
-                    heard.remove(number);
-                }
-                !is_forgotten
-            });
-        }
-        for (place, (at, event)) in host.events.iter().enumerate().skip(seen) {
+        for (place, (at, event)) in host.events.iter().enumerate().skip(receiver.read) {
             let Event::User {
                 ltime, name, payload, ..
             } = &**event
@@ -65,15 +89,16 @@ impl ExactlyOnce {
                 self.events.push((key, *at));
                 self.events.len() - 1
             });
-            if host.has_forgotten(place) {
-                continue;
-            }
-            self.places[id.0].insert(place, number);
-            if !self.heard[id.0].insert(number) {
+            if !host.has_forgotten(place) && receiver.heard.insert(number, place).is_some() {
                 report.push(format!("{} heard of event '{name}' ({ltime}) twice", host.name()));
             }
         }
-        self.read[id.0] = (sight.standing(id).life, host.events.len());
+        receiver.read = host.events.len();
+        let is_changing = receiver.joined.is_none() || standing.departed || host.keys.is_outdated;
+        if is_changing && host.node().is_some() {
+            self.changed = sight.now;
+        }
+        receiver.joined = receiver.joined.or_else(|| Joined::of(sight, id));
     }
 }
 
@@ -89,15 +114,23 @@ impl Checker for ExactlyOnce {
         if sight.calm_since.is_none() {
             return self.missing.clear();
         }
-        let citizens: Vec<HostId> = sight.citizens().collect();
-        for (number, (_, told)) in self.events.iter().enumerate() {
-            // If all nodes that had the event are gone, no node can pass it on.
-            if !citizens.iter().any(|host| self.heard[host.0].contains(&number)) {
+        let citizens: Vec<(HostId, &Receiver)> = sight.citizens().map(|id| (id, &self.hosts[&id])).collect();
+        for (number, ((ltime, ..), told)) in self.events.iter().enumerate() {
+            let offers = |(_, host): &(HostId, &Receiver)| {
+                let place = host.heard.get(&number);
+                place.is_some_and(|place| *place >= host.read_before || self.changed < *told)
+            };
+            if !citizens.iter().any(offers) {
                 continue;
             }
-            for &host in &citizens {
-                if sight.standing(host).born < *told && !self.heard[host.0].contains(&number) {
-                    self.missing.note((number, host));
+            let is_owed = |joined: Joined| joined.at < *told && joined.ltime <= *ltime;
+            for (id, host) in citizens
+                .iter()
+                .filter(|(_, host)| host.joined.is_some_and(is_owed))
+            {
+                sight.count(1);
+                if !host.heard.contains_key(&number) {
+                    self.missing.note((number, *id));
                 }
             }
         }

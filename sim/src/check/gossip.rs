@@ -1,44 +1,64 @@
-//! Checks that a member's broadcasts leave it by gossip. Push/pull repairs lost events and tags, and so hides a
-//! member that has stopped gossiping. So this checker follows queries, and only their retries could hide it.
+//! Checks that a member's broadcasts leave it by gossip. Push/pulls and the retries of queries deliver them anyway, and so
+//! hide a member that has stopped gossiping. That is why this checker reads datagrams. The world must be tapped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Checker, Sight};
-use crate::HostId;
+use crate::{HostId, Tapped};
+use fyrd_core::node::Reach;
 use fyrd_core::serf::{Event, MemberStatus};
 use fyrd_core::time::Time;
+use fyrd_core::wire::{FLAG_NO_BROADCAST, Message, Scratch, SerfMessage, decode_datagram};
 
-/// The number of gossip intervals in which a query has to reach another member.
+/// The number of gossip intervals in which a query has to leave its sender.
 const ROUNDS: u32 = 10;
 
-/// Promises that in a healthy cluster each query reaches another member within ten gossip intervals. It
+/// Promises that a member with an address and a live peer gossips each of its queries within ten gossip intervals. It
 /// assumes that queries have no filter.
 #[derive(Debug, Default)]
 pub struct Gossips {
     /// For each host: the number of its events that have been read.
     read: BTreeMap<HostId, usize>,
-    /// The queries that only their sender has handled, by Lamport time and ID.
-    unheard: BTreeMap<(u64, u32), (HostId, Time)>,
+    /// The queries that no datagram has carried as gossip, by sender, Lamport time and ID.
+    unsent: BTreeMap<(HostId, u64, u32), Time>,
 }
 
-/// Returns true if hardly a packet is lost, and the members list each other, and no other host, as alive.
-fn is_healthy(sight: &Sight<'_>) -> bool {
-    let citizens: Vec<HostId> = sight.citizens().collect();
-    let lists_only_them = |&host: &HostId| {
-        let stats = sight.world.node(host).stats();
-        stats.members - stats.failed - stats.left == citizens.len()
+/// Returns true if a host has been running since `at`, and is able to gossip.
+fn can_gossip(sight: &Sight<'_>, id: HostId, at: Time) -> bool {
+    let (host, standing) = (sight.world.host(id), sight.standing(id));
+    let Some(node) = host.node().filter(|_| standing.since < at) else {
+        return false;
     };
-    let is_alive = |&host: &HostId| sight.world.all_see(&citizens, host, MemberStatus::Alive);
-    // A host with neither UDP nor a tunnel cannot gossip, although the TCP fallback of probes may keep it alive.
-    let can_gossip =
-        |&host: &HostId| !sight.world.net.links.blocks_udp(host) || sight.world.host(host).tunnels() > 0;
-    sight.calm_since.is_some()
-        && citizens.iter().all(can_gossip)
-        && sight.world.net.links.is_healthy()
-        && citizens.len() > 1
-        && citizens.iter().all(lists_only_them)
-        && citizens.iter().all(is_alive)
+    let mut peers = node
+        .members()
+        .into_iter()
+        .filter(|member| *member.name != *host.name());
+    peers.any(|peer| peer.status == MemberStatus::Alive)
+        && matches!(
+            node.reachability().reach,
+            Reach::Direct { .. } | Reach::Relayed { .. }
+        )
+        && (!sight.world.net.links.blocks_udp(id) || host.tunnels() > 0)
+        && sight.citizens().any(|citizen| citizen == id)
+}
+
+/// The queries that a packet gossips, without those that it repeats for one member.
+fn gossiped_queries(packet: &Tapped) -> Vec<(u64, u32)> {
+    let mut scratch = Scratch::default();
+    let Ok(datagram) = decode_datagram(&packet.plain, &mut scratch) else {
+        return Vec::new();
+    };
+    let query = |message: &Message<'_>| match message {
+        Message::User(bytes) => match SerfMessage::decode(bytes) {
+            Ok(SerfMessage::Query(query)) if query.flags & FLAG_NO_BROADCAST == 0 => {
+                Some((query.ltime, query.id))
+            }
+            _ => None,
+        },
+        _ => None,
+    };
+    datagram.messages.iter().filter_map(query).collect()
 }
 
 impl Checker for Gossips {
@@ -47,42 +67,39 @@ impl Checker for Gossips {
     }
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let mut heard = Vec::new();
-        for host_id in sight.world.hosts() {
-            let host = sight.world.host(host_id);
-            let read = self.read.insert(host_id, host.events.len()).unwrap_or(0);
+        for sender in sight.world.hosts() {
+            let host = sight.world.host(sender);
+            let read = self.read.insert(sender, host.events.len()).unwrap_or(0);
             for (at, event) in host.events.iter().skip(read) {
-                match &**event {
-                    Event::Query {
-                        ltime, id, source, ..
-                    } if source == host.name() => {
-                        self.unheard.insert((*ltime, *id), (host_id, *at));
-                    }
-                    Event::Query { ltime, id, .. } => heard.push((*ltime, *id)),
-                    _ => {}
+                if let Event::Query {
+                    ltime, id, source, ..
+                } = &**event
+                    && source == host.name()
+                {
+                    self.unsent.insert((sender, *ltime, *id), *at);
                 }
             }
         }
-        // A restart drops the queue of broadcasts.
-        let is_queued = |host, at| sight.standing(host).since < at;
-        self.unheard
-            .retain(|key, &mut (host, at)| !heard.contains(key) && is_queued(host, at));
-        if !self.unheard.is_empty() && !is_healthy(sight) {
-            self.unheard.clear();
+        self.unsent
+            .retain(|&(sender, ..), at| can_gossip(sight, sender, *at));
+        if self.unsent.is_empty() {
+            return;
+        }
+        for packet in sight.packets.iter().filter(|packet| packet.is_datagram) {
+            for (ltime, id) in gossiped_queries(packet) {
+                sight.count(self.unsent.remove(&(packet.from, ltime, id)).iter().count());
+            }
         }
         let bound: Duration = sight.world.config.profile.gossip_interval * ROUNDS;
-        let overdue = self
-            .unheard
-            .extract_if(.., |_, (_, at)| sight.now.since(*at) > bound);
-        for ((ltime, id), (host, _)) in overdue {
-            let name = sight.name(host);
+        for ((sender, ltime, id), _) in self.unsent.extract_if(.., |_, at| sight.now.since(*at) > bound) {
+            let name = sight.name(sender);
             report.push(format!(
-                "query {id} ({ltime}) of {name} has reached no other member in {bound:?}"
+                "{name} has not gossiped its query {id} ({ltime}) in {bound:?}"
             ));
         }
     }
 
     fn is_waiting(&self) -> bool {
-        !self.unheard.is_empty()
+        !self.unsent.is_empty()
     }
 }

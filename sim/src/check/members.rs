@@ -1,17 +1,48 @@
 //! Checks the lists of members: living nodes stay in them, dead nodes fail, and all lists agree.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::lasting::Lasting;
 use super::{Checker, Sight, Standing};
 use crate::HostId;
 use crate::Power;
-use fyrd_core::serf::{Member, MemberStatus};
+use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
+use fyrd_core::time::Time;
 
 /// Promises that no node lists a living, connected node as failed for good.
 #[derive(Debug, Default)]
 pub struct LivingStay {
     missing: Lasting<(HostId, HostId)>,
+}
+
+/// Promises that in a settled cluster on a healthy network, no live member is ever declared failed, whichever other
+/// hosts stop or start.
+///
+/// A cluster has settled when all members have listed each other at two looks in a row, and suspected nobody.
+#[derive(Debug, Default)]
+pub struct NoFalseFailure {
+    /// For each host: the number of its events that have been read.
+    read: BTreeMap<HostId, usize>,
+    conditions: Conditions,
+    /// The members that listed each other at the last comparison, each with its life.
+    agreed: BTreeMap<HostId, u32>,
+    /// Those that have settled, and run without a break since.
+    protected: BTreeMap<HostId, u32>,
+}
+
+/// What unsettles a cluster when it changes.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Conditions {
+    /// `None` unless the network is healthy.
+    healthy_since: Option<Time>,
+    /// The sum of all clock jumps. A jump is a sleep, in which a host does not answer.
+    slept: Duration,
+    /// The sources of the hosts behind NAT, and the state of their gateways.
+    guests: Vec<SocketAddr>,
+    gateways: Vec<(u32, Power, bool)>,
 }
 
 /// Promises that all nodes list a dead node as failed or left in time.
@@ -60,6 +91,7 @@ impl Checker for LivingStay {
         }
         let citizens: Vec<HostId> = sight.citizens().collect();
         for (observer, subject, member) in beliefs(sight, &citizens) {
+            sight.count(1);
             if member.is_none_or(|member| member.status != MemberStatus::Alive) {
                 self.missing.note((observer, subject));
             }
@@ -77,6 +109,83 @@ impl Checker for LivingStay {
 
     fn is_waiting(&self) -> bool {
         self.missing.is_waiting()
+    }
+}
+
+impl Conditions {
+    fn of(sight: &Sight<'_>) -> Conditions {
+        let (world, links) = (sight.world, &sight.world.net.links);
+        let guests = world.hosts().filter(|&id| links.is_hidden(id));
+        let gateways = world.hosts().filter(|&id| world.host(id).gateway.is_some());
+        let gateways = gateways.map(|id| sight.standing(id));
+        Conditions {
+            healthy_since: sight.calm_since.filter(|_| links.is_healthy()),
+            slept: world.hosts().map(|id| world.host(id).clock_ahead).sum(),
+            guests: guests.map(|id| world.net.source(id)).collect(),
+            gateways: gateways.map(|it| (it.life, it.power, it.departed)).collect(),
+        }
+    }
+}
+
+/// Returns true if these hosts list each other as alive at addresses that work, and suspect nobody.
+fn are_at_peace(sight: &Sight<'_>, hosts: &[HostId]) -> bool {
+    let suspects_nobody = |&id: &HostId| {
+        let mut lengths = sight.world.node(id).lengths().into_iter();
+        lengths.all(|(table, len)| table != "suspicions" || len == 0)
+    };
+    let is_reachable = |&id: &HostId| {
+        let (net, ip) = (&sight.world.net, sight.world.node(id).address().ip());
+        let is_at = |&owner: &HostId| net.is_routable(owner, ip) && !net.links.is_hidden(owner);
+        hosts.iter().any(is_at)
+    };
+    let is_listed = |(_, subject, member): (_, _, Option<&Member>)| {
+        let address = sight.world.node(subject).address();
+        member.is_some_and(|it| it.status == MemberStatus::Alive && it.addr.socket(it.port) == address)
+    };
+    beliefs(sight, hosts).all(is_listed)
+        && hosts.iter().all(suspects_nobody)
+        && hosts.iter().all(is_reachable)
+}
+
+impl Checker for NoFalseFailure {
+    fn promise(&self) -> &'static str {
+        "in a settled cluster no live member is declared failed"
+    }
+
+    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+        let conditions = Conditions::of(sight);
+        if conditions.healthy_since.is_none() || conditions != self.conditions {
+            (self.agreed, self.protected) = Default::default();
+        }
+        self.conditions = conditions;
+        let lives = sight.citizens().map(|id| (id, sight.standing(id).life));
+        let lives: BTreeMap<HostId, u32> = lives.collect();
+        self.protected.retain(|id, life| lives.get(id) == Some(life));
+        sight.count(self.protected.len());
+        for observer in sight.world.hosts() {
+            let events = &sight.world.host(observer).events;
+            let read = self.read.insert(observer, events.len()).unwrap_or(0);
+            // A host that has left gets no gossip, and so no refutation.
+            let has_left = sight.standing(observer).departed;
+            for (_, event) in events.iter().skip(read).filter(|_| !has_left) {
+                if let Event::Member { kind, members } = &**event
+                    && *kind == MemberEventKind::Failed
+                {
+                    let names = self.protected.keys().map(|&id| sight.name(id));
+                    for name in names.filter(|name| members.iter().any(|member| *member.name == **name)) {
+                        report.push(format!("{} has declared {name} failed", sight.name(observer)));
+                    }
+                }
+            }
+        }
+        if sight.views.is_some() {
+            let citizens: Vec<HostId> = lives.keys().copied().collect();
+            if !are_at_peace(sight, &citizens) {
+                self.agreed.clear();
+            } else if std::mem::replace(&mut self.agreed, lives.clone()) == lives {
+                self.protected = lives;
+            }
+        }
     }
 }
 
@@ -99,6 +208,7 @@ impl Checker for DeadFail {
             .filter(|&id| is_down(&sight.standing(id)))
             .collect();
         for (observer, subject, member) in beliefs(sight, &dead) {
+            sight.count(usize::from(member.is_some()));
             let gone = |member: &Member| matches!(member.status, MemberStatus::Failed | MemberStatus::Left);
             if member.is_some_and(|member| !gone(member)) {
                 self.alive.note((observer, subject));
@@ -142,6 +252,7 @@ impl Checker for ViewsAgree {
             else {
                 continue;
             };
+            sight.count(1);
             if own != member {
                 self.wrong.note((observer, subject));
             }

@@ -10,6 +10,7 @@ mod bounds;
 mod clocks;
 mod events;
 mod gossip;
+mod host_keys;
 mod lasting;
 mod members;
 mod order;
@@ -24,7 +25,8 @@ pub use bounds::WithinBounds;
 pub use clocks::NeverBack;
 pub use events::ExactlyOnce;
 pub use gossip::Gossips;
-pub use members::{DeadFail, LivingStay, ViewsAgree};
+pub use host_keys::KnowHostKeys;
+pub use members::{DeadFail, LivingStay, NoFalseFailure, ViewsAgree};
 pub use order::InOrder;
 pub use queries::QueriesComplete;
 pub use rotation::{QuietRotation, Readable};
@@ -32,6 +34,8 @@ pub use secrecy::Sealed;
 pub use stored::{HandledOnce, KeepsWord, Recorded};
 pub use theft::{HandWins, TrueSuccess};
 
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,8 +82,8 @@ pub struct Sight<'a> {
     pub patience: Patience,
     /// The state of each host, by its number.
     pub standings: &'a [Standing],
-    /// The time since which the network has been calm, with no host frozen and a gateway for each host behind
-    /// NAT. `None` if it is not calm.
+    /// The time since which the network has been calm, with no host frozen or left with outdated keys, and a gateway
+    /// for each host behind NAT. `None` if it is not calm.
     pub calm_since: Option<Time>,
     /// The list of members of each host that is up, by the host's number. `None` at most looks.
     pub views: Option<&'a [Option<Vec<Arc<Member>>>]>,
@@ -87,9 +91,15 @@ pub struct Sight<'a> {
     pub packets: &'a [Tapped],
     /// The number of suspicions that have begun at each host since the last look.
     pub suspicions: &'a [u64],
+    obligations: Cell<u64>,
 }
 
 impl Sight<'_> {
+    /// Counts cases that the checker has judged, after all its exemptions. The campaign asserts a floor for each sum.
+    pub fn count(&self, obligations: usize) {
+        self.obligations.update(|sum| sum + obligations as u64);
+    }
+
     /// The time for which the network has been calm.
     pub fn calm_for(&self) -> Duration {
         self.calm_since
@@ -162,6 +172,7 @@ pub struct Watch {
     networks: Vec<(Option<IpAddr>, bool)>,
     glances: u32,
     findings: Vec<Finding>,
+    obligations: BTreeMap<&'static str, u64>,
 }
 
 impl Watch {
@@ -169,6 +180,7 @@ impl Watch {
     pub fn all() -> Self {
         Watch::with(vec![
             Box::new(LivingStay::default()),
+            Box::new(NoFalseFailure::default()),
             Box::new(DeadFail::default()),
             Box::new(ViewsAgree::default()),
             Box::new(KeepsAddress::default()),
@@ -184,6 +196,7 @@ impl Watch {
             Box::new(KeepsWord::default()),
             Box::new(HandledOnce::default()),
             Box::new(Recorded::default()),
+            Box::new(KnowHostKeys::default()),
         ])
     }
 
@@ -196,7 +209,18 @@ impl Watch {
             networks: Vec::new(),
             glances: 0,
             findings: Vec::new(),
+            obligations: BTreeMap::new(),
         }
+    }
+
+    /// Checks only these promises from now on. Findings and counts stay.
+    pub fn replace(&mut self, checkers: Vec<Box<dyn Checker>>) {
+        self.checkers = checkers;
+    }
+
+    /// The number of cases that were judged, by promise.
+    pub fn obligations(&self) -> &BTreeMap<&'static str, u64> {
+        &self.obligations
     }
 
     /// Adds a checker.
@@ -245,11 +269,13 @@ impl Watch {
             views: views.as_deref(),
             packets: &packets,
             suspicions: &suspicions,
+            obligations: Cell::new(0),
         };
         for checker in &mut self.checkers {
             let mut report = Vec::new();
             checker.look(&sight, &mut report);
             let promise = checker.promise();
+            *self.obligations.entry(promise).or_default() += sight.obligations.take();
             let findings = report.into_iter().map(|what| Finding {
                 at: sight.now,
                 promise,
@@ -295,7 +321,9 @@ impl Watch {
         let is_frozen = |standing: &Standing| standing.power == Power::Frozen;
         let is_blocked = |id| world.host(id).is_blocked();
         let is_stalled = self.standings.iter().any(is_frozen) || world.hosts().any(is_blocked);
-        if !world.net.links.is_calm() || is_stalled || lacks_gateway(world) {
+        let is_outdated = |id| world.host(id).keys.is_outdated;
+        let may_be_locked_out = world.hosts().any(is_outdated);
+        if !world.net.links.is_calm() || is_stalled || may_be_locked_out || lacks_gateway(world) {
             self.calm_since = None;
         } else {
             self.calm_since.get_or_insert(now);

@@ -100,10 +100,9 @@ impl Checker for InOrder {
             let overtaker = receiver.deliveries.iter().find(is_later);
             // Deliveries since the last look may belong to either life.
             let node = host.node().filter(|_| receiver.life == sight.standing(id).life);
-            if let (Some(overtaker), Some(node)) = (overtaker, node)
-                && sender != id
-                && !profile.repair_interval.is_zero()
-            {
+            let node = node.filter(|_| sender != id && !profile.repair_interval.is_zero());
+            sight.count(usize::from(node.is_some()));
+            if let (Some(overtaker), Some(node)) = (overtaker, node) {
                 // A clock that jumps ahead ends the timeout early.
                 let timeout = profile.gap_timeout(1).saturating_sub(host.clock_ahead);
                 if node.late_events() == receiver.counted || !self.is_excused(id, &delivery, timeout) {

@@ -208,6 +208,7 @@ impl Checker for QueriesComplete {
         }
         for (key, query) in self.running.extract_if(.., |_, query| query.is_done) {
             let asker = sight.name(query.asker);
+            sight.count(query.owed.len());
             for id in query.owed {
                 let name = sight.name(id);
                 let missing = if !self.hosts[&id].handled.contains(&key) {

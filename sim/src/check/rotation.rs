@@ -33,10 +33,13 @@ impl Checker for Readable {
             Some(remaining) => remaining.contains(id),
             None => sight.standing(*id).power != Power::Down && !sight.standing(*id).departed,
         };
+        // Key commands warn about a host that cannot store its keyring.
         let hosts = sight.world.hosts().filter(remains);
+        let hosts = hosts.filter(|&id| !sight.world.host(id).keys.is_outdated);
         let rings: Vec<(HostId, &Keyring)> = hosts
             .filter_map(|id| Some((id, sight.world.host(id).keyring()?)))
             .collect();
+        sight.count(rings.iter().filter(|(_, ring)| ring.len() > 1).count());
         for (writer, ring) in &rings {
             if let Some((reader, _)) = rings.iter().find(|(_, other)| !other.contains(ring.primary())) {
                 report.push(format!(
@@ -89,6 +92,7 @@ impl Checker for QuietRotation {
             .changed
             .is_some_and(|at| sight.now.since(at) <= sight.patience.detect);
         if settled && rotating {
+            sight.count(self.unreadable.len());
             for (index, before) in self.unreadable.iter().enumerate() {
                 let id = HostId(index);
                 let lost = unreadable[index] - before;

@@ -32,6 +32,7 @@ impl Checker for Sealed {
     }
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+        sight.count(sight.packets.len());
         for packet in sight.packets {
             let kind = if packet.is_datagram {
                 "datagram"

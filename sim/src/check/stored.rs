@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Checker, Sight};
 use crate::Power;
 use crate::disk::Disk;
-use crate::{HostId, Tapped, World};
+use crate::{HostId, Tapped};
 use fyrd_core::node::memory::Marks;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
@@ -26,15 +26,14 @@ pub struct KeepsWord {
     shown: BTreeMap<HostId, (u32, Marks)>,
     /// All events that were ever seen in a packet. The first node to send an event is the node that made it.
     events: BTreeSet<(u64, String, Vec<u8>)>,
-    /// The replies of guests that their gateway has yet to pass on. They show the guest's clocks, not the
-    /// gateway's.
+    /// The replies of guests, which their gateway passes on. They show the guest's clocks, not the gateway's.
     relayed: BTreeSet<Vec<u8>>,
 }
 
 impl KeepsWord {
     /// Compares the clocks at the start of a life with those that the host had sent before.
-    fn begin(&mut self, world: &World, id: HostId, life: u32, report: &mut Vec<String>) {
-        let host = world.host(id);
+    fn begin(&mut self, sight: &Sight<'_>, id: HostId, life: u32, report: &mut Vec<String>) {
+        let host = sight.world.host(id);
         let (known, shown) = self.shown.entry(id).or_default();
         if *known == life {
             return;
@@ -44,6 +43,7 @@ impl KeepsWord {
             *shown = Marks::default();
             return;
         }
+        sight.count(usize::from(*shown != Marks::default()));
         for (what, before, born) in [
             (
                 "incarnation",
@@ -77,7 +77,7 @@ impl KeepsWord {
                     _ => {}
                 }
             }
-        } else if !self.relayed.remove(&packet.plain) {
+        } else if !self.relayed.contains(&packet.plain) {
             self.read_stream(name, &packet.plain, &mut marks);
         }
         let (_, shown) = self.shown.entry(packet.from).or_default();
@@ -154,11 +154,11 @@ impl Checker for KeepsWord {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         for packet in sight.packets {
-            self.begin(sight.world, packet.from, packet.life, report);
+            self.begin(sight, packet.from, packet.life, report);
             self.read_packet(sight.name(packet.from), packet);
         }
         for id in sight.world.hosts() {
-            self.begin(sight.world, id, sight.standing(id).life, report);
+            self.begin(sight, id, sight.standing(id).life, report);
         }
     }
 }
@@ -198,6 +198,7 @@ impl Checker for HandledOnce {
                     Event::Query { ltime, id, .. } => What::Query(*ltime, *id),
                     Event::Member { .. } | Event::Isolation { .. } => continue,
                 };
+                sight.count(1);
                 let before = self.handled.insert((id, what.clone()), place);
                 if before.is_some_and(|before| !host.has_forgotten(before)) {
                     let name = host.name();
@@ -244,6 +245,7 @@ impl Checker for Recorded {
                 self.awaited.retain(|(of, _), _| *of != id);
                 continue;
             };
+            sight.count(1);
             for (with_members, limit) in [(false, UNTIL_STORED), (true, UNTIL_MEMBERS_STORED)] {
                 let mut marks = node.marks();
                 if !with_members {

@@ -47,6 +47,7 @@ impl Checker for TrueSuccess {
             let (chosen, excluded): (Vec<HostId>, Vec<HostId>) = world.hosts().partition(is_chosen);
             self.wiretap.check(sight, &excluded, &led.key, report);
             for id in chosen.into_iter().filter(|_| led.is_done()) {
+                sight.count(1);
                 let mut keys = world.host(id).keyring().into_iter().flat_map(Keyring::keys);
                 if let Some(key) = keys.find(|key| !is_honest(key)) {
                     report.push(format!(
@@ -97,6 +98,7 @@ impl Checker for HandWins {
                 }
             }
             if let Some((key, ring)) = installed.zip(host.keyring()) {
+                sight.count(1);
                 secret = Some(key);
                 if !ring.contains(key) || is_complete && ring.len() > 1 {
                     report.push(format!("{name} has {ring:?} instead of {key:?}"));

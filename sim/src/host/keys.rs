@@ -1,4 +1,4 @@
-//! A host's keyring file, its host key, and the operator who rotates keys from it.
+//! A host's keyring on disk, its host key, and the operator who rotates keys from it.
 //!
 //! A key that is sealed for a host is modelled by a symmetric key that only the two hosts use, because HPKE draws its
 //! own random numbers. All hosts trust each other, including a stolen one.
@@ -13,7 +13,7 @@ use rand::RngExt;
 use super::Host;
 use crate::happening::{Happening, Power};
 use crate::net::Net;
-use crate::{HostId, World};
+use crate::{Disk, HostId, World};
 use fyrd_core::rotation::{Cause, Change, Command, Input, Job, Output, Plan, Progress, RotationId};
 use fyrd_core::serf::KeyReport;
 use fyrd_core::serf::keyring::KeyBytes;
@@ -22,13 +22,21 @@ use fyrd_core::time::Time;
 /// How long each stage of a rotation waits for missing members, as with `fyrd keys rotate`.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a change of a stored keyring waits for a disk that hangs, as in the agent.
+const STORE_PATIENCE: Duration = Duration::from_secs(2);
+
 /// What has happened to the keys of a host.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Keys {
     /// True if the host only answers key queries, as Serf does. A change counts from the next start.
     pub is_as_serf: bool,
-    /// The time that the host needs to save its keyring.
+    /// True if the host has a configured key and stores its keyring in the snapshot. It makes a change even if it cannot
+    /// save it, whereas a host with a keyring file refuses the change.
+    pub is_stored: bool,
+    /// True if a crash has lost a change of the stored keyring, until the operator configures the current keys.
+    pub is_outdated: bool,
+    /// The time that the host needs to save its keyring on a fast disk.
     pub save_time: Duration,
     /// The rotations that the host has led.
     pub led: Vec<Led>,
@@ -38,6 +46,8 @@ pub struct Keys {
     pub notes: BTreeSet<String>,
     /// The keyring that is being saved, and when that ends.
     saving: Option<(Keyring, Time)>,
+    /// The keyring on the disk, while it lacks a change.
+    on_disk: Option<Keyring>,
 }
 
 /// A rotation that a host leads or has led. Its operator continues it at each pause.
@@ -147,7 +157,12 @@ impl Host {
     pub(super) fn carry_out_for_keys(&mut self, net: &mut Net, output: Output) {
         match output {
             Output::Save { ring, .. } => {
-                let end = net.now + self.keys.save_time;
+                let delay = match self.store.disk() {
+                    Disk::Slow(takes) => takes,
+                    Disk::Hangs if self.keys.is_stored => STORE_PATIENCE,
+                    _ => Duration::ZERO,
+                };
+                let end = net.now + self.keys.save_time + delay;
                 self.keys.saving = Some((*ring, end));
                 net.agenda.set(end, Happening::KeyringSaved(self.id));
             }
@@ -181,19 +196,49 @@ impl Host {
 
     /// Ends the saving of the keyring if it is due. A frozen host learns of it when it continues.
     pub(crate) fn finish_saving(&mut self, net: &mut Net) {
-        if self.power == Power::Up && self.keys.saving.take_if(|(_, end)| *end <= net.now).is_some() {
-            #[cfg(feature = "campaign")]
-            let before = self.keyring().cloned();
-            self.tell_keys(net, Input::Saved(Ok(())));
-            self.drain_outputs(net);
-            #[cfg(feature = "campaign")]
-            super::fault::bend_keyring(self, before);
+        let is_waiting = self.power != Power::Up || self.store.disk() == Disk::Hangs && !self.keys.is_stored;
+        if is_waiting || self.keys.saving.take_if(|(_, end)| *end <= net.now).is_none() {
+            return;
+        }
+        let before = self.keyring().cloned();
+        let mut result = Ok(());
+        if self.can_save() {
+            self.keys.on_disk = None;
+        } else if self.keys.is_stored {
+            self.keys.on_disk = self.keys.on_disk.take().or(before.clone());
+        } else {
+            result = Err("no space left on device".to_owned());
+        }
+        self.tell_keys(net, Input::Saved(result));
+        self.drain_outputs(net);
+        #[cfg(feature = "campaign")]
+        super::fault::bend_keyring(self, before);
+    }
+
+    /// Call this when the disk has changed. One that works takes the keyring that has waited for it.
+    pub(super) fn retry_saving(&mut self, net: &mut Net) {
+        if self.can_save() {
+            self.keys.on_disk = None;
+        }
+        if self.keys.saving.is_some() {
+            net.agenda.set(net.now, Happening::KeyringSaved(self.id));
         }
     }
 
-    /// Call this at a crash. The file has either the old keyring or the one that was being saved.
+    fn can_save(&self) -> bool {
+        matches!(self.store.disk(), Disk::Swift | Disk::Slow(_))
+    }
+
+    /// Call this at a crash. The disk has either the keyring that was saved last, or the one that was being saved.
     pub(super) fn lose_key_state(&mut self, net: &mut Net) {
-        if let Some((ring, _)) = self.keys.saving.take().filter(|_| net.rng.random()) {
+        if let Some(ring) = self.keys.on_disk.take() {
+            self.keyring_file = Some(ring);
+            self.keys.is_outdated = true;
+        }
+        if let Some((ring, _)) = self.keys.saving.take()
+            && self.can_save()
+            && net.rng.random()
+        {
             self.keyring_file = Some(ring);
         }
         self.keys.led.iter_mut().for_each(|led| led.has_ended = true);

@@ -14,6 +14,7 @@
 
 mod regressions;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -27,6 +28,19 @@ type HasFeature = fn(&Plan) -> bool;
 
 /// What the fixed seeds have to cover.
 const FEATURES: &[(&str, HasFeature)] = &[
+    ("the plain set-up and a blackout", |plan| {
+        plan.troubles.contains(&Trouble::Blackouts)
+    }),
+    ("the plain set-up and a rotation on full disks", |plan| {
+        plan.is_plain && plan.rotates_under_faults && plan.troubles.contains(&Trouble::FullDisks)
+    }),
+    ("force-leave", |plan| {
+        plan.troubles.contains(&Trouble::ForceLeaves)
+    }),
+    ("host keys", |plan| plan.has_host_keys),
+    ("a rotation that a theft interrupts", |plan| {
+        plan.rotates_before_theft
+    }),
     ("a guest with -via", |plan| {
         has(plan, |host| matches!(host.role, Role::Guest { via: Some(_) }))
     }),
@@ -57,6 +71,31 @@ const FEATURES: &[(&str, HasFeature)] = &[
     ("a thief who rotates", |plan| {
         plan.theft == Some(Theft::Active(Tactic::Rotations))
     }),
+];
+
+/// The least number of cases that each checker judges in the fixed seeds, by the beginning of its promise. These are
+/// about half of the actual numbers.
+const FLOORS: &[(&str, u64)] = &[
+    ("a dead node", 90_000),
+    ("a host", 0),
+    ("a key change by hand", 3000),
+    ("a living, connected node", 900_000),
+    ("a member's broadcasts", 1500),
+    ("a query", 10_000),
+    ("a thief", 200),
+    ("all views agree", 900_000),
+    ("clocks never run back", 1200),
+    ("encrypted", 1_200_000),
+    ("every event", 5_000_000),
+    ("every queue", 700_000),
+    ("in a settled cluster", 300_000),
+    ("incarnation", 700_000),
+    ("members learn", 100_000),
+    ("nobody is suspected", 25_000),
+    ("one sender's events", 14_000),
+    ("the remaining members", 10_000),
+    ("what a node knows", 500_000),
+    ("what was stored", 25_000),
 ];
 
 fn has(plan: &Plan, fits: impl Fn(&HostPlan) -> bool) -> bool {
@@ -123,6 +162,16 @@ pub(crate) fn judge(outcomes: &[Outcome]) {
     );
 }
 
+fn assert_no_checker_is_idle(outcomes: &[Outcome]) {
+    let mut sums = BTreeMap::new();
+    for (&promise, count) in outcomes.iter().flat_map(|outcome| &outcome.obligations) {
+        *sums.entry(promise).or_insert(0) += count;
+    }
+    let floor = |promise: &str| FLOORS.iter().find(|(start, _)| promise.starts_with(start));
+    sums.retain(|promise, sum| floor(promise).is_none_or(|(_, floor)| *sum < *floor));
+    assert!(sums.is_empty(), "too few cases, or no floor: {sums:#?}");
+}
+
 #[test]
 fn no_promise_is_broken_in_200_worlds() {
     let outcomes = run_seeds(FIXED_SEEDS);
@@ -132,6 +181,8 @@ fn no_promise_is_broken_in_200_worlds() {
     assert!(plans().filter(|plan| plan.keys.is_some()).count() > 60);
     assert!(plans().filter(|plan| plan.profile == "wan").count() > 20);
     assert!(plans().filter(|plan| plan.troubles.len() > 2).count() > 60);
+    assert!(plans().filter(|plan| plan.is_plain).count() > 50);
+    assert_no_checker_is_idle(&outcomes);
     let crash_over_bad_disks = |plan: &&Plan| {
         let has = |trouble| plan.troubles.contains(&trouble);
         has(Trouble::Crashes)

@@ -8,8 +8,9 @@ use fyrd_core::serf::{Answer, Command, MemberStatus, Tags};
 use fyrd_core::wire::Suspect;
 use fyrd_keys::{Key, Keyring};
 use fyrd_sim::check::{
-    Checker, DeadFail, ExactlyOnce, Gossips, HandledOnce, InOrder, KeepsWord, LivingStay, NeverBack,
-    QueriesComplete, QuietRotation, Recorded, Sealed, ViewsAgree, Watch, WithinBounds,
+    Checker, DeadFail, ExactlyOnce, Gossips, HandledOnce, InOrder, KeepsWord, KnowHostKeys, LivingStay,
+    NeverBack, NoFalseFailure, QueriesComplete, QuietRotation, Recorded, Sealed, ViewsAgree, Watch,
+    WithinBounds,
 };
 use fyrd_sim::fault::Fault;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
@@ -93,6 +94,22 @@ fn an_event_that_overtakes_one_of_the_same_sender_is_noticed() {
     );
 }
 
+/// Tells all hosts of a suspicion of the third one, which a healthy node refutes.
+fn suspect_falsely(world: &mut World, hosts: &[HostId]) {
+    let suspect = Suspect {
+        refused: false,
+        incarnation: 1,
+        node: "n2",
+        from: "n4",
+    };
+    let mut plain = Vec::new();
+    suspect.encode(&mut plain);
+    for &host in hosts {
+        let from = world.host(hosts[4]).addr();
+        world.forge(from, host, plain.clone());
+    }
+}
+
 #[test]
 fn a_living_node_that_cannot_refute_is_noticed() {
     let found = bites(
@@ -100,23 +117,26 @@ fn a_living_node_that_cannot_refute_is_noticed() {
         || Box::new(LivingStay::default()),
         |hosts| Fault::DropRefutations(hosts[2]),
         |world, hosts, watch| {
-            // A false suspicion, which a healthy node refutes.
-            let suspect = Suspect {
-                refused: false,
-                incarnation: 1,
-                node: "n2",
-                from: "n4",
-            };
-            let mut plain = Vec::new();
-            suspect.encode(&mut plain);
-            for &host in hosts {
-                let from = world.host(hosts[4]).addr();
-                world.forge(from, host, plain.clone());
-            }
+            suspect_falsely(world, hosts);
             watch.run_for(world, secs(900));
         },
     );
     assert!(found.contains("sees n2 as Some(Failed)"), "{found}");
+}
+
+#[test]
+fn a_false_failure_is_noticed_at_once() {
+    let found = bites(
+        None,
+        || Box::new(NoFalseFailure::default()),
+        |hosts| Fault::DropRefutations(hosts[2]),
+        |world, hosts, watch| {
+            watch.run_for(world, secs(10));
+            suspect_falsely(world, hosts);
+            watch.run_for(world, secs(30));
+        },
+    );
+    assert!(found.contains("has declared n2 failed"), "{found}");
 }
 
 /// The others are right to think it failed, for as long as it takes.
@@ -188,7 +208,7 @@ fn a_member_that_has_stopped_gossiping_is_noticed() {
             watch.run_for(world, secs(5));
         },
     );
-    assert!(found.contains("of n2 has reached no other member"), "{found}");
+    assert!(found.contains("n2 has not gossiped its query"), "{found}");
 }
 
 #[test]
@@ -322,6 +342,33 @@ fn restart(world: &mut World, hosts: &[HostId], watch: &mut Watch) {
     watch.look(world);
     world.join(hosts[2], hosts[0]);
     watch.run_for(world, secs(30));
+}
+
+#[test]
+fn an_event_that_a_restarted_host_skips_is_noticed() {
+    let checker = || Box::new(ExactlyOnce::default()) as Box<dyn Checker>;
+    let found = bites_over_a_restart(checker, Fault::SwallowEvent, |world, hosts, watch| {
+        world.crash(hosts[2]);
+        say(world, hosts[0]);
+        watch.run_for(world, secs(30));
+        world.start(hosts[2]);
+        watch.run_for(world, secs(600));
+    });
+    assert!(found.contains("n2 has not heard of event 'deploy'"), "{found}");
+}
+
+#[test]
+fn a_member_whose_host_key_nobody_gets_is_noticed() {
+    let found = bites(
+        Some(KEY),
+        || Box::new(KnowHostKeys::default()),
+        |hosts| Fault::StopGossip(hosts[2]),
+        |world, hosts, watch| {
+            hosts.iter().for_each(|&host| world.install_host_key(host));
+            watch.run_for(world, secs(700));
+        },
+    );
+    assert!(found.contains("lacks the host key of n2"), "{found}");
 }
 
 #[test]

@@ -131,14 +131,3 @@ fn a_member_without_a_host_key_is_not_asked_again() {
     world.install_host_key(hosts[1]);
     assert!(world.run_until(MINUTE, |world| is_acquainted(world, hosts[1], &hosts[..1])));
 }
-
-#[test]
-fn the_exchange_completes_in_the_worlds_of_the_campaign() {
-    let mut checked = 0;
-    for seed in 0..30 {
-        let (pairs, strangers) = fyrd_sim::campaign::exchange_host_keys(seed);
-        assert_eq!(strangers, [], "seed {seed}");
-        checked += pairs;
-    }
-    assert!(checked > 1000, "{checked}");
-}

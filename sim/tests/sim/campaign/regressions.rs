@@ -1,16 +1,78 @@
 //! Faults that the campaign has found. Any change of behaviour gives a seed another run, so each fault has a
-//! scenario of its own beside the seeds that found it.
+//! scenario of its own.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use fyrd_core::serf::{Command, MemberStatus, QueryParams};
-use fyrd_sim::{World, WorldConfig};
-
-use super::{judge, run};
+use fyrd_core::node::SiteSettings;
+use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, QueryParams, Tags};
+use fyrd_core::wire::{LeaveIntent, Message, SerfMessage};
+use fyrd_sim::check::{KeepsWord, Watch};
+use fyrd_sim::fault::Fault;
+use fyrd_sim::link::Link;
+use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
 fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
+}
+
+fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+fn event() -> Command {
+    Command::UserEvent {
+        name: "deploy".to_owned(),
+        payload: Vec::new(),
+        coalesce: false,
+    }
+}
+
+fn outer(last: u8) -> SocketAddr {
+    SocketAddr::from(([192, 0, 2, last], 40_000))
+}
+
+/// A settled cluster whose agents have snapshots and follow their hosts' addresses.
+fn cluster(config: WorldConfig, count: usize) -> (World, Vec<HostId>) {
+    let mut world = World::new(config);
+    let hosts = world.add_many(count);
+    for &host in &hosts {
+        world.crash(host);
+        world.host_mut(host).config.records = true;
+        world.host_mut(host).follows_addresses = true;
+        world.start(host);
+    }
+    for &host in &hosts[1..] {
+        world.join(host, hosts[0]);
+    }
+    assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
+    world.run_for(secs(20));
+    (world, hosts)
+}
+
+/// Four servers, of which the first is a gateway, and last its guest.
+fn cluster_with_guest(blocks_udp: bool) -> (World, Vec<HostId>) {
+    let (mut world, mut hosts) = cluster(WorldConfig::new(1), 4);
+    world.make_gateway(hosts[0], 4);
+    world.net.links.block_udp(HostId(4), blocks_udp);
+    hosts.push(world.add_guest("laptop", hosts[0], outer(1)));
+    world.join(hosts[4], hosts[0]);
+    assert!(world.run_until(secs(20), |world| world.all_alive(&hosts)));
+    world.run_for(secs(20));
+    (world, hosts)
+}
+
+/// Returns true if `host` has the entry for `subject` that `subject` has for itself.
+fn agrees(world: &World, host: HostId, subject: HostId) -> bool {
+    let name = world.host(subject).name();
+    let entry = |host| {
+        world
+            .node(host)
+            .members()
+            .into_iter()
+            .find(|it| *it.name == *name)
+    };
+    entry(host) == entry(subject)
 }
 
 /// The snapshot lists the failed member, so the guest plans a wave of gossip before it has a port.
@@ -38,18 +100,12 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
     world.crash(guest);
     world.start(guest);
     world.run_for(secs(20));
-    world.ask(guest, Command::Query(QueryParams::default()));
-    world.run_for(secs(1));
+    // Retries would deliver a query without gossip, and a repair would deliver the event within seconds.
+    world.ask(guest, event());
+    world.run_for(millis(100));
     for &host in &hosts[..3] {
-        assert_eq!(world.host(host).queries().len(), 1, "{host:?}");
+        assert_eq!(world.host(host).user_events().len(), 1, "{host:?}");
     }
-    judge(&[68, 171].map(run));
-}
-
-/// The tunnels to a gateway end with its address. While they lasted, they made that address look alive.
-#[test]
-fn a_gateway_with_tunnels_leaves_a_vanished_address() {
-    judge(&[run(1007)]);
 }
 
 /// The old gateway becomes the guest's spare. There the guest must not answer a member that checks its old
@@ -82,23 +138,167 @@ fn a_guest_behind_the_same_nat_follows_a_move_that_it_hears_of_late() {
         members.any(|member| &*member.name == "mover" && member.addr.ip() == new)
     };
     assert!(world.run_until(secs(5), follows));
-    judge(&[run(11)]);
 }
 
-/// A gateway passes on the push/pull replies of its guests, whose clocks may be ahead of its own.
+/// The checker must not take the push/pull replies that a gateway passes on for its own, even if two are equal.
 #[test]
 fn a_gateway_does_not_vouch_for_the_clocks_of_its_guests() {
-    judge(&[run(94)]);
+    let (mut world, hosts) = cluster_with_guest(false);
+    let (gateway, guest) = (hosts[0], hosts[4]);
+    let mut watch = Watch::with(vec![Box::new(KeepsWord::default())]);
+    world.tap();
+    world.plant(Fault::StopGossip(guest));
+    world.command(guest, event());
+    let targets = vec![JoinTarget {
+        name: None,
+        addr: world.node(guest).address(),
+    }];
+    for &host in &hosts[1..3] {
+        let (targets, ignore_old) = (targets.clone(), false);
+        world.command(host, Command::Join { targets, ignore_old });
+        world.net.links.set(host, gateway, Link::steady(millis(20)));
+    }
+    let has_event = |world: &World, host: HostId| !world.host(host).user_events().is_empty();
+    assert!(world.run_until(secs(1), |world| has_event(world, hosts[1])));
+    assert!(!has_event(&world, gateway));
+    watch.look(&mut world);
+    world.crash(gateway);
+    world.start(gateway);
+    watch.look(&mut world);
+    assert_eq!(watch.findings(), []);
 }
 
-/// A member missed the return of one in another site, and the others know that return's Lamport time already.
+/// One member has a leave with the Lamport time of the join that all others know, so they do not pass its reminder on.
 #[test]
 fn a_member_in_another_site_is_not_listed_as_leaving_for_good() {
-    judge(&[run(95)]);
+    for seed in 1..=5 {
+        let mut config = WorldConfig::new(seed);
+        config.site = Some(SiteSettings::new("dc", config.profile.pace()));
+        let (mut world, hosts) = cluster(config, 30);
+        let (mistaken, subject) = (hosts[3], hosts[4]);
+        let others: Vec<HostId> = hosts.iter().copied().filter(|&host| host != mistaken).collect();
+        world.net.links.partition(&[mistaken], &others);
+        let leave = LeaveIntent {
+            ltime: world.node(subject).stats().member_time,
+            node: "n4",
+            prune: false,
+        };
+        let (mut intent, mut plain) = (Vec::new(), Vec::new());
+        SerfMessage::Leave(leave).encode(&mut intent);
+        Message::User(&intent).encode(&mut plain);
+        world.forge(world.host(subject).addr(), mistaken, plain);
+        world.join(subject, hosts[1]);
+        world.run_for(secs(3));
+        world.net.links.heal();
+        let sees = |world: &World, status| world.all_see(&[mistaken], subject, status);
+        assert!(sees(&world, MemberStatus::Leaving), "seed {seed}");
+        let is_alive = world.run_until(secs(35), |world| sees(world, MemberStatus::Alive));
+        assert!(is_alive, "seed {seed}");
+    }
 }
 
-/// The gateway answers a ping through the tunnel, and then goes down without closing it.
+/// A stalled gateway answers a ping late. A guest must not conclude from that ack for good that the tunnel works.
 #[test]
 fn a_guest_replaces_a_half_open_tunnel() {
-    judge(&[run(240)]);
+    for stall in 1..=8 {
+        let (mut world, hosts) = cluster_with_guest(true);
+        world.freeze(hosts[0]);
+        world.run_for(millis(500 * stall));
+        world.thaw(hosts[0]);
+        world.run_for(millis(20));
+        world.net.links.hide(hosts[4], outer(2));
+        world.run_for(secs(70));
+        assert!(world.all_alive(&hosts), "{stall}");
+    }
+}
+
+/// The tunnels to a gateway end with its address. While they last, they make that address look alive.
+#[test]
+fn a_gateway_with_tunnels_leaves_a_vanished_address() {
+    let (mut world, hosts) = cluster_with_guest(true);
+    let (gateway, guest) = (hosts[0], hosts[4]);
+    world.renumber(gateway, "wlan0");
+    let received = world.host(guest).counters().bytes_received;
+    world.run_for(secs(2));
+    assert_eq!(world.host(guest).counters().bytes_received, received);
+    let has_moved = |world: &World| world.node(gateway).address() == world.host(gateway).addr();
+    assert!(world.run_until(secs(13), has_moved));
+}
+
+/// The claim of the new address waits in the socket, so its check begins before the node notices the stall.
+#[test]
+fn a_member_follows_a_move_at_once_after_a_long_stall() {
+    for seed in 1..=8 {
+        let (mut world, hosts) = cluster(WorldConfig::new(seed), 5);
+        let (stalled, mover) = (hosts[1], hosts[2]);
+        world.freeze(stalled);
+        world.renumber(mover, "eth0");
+        world.run_for(secs(60));
+        world.thaw(stalled);
+        let follows = world.run_until(secs(3), |world| agrees(world, stalled, mover));
+        assert!(follows, "seed {seed}");
+    }
+}
+
+/// The acks of the returned member, and the news that it has answered others, go to the address that has vanished.
+#[test]
+fn a_member_that_returns_during_a_move_is_listed_soon_after_it() {
+    for seed in 1..=4 {
+        let (mut world, hosts) = cluster(WorldConfig::new(seed), 20);
+        let (returned, mover) = (hosts[1], hosts[2]);
+        world.crash(returned);
+        assert!(world.run_until(secs(30), |world| world.all_see(
+            &hosts[2..],
+            returned,
+            MemberStatus::Failed
+        )));
+        world.run_for(secs(5));
+        world.start(returned);
+        world.run_for(millis(500));
+        world.renumber(mover, "wlan0");
+        let has_moved = |world: &World| world.node(mover).address() == world.host(mover).addr();
+        assert!(world.run_until(secs(15), has_moved));
+        let follows = world.run_until(secs(4), |world| agrees(world, mover, returned));
+        assert!(follows, "seed {seed}");
+    }
+}
+
+/// The disk never got the incarnation of the new tags, so the next run uses it again for the configured ones.
+#[test]
+fn tags_of_the_last_run_do_not_outlast_a_reused_incarnation() {
+    for seed in 1..=8 {
+        let (mut world, hosts) = cluster(WorldConfig::new(seed), 8);
+        let (subject, informed) = (hosts[0], hosts[7]);
+        world.set_disk(subject, Disk::Hangs);
+        world.net.links.partition(&hosts[1..7], &[subject, informed]);
+        let tags = Tags::from([("role".to_owned(), "web".to_owned())]);
+        world.command(subject, Command::SetTags(tags));
+        world.run_for(millis(1800));
+        assert!(agrees(&world, informed, subject), "seed {seed}");
+        world.crash(subject);
+        world.net.links.heal();
+        world.net.links.set(subject, informed, Link::steady(secs(1)));
+        world.start(subject);
+        let all_agree = |world: &World| hosts.iter().all(|&host| agrees(world, host, subject));
+        assert!(world.run_until(secs(10), all_agree), "seed {seed}");
+    }
+}
+
+#[test]
+fn an_asker_that_moves_during_its_query_gets_all_responses() {
+    let (mut world, hosts) = cluster(WorldConfig::new(1), 5);
+    for &host in &hosts {
+        world.host_mut(host).responder = Some(b"v2".to_vec());
+    }
+    let query = QueryParams {
+        timeout: Some(secs(20)),
+        ..QueryParams::default()
+    };
+    let command = world.command(hosts[1], Command::Query(query));
+    world.renumber(hosts[1], "eth0");
+    world.run_for(secs(20));
+    let (_, Answer::QueryStarted { id, .. }) = world.host(hosts[1]).answers[&command] else {
+        panic!("the query has not started");
+    };
+    assert_eq!(world.host(hosts[1]).responses(id).len(), hosts.len());
 }

@@ -1,0 +1,59 @@
+//! The operator of a cluster without seeds, who runs `fyrd join` only where no snapshot can find the cluster.
+
+use rand::seq::IndexedRandom;
+
+use super::Run;
+use crate::HostId;
+use fyrd_core::serf::{Command, JoinTarget, MemberStatus};
+
+impl Run {
+    /// Joins the hosts that look for nobody: new ones, those that had left, and those whose disk has stored no member.
+    pub(super) fn join_new_hosts(&mut self) {
+        let is_new = |run: &Run, host| !run.hosts.iter().any(|&other| run.seeks(host, other));
+        let citizens = self.hosts_where(Run::is_citizen);
+        let (new, mut members): (Vec<HostId>, Vec<HostId>) =
+            citizens.iter().partition(|&&host| is_new(self, host));
+        if members.is_empty() {
+            members.extend(new.first());
+        }
+        for host in new {
+            if let Some(&member) = members.choose(&mut self.rng).filter(|&&member| member != host) {
+                self.join_by_hand(host, member);
+            }
+        }
+    }
+
+    /// Joins groups of running hosts that know nothing of each other, because the hosts between them are gone.
+    pub(super) fn join_strangers(&mut self) {
+        let mut rest = self.hosts_where(Run::is_citizen);
+        let mut linked: Vec<HostId> = rest.pop().into_iter().collect();
+        while !rest.is_empty() {
+            let is_linked = |&host: &HostId| {
+                let mut linked = linked.iter();
+                linked.any(|&other| self.seeks(host, other) || self.seeks(other, host))
+            };
+            let place = rest.iter().position(is_linked).unwrap_or(0);
+            if !is_linked(&rest[place]) {
+                self.join_by_hand(rest[place], linked[0]);
+            }
+            linked.push(rest.swap_remove(place));
+        }
+    }
+
+    /// Returns true if `host` lists `other` as alive, or dials it because it has failed or is in the snapshot.
+    fn seeks(&self, host: HostId, other: HostId) -> bool {
+        let (own, name) = (self.world.host(host), self.world.host(other).name());
+        match own.status_of(name) {
+            Some(MemberStatus::Alive | MemberStatus::Failed) => host != other,
+            Some(MemberStatus::Leaving | MemberStatus::Left) => false,
+            None => own.remembered.iter().any(|remembered| **remembered == *name),
+        }
+    }
+
+    fn join_by_hand(&mut self, host: HostId, to: HostId) {
+        self.note(format!("{} joins {}", host.0, to.0));
+        let (name, addr) = (None, self.world.host(to).addr());
+        let (targets, ignore_old) = (vec![JoinTarget { name, addr }], true);
+        self.world.command(host, Command::Join { targets, ignore_old });
+    }
+}
