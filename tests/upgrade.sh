@@ -30,6 +30,13 @@ if [ -z "$old" ]; then
 fi
 
 hosts=$(mktemp -d)/hosts
+# The last release kills its handlers when it stops, even one that runs the upgrade.
+tests/hosts.sh up "$hosts" 1 --while $$
+cp "$(tests/deb 9f21adf1)" "$(tests/hosts.sh root "$hosts" 1)/tmp/old.deb"
+cp "${packages[0]}" "$(tests/hosts.sh root "$hosts" 1)/tmp/new.deb"
+on 1 "set -- /tmp/old.deb /tmp/new.deb; $(cat tests/upgrade_by_handler.sh)"
+tests/hosts.sh down "$hosts"
+
 tests/hosts.sh up "$hosts" ${#packages[@]} --names "$names" --network 10.0.0 --while $$
 key=$(target/dist/files/bin/fyrd keygen)
 for ((host = 1; host <= ${#packages[@]}; host++)); do

@@ -1,12 +1,13 @@
-//! User events that wait for a handler survive a restart (docs/handlers.md#restarts).
+//! Running scripts, and user events that wait for a handler, survive a restart (docs/handlers.md#restarts).
 
 use std::process::Command;
 
-use crate::support::{Agent, Kind, Plan, all_alive, side_by_side, until};
+use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, side_by_side, until};
 
 /// Notes its start and its end. The run for the payload `slow` lasts until the file `go` exists.
 const DEPLOY: &str = r#"#!/bin/sh
 read -r version
+echo $$ >"$version.pid"
 echo "begun $version" >>runs
 while [ "$version" = slow ] && [ ! -e go ] && [ -e runs ]; do sleep 0.05; done
 echo "done $version" >>runs
@@ -73,22 +74,14 @@ fn waiting_runs_follow_the_restart_once_and_in_order_after_any_signal() {
         agent.ended();
         agent.restart();
         agent.says("Handler 'user:deploy=deploy' was running for event 'deploy' (Lamport time 1)");
-        let survives = *signal != "INT";
         let figures = || agent.info()["handlers"]["user:deploy=./deploy s3cret"].clone();
         assert!(figures().contains("ended=1"), "{}", figures());
-        if survives {
-            agent.says("is still running as process");
-            until("both runs wait", || figures().starts_with("queued=2 running=0"));
-        }
+        agent.says("is still running as process");
+        until("both runs wait", || figures().starts_with("queued=2 running=0"));
         agent.write("go", "");
-        let first = if survives {
-            "begun slow\ndone slow\n"
-        } else {
-            "begun slow\n"
-        };
         assert_eq!(
             runs(&agent),
-            format!("{first}begun v2\ndone v2\nbegun v3\ndone v3\n")
+            "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
         );
         agent.signal("INT");
         agent.ended();
@@ -99,7 +92,7 @@ fn waiting_runs_follow_the_restart_once_and_in_order_after_any_signal() {
 }
 
 #[test]
-fn the_wait_for_a_survivor_ends_at_the_handlers_timeout() {
+fn a_survivor_is_ended_at_the_handlers_timeout() {
     let mut agent = with_backlog(HANDLER);
     agent.kill();
     agent.write(
@@ -108,8 +101,8 @@ fn the_wait_for_a_survivor_ends_at_the_handlers_timeout() {
     );
     agent.restart();
     assert_eq!(runs(&agent), "begun slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n");
-    agent.says("handlers no longer wait for it");
-    agent.write("go", "");
+    agent.says("a handler of the last agent, timed out after 2s");
+    assert!(!is_running(&agent.read("slow.pid")));
 }
 
 #[test]
@@ -156,7 +149,11 @@ fn a_backlog_from_a_rejoin_survives_the_next_restart() {
     agent.signal("INT");
     agent.ended();
     agent.restart();
-    assert_eq!(runs(&agent), "begun slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n");
+    agent.write("go", "");
+    assert_eq!(
+        runs(&agent),
+        "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
+    );
 }
 
 #[test]
@@ -213,4 +210,252 @@ fn waiting_runs_are_written_again_when_the_snapshot_recovers() {
         .collect::<Vec<_>>()
         .join(" ");
     assert_eq!(begun, "slow v2 v3 v4");
+}
+
+fn is_running(pid: &str) -> bool {
+    std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+fn queued(agent: &Agent) -> String {
+    let figures = agent.info()["handlers"]["user:deploy=./deploy s3cret"].clone();
+    figures.split(' ').take(2).collect::<Vec<_>>().join(" ")
+}
+
+/// Waits until an edit of the runs that was made before this call is on the disk.
+fn flush(agent: &Agent) {
+    agent.cli(&["event", "flush", "flush-marker"]).success();
+    until("the event is on the disk", || {
+        let log = std::fs::read(agent.file("snapshot/essence-1")).expect("the snapshot's log");
+        String::from_utf8_lossy(&log).contains("flush-marker")
+    });
+}
+
+#[test]
+fn a_survivor_can_write_any_amount_of_output() {
+    const CHATTY: &str = "#!/bin/sh -e
+echo begun >runs
+until [ -e go ] || [ ! -e runs ]; do sleep 0.05; done
+echo first; echo second >&2; echo wrote >>runs
+head -c 20000000 /dev/zero
+echo done >>runs
+";
+    let cases = [
+        ("INT", ""),
+        ("TERM", ""),
+        ("INT", "snapshot"),
+        ("KILL", "snapshot"),
+    ];
+    side_by_side(&cases, |(signal, snapshot)| {
+        let plan = plan("a", HANDLER).with_file("deploy", CHATTY);
+        let mut agent = plan.arg(format!("-snapshot={snapshot}")).start();
+        deploy(&agent, "v1");
+        until("the script runs", || agent.read("runs") == "begun\n");
+        if *signal == "KILL" {
+            flush(&agent);
+        }
+        agent.signal(signal);
+        agent.ended();
+        agent.write("go", "");
+        until("the script writes", || agent.read("runs").contains("wrote"));
+        if *signal == "KILL" {
+            agent.restart();
+        }
+        until("the script ends", || agent.read("runs").ends_with("done\n"));
+    });
+}
+
+#[test]
+fn the_next_agent_waits_for_the_script_of_a_member_event() {
+    let config = r#"{"event_handlers": ["member-join=echo slow | ./deploy"]}"#;
+    side_by_side(&["INT", "TERM", "KILL"], |signal| {
+        let mut agent = plan("a", config).start();
+        until("the script runs", || agent.read("runs") == "begun slow\n");
+        flush(&agent);
+        agent.signal(signal);
+        agent.ended();
+        agent.restart();
+        agent.says("was running for event 'member-join' when the agent stopped, and is still running");
+        until("the new join waits", || {
+            agent.info()["handlers"]["member-join=echo slow | ./deploy"].starts_with("queued=1 running=0")
+        });
+        agent.write("go", "");
+        until("both have run", || {
+            agent.read("runs") == "begun slow\ndone slow\n".repeat(2)
+        });
+    });
+}
+
+/// A stopped agent whose snapshot has the runs `v2` and `v3`.
+fn stop_with_backlog(agent: &mut Agent) {
+    deploy(agent, "slow");
+    until("the first run starts", || agent.read("runs") == "begun slow\n");
+    deploy(agent, "v2");
+    deploy(agent, "v3");
+    is_stored(agent, "v3");
+    agent.signal("TERM");
+    agent.ended();
+    agent.write("go", "");
+    until("the first run ends", || !is_running(&agent.read("slow.pid")));
+    agent.write("runs", "");
+}
+
+/// Runs the stopped agent again, for a start that ends by itself. Returns its exit code.
+fn run_to_its_end(agent: &Agent, seed: &Agent) -> Option<i32> {
+    let (bind, rpc, seed) = (agent.address(), agent.rpc_port(), seed.address());
+    let line = format!(
+        "agent -node=a -bind={bind} -rpc-addr=127.0.0.1:{rpc} -join={seed} -profile=local -snapshot=snapshot \
+         -config-file=agent.json"
+    );
+    let launcher = ["env".to_owned(), format!("--chdir={}", agent.file("").display())];
+    Kind::Fyrd
+        .run_with(&line.split(' ').collect::<Vec<_>>(), &launcher, &[])
+        .code
+}
+
+#[test]
+fn a_start_that_fails_uses_up_no_run() {
+    let mut seed = plan("seed", "{}").start();
+    let mut agent = plan("a", HANDLER).join(&seed).start();
+    all_alive(&[&seed, &agent]);
+    stop_with_backlog(&mut agent);
+    seed.kill();
+    for _ in 0..3 {
+        assert_eq!(run_to_its_end(&agent, &seed), Some(1));
+    }
+    assert_eq!(agent.read("runs"), "");
+    seed.restart();
+    agent.restart();
+    assert_eq!(runs(&agent), "begun v2\ndone v2\nbegun v3\ndone v3\n");
+}
+
+#[test]
+fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
+    side_by_side(&[false, true], |boots| {
+        let run = tempfile::tempdir().expect("a directory");
+        let mut peer = plan("peer", "{}").start();
+        let launcher = [
+            "env".to_owned(),
+            format!("RUNTIME_DIRECTORY={}", run.path().display()),
+        ];
+        let mut agent = plan("a", HANDLER).launcher(&launcher).start();
+        agent.cli(&["join", &peer.address()]).success();
+        all_alive(&[&peer, &agent]);
+        stop_with_backlog(&mut agent);
+        let marker = run.path().join("booting");
+        match boots {
+            true => std::fs::create_dir(&marker).expect("the marker"),
+            false => peer.kill(),
+        }
+        agent.restart();
+        if *boots {
+            all_alive(&[&peer, &agent]);
+        }
+        deploy(&agent, "v4");
+        until("all three wait", || queued(&agent) == "queued=3 running=0");
+        assert_eq!(agent.read("runs"), "");
+        match boots {
+            true => std::fs::remove_dir(&marker).expect("the marker"),
+            false => peer.restart(),
+        }
+        assert_eq!(
+            runs(&agent),
+            "begun v2\ndone v2\nbegun v3\ndone v3\nbegun v4\ndone v4\n"
+        );
+    });
+}
+
+#[test]
+fn a_handler_that_kills_its_agent_runs_at_most_twice() {
+    let config = r#"{"event_handlers": ["user:reboot=kill -9 $PPID; echo >>boots", "user:deploy=./deploy; kill $PPID"]}"#;
+    let sender = plan("sender", "{}").start();
+    let mut agent = plan("a", config).join(&sender).start();
+    all_alive(&[&sender, &agent]);
+    sender.cli(&["event", "-coalesce=false", "reboot"]).success();
+    agent.ended();
+    deploy(&sender, "v1");
+    until("the agent gets past the event", || {
+        run_to_its_end(&agent, &sender);
+        agent.read("runs").ends_with("done v1\n")
+    });
+    let boots = agent.read("boots").len();
+    assert!((1..=2).contains(&boots), "{boots}");
+}
+
+#[test]
+fn a_reload_lets_no_two_scripts_of_a_handler_overlap() {
+    let config = |order: &str, timeout: &str| {
+        let handler = serde_json::json!({"command": "./deploy", "on": "user:deploy", "timeout": timeout});
+        serde_json::json!({"handler_order": order, "event_handlers": [handler]}).to_string()
+    };
+    side_by_side(&["independent", "sequential"], |order| {
+        let agent = plan("a", &config("independent", "5m")).start();
+        deploy(&agent, "slow");
+        until("the first run starts", || agent.read("runs") == "begun slow\n");
+        deploy(&agent, "v2");
+        agent.write("agent.json", &config(order, "6m"));
+        agent.signal("HUP");
+        let figures = || {
+            agent.info()["handlers"]
+                .values()
+                .next()
+                .cloned()
+                .unwrap_or_default()
+        };
+        until("the handler is new", || {
+            figures().starts_with("queued=0 running=0")
+        });
+        deploy(&agent, "v3");
+        until("the event has arrived", || {
+            figures().starts_with("queued=1 running=0") || agent.read("runs").contains("v3")
+        });
+        agent.write("go", "");
+        assert_eq!(
+            runs(&agent),
+            "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
+        );
+    });
+}
+
+/// The host names are the same in both clusters, so only the key in the snapshot tells them apart.
+#[test]
+fn a_host_that_gets_another_clusters_key_brings_none_of_its_events() {
+    let config = |key: &str| HANDLER.replace('}', &format!(r#", "encrypt_key": "{key}"}}"#));
+    let staging = plan("web1", &config(KEY_16)).start();
+    let mut moved = plan("web2", &config(KEY_16)).start();
+    moved.cli(&["join", &staging.address()]).success();
+    deploy(&staging, "reset-db");
+    until("staging runs the event", || {
+        moved.read("runs").ends_with("done reset-db\n")
+    });
+    moved.signal("INT");
+    moved.ended();
+    // With this flag, the agent takes any event that it is offered.
+    let production = plan("web1", &config(KEY_32)).arg("-replay").start();
+    moved.write("agent.json", &config(KEY_32));
+    moved.restart();
+    for _ in 0..2 {
+        moved.cli(&["join", &production.address()]).success();
+    }
+    all_alive(&[&production, &moved]);
+    assert_eq!(runs(&production), "");
+}
+
+#[test]
+fn a_host_that_has_left_for_good_and_joins_again_passes_on_its_events() {
+    let mut behind = plan("behind", HANDLER).start();
+    let mut leaver = plan("leaver", "{}").arg("-rejoin=false").start();
+    leaver.cli(&["join", &behind.address()]).success();
+    all_alive(&[&behind, &leaver]);
+    behind.signal("TERM");
+    behind.ended();
+    deploy(&leaver, "v1");
+    leaver.signal("INT");
+    leaver.ended();
+    leaver.restart();
+    leaver.says("Not rejoining the cluster");
+    behind.restart();
+    leaver.cli(&["join", &behind.address()]).success();
+    until("the event has run", || {
+        behind.read("runs") == "begun v1\ndone v1\n"
+    });
 }

@@ -553,13 +553,13 @@ fn a_time_limit_ends_a_script_with_all_it_started() {
 }
 
 #[test]
-fn a_leave_gives_handlers_time_but_not_for_ever() {
+fn a_leave_waits_for_handlers_briefly_and_kills_none() {
     let mut agent = plan(Kind::Fyrd, "n1")
         .args([
             // Else its own leave would wait for the other.
             "-handler-order=independent",
             "-event-handler=member-leave=sleep 0.5; cat >> left",
-            "-event-handler=user=echo $$ >> pid; sleep 60",
+            "-event-handler=user=echo $$ >> pid; exec sleep 60",
         ])
         .start();
     agent.says("Received event: member-join");
@@ -570,9 +570,10 @@ fn a_leave_gives_handlers_time_but_not_for_ever() {
     assert_eq!(agent.ended(), Some(0));
     assert!(start.elapsed() < Duration::from_secs(30));
     assert!(agent.read("left").starts_with("n1\t127.0.0.1\t"));
-    agent
-        .says("Error invoking script 'echo $$ >> pid; sleep 60': stopped because the agent is shutting down");
-    until("the process ends", || is_over(&agent.lines("pid")[0]));
+    agent.says("exec sleep 60' is still running, and continues without the agent");
+    let pid = &agent.lines("pid")[0];
+    assert!(!is_over(pid));
+    crate::support::signal(pid.parse().unwrap(), "KILL");
 }
 
 #[test]

@@ -75,3 +75,13 @@ fn a_reinstalled_agent_starts_if_enabled_and_an_upgrade_starts_no_stopped_one() 
     assert_eq!(on(UPGRADE), "");
     assert_eq!(state(), "inactive\ninactive\n");
 }
+
+#[test]
+#[ignore = "needs root (tests/run)"]
+fn a_handler_that_upgrades_the_package_finishes() {
+    let Some(hosts) = Hosts::start(&["alpha"]) else {
+        return;
+    };
+    let script = include_str!("../upgrade_by_handler.sh");
+    hosts.succeed(0, &format!("set -- /tmp/package.deb /tmp/package.deb\n{script}"));
+}

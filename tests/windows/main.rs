@@ -400,6 +400,32 @@ fn files_and_handlers_of_windows() {
     assert!(tags.contains("\"x y\"") && tags.contains("\"web\""), "{tags}");
 }
 
+#[test]
+#[ignore = "needs wine and the real Serf (tests/run)"]
+fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
+    let _session = Session::begin();
+    let script = "@echo off\r\necho begun>>runs\r\n:wait\r\nif exist go goto over\r\nping -n 2 127.0.0.1 >nul\r\n\
+                  if exist runs goto wait\r\n:over\r\necho done>>runs\r\n";
+    let mut agent = windows("w")
+        .with_file("deploy.cmd", script)
+        .args([
+            "-profile=local",
+            "-snapshot=snapshot",
+            "-event-handler=user=deploy.cmd",
+        ])
+        .start();
+    let runs = |agent: &Agent| agent.read("runs").replace("\r\n", " ");
+    agent.cli(&["event", "-coalesce=false", "deploy"]).success();
+    support::until("the script runs", || runs(&agent) == "begun ");
+    agent.cli(&["event", "-coalesce=false", "deploy"]).success();
+    agent.cli(&["leave"]).success();
+    agent.ended();
+    agent.restart();
+    agent.says("is still running as process");
+    agent.write("go", "");
+    support::until("both have run", || runs(&agent) == "begun done begun done ");
+}
+
 /// Features that Windows does not have are refused with a clear error.
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]

@@ -2,7 +2,7 @@
 //! the handlers and to the subscribers of streams.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use tracing::info;
@@ -11,7 +11,7 @@ use super::Agent;
 use super::profile_check::ProfileCheck;
 use crate::events::coalesce::MemberCoalescer;
 use crate::events::filter;
-use crate::events::handlers::Reserved;
+use crate::events::handlers::{Readiness, Reserved};
 use crate::events::hub::Subscription;
 use crate::events::user_coalesce::UserCoalescer;
 use fyrd_core::bounds;
@@ -25,6 +25,9 @@ use fyrd_runtime::snapshot::{Run, RunId};
 /// The maximum number of events that wait for this loop. The loop only runs after an exchange of states, so the queue
 /// has room for everything that one exchange can cause: a join of every member, and a full buffer of user events.
 pub const EVENT_QUEUE: usize = bounds::MAX_MEMBERS + RING_EVENTS_MAX;
+
+/// The interval at which a starting agent checks whether it is ready for the handler runs of the last agent.
+const READY_POLL: Duration = Duration::from_millis(100);
 
 /// The loop between the node and the subscribers.
 pub struct EventLoop {
@@ -153,6 +156,24 @@ impl EventLoop {
             }
             hub.publish(event);
         }
+    }
+}
+
+/// Reports the agent's state to the handlers until it is ready. Call this once the start has succeeded.
+pub(super) async fn report_readiness(agent: Agent) {
+    let (shared, run) = (&agent.0, &agent.0.this_run);
+    while let Ok((stats, is_seed)) = shared.driver.read(|node| (node.stats(), node.is_seed())).await {
+        // The first host of a cluster may be its own seed.
+        let expects_others = run.remembers || !(is_seed || stats.has_merged);
+        let readiness = Readiness {
+            is_booting: shared.checks.is_booting(),
+            is_alone: run.search.is_open(&stats) && expects_others,
+            uptime: run.uptime(),
+        };
+        if shared.handlers.observe(readiness) {
+            return;
+        }
+        tokio::time::sleep(READY_POLL).await;
     }
 }
 

@@ -23,11 +23,8 @@ pub(super) const FAILED: u8 = 1;
 /// The time limit for a leave that a signal has started.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// The time that handlers get after the agent has left.
+/// The time that the shutdown waits for handlers.
 const HANDLER_PATIENCE: Duration = Duration::from_secs(3);
-
-/// The interval at which the agent checks whether all scripts have started.
-const TURN: Duration = Duration::from_millis(10);
 
 /// A running agent with its tasks.
 pub(super) struct Running {
@@ -87,61 +84,44 @@ pub(super) async fn close(mut running: Running) {
     if !running.agent.has_left() {
         rpc.abort();
     }
-    let keeps_runs = running.agent.0.handlers.suspend();
+    let (handlers, signals) = (&running.agent.0.handlers, &mut running.signals);
+    let keeps_runs = handlers.suspend();
     running.agent.0.checks.finish().await;
+    let deliver_last_events = async {
+        // An error means that the event loop has already ended.
+        let _ = running.finish_events.send(());
+        let _ = running.events.await;
+    };
     if running.agent.has_left() {
-        finish_handlers(running).await;
-        rpc.abort();
-        node.stop().await;
+        deliver_last_events.await;
+        in_time(handlers.all_exited(), signals).await;
     } else {
         warn!(target: "serf", "Shutdown without a Leave");
-        running.agent.0.handlers.keep_view().await;
+        handlers.keep_view().await;
         let _ = node.tell(Input::GatewayEnds(true)).await;
-        // The snapshot closes with the node, and has to learn of the scripts that exit during the wait.
-        let has_time = !keeps_runs || all_started(&running.agent, &mut running.signals).await;
-        // The node stops before the last scripts, so that it reports no event that no script would handle.
-        node.stop().await;
-        if has_time {
-            // An error means that the event loop has already ended.
-            let _ = running.finish_events.send(());
-            let _ = running.events.await;
-            all_started(&running.agent, &mut running.signals).await;
+        // Without a snapshot, the node must report no event that no script would handle. With one, it stops last: the
+        // snapshot closes with it, and has to learn of the scripts that start and exit until then.
+        if !keeps_runs {
+            node.stop().await;
+        }
+        if !keeps_runs || in_time(handlers.all_started(), signals).await {
+            deliver_last_events.await;
+            in_time(handlers.all_started(), signals).await;
         }
     }
+    handlers.close().await;
+    rpc.abort();
+    node.stop().await;
     info!(target: "agent", "shutdown complete");
 }
 
-/// Waits until no event waits for its script any more. Returns false if the time is up or another signal comes first.
-/// Running scripts go on, as in Serf, because one of them may be about to restart the agent.
-async fn all_started(agent: &Agent, signals: &mut Signals) -> bool {
-    let handlers = &agent.0.handlers;
-    let mut waited = true;
-    let waits = || handlers.figures().values().any(|handler| handler.queued > 0);
-    let started = async {
-        // Waits for one more iteration, so that the last script gets its input.
-        while std::mem::replace(&mut waited, waits()) {
-            tokio::time::sleep(TURN).await;
-        }
-    };
+/// Waits for the handlers. Returns false if the time is up or another signal comes first.
+async fn in_time(handled: impl Future<Output = ()>, signals: &mut Signals) -> bool {
     tokio::select! {
-        () = started => true,
+        () = handled => true,
         _ = signals.next() => false,
         () = tokio::time::sleep(HANDLER_PATIENCE) => false,
     }
-}
-
-/// Lets the handlers process all events up to this node's own leave. Another signal ends the wait.
-async fn finish_handlers(mut running: Running) {
-    // An error means that the event loop has already ended.
-    let _ = running.finish_events.send(());
-    let _ = running.events.await;
-    let patience = async {
-        tokio::select! {
-            _ = running.signals.next() => {}
-            () = tokio::time::sleep(HANDLER_PATIENCE) => {}
-        }
-    };
-    running.agent.0.handlers.finish(patience).await;
 }
 
 /// Leaves the cluster if the options ask for a leave at this signal. A second signal or the time limit ends the agent

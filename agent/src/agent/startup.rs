@@ -332,6 +332,7 @@ async fn join(
     }
     spawn_local(name_seeds(running.agent.0.driver.clone(), seeds(setup), offline));
     spawn_local(Rc::clone(&running.reload).serve(running.agent.clone(), console.clone()));
+    spawn_local(event_loop::report_readiness(running.agent.clone()));
     spawn_local(summarise_log(console.clone()));
     Ok(Started::Runs(Box::new(running)))
 }
@@ -497,7 +498,10 @@ fn make_agent(
         rpc_auth: setup.rpc_auth.clone(),
         handlers_token: token,
         rpc_warning,
-        this_run: ThisRun::now(seeks, named, node.profile.name.clone()),
+        this_run: ThisRun {
+            remembers,
+            ..ThisRun::now(seeks, named, node.profile.name.clone())
+        },
         places: Places {
             rpc: setup.rpc_addr.clone(),
             http: setup.http_addr.clone(),

@@ -15,6 +15,8 @@ pub(super) struct ThisRun {
     pub search: Search,
     /// True if the configuration names members to join.
     pub has_seeds: bool,
+    /// True if members were alive in the last run.
+    pub remembers: bool,
     /// The name of the timing profile.
     pub profile: String,
 }
@@ -27,6 +29,7 @@ impl ThisRun {
             at: clock::now(),
             search: Search::new(seeks),
             has_seeds,
+            remembers: false,
             profile,
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Scripts for member and user events run one after the other: in the order of the events and, for one event, in the
 //! order of the configuration. Serf does the same, and scripts that share a file rely on it. With
-//! [`Order::Independent`], each handler has a queue of its own.
+//! [`Order::Independent`], each handler has a queue of its own. [`schedule`] has the exact rules.
 //!
 //! A query does not wait for earlier events. Its scripts run in the order of the configuration, and the first output is
 //! the answer. Different queries run at the same time, but each handler takes one query at a time.
@@ -11,10 +11,11 @@
 //! are dropped, counted and logged.
 
 mod queue;
+mod schedule;
 mod stored;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -22,8 +23,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
-use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 use super::environment;
@@ -33,9 +34,8 @@ use super::once::{LeftToOthers, View};
 use super::quorum::RollCall;
 use super::spec::HandlerSpec;
 use crate::go;
-use crate::scripts::environment::WayIn;
+use crate::scripts::environment::{WayIn, lasting_tmpdir};
 use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
-use crate::scripts::survivor;
 use fyrd_core::serf::{Answer, Command, Event, Member, MemberEventKind, STREAM_ANSWER_MAX, Tags};
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
@@ -43,7 +43,9 @@ use fyrd_runtime::driver::Handle;
 use fyrd_runtime::pace::Pace;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::{HandlerId, Stage};
-use queue::{Job, Line};
+use queue::{Job, Lane};
+pub use schedule::Readiness;
+use schedule::Schedule;
 pub use stored::Reserved;
 use stored::Stored;
 
@@ -64,6 +66,12 @@ const SHOWN_LINES: usize = 100;
 
 /// The interval at which the agent reads the folder of handlers.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which the shutdown checks whether all scripts have started.
+const START_POLL: Duration = Duration::from_millis(10);
+
+/// The time that tasks get to let go of their scripts at the end of the shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The order in which scripts for member and user events run (`handler_order`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -94,22 +102,10 @@ impl Order {
 #[derive(Debug)]
 pub struct Handlers {
     surroundings: Rc<Surroundings>,
-    active: RefCell<Active>,
+    /// The handlers of the current configuration, in its order.
+    active: RefCell<Vec<Rc<Handler>>>,
     /// Files in the folder of handlers that cannot run.
     ignored: RefCell<Vec<Ignored>>,
-    /// True once no more events are accepted. Changes of the folder then have no effect.
-    finished: Cell<bool>,
-    /// The tasks that run scripts: one for each queue, and one for each query.
-    workers: RefCell<JoinSet<()>>,
-}
-
-/// The handlers of the current configuration, in its order.
-#[derive(Debug, Default)]
-struct Active {
-    order: Order,
-    /// The common queue of sequential handlers. It survives reloads, so events keep their order.
-    common: Option<Line>,
-    handlers: Vec<(Rc<Handler>, Line)>,
 }
 
 /// The state that all scripts share.
@@ -123,12 +119,13 @@ struct Surroundings {
     time_limit: Cell<Option<Duration>>,
     roll_call: RollCall,
     view: RefCell<View>,
-    /// Turns `true` when running scripts must end.
+    /// Turns `true` when the agent no longer waits for anything. Running scripts go on without it.
     stop: watch::Sender<bool>,
     /// Empty without a snapshot.
     stored: OnceCell<Stored>,
-    /// True once stored runs are left to the next agent.
-    is_suspended: Cell<bool>,
+    schedule: RefCell<Schedule<Lane, Job>>,
+    /// Each task holds a receiver.
+    tasks: watch::Sender<()>,
 }
 
 /// A handler with its queue counters and statistics.
@@ -136,8 +133,11 @@ struct Surroundings {
 struct Handler {
     spec: HandlerSpec,
     id: HandlerId,
-    /// Locked while the handler runs for a query.
-    query_turn: Mutex<()>,
+    lane: Lane,
+    /// Locked while the handler runs for a query. It stays with the lane over a reload.
+    query_turn: Rc<Mutex<()>>,
+    /// Locked while the owner of an event is being determined.
+    owner_turn: Mutex<()>,
     events_waiting: Cell<usize>,
     queries_waiting: Cell<usize>,
     running: Cell<u64>,
@@ -163,7 +163,7 @@ pub struct HandlerFigures {
     pub done: u64,
     /// Runs that failed.
     pub failed: u64,
-    /// Runs that the agent ended, because of the timeout or its own shutdown, and runs that the last shutdown interrupted.
+    /// Runs that the agent ended, because of the timeout, and runs whose end the last agent did not see.
     pub ended: u64,
     /// Events that were dropped because too many were waiting.
     pub dropped: u64,
@@ -207,12 +207,11 @@ impl Handlers {
                 view: RefCell::default(),
                 stop: watch::Sender::new(false),
                 stored: OnceCell::new(),
-                is_suspended: Cell::new(false),
+                schedule: RefCell::default(),
+                tasks: watch::Sender::new(()),
             }),
             active: RefCell::default(),
             ignored: RefCell::default(),
-            finished: Cell::default(),
-            workers: RefCell::default(),
         }
     }
 
@@ -221,14 +220,16 @@ impl Handlers {
     /// stay.
     pub fn replace(&self, mut specs: Vec<HandlerSpec>, order: Order, time_limit: Option<Duration>) {
         self.surroundings.time_limit.set(time_limit);
+        self.surroundings
+            .change_schedule(|schedule| schedule.order = order);
         specs.extend(self.specs(|spec| spec.file.is_some()));
-        self.arrange(specs, order);
+        self.arrange(specs);
     }
 
-    /// Follows the folder of handlers, beginning at once, until [`Handlers::finish`] is called.
+    /// Follows the folder of handlers, beginning at once.
     pub async fn follow(self: Rc<Self>, folder: PathBuf) {
         let mut waited = 0;
-        while !self.finished.get() {
+        loop {
             let path = folder.clone();
             // An error means that the runtime ends.
             let Ok(read) = spawn_blocking(move || Folder::read(&path)).await else {
@@ -238,7 +239,7 @@ impl Handlers {
             // complete.
             if read.as_ref().is_ok_and(|read| read.is_changing) && waited < folder::QUIET_PATIENCE {
                 waited += 1;
-            } else if !self.finished.get() {
+            } else {
                 waited = 0;
                 self.take_folder(&folder, read);
             }
@@ -269,56 +270,36 @@ impl Handlers {
         let mut specs = self.specs(|spec| spec.file.is_none());
         let count = handlers.len();
         specs.extend(handlers);
-        let order = self.active.borrow().order;
-        self.arrange(specs, order);
+        self.arrange(specs);
         info!(target: "agent", "Handlers in {}: {count}", path.display());
     }
 
     /// The definitions of the current handlers that `wanted` selects.
     fn specs(&self, wanted: impl Fn(&HandlerSpec) -> bool) -> Vec<HandlerSpec> {
         let active = self.active.borrow();
-        let specs = active.handlers.iter().map(|(handler, _)| &handler.spec);
+        let specs = active.iter().map(|handler| &handler.spec);
         specs.filter(|spec| wanted(spec)).cloned().collect()
     }
 
-    fn arrange(&self, specs: Vec<HandlerSpec>, order: Order) {
+    fn arrange(&self, specs: Vec<HandlerSpec>) {
         let mut old = self.active.take();
-        let keeps_lines = old.order == order;
-        let common = match order {
-            Order::Sequential => Some(old.common.take().unwrap_or_else(|| self.open_line())),
-            Order::Independent => None,
+        let keep = |spec: &HandlerSpec| {
+            let place = old.iter().position(|handler| handler.spec == *spec)?;
+            Some(old.remove(place))
         };
-        let mut handlers = Vec::with_capacity(specs.len());
-        for spec in specs {
-            let place = old.handlers.iter().position(|(handler, _)| handler.spec == spec);
-            let (handler, line) = match place.map(|place| old.handlers.remove(place)) {
-                Some((handler, line)) => (handler, keeps_lines.then_some(line)),
-                None => {
-                    self.spawn(tell_mistake(spec.clone()));
-                    (Rc::new(Handler::new(spec)), None)
-                }
-            };
-            let line = line.unwrap_or_else(|| {
-                let line = common.clone().unwrap_or_else(|| self.open_line());
-                if handler.spec.rule.once.is_some() {
-                    self.open_owner_line(line)
-                } else {
-                    line
-                }
-            });
-            handlers.push((handler, line));
-        }
-        self.active.replace(Active {
-            order,
-            common,
-            handlers,
+        let kept: Vec<Option<Rc<Handler>>> = specs.iter().map(keep).collect();
+        let mut taken = kept
+            .iter()
+            .flatten()
+            .map(|handler| handler.lane.clone())
+            .collect();
+        let handlers = specs.into_iter().zip(kept).map(|(spec, kept)| {
+            kept.unwrap_or_else(|| {
+                self.surroundings.spawn(tell_mistake(spec.clone()));
+                Rc::new(Handler::new(spec, &mut taken, &old))
+            })
         });
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let mut workers = self.workers.borrow_mut();
-        while workers.try_join_next().is_some() {}
-        workers.spawn_local(task);
+        self.active.replace(handlers.collect());
     }
 
     /// Updates this node's tags from a member event, for scripts that start later.
@@ -338,28 +319,28 @@ impl Handlers {
             members,
         } = &**event
         {
-            for (handler, line) in &self.active.borrow().handlers {
+            for handler in &*self.active.borrow() {
                 let events = handler.left_to_others.take_over_from(members).into_iter();
                 let jobs = events.map(|event| Job::new(Rc::clone(handler), event, None));
-                jobs.for_each(|job| job.enqueue(&self.surroundings, line));
+                jobs.for_each(|job| job.enqueue(&self.surroundings));
             }
         }
-        for (handler, line, event) in self.wanting(event) {
+        for (handler, event) in self.wanting(event) {
             let stored = reserved.take(&handler);
-            Job::new(handler, event, stored).enqueue(&self.surroundings, &line);
+            Job::new(handler, event, stored).enqueue(&self.surroundings);
         }
         // A reload may have removed a handler while the event was held for coalescing.
         self.cancel(reserved);
     }
 
-    /// The handlers whose conditions match, each with its queue and its part of the event. A handler is listed once
+    /// The handlers whose conditions match, each with its part of the event. A handler is listed once
     /// for each of its filters that matches.
-    fn wanting(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Line, Arc<Event>)> {
+    fn wanting(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Arc<Event>)> {
         let (active, tags) = (self.active.borrow(), self.surroundings.tags.borrow());
-        let wanting = active.handlers.iter().flat_map(|(handler, line)| {
+        let wanting = active.iter().flat_map(|handler| {
             let matching = handler.spec.filters.iter().filter(|filter| filter.matches(event));
             let part = handler.spec.rule.part_of(event, &tags);
-            matching.filter_map(move |_| Some((Rc::clone(handler), line.clone(), part.clone()?)))
+            matching.filter_map(move |_| Some((Rc::clone(handler), part.clone()?)))
         });
         wanting.collect()
     }
@@ -375,7 +356,7 @@ impl Handlers {
             .filter(|handler| handler.has_room_for(&handler.queries_waiting))
             .collect();
         let (surroundings, query) = (Rc::clone(&self.surroundings), Arc::clone(query));
-        self.spawn(async move {
+        self.surroundings.spawn(async move {
             for handler in chain {
                 let _turn = handler.query_turn.lock().await;
                 let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
@@ -393,27 +374,48 @@ impl Handlers {
         View::update(&self.surroundings.view, &self.surroundings.node).await;
     }
 
-    /// Stops accepting events, and waits until the queued events are handled or `patience` completes. After `patience`,
-    /// running scripts are ended and waiting events are dropped.
-    pub async fn finish(&self, patience: impl Future<Output = ()>) {
-        self.finished.set(true);
-        let waiting: Vec<Rc<Handler>> = self.active.take().handlers.into_iter().map(|(h, _)| h).collect();
-        let mut workers = self.workers.take();
-        let done = async { while workers.join_next().await.is_some() {} };
-        tokio::select! {
-            () = done => return,
-            () = patience => {}
+    /// Returns true once the agent is ready for the runs of the last agent. Call this until then, if the start has
+    /// succeeded.
+    pub fn observe(&self, agent: Readiness) -> bool {
+        self.surroundings
+            .change_schedule(|schedule| schedule.observe(agent))
+    }
+
+    /// Waits until no event waits for its script any more.
+    pub async fn all_started(&self) {
+        let mut waited = true;
+        // Waits for one more iteration, so that the last script gets its input.
+        while std::mem::replace(&mut waited, self.waiting() > 0) {
+            sleep(START_POLL).await;
         }
-        let sum = |count: fn(&Handler) -> u64| waiting.iter().map(|handler| count(handler)).sum::<u64>();
-        let (running, dropped) = (sum(|h| h.running.get()), sum(Handler::waiting));
-        let fate = match self.surroundings.is_suspended.get() {
-            true => "are dropped, except user events, which run after the restart",
-            false => "are dropped",
-        };
-        warn!(target: "agent", "Stopping event handlers (running: {running}, queued events: {dropped}); queued \
-            events {fate}");
+    }
+
+    /// Waits until all scripts that may still start have exited.
+    pub async fn all_exited(&self) {
+        self.surroundings.tasks.closed().await;
+    }
+
+    /// Starts no more scripts, and lets the running ones go on without the agent: one of them may be restarting it.
+    pub async fn close(&self) {
+        let (queued, keeps_runs) = (
+            self.waiting(),
+            self.surroundings.schedule.borrow().leaves_stored(),
+        );
+        if queued > 0 {
+            let except = if keeps_runs {
+                ", except user events, which run after the restart"
+            } else {
+                ""
+            };
+            warn!(target: "agent", "Stopping event handlers (queued events: {queued}); queued events are dropped{except}");
+        }
+        self.surroundings.change_schedule(Schedule::close);
         self.surroundings.stop.send_replace(true);
-        while workers.join_next().await.is_some() {}
+        let _ = timeout(CLOSE_TIMEOUT, self.all_exited()).await;
+    }
+
+    fn waiting(&self) -> u64 {
+        self.active.borrow().iter().map(|handler| handler.waiting()).sum()
     }
 
     /// The definitions of all handlers in their order, each with its mistake if it has one, and the files that cannot
@@ -435,7 +437,7 @@ impl Handlers {
     /// The scripts by filter, for RPC clients (docs/serf-reference.md#commands).
     pub fn scripts(&self) -> BTreeMap<String, String> {
         let mut scripts = BTreeMap::new();
-        for (handler, _) in &self.active.borrow().handlers {
+        for handler in &*self.active.borrow() {
             for filter in &handler.spec.filters {
                 scripts.insert(
                     format!("{}:{}", filter.event, filter.name),
@@ -449,7 +451,7 @@ impl Handlers {
     /// The counters of each handler, by its definition.
     pub fn figures(&self) -> BTreeMap<String, HandlerFigures> {
         let mut figures = BTreeMap::new();
-        for (handler, _) in &self.active.borrow().handlers {
+        for handler in &*self.active.borrow() {
             let mut key = handler.spec.text.clone();
             while figures.contains_key(&key) {
                 key.push_str(" (again)");
@@ -460,12 +462,37 @@ impl Handlers {
     }
 }
 
+impl Surroundings {
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let running = self.tasks.subscribe();
+        spawn_local(async move {
+            task.await;
+            drop(running);
+        });
+    }
+
+    async fn stopped(&self) {
+        // This cannot fail, because the sender lives as long as the handlers.
+        let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
+    }
+}
+
 impl Handler {
-    fn new(spec: HandlerSpec) -> Handler {
+    /// Creates a handler in the first lane of its command line that is not `taken`. It continues the lane of one of
+    /// the `replaced` handlers, so a new timeout or condition does not let two of its scripts overlap.
+    fn new(spec: HandlerSpec, taken: &mut BTreeSet<Lane>, replaced: &[Rc<Handler>]) -> Handler {
+        let id = stored::identify(&spec);
+        let mut lane = (id.digest.clone(), 0);
+        while !taken.insert(lane.clone()) {
+            lane.1 += 1;
+        }
+        let replaced = replaced.iter().find(|old| old.lane == lane);
         Handler {
-            id: stored::identify(&spec),
+            id,
             spec,
-            query_turn: Mutex::default(),
+            lane,
+            query_turn: replaced.map(|old| Rc::clone(&old.query_turn)).unwrap_or_default(),
+            owner_turn: Mutex::default(),
             events_waiting: Cell::default(),
             queries_waiting: Cell::default(),
             running: Cell::default(),
@@ -531,27 +558,29 @@ impl Handler {
 
     async fn finds_quorum(&self, surroundings: &Surroundings) -> bool {
         let Surroundings { node, name, .. } = surroundings;
-        let mut stop = surroundings.stop.subscribe();
         tokio::select! {
             found = surroundings.roll_call.finds_quorum(node, name, &self.spec) => found,
-            _ = stop.wait_for(|stop| *stop) => false,
+            () = surroundings.stopped() => false,
         }
     }
 
     /// Runs the script if the event is still due. Until the script starts, the event counts as `waiting`.
     async fn run(&self, surroundings: &Surroundings, mut job: Job, waiting: &Cell<usize>) {
         let is_due = self.is_due(surroundings, &job.event).await;
-        waiting.update(|waiting| waiting - 1);
-        if job.is_postponed(surroundings) {
-            return;
+        if is_due {
+            job.store_start_if_repeatable(surroundings).await;
         }
-        let mut is_interrupted = !is_due && *surroundings.stop.borrow();
+        waiting.update(|waiting| waiting - 1);
+        if *surroundings.stop.borrow() {
+            return job.store(surroundings, Stage::Waiting);
+        }
+        let mut outlives_agent = false;
         if is_due {
             self.running.update(|running| running + 1);
-            is_interrupted = self.invoke(surroundings, &mut job).await;
+            outlives_agent = self.invoke(surroundings, &mut job).await;
             self.running.update(|running| running - 1);
         }
-        if !is_interrupted {
+        if !outlives_agent {
             surroundings.forget(job.stored);
         }
     }
@@ -560,7 +589,7 @@ impl Handler {
         if *surroundings.stop.borrow() {
             return false;
         }
-        // For other events, the task of `open_owner_line` has already found the owner.
+        // For other events, the owner was found before the run was scheduled.
         if matches!(**event, Event::Query { .. }) && !self.is_turn_of(surroundings, event).await {
             return false;
         }
@@ -570,13 +599,13 @@ impl Handler {
         }
     }
 
-    /// Returns true if the agent's shutdown has ended the script.
+    /// Returns true if the script outlives the agent.
     async fn invoke(&self, surroundings: &Surroundings, job: &mut Job) -> bool {
         let event = &*Arc::clone(&job.event);
         let command = self.spec.script.as_str();
         // Read at the start of the script, because the tags may have changed while the event waited.
         let mut variables = environment::variables(event, &surroundings.name, &surroundings.tags.borrow());
-        variables.extend(surroundings.way_in.variables());
+        variables.extend(surroundings.way_in.variables().chain(lasting_tmpdir()));
         let script = Script {
             command,
             shell: self.spec.shell,
@@ -589,18 +618,12 @@ impl Handler {
             },
             complaints_apart: false,
         };
-        let mut stop = surroundings.stop.subscribe();
-        let stopped = async move {
-            // This cannot fail, because the sender lives as long as the handlers.
-            let _ = stop.wait_for(|stop| *stop).await;
-        };
-        let started = |id: Option<u32>| {
-            if job.stored.is_some() {
-                job.store(surroundings, Stage::Started(id.and_then(survivor::identify)));
-            }
-        };
-        let outcome = script::run_and_tell(&script, stopped, started).await;
-        let is_interrupted = outcome.result == Err(Failure::Stopped);
+        let started = |process| job.store(surroundings, Stage::Started(process));
+        let outcome = script::run_as_handler(&script, surroundings.stopped(), started).await;
+        if outcome.result == Err(Failure::Stopped) {
+            info!(target: "agent", "Script '{command}' is still running, and continues without the agent");
+            return true;
+        }
         self.log_output(event, &outcome);
         match &outcome.result {
             Ok(()) => {
@@ -610,7 +633,7 @@ impl Handler {
             }
             Err(failure) => {
                 count(match failure {
-                    Failure::TimeLimit(_) | Failure::Stopped => &self.ended,
+                    Failure::TimeLimit(_) => &self.ended,
                     _ => &self.failed,
                 });
                 let since = self.failing_since.get().unwrap_or_else(clock::now);
@@ -619,7 +642,7 @@ impl Handler {
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
             }
         }
-        is_interrupted
+        false
     }
 
     fn log_output(&self, event: &Event, outcome: &Outcome) {

@@ -47,6 +47,15 @@ impl WayIn {
     }
 }
 
+/// `TMPDIR` for event handlers of the packaged service, unless it is set. systemd removes the private `/tmp` when the
+/// agent stops, and a handler may outlive it.
+pub fn lasting_tmpdir() -> Option<(String, String)> {
+    let directories = std::env::var("CACHE_DIRECTORY").ok()?;
+    let directory = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"))?;
+    let is_set = std::env::var_os("TMPDIR").is_some();
+    (!is_set).then(|| ("TMPDIR".to_owned(), directory.to_owned()))
+}
+
 /// The variable with the token of the RPC port. Event handlers inherit it, as with Serf.
 pub fn rpc_token() -> Option<(String, String)> {
     let token = std::env::var(HANDLERS_TOKEN).ok()?;

@@ -1,7 +1,7 @@
 //! Runs one script, by the system's shell or directly, with input, environment, and one pipe for all output.
 //!
 //! A script is over when its process has exited. Processes that it leaves behind, such as a daemon, may keep the output
-//! open. The agent goes on reading that output and discards it.
+//! open. That output is read and discarded.
 //!
 //! The script's process is reaped last. Until then, no other process group can get its number, so a signal to the group
 //! reaches no other process. On Windows, a job object replaces the group.
@@ -28,8 +28,9 @@ use tracing::warn;
 
 use crate::go;
 use crate::scripts::environment::{SECRET_VARIABLES, SERVICE_VARIABLES};
-use crate::scripts::program;
 use crate::scripts::shell::Shell;
+use crate::scripts::{program, survivor};
+use fyrd_runtime::snapshot;
 pub(crate) use system::text;
 use system::{Child, Output, as_text, command, signal_name, signal_of};
 
@@ -52,7 +53,7 @@ const SHOWN: usize = 300;
 const START: usize = 4 * SHOWN;
 
 /// The time that a script gets to end by itself after SIGTERM.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+pub(super) const LAST_WORDS: Duration = Duration::from_secs(1);
 
 /// The time within which a script usually ends after its time limit.
 const ENDING: Duration = Duration::from_secs(2);
@@ -194,17 +195,30 @@ async fn explained(failure: Failure, script: &Script<'_>) -> Failure {
 /// Runs a script until it ends, reaches its time limit, or `stop` completes. In the last two cases, its whole process
 /// group is ended.
 pub(crate) async fn run(script: &Script<'_>, stop: impl Future<Output = ()>) -> Outcome {
-    run_and_tell(script, stop, |_| {}).await
+    noting_slowness(script, execute(script, stop, Rest::LivesOn, |_| {})).await
 }
 
-/// Like [`run`]. `started` gets the process ID, on Unix, as soon as there is a process.
-pub(crate) async fn run_and_tell(
+/// Like [`run`], but the script goes on after `stop`, and after the agent. `started` gets its process as soon as there
+/// is one, if the system can identify it.
+pub(crate) async fn run_as_handler(
     script: &Script<'_>,
     stop: impl Future<Output = ()>,
-    started: impl FnOnce(Option<u32>),
+    started: impl FnOnce(Option<snapshot::Process>),
 ) -> Outcome {
+    let tell = |process: &Process| {
+        started(
+            process
+                .child
+                .id()
+                .and_then(|id| survivor::identify(id, process.pipe)),
+        )
+    };
+    noting_slowness(script, execute(script, stop, Rest::OutlivesAgent, tell)).await
+}
+
+async fn noting_slowness(script: &Script<'_>, run: impl Future<Output = Outcome>) -> Outcome {
     tokio::select! {
-        outcome = execute(script, stop, Rest::LivesOn, started) => outcome,
+        outcome = run => outcome,
         never = warn_when_slow(script.command) => match never {},
     }
 }
@@ -240,22 +254,21 @@ pub(crate) async fn watch(
 enum Rest {
     LivesOn,
     Ends,
+    /// They live on, and so does the script itself when the agent stops.
+    OutlivesAgent,
 }
 
 async fn execute(
     script: &Script<'_>,
     stop: impl Future<Output = ()>,
     rest: Rest,
-    started: impl FnOnce(Option<u32>),
+    started: impl FnOnce(&Process),
 ) -> Outcome {
-    let mut process = match Process::start(script) {
+    let mut process = match Process::start(script, rest) {
         Ok(process) => process,
         Err(error) => return Outcome::failed(explained(not_started(&error), script).await),
     };
-    #[cfg(unix)]
-    started(process.child.id());
-    #[cfg(not(unix))]
-    started(None);
+    started(&process);
     if rest == Rest::Ends {
         process.child.end_on_drop();
     }
@@ -277,8 +290,10 @@ async fn execute(
         Err(failure) => Err(explained(failure, script).await),
         Ok(()) => Ok(()),
     };
-    if matches!(result, Err(Failure::TimeLimit(_) | Failure::Stopped)) {
-        process.end().await;
+    match result {
+        Err(Failure::Stopped) if rest == Rest::OutlivesAgent => {}
+        Err(Failure::TimeLimit(_) | Failure::Stopped) => process.end().await,
+        _ => {}
     }
     let Kept {
         bytes,
@@ -289,7 +304,7 @@ async fn execute(
     if bytes.len() as u64 == written {
         start.clear();
     }
-    if !process.output.over {
+    if !(process.output.over || rest == Rest::OutlivesAgent && process.output.hand_over()) {
         read_on(process.output);
     }
     Outcome {
@@ -342,11 +357,17 @@ struct Process {
     child: Child,
     stdin: Option<ChildStdin>,
     output: Output,
+    /// See [`survivor::keep_open`].
+    pipe: Option<u64>,
 }
 
 impl Process {
-    fn start(script: &Script<'_>) -> io::Result<Process> {
-        let (output, writer) = io::pipe()?;
+    fn start(script: &Script<'_>, rest: Rest) -> io::Result<Process> {
+        let (output, mut writer) = io::pipe()?;
+        let pipe = match rest {
+            Rest::OutlivesAgent => survivor::keep_open(&mut writer),
+            Rest::LivesOn | Rest::Ends => None,
+        };
         let mut command = command(script.command, script.shell)?;
         for own in SECRET_VARIABLES.iter().chain(&SERVICE_VARIABLES) {
             command.env_remove(own);
@@ -367,6 +388,7 @@ impl Process {
             child,
             stdin,
             output: Output::new(output, script.keep)?,
+            pipe,
         })
     }
 

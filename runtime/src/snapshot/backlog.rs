@@ -6,9 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::batch::Batch;
+use super::mailbox::Parcel;
 use super::runs::{Run, RunId, Stage};
 use fyrd_core::serf::Event;
 
@@ -33,13 +35,12 @@ pub(super) struct Runs {
 #[derive(Debug)]
 pub struct Edit<'a> {
     runs: &'a mut Runs,
-    batch: &'a mut Batch,
-    hurry: &'a mut bool,
+    parcel: &'a mut Parcel,
 }
 
 impl<'a> Edit<'a> {
-    pub(super) fn new(runs: &'a mut Runs, batch: &'a mut Batch, hurry: &'a mut bool) -> Self {
-        Edit { runs, batch, hurry }
+    pub(super) fn new(runs: &'a mut Runs, parcel: &'a mut Parcel) -> Self {
+        Edit { runs, parcel }
     }
 
     /// Stores user events from now on, and returns the runs that the last agent has left, in their order. Call this
@@ -70,12 +71,19 @@ impl<'a> Edit<'a> {
     /// Replaces a run, which keeps its place in the order.
     pub fn replace(&mut self, id: RunId, run: Run) {
         // A crash repeats a script whose start is not on the disk yet.
-        *self.hurry |= matches!(run.stage, Stage::Started(_));
+        self.parcel.hurry |= matches!(run.stage, Stage::Started(_));
         let run = Arc::new(run);
         self.runs.bytes += run.size();
         let old = self.runs.all.insert(id, Arc::clone(&run));
         self.runs.bytes -= old.map_or(0, |old| old.size());
-        self.batch.runs.insert(id, Some(run));
+        self.parcel.batch.runs.insert(id, Some(run));
+    }
+
+    /// Completes when these changes are on the disk, or their write has failed.
+    pub fn flushed(&mut self) -> oneshot::Receiver<()> {
+        let (waiter, flushed) = oneshot::channel();
+        self.parcel.waiters.push(waiter);
+        flushed
     }
 
     /// Removes a run.
@@ -86,9 +94,9 @@ impl<'a> Edit<'a> {
         self.runs.bytes -= old.size();
         self.runs.is_full &= !self.runs.all.is_empty();
         if id.0 < self.runs.unwritten {
-            self.batch.runs.insert(id, None);
+            self.parcel.batch.runs.insert(id, None);
         } else {
-            self.batch.runs.remove(&id);
+            self.parcel.batch.runs.remove(&id);
         }
     }
 

@@ -5,6 +5,8 @@ use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use tokio::sync::oneshot;
+
 use super::backlog::{Edit, Runs};
 use super::batch::Batch;
 
@@ -23,9 +25,8 @@ pub struct Backlog(pub(super) Arc<Mailbox>);
 impl Backlog {
     /// Changes runs. The snapshot's thread waits meanwhile, so `change` must not block.
     pub fn edit<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> T {
-        self.0.change_with_runs(|parcel, runs| {
-            change(&mut Edit::new(runs, &mut parcel.batch, &mut parcel.hurry))
-        })
+        self.0
+            .change_with_runs(|parcel, runs| change(&mut Edit::new(runs, parcel)))
     }
 }
 
@@ -43,6 +44,8 @@ pub(super) struct Parcel {
     pub is_whole: bool,
     /// True if messages of the node wait until these records are on the disk.
     pub hurry: bool,
+    /// Dropped with the parcel, after its write.
+    pub waiters: Vec<oneshot::Sender<()>>,
     /// True if too many records waited and were dropped.
     pub overflowed: bool,
     /// The number of the last commit that the thread has taken.

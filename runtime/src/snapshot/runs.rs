@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunId(pub(super) u64);
 
-/// A user event on its way to one handler.
+/// A user event on its way to one handler, or another event whose script has started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The handler; `None` until the event has been matched against the handlers.
     pub handler: Option<HandlerId>,
     /// How far the run has come.
     pub stage: Stage,
-    /// The event's Lamport time.
+    /// The event's Lamport time; 0 unless it is a user event.
     pub ltime: u64,
     /// The event's name.
     pub name: String,
@@ -55,6 +55,12 @@ pub struct Process {
     pub id: u32,
     /// Tells the process from a later one with the same ID.
     pub birth: String,
+    /// The time of its start in milliseconds since the Unix epoch. Older versions do not store it.
+    #[serde(default)]
+    pub started: Option<u64>,
+    /// The inode of the pipe for its output, if the next agent has to read that.
+    #[serde(default)]
+    pub output: Option<u64>,
 }
 
 impl RunId {

@@ -1,28 +1,17 @@
-//! The queues in which member and user events wait for their handlers.
+//! Brings the runs of member and user events to the [`Schedule`], and carries out its steps.
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio::time::timeout;
 use tracing::warn;
 
-use super::{Handler, Handlers, Surroundings};
-use crate::scripts::survivor;
+use super::schedule::{Origin, Schedule, Step, Ticket};
+use super::{Handler, Surroundings};
 use fyrd_core::serf::Event;
-use fyrd_runtime::snapshot::{Process, RunId, Stage};
+use fyrd_runtime::snapshot::{RunId, Stage};
 
-/// A queue of events whose scripts run one after the other. The channel has no limit, because the counters of
-/// each handler limit the queue. The queue's task lives as long as a sender, so sending cannot fail.
-#[derive(Clone, Debug)]
-pub(super) struct Line(mpsc::UnboundedSender<Turn>);
-
-#[derive(Debug)]
-enum Turn {
-    Run(Job),
-    Wait(Survivor),
-}
+/// Identifies the queue of a handler: the digest of its command line, and a number among the handlers that share it.
+pub(super) type Lane = (Vec<u8>, usize);
 
 /// One run of a handler.
 #[derive(Debug)]
@@ -32,38 +21,7 @@ pub(super) struct Job {
     /// The run's entry in the snapshot.
     pub stored: Option<RunId>,
     /// The stage in which the last agent has left the run. That agent has decided that this host owns the event.
-    pub decided: Option<Stage>,
-}
-
-/// A script that has outlived the last agent.
-#[derive(Debug)]
-pub(super) struct Survivor {
-    pub id: RunId,
-    pub process: Process,
-    pub limit: Duration,
-}
-
-impl Survivor {
-    /// Waits until the script has exited or the time is up. At a shutdown, the next agent takes over the wait.
-    async fn wait(self, surroundings: &Surroundings) {
-        let mut stop = surroundings.stop.subscribe();
-        let exited = tokio::select! {
-            exited = timeout(self.limit, survivor::exited(&self.process)) => exited,
-            _ = stop.wait_for(|stop| *stop) => return,
-        };
-        if exited.is_err() {
-            let (id, limit) = (self.process.id, self.limit);
-            warn!(target: "agent", "Process {id} is still running after {limit:?}; handlers no longer wait for it");
-        }
-        surroundings.forget(Some(self.id));
-    }
-}
-
-impl Line {
-    /// Holds up the queue until this script has exited.
-    pub fn wait_for(&self, survivor: Survivor) {
-        let _ = self.0.send(Turn::Wait(survivor));
-    }
+    pub resumed: Option<Stage>,
 }
 
 impl Job {
@@ -72,84 +30,90 @@ impl Job {
             handler,
             event,
             stored,
-            decided: None,
+            resumed: None,
         }
     }
 
     /// Queues the run, unless too many wait for its handler.
-    pub fn enqueue(mut self, surroundings: &Surroundings, line: &Line) {
+    pub fn enqueue(self, surroundings: &Rc<Surroundings>) {
         if !self.handler.has_room_for(&self.handler.events_waiting) {
             return surroundings.forget(self.stored);
         }
-        if self.stored.is_none() && self.handler.spec.rule.once.is_none() {
+        let ticket = surroundings.schedule.borrow_mut().reserve(&self.handler.lane);
+        if self.handler.spec.rule.once.is_none() || self.resumed == Some(Stage::Waiting) {
+            self.take_place(surroundings, ticket);
+        } else {
+            surroundings.spawn(self.find_owner(Rc::clone(surroundings), ticket));
+        }
+    }
+
+    fn take_place(mut self, surroundings: &Rc<Surroundings>, ticket: Ticket) {
+        if self.stored.is_none() || self.handler.spec.rule.once.is_some() {
             self.store(surroundings, Stage::Waiting);
         }
-        let _ = line.0.send(Turn::Run(self));
+        let origin = match (self.stored, &self.resumed) {
+            (None, _) => Origin::Unstored,
+            (Some(_), None) => Origin::Stored,
+            (Some(_), Some(_)) => Origin::Resumed,
+        };
+        let lane = self.handler.lane.clone();
+        surroundings.change_schedule(|schedule| schedule.fill(&lane, ticket, Some((self, origin))));
+    }
+
+    /// Finds the owner as soon as the event comes, like the other hosts. If the event first waited behind a slow
+    /// script, the owner could have changed.
+    async fn find_owner(self, surroundings: Rc<Surroundings>, ticket: Ticket) {
+        let handler = Rc::clone(&self.handler);
+        let _turn = handler.owner_turn.lock().await;
+        // During the shutdown, the members may no longer count this host. Its earlier decision stands.
+        let is_left = || self.stored.is_some() && surroundings.schedule.borrow().leaves_stored();
+        if !is_left() && self.is_ours(&surroundings).await {
+            return self.take_place(&surroundings, ticket);
+        }
+        if !is_left() {
+            surroundings.forget(self.stored);
+        }
+        handler.events_waiting.update(|waiting| waiting - 1);
+        surroundings.change_schedule(|schedule| schedule.fill(&handler.lane, ticket, None));
     }
 
     /// True if this host runs the handler, which has `once`.
     async fn is_ours(&self, surroundings: &Surroundings) -> bool {
-        match self.decided {
-            None => self.handler.is_turn_of(surroundings, &self.event).await,
-            Some(Stage::NeedsQuorum) => {
-                let mut stop = surroundings.stop.subscribe();
-                let has_rejoined = tokio::select! {
-                    has_rejoined = surroundings.has_rejoined() => has_rejoined,
-                    _ = stop.wait_for(|stop| *stop) => return false,
-                };
-                if !has_rejoined {
-                    let name = &self.handler.spec.name;
-                    warn!(target: "agent", "Skipping handler {name}: it needs a quorum, and no member answers");
-                }
-                has_rejoined && self.handler.finds_quorum(surroundings).await
-            }
-            Some(_) => true,
+        if self.resumed.is_none() {
+            return self.handler.is_turn_of(surroundings, &self.event).await;
         }
+        let has_rejoined = tokio::select! {
+            has_rejoined = surroundings.has_rejoined() => has_rejoined,
+            () = surroundings.stopped() => return false,
+        };
+        if !has_rejoined {
+            let name = &self.handler.spec.name;
+            warn!(target: "agent", "Skipping handler {name}: it needs a quorum, and no member answers");
+        }
+        has_rejoined && self.handler.finds_quorum(surroundings).await
     }
 }
 
-impl Handlers {
-    /// Opens a queue and starts its task, which ends when all senders are dropped.
-    pub(super) fn open_line(&self) -> Line {
-        let (line, mut waiting) = mpsc::unbounded_channel();
-        let surroundings = Rc::clone(&self.surroundings);
-        self.spawn(async move {
-            while let Some(turn) = waiting.recv().await {
-                match turn {
-                    Turn::Run(job) => {
-                        let handler = Rc::clone(&job.handler);
-                        handler.run(&surroundings, job, &handler.events_waiting).await;
-                    }
-                    Turn::Wait(survivor) => survivor.wait(&surroundings).await,
-                }
+impl Surroundings {
+    /// Changes the schedule, and starts the runs that it then allows.
+    pub(super) fn change_schedule<T>(
+        self: &Rc<Self>,
+        change: impl FnOnce(&mut Schedule<Lane, Job>) -> T,
+    ) -> T {
+        let mut schedule = self.schedule.borrow_mut();
+        let result = change(&mut schedule);
+        while let Some(step) = schedule.poll() {
+            match step {
+                Step::Start(job) => self.spawn(Rc::clone(self).run(job)),
+                Step::Leave(job) => job.handler.events_waiting.update(|waiting| waiting - 1),
             }
-        });
-        Line(line)
+        }
+        result
     }
 
-    /// Opens a queue for handlers that run only on their owner. Its task finds the owner as soon as an event
-    /// comes, like the other hosts. If the event first waited behind a slow script, the owner could have
-    /// changed. It can take seconds to find a quorum. So events move on to the queue `next` only afterwards,
-    /// and do not delay other handlers.
-    pub(super) fn open_owner_line(&self, next: Line) -> Line {
-        let (line, mut waiting) = mpsc::unbounded_channel();
-        let surroundings = Rc::clone(&self.surroundings);
-        self.spawn(async move {
-            while let Some(mut turn) = waiting.recv().await {
-                if let Turn::Run(job) = &mut turn {
-                    // During the shutdown, the members may no longer count this host. Its earlier decision stands.
-                    if job.is_postponed(&surroundings) || !job.is_ours(&surroundings).await {
-                        job.handler.events_waiting.update(|waiting| waiting - 1);
-                        if !job.is_postponed(&surroundings) {
-                            surroundings.forget(job.stored);
-                        }
-                        continue;
-                    }
-                    job.store(&surroundings, Stage::Waiting);
-                }
-                let _ = next.0.send(turn);
-            }
-        });
-        Line(line)
+    async fn run(self: Rc<Self>, job: Job) {
+        let handler = Rc::clone(&job.handler);
+        handler.run(&self, job, &handler.events_waiting).await;
+        self.change_schedule(|schedule| schedule.release(&handler.lane));
     }
 }

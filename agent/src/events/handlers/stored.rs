@@ -1,7 +1,8 @@
 //! Carries the runs of user events over a restart (docs/handlers.md#restarts).
 //!
 //! A run is stored from the arrival of its event until its script has exited. The next agent queues the runs that
-//! had not started, and reports the others.
+//! had not started, and waits for the scripts that are still running. For that, the run of a member event is stored
+//! while its script runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -12,8 +13,10 @@ use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::queue::{Job, Line, Survivor};
+use super::queue::Job;
+use super::schedule::REJOIN_WAIT;
 use super::{Handler, Handlers, Surroundings, count};
+use crate::events::filter::kind;
 use crate::events::label::label;
 use crate::events::once::View;
 use crate::events::spec::HandlerSpec;
@@ -24,13 +27,13 @@ use fyrd_runtime::clock;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{Backlog, Edit, HandlerId, Run, RunId, Stage, State, Watch};
 
-/// The longest wait for a script that has outlived the last agent, if its handler has no timeout.
-const SURVIVOR_WAIT: Duration = Duration::from_secs(60);
+/// The longest time that a script waits for its start to be on the disk.
+const FLUSH_WAIT: Duration = Duration::from_millis(250);
 
-/// The longest time that a stored run waits for the rejoin before its quorum is counted.
-const REJOIN_WAIT: Duration = Duration::from_secs(60);
+/// The Lamport time in the run of an event that is no user event.
+const NO_LTIME: u64 = 0;
 
-/// The interval at which that wait checks the node.
+/// The interval at which a run that needs a quorum checks for the rejoin.
 const REJOIN_POLL: Duration = Duration::from_millis(100);
 
 /// The handlers' part of the snapshot.
@@ -105,14 +108,14 @@ impl Handlers {
         ids.for_each(|id| self.surroundings.forget(Some(id)));
     }
 
-    /// Leaves the stored runs that have not started to the next agent: a script that starts during the shutdown may
-    /// be interrupted, and would not be repeated. Returns false, and changes nothing, without a working snapshot.
+    /// Begins the shutdown. Returns true if the stored runs that have not started are left to the next agent.
     pub fn suspend(&self) -> bool {
         let stored = self.surroundings.stored.get();
-        if stored.is_some_and(|stored| stored.watch.status().state == State::Recording) {
-            self.surroundings.is_suspended.set(true);
-        }
-        self.surroundings.is_suspended.get()
+        let works = stored.is_some_and(|stored| stored.watch.status().state == State::Recording);
+        self.surroundings.change_schedule(|schedule| {
+            schedule.suspend(works);
+            schedule.leaves_stored()
+        })
     }
 
     /// Queues the runs of the last agent. Call this before any other event is queued.
@@ -130,23 +133,23 @@ impl Handlers {
                 self.resume_arrival(*id, &event);
                 continue;
             };
-            let Some((handler, line)) = self.find(wanted, &event) else {
+            let Some(handler) = self.find(wanted, Some(&event)) else {
                 *dropped.entry(&wanted.label).or_default() += 1;
                 self.surroundings.forget(Some(*id));
                 continue;
             };
             resumed += 1;
             let job = Job {
-                decided: Some(run.stage.clone()),
+                resumed: Some(run.stage.clone()),
                 ..Job::new(handler, event, Some(*id))
             };
-            job.enqueue(&self.surroundings, &line);
+            job.enqueue(&self.surroundings);
         }
         for (label, runs) in dropped {
             warn!(target: "agent", "Dropping queued runs of handler '{label}', which is no longer configured: {runs}");
         }
         if resumed > 0 {
-            info!(target: "agent", "Resuming handler runs that were queued when the agent stopped: {resumed}");
+            info!(target: "agent", "Resuming handler runs that were queued when the agent stopped: {resumed}; they start once the agent is ready");
         }
     }
 
@@ -162,8 +165,10 @@ impl Handlers {
                 .map(|(handler, ..)| handler.stored_run(event, Stage::Waiting));
             runs.map(|run| edit.add(run?)).collect::<Vec<_>>()
         });
-        for ((handler, line, event), id) in wanting.into_iter().zip(ids.unwrap_or_default()) {
-            Job::new(handler, event, id).enqueue(&self.surroundings, &line);
+        for ((handler, event), id) in wanting.into_iter().zip(ids.unwrap_or_default()) {
+            let mut job = Job::new(handler, event, id);
+            job.resumed = Some(Stage::Waiting);
+            job.enqueue(&self.surroundings);
         }
     }
 
@@ -173,40 +178,46 @@ impl Handlers {
         let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
             return self.surroundings.forget(Some(id));
         };
-        let found = self.find(wanted, &run.event());
-        let what = format!(
-            "Handler '{}' was running for event '{}' (Lamport time {}) when the agent stopped",
-            wanted.label, run.name, run.ltime
-        );
-        found.iter().for_each(|(handler, _)| count(&handler.ended));
+        let event = (run.ltime != NO_LTIME).then(|| run.event());
+        let found = self.find(wanted, event.as_ref());
+        let ltime = event.as_ref().map(|_| format!(" (Lamport time {})", run.ltime));
+        let (label, name, ltime) = (&wanted.label, &run.name, ltime.unwrap_or_default());
+        let what = format!("Handler '{label}' was running for event '{name}'{ltime} when the agent stopped");
+        // Each shutdown starts the scripts for the last member events, so their unknown result is no failure.
+        let counted = found.as_ref().filter(|_| event.is_some());
+        counted.inspect(|handler| count(&handler.ended));
         let Some(process) = process.clone().filter(survivor::is_running) else {
-            warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
-            if let Some((handler, _)) = found {
-                handler.failing_since.set(Some(clock::now()));
+            if event.is_some() {
+                warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
             }
+            counted.inspect(|handler| handler.failing_since.set(Some(clock::now())));
             return self.surroundings.forget(Some(id));
         };
-        let own_limit = found.as_ref().and_then(|(handler, _)| handler.spec.rule.timeout);
+        warn!(target: "agent", "{what}, and is still running as process {}. Later runs wait for it", process.id);
+        let own_limit = found.as_ref().and_then(|handler| handler.spec.rule.timeout);
         let limit = own_limit.or(self.surroundings.time_limit.get());
-        let limit = limit.unwrap_or(SURVIVOR_WAIT);
-        warn!(target: "agent", "{what}, and is still running as process {}. Waiting up to {limit:?} for it", process.id);
-        let active = self.active.borrow();
-        let line = active.common.as_ref().or(found.as_ref().map(|(_, line)| line));
-        match line {
-            Some(line) => line.wait_for(Survivor { id, process, limit }),
-            None => self.surroundings.forget(Some(id)),
-        }
+        let lane = found.map_or_else(|| (wanted.digest.clone(), 0), |handler| handler.lane.clone());
+        let surroundings = Rc::clone(&self.surroundings);
+        surroundings.change_schedule(|schedule| schedule.occupy(lane.clone()));
+        self.surroundings.spawn(async move {
+            tokio::select! {
+                () = survivor::adopt(&process, limit) => surroundings.forget(Some(id)),
+                // The next agent takes over the wait.
+                () = surroundings.stopped() => {}
+            }
+            surroundings.change_schedule(|schedule| schedule.release(&lane));
+        });
     }
 
-    /// The handler with this command line whose filters match the event.
-    fn find(&self, wanted: &HandlerId, event: &Event) -> Option<(Rc<Handler>, Line)> {
+    /// The handler with this command line whose filters match the event, if that is known.
+    fn find(&self, wanted: &HandlerId, event: Option<&Event>) -> Option<Rc<Handler>> {
         let active = self.active.borrow();
-        let same = active.handlers.iter().filter(|(handler, _)| {
-            handler.id.digest == wanted.digest
-                && handler.spec.filters.iter().any(|filter| filter.matches(event))
+        let same = active.iter().filter(|handler| {
+            let matches = |event| handler.spec.filters.iter().any(|filter| filter.matches(event));
+            handler.id.digest == wanted.digest && event.is_none_or(matches)
         });
         // Several handlers can share a command line.
-        same.min_by_key(|(handler, _)| handler.id != *wanted).cloned()
+        same.min_by_key(|handler| handler.id != *wanted).cloned()
     }
 }
 
@@ -243,17 +254,31 @@ impl Handler {
     }
 
     fn stored_run(&self, event: &Event, stage: Stage) -> Option<Run> {
-        let mut run = Run::waiting(event)?;
-        if matches!(stage, Stage::Started(_)) {
-            run.payload = Vec::new();
-        }
-        (run.handler, run.stage) = (Some(self.id.clone()), stage);
-        Some(run)
+        let (ltime, name, payload) = match (event, &stage) {
+            (Event::User { ltime, name, .. }, Stage::Started(_)) => (*ltime, name.clone(), Vec::new()),
+            (
+                Event::User {
+                    ltime, name, payload, ..
+                },
+                _,
+            ) => (*ltime, name.clone(), payload.clone()),
+            (Event::Member { .. } | Event::Isolation { .. }, Stage::Started(Some(_))) => {
+                (NO_LTIME, kind(event).to_owned(), Vec::new())
+            }
+            _ => return None,
+        };
+        Some(Run {
+            handler: Some(self.id.clone()),
+            stage,
+            ltime,
+            name,
+            payload,
+        })
     }
 }
 
 impl Job {
-    /// Stores the run in this stage, if it is one of a user event.
+    /// Stores the run in this stage, if the next agent needs it.
     pub(super) fn store(&mut self, surroundings: &Surroundings, stage: Stage) {
         let Some(run) = self.handler.stored_run(&self.event, stage) else {
             return;
@@ -264,8 +289,26 @@ impl Job {
         });
     }
 
-    /// True if the run is left to the next agent.
-    pub(super) fn is_postponed(&self, surroundings: &Surroundings) -> bool {
-        self.stored.is_some() && surroundings.is_suspended.get()
+    /// Stores the start ahead of the script if the last agent may have started it, too. A script that takes its agent
+    /// down at once would otherwise beat the flush again at each start.
+    pub(super) async fn store_start_if_repeatable(&self, surroundings: &Surroundings) {
+        let (Some(id), Some(run)) = (
+            self.stored,
+            self.handler.stored_run(&self.event, Stage::Started(None)),
+        ) else {
+            return;
+        };
+        if self.resumed.is_none()
+            && run.ltime >= surroundings.node.read(Node::fetched_before).await.unwrap_or(0)
+        {
+            return;
+        }
+        let flushed = surroundings.edit(|edit| {
+            edit.replace(id, run);
+            edit.flushed()
+        });
+        if let Some(flushed) = flushed {
+            let _ = timeout(FLUSH_WAIT, flushed).await;
+        }
     }
 }

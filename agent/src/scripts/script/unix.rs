@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
@@ -15,6 +15,7 @@ use tokio::process::{ChildStdin, Command};
 use crate::scripts::orphans::Own;
 use crate::scripts::script::{Keep, Kept};
 use crate::scripts::shell::{Shell, split};
+use crate::scripts::survivor;
 
 /// The interval at which the agent checks for the end of a process if it cannot receive the signal about it.
 #[cfg(target_os = "linux")]
@@ -34,6 +35,12 @@ impl Output {
             kept: Kept::new(keep),
             over: false,
         })
+    }
+
+    /// Leaves the rest of the output to a reader that outlives the agent. Returns false if there is none.
+    pub fn hand_over(&self) -> bool {
+        let copy = self.pipe.as_fd().try_clone_to_owned();
+        copy.and_then(survivor::discard).is_ok()
     }
 
     /// Reads until the end of the output. Cancel safe.

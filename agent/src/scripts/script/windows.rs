@@ -49,6 +49,11 @@ impl Output {
         })
     }
 
+    /// Returns false: a closed pipe does not end a script here, so no reader has to outlive the agent.
+    pub fn hand_over(&self) -> bool {
+        false
+    }
+
     /// Reads until the end of the output. Cancel safe.
     pub async fn read_to_end(&mut self) -> io::Result<()> {
         while let Some(chunk) = self.chunks.recv().await {
@@ -103,6 +108,10 @@ impl Child {
     /// Makes the job end when this value is dropped, for example at the end of the agent.
     pub fn end_on_drop(&mut self) {
         self.ends_on_drop = true;
+    }
+
+    pub fn id(&self) -> Option<u32> {
+        self.process.id()
     }
 
     pub fn take_stdin(&mut self) -> Option<ChildStdin> {

@@ -1,0 +1,350 @@
+//! Decides when the script for a member or user event may start. It does no I/O, and no other code takes this decision.
+//!
+//! * A handler runs one script at a time, in the order of the events. With [`Order::Sequential`], all handlers together
+//!   do. A script that has outlived the last agent counts as running.
+//! * A run of the last agent waits until this agent is ready, and newer runs wait behind it.
+//! * A run whose owner is still being determined delays only its own handler.
+//! * During the shutdown, stored runs are left to the next agent if it can take them over.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::Order;
+
+/// The longest time that runs of the last agent wait for another member.
+pub(super) const REJOIN_WAIT: Duration = Duration::from_secs(60);
+
+/// The runs that wait, by handler, and the scripts that run. `L` identifies a handler across reloads, and `J` is a run.
+#[derive(Debug)]
+pub(super) struct Schedule<L, J> {
+    pub order: Order,
+    /// No queue is empty. An entry without a run keeps the place of one whose owner is being determined.
+    waiting: BTreeMap<L, VecDeque<(Ticket, Option<(J, Origin)>)>>,
+    running: Vec<L>,
+    tickets: u64,
+    is_ready: bool,
+    has_resumed: bool,
+    leaves_stored: bool,
+    is_closed: bool,
+}
+
+/// A run's place in the order of all runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket(u64);
+
+/// What the snapshot knows of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Nothing.
+    Unstored,
+    /// This agent has stored it.
+    Stored,
+    /// The last agent has stored it.
+    Resumed,
+}
+
+/// The next thing to do with a run.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step<J> {
+    /// Start its script, and call [`Schedule::release`] when that is over.
+    Start(J),
+    /// This agent does not run it. If it is stored, it stays so.
+    Leave(J),
+}
+
+/// The state of an agent whose start has succeeded.
+#[derive(Clone, Copy, Debug)]
+pub struct Readiness {
+    /// True while the host waits for its web servers.
+    pub is_booting: bool,
+    /// True if there are members to join, and none has answered.
+    pub is_alone: bool,
+    /// The time since the start.
+    pub uptime: Duration,
+}
+
+impl<L, J> Default for Schedule<L, J> {
+    fn default() -> Self {
+        Schedule {
+            order: Order::default(),
+            waiting: BTreeMap::new(),
+            running: Vec::new(),
+            tickets: 0,
+            is_ready: false,
+            has_resumed: false,
+            leaves_stored: false,
+            is_closed: false,
+        }
+    }
+}
+
+impl<L: Clone + Ord, J> Schedule<L, J> {
+    /// Takes a place behind all other runs. Call [`Schedule::fill`] once it is clear whether this host runs it.
+    pub fn reserve(&mut self, lane: &L) -> Ticket {
+        self.tickets += 1;
+        let ticket = Ticket(self.tickets);
+        self.waiting
+            .entry(lane.clone())
+            .or_default()
+            .push_back((ticket, None));
+        ticket
+    }
+
+    /// Puts a run into its place, or gives the place up.
+    pub fn fill(&mut self, lane: &L, ticket: Ticket, run: Option<(J, Origin)>) {
+        self.take(lane, ticket);
+        if let Some((_, origin)) = &run {
+            self.has_resumed |= *origin == Origin::Resumed;
+            let queue = self.waiting.entry(lane.clone()).or_default();
+            queue.insert(queue.partition_point(|(other, _)| *other < ticket), (ticket, run));
+        }
+    }
+
+    /// Counts a script of the last agent as running, until [`Schedule::release`] is called.
+    pub fn occupy(&mut self, lane: L) {
+        self.running.push(lane);
+    }
+
+    /// Call this when a script of this handler is over.
+    pub fn release(&mut self, lane: &L) {
+        if let Some(place) = self.running.iter().position(|running| running == lane) {
+            self.running.swap_remove(place);
+        }
+    }
+
+    /// Returns true once the agent is ready for the runs of the last agent. It then stays ready.
+    pub fn observe(&mut self, agent: Readiness) -> bool {
+        self.is_ready |= !agent.is_booting && (!agent.is_alone || agent.uptime >= REJOIN_WAIT);
+        self.is_ready
+    }
+
+    /// Begins the shutdown. A script that starts now may be interrupted with its host, and would not be repeated. So
+    /// stored runs start only if the snapshot does not work, and even then not ahead of those of the last agent.
+    pub fn suspend(&mut self, snapshot_works: bool) {
+        self.leaves_stored |= snapshot_works || (self.has_resumed && !self.is_ready);
+    }
+
+    /// True if stored runs are left to the next agent.
+    pub fn leaves_stored(&self) -> bool {
+        self.leaves_stored
+    }
+
+    /// Ends the shutdown. No script starts any more.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    /// The next step. Call this after each change, until it returns `None`.
+    pub fn poll(&mut self) -> Option<Step<J>> {
+        let first_of_each = self.waiting.iter().filter_map(|(lane, queue)| {
+            let (ticket, run) = queue.front()?;
+            Some((*ticket, lane, run.as_ref()?.1))
+        });
+        let is_left = |origin| self.is_closed || (self.leaves_stored && origin != Origin::Unstored);
+        if let Some((ticket, lane, _)) = first_of_each.clone().find(|(.., origin)| is_left(*origin)) {
+            return self.take(&lane.clone(), ticket).map(Step::Leave);
+        }
+        let is_due = |(.., origin): &(Ticket, &L, Origin)| self.is_ready || *origin != Origin::Resumed;
+        let (ticket, lane, _) = match self.order {
+            Order::Sequential => first_of_each
+                .min_by_key(|(ticket, ..)| *ticket)
+                .filter(|first| self.running.is_empty() && is_due(first)),
+            Order::Independent => first_of_each
+                .filter(|first| !self.running.contains(first.1) && is_due(first))
+                .min_by_key(|(ticket, ..)| *ticket),
+        }?;
+        let lane = lane.clone();
+        self.occupy(lane.clone());
+        self.take(&lane, ticket).map(Step::Start)
+    }
+
+    fn take(&mut self, lane: &L, ticket: Ticket) -> Option<J> {
+        let queue = self.waiting.get_mut(lane)?;
+        let (_, run) = queue.remove(queue.binary_search_by_key(&ticket, |(ticket, _)| *ticket).ok()?)?;
+        if queue.is_empty() {
+            self.waiting.remove(lane);
+        }
+        run.map(|(job, _)| job)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::Index;
+
+    use super::*;
+
+    const READY: Readiness = Readiness {
+        is_booting: false,
+        is_alone: false,
+        uptime: Duration::ZERO,
+    };
+
+    #[derive(Clone, Debug)]
+    enum Action {
+        /// An event for this handler. With `true`, its owner has to be determined first.
+        Arrive(u8, Origin, bool),
+        /// The search for an owner ends. With `true`, this host is the owner.
+        Decide(Index, bool),
+        Exit(Index),
+        Reload(Order),
+        Observe(Readiness),
+        Suspend(bool),
+        Close,
+    }
+
+    fn action() -> impl Strategy<Value = Action> {
+        let origin = prop_oneof![Just(Origin::Unstored), Just(Origin::Stored)];
+        let order = prop_oneof![Just(Order::Sequential), Just(Order::Independent)];
+        let observe = |(is_booting, is_alone, secs)| {
+            Action::Observe(Readiness {
+                is_booting,
+                is_alone,
+                uptime: Duration::from_secs(secs),
+            })
+        };
+        prop_oneof![
+            20 => (0..3_u8, origin, prop::bool::weighted(0.2)).prop_map(|(a, b, c)| Action::Arrive(a, b, c)),
+            8 => any::<(Index, bool)>().prop_map(|(a, b)| Action::Decide(a, b)),
+            20 => any::<Index>().prop_map(Action::Exit),
+            4 => order.prop_map(Action::Reload),
+            4 => (any::<bool>(), any::<bool>(), 58..62_u64).prop_map(observe),
+            2 => any::<bool>().prop_map(Action::Suspend),
+            1 => Just(Action::Close),
+        ]
+    }
+
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    struct Run {
+        ticket: Ticket,
+        lane: u8,
+        origin: Origin,
+        is_decided: bool,
+    }
+
+    /// The schedule beside a plain list of what it was told.
+    #[derive(Default)]
+    struct Model {
+        schedule: Schedule<u8, Ticket>,
+        waiting: Vec<Run>,
+        running: Vec<u8>,
+        is_ready: bool,
+        must_leave: bool,
+        is_closed: bool,
+    }
+
+    impl Model {
+        fn act(&mut self, action: Action) {
+            match action {
+                Action::Arrive(lane, origin, is_undecided) => {
+                    let ticket = self.schedule.reserve(&lane);
+                    if !is_undecided {
+                        self.schedule.fill(&lane, ticket, Some((ticket, origin)));
+                    }
+                    self.waiting.push(Run {
+                        ticket,
+                        lane,
+                        origin,
+                        is_decided: !is_undecided,
+                    });
+                }
+                Action::Decide(which, is_ours) => {
+                    let mut open: Vec<_> = self.waiting.iter_mut().filter(|run| !run.is_decided).collect();
+                    if !open.is_empty() {
+                        let run = which.get_mut(&mut open);
+                        run.is_decided = true;
+                        let (ticket, job) = (run.ticket, is_ours.then_some((run.ticket, run.origin)));
+                        self.schedule.fill(&run.lane, ticket, job);
+                        self.waiting.retain(|run| is_ours || run.ticket != ticket);
+                    }
+                }
+                Action::Exit(which) if !self.running.is_empty() => {
+                    let lane = self.running.remove(which.index(self.running.len()));
+                    self.schedule.release(&lane);
+                }
+                Action::Exit(_) => {}
+                Action::Reload(order) => self.schedule.order = order,
+                Action::Observe(agent) => {
+                    self.is_ready |= !(agent.is_booting || agent.is_alone && agent.uptime.as_secs() < 60);
+                    assert_eq!(self.schedule.observe(agent), self.is_ready);
+                }
+                Action::Suspend(snapshot_works) => {
+                    let is_held = |run: &Run| run.origin == Origin::Resumed && !self.is_ready;
+                    self.must_leave |= snapshot_works || self.waiting.iter().any(is_held);
+                    self.schedule.suspend(snapshot_works);
+                }
+                Action::Close => {
+                    self.is_closed = true;
+                    self.schedule.close();
+                }
+            }
+        }
+
+        /// The rules, for one run.
+        fn may_start(&self, run: &Run) -> bool {
+            let is_sequential = self.schedule.order == Order::Sequential;
+            let earlier = |than: Ticket| self.waiting.iter().filter(move |other| other.ticket < than);
+            let is_stuck = |other: &Run| {
+                !other.is_decided || earlier(other.ticket).any(|it| it.lane == other.lane && !it.is_decided)
+            };
+            let is_ahead = |other: &Run| other.lane == run.lane || is_sequential && !is_stuck(other);
+            let obstacles = [
+                !run.is_decided,
+                self.is_closed,
+                self.must_leave && run.origin != Origin::Unstored,
+                !self.is_ready && run.origin == Origin::Resumed,
+                self.running.iter().any(|lane| is_sequential || *lane == run.lane),
+                earlier(run.ticket).any(is_ahead),
+            ];
+            !obstacles.contains(&true)
+        }
+
+        fn settle(&mut self) {
+            while let Some(step) = self.schedule.poll() {
+                let (Step::Start(ticket) | Step::Leave(ticket)) = step;
+                let place = self.waiting.iter().position(|run| run.ticket == ticket);
+                let place = place.expect("a run is handed out once");
+                let run = self.waiting[place];
+                if step == Step::Start(ticket) {
+                    assert!(self.may_start(&run), "{run:?} starts too early");
+                    self.running.push(run.lane);
+                } else {
+                    let is_kept = self.must_leave && run.origin != Origin::Unstored;
+                    assert!(self.is_closed || is_kept, "{run:?} is lost");
+                }
+                self.waiting.remove(place);
+            }
+            assert_eq!(self.waiting.iter().find(|run| self.may_start(run)), None);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn each_run_starts_once_and_exactly_when_the_rules_allow(
+            survivors in prop::collection::vec(0..4_u8, 0..3),
+            resumed in prop::collection::vec(0..3_u8, 0..4),
+            actions in prop::collection::vec(action(), 0..80),
+            first in any::<Index>(),
+        ) {
+            let mut model = Model::default();
+            for lane in survivors {
+                model.schedule.occupy(lane);
+                model.running.push(lane);
+            }
+            let resumed = resumed.into_iter().map(|lane| Action::Arrive(lane, Origin::Resumed, false));
+            for action in resumed.chain(actions).chain([Action::Observe(READY)]) {
+                model.act(action);
+                model.settle();
+            }
+            for _ in 0..100 {
+                for action in [Action::Decide(first, true), Action::Exit(first)] {
+                    model.act(action);
+                    model.settle();
+                }
+            }
+            prop_assert_eq!(model.waiting, []);
+            prop_assert!(model.schedule.waiting.is_empty() && model.schedule.running.is_empty());
+        }
+    }
+}
