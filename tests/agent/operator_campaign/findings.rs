@@ -3,13 +3,6 @@
 /// Known faults, each with its reason. A run notes such a finding in its journal and goes on; any other fails it.
 #[rustfmt::skip]
 const EXPECTED_FAILURES: &[(Fault, &str)] = &[
-    (Fault::ForeignEvent, "a moved host offers the events in its snapshot to any peer"),
-    (Fault::OldEventAfterMove, "one shared host name makes a host take a cluster for that of its last run"),
-    (Fault::OldEvent, "a fresh agent skips old events only in a join that it has begun"),
-    (Fault::KilledScript, "a graceful stop kills the running handler after 3 s"),
-    (Fault::RunInFailedStart, "stored runs resume before the start has succeeded"),
-    (Fault::SecondQueue, "a reload that changes a handler's timeout gives it a new queue"),
-
     (Fault::LockoutAfterLeaderRestart, "key commands ignore members of the last run that have not been met yet"),
 
     (Fault::RetiredKey, "a newly configured key replaces the stored keyring, even if the host has retired it"),
