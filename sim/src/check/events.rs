@@ -115,6 +115,14 @@ impl Checker for ExactlyOnce {
             return self.missing.clear();
         }
         let citizens: Vec<(HostId, &Receiver)> = sight.citizens().map(|id| (id, &self.hosts[&id])).collect();
+        // A founder knows the cluster's first events from older ones by their age, which a jump of a peer's clock falsifies.
+        let has_jumped = sight
+            .world
+            .hosts()
+            .any(|id| !sight.world.host(id).clock_ahead.is_zero());
+        let is_misled = |host: &Receiver| {
+            has_jumped && host.joined.is_some_and(|it| it.ltime == 1) && !host.heard.contains_key(&0)
+        };
         for (number, ((ltime, ..), told)) in self.events.iter().enumerate() {
             let offers = |(_, host): &(HostId, &Receiver)| {
                 let place = host.heard.get(&number);
@@ -126,7 +134,7 @@ impl Checker for ExactlyOnce {
             let is_owed = |joined: Joined| joined.at < *told && joined.ltime <= *ltime;
             for (id, host) in citizens
                 .iter()
-                .filter(|(_, host)| host.joined.is_some_and(is_owed))
+                .filter(|(_, host)| host.joined.is_some_and(is_owed) && !is_misled(host))
             {
                 sight.count(1);
                 if !host.heard.contains_key(&number) {
