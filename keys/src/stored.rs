@@ -10,6 +10,13 @@
 //!
 //! There are two copies. The first is written first and removed last, so it is never older than the second, and the
 //! first undamaged copy decides.
+//!
+//! Key slots, as in LUKS, let a later primary key open the same keyring when it is configured. Each slot holds the
+//! derived key, encrypted under one such key. The slots have two files of their own, which older versions ignore:
+//!
+//! ```text
+//! the same header | 1 if exposed, or 0 | slots: fingerprint (8 hex digits), encrypted derived key | SHA-256
+//! ```
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -20,19 +27,32 @@ use zeroize::Zeroizing;
 
 use crate::file::{self, MAX_FILE_LEN};
 use crate::replace::{Access, replace_bytes, sweep, sync_directory};
-use crate::{Fingerprint, HEADROOM, Key, Keyring, NONCE_LEN, OVERHEAD};
+use crate::{Fingerprint, Key, Keyring, NONCE_LEN, OVERHEAD};
 
-/// The two copies of a stored keyring. All methods block the thread.
+/// The files of a stored keyring. All methods block the thread.
 #[derive(Clone, Debug)]
 pub struct StoredKeyring {
     directory: PathBuf,
 }
 
-/// The key that encrypts a stored keyring.
-#[derive(Debug)]
+/// The key that encrypts a stored keyring, and the slots through which other keys open it.
+#[derive(Clone, Debug)]
 pub struct StorageKey {
     configured: Fingerprint,
+    /// The header of all files. It names the key from which `derived` is derived.
+    header: Vec<u8>,
     derived: Keyring,
+    /// The oldest first.
+    slots: Vec<[u8; SLOT_LEN]>,
+    /// True if a key that opens the keyring was replaced manually, so that a thief may have it.
+    pub is_exposed: bool,
+}
+
+/// The content of the files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Content {
+    keyring: Vec<u8>,
+    slots: Option<Vec<u8>>,
 }
 
 /// What the agent finds in the directory at startup.
@@ -41,12 +61,14 @@ pub struct StorageKey {
 pub enum Found {
     /// No keyring is stored.
     Nothing,
-    /// The keyring that was stored under the configured key.
+    /// A keyring that the configured key opens.
     Keys {
         /// The keys.
         ring: Keyring,
-        /// The content of the copy that was read.
-        content: Vec<u8>,
+        /// The key for later changes. If the primary key is the configured one, it has no slots.
+        key: Box<StorageKey>,
+        /// The content that the files must have from now on.
+        content: Content,
         /// True if the other copy is damaged, missing or out of date.
         is_only_copy: bool,
     },
@@ -66,10 +88,13 @@ pub enum StoredError {
     /// A later version has written the file.
     #[error(
         "the stored keyring {} was written by a later version; run that version, or configure the cluster's current \
-         key and delete both .keyring files",
+         key and delete the .keyring files",
         .0.display()
     )]
     Newer(PathBuf),
+    /// The operating system provides no random numbers.
+    #[error("the stored keyring cannot be encrypted: {0}")]
+    Random(#[from] io::Error),
 }
 
 impl StorageKey {
@@ -77,7 +102,10 @@ impl StorageKey {
     pub fn derive(configured: &Key) -> StorageKey {
         StorageKey {
             configured: configured.fingerprint(),
+            header: [MAGIC, &[VERSION], configured.fingerprint().to_string().as_bytes()].concat(),
             derived: Keyring::new(configured.derive(b"fyrd stored keyring")),
+            slots: Vec::new(),
+            is_exposed: false,
         }
     }
 
@@ -86,31 +114,59 @@ impl StorageKey {
         self.configured
     }
 
-    /// The content of a copy that holds this keyring.
+    /// True if a start with this configured key opens the keyring.
+    pub fn opens_with(&self, key: Fingerprint) -> bool {
+        self.header.ends_with(key.to_string().as_bytes()) || self.slots.iter().any(|slot| is_for(slot, key))
+    }
+
+    /// The content of the files for this keyring. Its primary key gets a slot.
     ///
     /// # Errors
     /// If the operating system provides no random numbers.
-    pub fn encrypt(&self, ring: &Keyring) -> io::Result<Vec<u8>> {
-        let mut nonce = [0; NONCE_LEN];
-        getrandom::fill(&mut nonce)?;
-        let header = [MAGIC, &[VERSION], self.configured.to_string().as_bytes()].concat();
+    pub fn encrypt(&mut self, ring: &Keyring) -> io::Result<Content> {
         let json = file::to_json(ring);
-        // The buffer never grows, because that would leave a copy of the keys in memory.
-        let mut content = Vec::with_capacity(HEADER_LEN + json.len() + OVERHEAD + CHECKSUM_LEN);
-        content.extend_from_slice(&header);
-        content.extend_from_slice(&[0; HEADROOM]);
-        content.extend_from_slice(json.as_bytes());
-        self.derived
-            .seal_datagram_in(&nonce, &header, &mut content, HEADER_LEN);
-        let checksum = Sha256::digest(&content);
-        content.extend_from_slice(&checksum);
-        Ok(content)
+        let keyring = seal(&self.derived, &self.header, json.as_bytes())?;
+        self.content(with_checksum([&self.header[..], &keyring].concat()), ring)
     }
 
-    fn decrypt(&self, header: &[u8], block: &[u8]) -> Option<Keyring> {
-        let mut block = Zeroizing::new(block.to_vec());
-        let (json, _) = self.derived.open_datagram(header, &mut block, None).ok()?;
-        file::parse(json, Path::new("")).ok()
+    fn content(&mut self, keyring: Vec<u8>, ring: &Keyring) -> io::Result<Content> {
+        let primary = ring.primary();
+        if !self.opens_with(primary.fingerprint()) {
+            let sealed = seal(
+                &slot_key(primary),
+                &self.header,
+                &self.derived.primary().to_wire(),
+            )?;
+            let slot = [primary.fingerprint().to_string().as_bytes(), &sealed].concat();
+            self.slots.extend(slot.first_chunk());
+        }
+        if self.slots.len() > SLOTS_MAX {
+            // The next start probably has the same configured key as this one.
+            self.slots
+                .remove(usize::from(is_for(&self.slots[0], self.configured)));
+        }
+        let slots = [
+            &self.header[..],
+            &[self.is_exposed.into()],
+            self.slots.as_flattened(),
+        ]
+        .concat();
+        let slots = (!self.slots.is_empty()).then(|| with_checksum(slots));
+        Ok(Content { keyring, slots })
+    }
+
+    /// The key for the files with this header, if `configured` is the key that it names, or has a slot.
+    fn unlock(configured: &Key, header: &[u8], slots: &[u8]) -> Option<StorageKey> {
+        let mut key = StorageKey::derive(configured);
+        if let Some((is_exposed, slots)) = slots.split_first() {
+            (key.is_exposed, key.slots) = (*is_exposed != 0, slots.as_chunks().0.to_vec());
+        }
+        if key.header != header {
+            let slot = key.slots.iter().find(|slot| is_for(slot, key.configured))?;
+            let derived = open(&slot_key(configured), header, &slot[NAME_LEN..])?;
+            (key.header, key.derived) = (header.to_vec(), Keyring::new(Key::from_wire(&derived).ok()?));
+        }
+        Some(key)
     }
 }
 
@@ -122,79 +178,147 @@ impl StoredKeyring {
         }
     }
 
-    /// A shell pattern for both copies, for messages.
+    /// A shell pattern for all files, for messages.
     pub fn pattern(&self) -> String {
         self.directory.join(".keyring-*").display().to_string()
     }
 
     /// True if there is at least one copy.
     pub fn exists(&self) -> bool {
-        self.copies().iter().any(|copy| copy.exists())
+        self.copies(KEYRING).iter().any(|copy| copy.exists())
     }
 
-    /// Reads the keyring, and removes temporary files that a crash has left. `key` is `None` if no key is configured.
+    /// Reads the keyring, and removes temporary files that a crash has left. `configured` is `None` if no key is
+    /// configured.
     ///
     /// # Errors
     /// If a key is configured, and a copy that may hold the newest keyring cannot be read.
-    pub fn load(&self, key: Option<&StorageKey>) -> Result<Found, StoredError> {
-        let copies = self.copies();
-        copies.iter().for_each(|copy| sweep(copy));
-        let mut found = Found::Nothing;
-        for path in copies.iter().filter(|copy| copy.exists()) {
-            found = Found::Damaged;
-            let content = match read(path) {
-                Ok(content) => content,
-                Err(error) if error.kind() == ErrorKind::PermissionDenied && key.is_some() => {
-                    return Err(StoredError::Denied(path.clone()));
-                }
-                Err(_) => continue,
-            };
-            let Some((header, block)) = split(&content) else {
-                continue;
-            };
-            let (version, fingerprint) = (header[MAGIC.len()], &header[MAGIC.len() + 1..]);
-            if version != VERSION && key.is_some() {
-                return Err(StoredError::Newer(path.clone()));
-            }
-            return Ok(match key.and_then(|key| key.decrypt(header, block)) {
-                Some(ring) => Found::Keys {
-                    ring,
-                    is_only_copy: !copies.iter().all(|copy| holds(copy, &content)),
-                    content,
-                },
-                None => Found::OtherKey(fingerprint.escape_ascii().to_string()),
+    pub fn load(&self, configured: Option<&Key>) -> Result<Found, StoredError> {
+        let is_needed = configured.is_some();
+        let (content, slots) = (self.first(KEYRING, is_needed)?, self.first(SLOTS, is_needed)?);
+        let Some(((header, block), content)) = content.as_deref().and_then(split).zip(content.as_ref())
+        else {
+            return Ok(if self.exists() {
+                Found::Damaged
+            } else {
+                Found::Nothing
             });
+        };
+        // An older version leaves the slots behind when it replaces the keyring.
+        let slots = slots.as_deref().and_then(split).filter(|(of, _)| *of == header);
+        let opened = configured.and_then(|configured| {
+            let key = StorageKey::unlock(configured, header, slots.map_or(&[], |(_, slots)| slots))?;
+            let ring = file::parse(&open(&key.derived, header, block)?, Path::new("")).ok()?;
+            Some((configured, key, ring))
+        });
+        let Some((configured, mut key, ring)) = opened else {
+            return Ok(Found::OtherKey(
+                header[HEADER_LEN - NAME_LEN..].escape_ascii().to_string(),
+            ));
+        };
+        let is_only_copy = !self.copies(KEYRING).iter().all(|copy| holds(copy, content));
+        if ring.primary() == configured {
+            key = StorageKey::derive(configured);
         }
-        Ok(found)
+        let content = match key.header == header {
+            true => key.content(content.clone(), &ring)?,
+            false => key.encrypt(&ring)?,
+        };
+        Ok(Found::Keys {
+            ring,
+            key: Box::new(key),
+            content,
+            is_only_copy,
+        })
     }
 
     /// Writes each copy that does not have this content.
     ///
     /// # Errors
     /// If a copy cannot be written. Each copy then has its old content or the new one.
-    pub fn store(&self, content: &[u8]) -> io::Result<()> {
-        for copy in self.copies().iter().filter(|copy| !holds(copy, content)) {
-            replace_bytes(copy, Access::Owner, content).map_err(|error| error.source)?;
-        }
-        Ok(())
+    pub fn store(&self, content: &Content) -> io::Result<()> {
+        self.write(KEYRING, Some(&content.keyring))?;
+        self.write(SLOTS, content.slots.as_deref())
     }
 
-    /// Deletes both copies.
+    /// Deletes all files.
     ///
     /// # Errors
     /// If a copy cannot be deleted.
     pub fn delete(&self) -> io::Result<()> {
-        for copy in self.copies().iter().rev().filter(|copy| copy.exists()) {
-            fs::remove_file(copy)?;
-            sync_directory(&self.directory)?;
+        self.write(KEYRING, None)?;
+        self.write(SLOTS, None)
+    }
+
+    /// The content of the first undamaged copy of a file.
+    fn first(&self, name: &str, is_needed: bool) -> Result<Option<Vec<u8>>, StoredError> {
+        let copies = self.copies(name);
+        copies.iter().for_each(|copy| sweep(copy));
+        for path in copies.into_iter().filter(|copy| copy.exists()) {
+            match read(&path) {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied && is_needed => {
+                    return Err(StoredError::Denied(path));
+                }
+                Ok(content) if split(&content).is_some() => {
+                    return match content[MAGIC.len()] != VERSION && is_needed {
+                        true => Err(StoredError::Newer(path)),
+                        false => Ok(Some(content)),
+                    };
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Gives both copies of a file this content, or deletes them.
+    fn write(&self, name: &str, content: Option<&[u8]>) -> io::Result<()> {
+        let copies = self.copies(name);
+        if let Some(content) = content {
+            for copy in copies.iter().filter(|copy| !holds(copy, content)) {
+                replace_bytes(copy, Access::Owner, content).map_err(|error| error.source)?;
+            }
+        } else {
+            for copy in copies.iter().rev().filter(|copy| copy.exists()) {
+                fs::remove_file(copy)?;
+                sync_directory(&self.directory)?;
+            }
         }
         Ok(())
     }
 
-    /// The names begin with a dot, because released versions refuse a new snapshot directory with unknown files.
-    fn copies(&self) -> [PathBuf; 2] {
-        [".keyring-1", ".keyring-2"].map(|name| self.directory.join(name))
+    fn copies(&self, name: &str) -> [PathBuf; 2] {
+        [1, 2].map(|number| self.directory.join(format!("{name}-{number}")))
     }
+}
+
+fn slot_key(key: &Key) -> Keyring {
+    Keyring::new(key.derive(b"fyrd keyring slot"))
+}
+
+fn is_for(slot: &[u8; SLOT_LEN], key: Fingerprint) -> bool {
+    slot.starts_with(key.to_string().as_bytes())
+}
+
+fn seal(key: &Keyring, header: &[u8], secret: &[u8]) -> io::Result<Vec<u8>> {
+    let mut nonce = [0; NONCE_LEN];
+    getrandom::fill(&mut nonce)?;
+    // The buffer never grows, because that would leave a copy of the secret in memory.
+    let mut block = Vec::with_capacity(secret.len() + OVERHEAD);
+    block.extend_from_slice(secret);
+    key.seal_datagram(&nonce, header, &mut block);
+    Ok(block)
+}
+
+fn open(key: &Keyring, header: &[u8], block: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+    let mut block = Zeroizing::new(block.to_vec());
+    let (secret, _) = key.open_datagram(header, &mut block, None).ok()?;
+    Some(Zeroizing::new(secret.to_vec()))
+}
+
+fn with_checksum(mut content: Vec<u8>) -> Vec<u8> {
+    content.extend_from_slice(&Sha256::digest(&content));
+    content
 }
 
 fn holds(path: &Path, content: &[u8]) -> bool {
@@ -211,16 +335,25 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// The header and the encrypted block of a copy; `None` if it is damaged.
+/// The header and the body of a copy; `None` if it is damaged.
 fn split(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (checked, checksum) = content.split_last_chunk::<CHECKSUM_LEN>()?;
     let is_intact = checked.starts_with(MAGIC) && Sha256::digest(checked)[..] == checksum[..];
     checked.split_at_checked(HEADER_LEN).filter(|_| is_intact)
 }
 
+/// The names begin with a dot, because released versions refuse a new snapshot directory with unknown files.
+const KEYRING: &str = ".keyring";
+const SLOTS: &str = ".keyring-slots";
+
+/// The number of primary keys that open a keyring besides the key that it was first stored under.
+const SLOTS_MAX: usize = 16;
+
 const MAGIC: &[u8] = b"fyrdkeys";
 const VERSION: u8 = 1;
-const HEADER_LEN: usize = MAGIC.len() + 1 + 8;
+const NAME_LEN: usize = 8;
+const HEADER_LEN: usize = MAGIC.len() + 1 + NAME_LEN;
+const SLOT_LEN: usize = NAME_LEN + 32 + OVERHEAD;
 const CHECKSUM_LEN: usize = 32;
 
 #[cfg(test)]
@@ -234,20 +367,20 @@ mod tests {
 
     /// The content of a copy with the one key `stored`, under the key `configured`.
     fn content(configured: u8, stored: u8) -> Vec<u8> {
-        let storage = StorageKey::derive(&key(configured));
-        storage.encrypt(&Keyring::new(key(stored))).unwrap()
+        let mut storage = StorageKey::derive(&key(configured));
+        storage.encrypt(&Keyring::new(key(stored))).unwrap().keyring
     }
 
     /// What a start with the key 1 finds in these copies.
     fn start_with(copies: [Option<&[u8]>; 2]) -> String {
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
-        for (path, content) in stored.copies().iter().zip(copies) {
+        for (path, content) in stored.copies(KEYRING).iter().zip(copies) {
             if let Some(content) = content {
                 fs::write(path, content).unwrap();
             }
         }
-        match stored.load(Some(&StorageKey::derive(&key(1)))) {
+        match stored.load(Some(&key(1))) {
             Ok(Found::Keys {
                 ring, is_only_copy, ..
             }) => {
@@ -278,6 +411,48 @@ mod tests {
         ] {
             assert_eq!(start_with(copies), expected);
         }
+    }
+
+    /// Starts with a configured key, and makes these keys the only one in turn. Returns the primary key at the start.
+    fn run(stored: &StoredKeyring, configured: u8, rotations: impl IntoIterator<Item = u8>) -> Option<u8> {
+        let (primary, mut storage) = match stored.load(Some(&key(configured))).unwrap() {
+            Found::Keys {
+                ring, key, content, ..
+            } => {
+                stored.store(&content).unwrap();
+                (Some(ring.primary().to_wire()[0]), *key)
+            }
+            _ => (None, StorageKey::derive(&key(configured))),
+        };
+        for new in rotations {
+            let content = storage.encrypt(&Keyring::new(key(new))).unwrap();
+            stored.store(&content).unwrap();
+        }
+        primary
+    }
+
+    #[test]
+    fn retired_keys_open_the_keyring_until_the_primary_key_is_configured() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        run(&stored, 0, [1, 2, 3]);
+        fs::write(&stored.copies(SLOTS)[0], "damaged").unwrap();
+        let starts = [1, 0, 2, 9, 3, 0, 1, 2].map(|configured| run(&stored, configured, []));
+        assert_eq!(
+            starts,
+            [Some(3), Some(3), Some(3), None, Some(3), None, None, None]
+        );
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn the_oldest_slots_make_room_but_not_that_of_the_configured_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        run(&stored, 0, [1, 2]);
+        run(&stored, 1, 3..=20);
+        let opens = [0, 1, 5, 6].map(|configured| run(&stored, configured, []).is_some());
+        assert_eq!(opens, [true, true, false, true]);
     }
 
     #[test]

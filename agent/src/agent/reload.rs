@@ -105,8 +105,12 @@ impl Reload {
         self.in_force.borrow()
     }
 
-    /// Lets the key store read the configured key again, so that it knows the key of the next start.
+    /// Lets the key store read the configured key again, so that it knows the key of the next start. Also tells it
+    /// which settings have failed to give a key.
     pub fn follow_configured_key(&self, store: &KeyStore) {
+        for setting in &self.sources.borrow().void_keys {
+            store.warn_of_missing_key(setting);
+        }
         if self.secrets.by_flag.contains(&"encrypt_key") {
             return;
         }

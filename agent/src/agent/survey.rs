@@ -159,6 +159,8 @@ mod tests {
                 vec: [0.25, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, -1.5],
             }),
             keys: KeysAtRestart::Unsaved,
+            newest_key: None,
+            cannot_save: false,
             host: "x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=".parse().ok(),
         };
         let (mut report, text) = (MemberReport::default(), answer.to_string());

@@ -200,10 +200,7 @@ impl Findings {
         }
         let bound = UdpSocket::bind(bind).and_then(|_| TcpListener::bind(bind));
         self.can_listen("bind", bind, bound.map(drop));
-        if options.encrypt_key.is_empty()
-            && options.encrypt_key_file.is_empty()
-            && options.keyring_file.is_empty()
-        {
+        if !options.has_key() {
             self.miss(
                 "gossip is not encrypted: anyone who can reach this host can join, read and forge messages; create a \
                  key with 'fyrd keygen' and set encrypt_key_file or keyring_file",
@@ -405,9 +402,7 @@ impl Findings {
         if let Some(path) = socket.as_deref().filter(|_| self.is_reload) {
             self.take(can_write("rpc_socket", path));
         }
-        let has_key = !options.encrypt_key.is_empty()
-            || !options.encrypt_key_file.is_empty()
-            || !options.keyring_file.is_empty();
+        let has_key = options.has_key();
         let has_token = !options.rpc_auth.is_empty();
         if let Some(warning) = orders::warning(&options.rpc_addr, socket.as_deref(), has_token, has_key) {
             self.miss(&warning);

@@ -206,9 +206,14 @@ impl Handle {
         uptime: Duration,
         host: Option<HostId>,
     ) {
-        let keys = self.key_store.status().await.at_restart;
+        let keys = self.key_store.status().await;
+        let cannot_save = host.is_some() && self.key_store.cannot_save_file().await;
         let look = move |node: &Node| {
-            let report = Report::of(node, config, uptime, keys, host);
+            let report = Report {
+                newest_key: keys.newest,
+                cannot_save,
+                ..Report::of(node, config, uptime, keys.at_restart, host)
+            };
             (report, ProbeTiming::of(node.profile()))
         };
         let Ok((report, timing)) = self.read(look).await else {

@@ -146,7 +146,10 @@ impl Driver {
                 let old = self.endpoint.keyring().unwrap_or(&ring).clone();
                 let (keys, primary) = (ring.len(), ring.primary().fingerprint());
                 let what = format!("{what} (keys in the keyring: {keys}, primary: {primary})");
-                self.keys.saving = Some((tokio::spawn(self.keys.store().save(old, *ring)), what));
+                // The changes of operators come before all others.
+                let is_by_hand = !self.keys.operators.is_empty();
+                let save = self.keys.store().save(old, *ring, is_by_hand);
+                self.keys.saving = Some((tokio::spawn(save), what));
             }
             Output::Changed { id, result } => {
                 if let Some(asker) = self.keys.operators.remove(&id) {
@@ -190,7 +193,9 @@ impl Driver {
         let keys = own_keys(self.endpoint.keyring());
         let change = match change {
             OwnChange::List => return drop(asker.send(keys)),
-            _ if !self.keys.store.has_file() => return drop(asker.send(keys.and(Err(NO_FILE.to_owned())))),
+            _ if !self.keys.store.can_save() => {
+                return drop(asker.send(keys.and(Err(NO_STORAGE.to_owned()))));
+            }
             OwnChange::Install(key) => Change::Install(key),
             OwnChange::Use(fingerprint) => Change::Use(fingerprint),
             OwnChange::Replace(key) => Change::Replace(key),
@@ -205,8 +210,9 @@ impl Driver {
     }
 }
 
-/// The error for a change of this agent's own keys without a keyring file.
-const NO_FILE: &str = "-here requires a keyring file, and this agent has none: set keyring_file";
+/// The error for a change of this agent's own keys that a restart would undo.
+const NO_STORAGE: &str = "-here requires a snapshot or a keyring file, and this agent has neither: configure the new \
+    key and restart the agent instead";
 
 fn own_keys(ring: Option<&Keyring>) -> OwnKeys {
     let ring =

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fyrd_core::node::Node;
 use fyrd_core::wire::WireCoordinate;
-use fyrd_keys::HostId;
+use fyrd_keys::{Fingerprint, HostId};
 
 use crate::build::COMMIT;
 
@@ -28,6 +28,10 @@ pub struct Report {
     pub coordinate: Option<WireCoordinate>,
     /// Whether the member keeps its keys over a restart.
     pub keys: KeysAtRestart,
+    /// The key that the member has installed last, while it has others as well.
+    pub newest_key: Option<Fingerprint>,
+    /// True if the member has a host key, and cannot save its keyring file.
+    pub cannot_save: bool,
     /// The public key of the member's host, if it has one.
     pub host: Option<HostId>,
 }
@@ -48,6 +52,8 @@ impl Report {
             uptime,
             coordinate: node.coordinate(node.local_name()),
             keys,
+            newest_key: None,
+            cannot_save: false,
             host,
         }
     }
@@ -113,6 +119,12 @@ impl fmt::Display for Report {
             write!(f, " config={config:08x}")?;
         }
         write!(f, " keys={}", self.keys.as_str())?;
+        if let Some(key) = self.newest_key {
+            write!(f, " newest={key}")?;
+        }
+        if self.cannot_save {
+            write!(f, " saves=no")?;
+        }
         if let Some(coordinate) = &self.coordinate {
             write!(f, " coordinate={}", microseconds(coordinate))?;
         }

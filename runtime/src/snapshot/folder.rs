@@ -6,7 +6,7 @@
 //! PATH/gen-000001/         the store
 //! PATH/essence-1           the log
 //! PATH/drain               the reason for a drain of this host
-//! PATH/.keyring-1, -2      the stored keyring
+//! PATH/.keyring-*          the stored keyring and its key slots
 //! PATH/unreadable-TIME/    a store that could not be read
 //! ```
 //!

@@ -15,7 +15,7 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::agent::config::mistake::{Source, look_alike_in};
-use crate::agent::config::options::Options;
+use crate::agent::config::options::{KEY_OPTIONS, Options};
 use crate::agent::config::{decode, seeds};
 use crate::definition::quoted;
 use crate::events::folder::is_leftover;
@@ -44,6 +44,8 @@ pub struct Sources {
     directories: BTreeMap<String, bool>,
     /// True if an environment variable sets an option.
     has_variables: bool,
+    /// The settings that look like a key but give none. Empty if the agent has a key.
+    pub void_keys: Vec<String>,
 }
 
 impl Sources {
@@ -159,6 +161,15 @@ impl Sources {
             warn_if_exposed(path);
             self.with_secrets.push(path.to_owned());
         }
+        if !options.has_key()
+            && let Ok(Value::Object(object)) = go::parse_first(source.text.as_bytes())
+        {
+            let empty = object
+                .keys()
+                .filter(|key| KEY_OPTIONS.contains(&&*key.to_lowercase()));
+            self.void_keys
+                .extend(empty.map(|key| format!("{key} in '{path}' is empty")));
+        }
         let unread = source.unread();
         self.remarks.extend(unread.map(|line| format!("Warning: {line}")));
         if let Some(damage) = content.damage() {
@@ -187,7 +198,20 @@ pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, Sourc
     sources.has_variables = environment != Options::default();
     options.merge_last(environment, flags);
     sources.remarks.extend(seeds::warnings(&options));
+    sources.void_keys.extend(misnamed_key_variables());
+    if options.has_key() {
+        sources.void_keys.clear();
+    }
     Ok((options, sources))
+}
+
+/// Names the variables that are meant to give a key. Without a key, none of them has a valid name.
+fn misnamed_key_variables() -> impl Iterator<Item = String> {
+    let names = std::env::vars_os().map(|(name, _)| text_of(&name));
+    let meant = names.filter(|name| name.starts_with("FYRD_ENCRYPT") || name.starts_with("FYRD_KEY"));
+    meant.map(|name| {
+        format!("{name} is ignored; use FYRD_ENCRYPT_KEY, FYRD_ENCRYPT_FILE or FYRD_KEYRING_FILE")
+    })
 }
 
 /// The text of an environment variable, if it is set.

@@ -399,6 +399,9 @@ const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
 /// every question.
 const SHORTEST_TTL: Duration = Duration::from_secs(1);
 
+/// The options that turn encryption on.
+pub const KEY_OPTIONS: [&str; 3] = ["encrypt_key", "encrypt_key_file", "keyring_file"];
+
 impl Options {
     /// The default options.
     pub fn defaults() -> Result<Options, Problem> {
@@ -474,6 +477,11 @@ impl Options {
         }
         self.merge(environment);
         self.merge(flags.clone());
+    }
+
+    /// True if one of the [`KEY_OPTIONS`] is set.
+    pub fn has_key(&self) -> bool {
+        !(self.encrypt_key.is_empty() && self.encrypt_key_file.is_empty() && self.keyring_file.is_empty())
     }
 
     /// A warning if the environment and the files have different keys. The key in the environment then counts.
@@ -673,8 +681,7 @@ impl Entry {
     /// Fails if the text of a key is empty, because an empty key would silently turn encryption off. The usual cause is
     /// an unset variable, or a secret that could not be fetched.
     pub fn refuse_empty(&self, name: &str, text: &str) -> Result<(), Problem> {
-        let gives_keys = matches!(self.key, "encrypt_key" | "encrypt_key_file" | "keyring_file");
-        if gives_keys && text.trim().is_empty() {
+        if KEY_OPTIONS.contains(&self.key) && text.trim().is_empty() {
             return Err(format!(
                 "{name} is empty, it must be {}; omit it to run without encryption",
                 self.value

@@ -2,13 +2,16 @@
 //!
 //! An agent with a keyring file saves each change there, and refuses a change that it cannot save. An agent with a
 //! configured key and a snapshot stores its keyring in the snapshot directory. If that write fails, the change is made
-//! anyway and the write is retried, because such a host must not block a rotation.
+//! anyway and the write is retried, because such a host must not block a rotation. A change with `-here` is refused
+//! instead, because a restart would bring back the key that a thief has.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use fyrd_keys::stored::{Found, StorageKey, StoredKeyring};
+use fyrd_keys::replace::{self, Access};
+use fyrd_keys::stored::{Content, Found, StorageKey, StoredKeyring};
 use fyrd_keys::{Fingerprint, Key, Keyring, file};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -49,6 +52,10 @@ pub struct KeyStatus {
     pub at_restart: KeysAtRestart,
     /// What is wrong with the keys of the next start, and what to do.
     pub warning: Option<String>,
+    /// Why the keys are not safe, or why there are none, and what to do.
+    pub danger: Option<String>,
+    /// The key that was installed last since the start, while the keyring has others as well.
+    pub newest: Option<Fingerprint>,
 }
 
 #[derive(Default)]
@@ -56,8 +63,6 @@ struct Shared {
     file: Option<PathBuf>,
     /// The files in the snapshot directory, if there is a snapshot.
     stored: Option<StoredKeyring>,
-    /// The key for these files, if a key is configured.
-    storage_key: Option<StorageKey>,
     /// Reads the key that the configuration has now.
     read_configured: OnceLock<Box<dyn Fn() -> Option<Key> + Send + Sync>>,
     state: Mutex<State>,
@@ -70,10 +75,16 @@ struct Shared {
 struct State {
     /// The keys in use, the primary first.
     keys: Vec<Fingerprint>,
+    /// The last key that a change has added.
+    newest: Option<Fingerprint>,
+    /// The key for the stored keyring, if a key is configured.
+    storage_key: Option<StorageKey>,
+    /// The signs that an agent without a key was meant to have one.
+    missing_key: Vec<String>,
     /// The key that the next start will find in its configuration.
     configured: Option<Fingerprint>,
     /// The content that the stored keyring must have; `None` before the first key change.
-    content: Option<Arc<[u8]>>,
+    content: Option<Content>,
     /// Why that content is not on the disk.
     unsaved: Option<String>,
     /// True once the log has told that it is not.
@@ -82,11 +93,29 @@ struct State {
     obsolete: Option<String>,
     /// How the keyring file differs from the keys in use.
     file_trouble: Option<String>,
+    /// The result of the last attempt to write beside that file.
+    cannot_save_file: bool,
     /// The start of the current second, and the number of inspections in it.
     inspections: Option<(Instant, u32)>,
 }
 
 impl State {
+    fn note_keys(&mut self, ring: &Keyring) {
+        let old = std::mem::replace(&mut self.keys, fingerprints(ring));
+        let added = self.keys.iter().find(|key| !old.contains(key));
+        self.newest = added.copied().or(self.newest);
+    }
+
+    /// The warning after a manual replacement of the key, until a start with the new key configured.
+    fn exposure(&self) -> Option<String> {
+        self.storage_key.as_ref().filter(|key| key.is_exposed)?;
+        Some(format!(
+            "The key was replaced with -here, but the old key still decrypts the stored keyring. Configure the \
+             current key, {}, and restart the agent",
+            self.keys.first()?
+        ))
+    }
+
     fn may_inspect(&mut self, now: Instant) -> bool {
         let current = self
             .inspections
@@ -108,51 +137,64 @@ impl KeyStore {
         let configured = ring.as_ref().filter(|_| file.is_none()).map(Keyring::primary);
         let mut state = State {
             configured: configured.map(Key::fingerprint),
+            storage_key: configured.map(StorageKey::derive),
             ..State::default()
         };
-        let storage_key = configured.map(StorageKey::derive);
+        let configured = configured.cloned();
         let stored = snapshot.map(StoredKeyring::in_directory);
         if let Some(stored) = &stored {
-            restore(stored, storage_key.as_ref(), ring, &mut state)?;
+            restore(stored, configured.as_ref(), ring, &mut state)?;
         }
         state.keys = ring.as_ref().map(fingerprints).unwrap_or_default();
+        if let Some(warning) = state.exposure() {
+            warn!(target: "agent", "{warning}");
+        }
         Ok(KeyStore(Arc::new(Shared {
             file,
             stored,
-            storage_key,
             state: Mutex::new(state),
             ..Shared::default()
         })))
     }
 
-    /// True if the agent has a keyring file.
-    pub(super) fn has_file(&self) -> bool {
-        self.0.file.is_some()
+    /// True if the agent has a keyring file or a snapshot.
+    pub(super) fn can_save(&self) -> bool {
+        self.0.file.is_some() || self.0.stored.is_some()
+    }
+
+    /// Logs a sign that this agent, which has no key, was meant to have one.
+    pub fn warn_of_missing_key(&self, sign: &str) {
+        warn!(target: "agent", "{NO_KEY}: {sign}");
+        self.0.state().missing_key.push(sign.to_owned());
     }
 
     /// Saves a changed keyring. After an error, the change must not be made.
-    pub(super) async fn save(self, old: Keyring, new: Keyring) -> Result<(), Problem> {
+    pub(super) async fn save(self, old: Keyring, new: Keyring, is_by_hand: bool) -> Result<(), Problem> {
         if let Some(path) = self.0.file.clone() {
             let saved = self.on_disk(move |shared| {
                 save_file(&path, &old, &new)?;
                 let mut state = shared.state();
-                (state.keys, state.file_trouble) = (fingerprints(&new), None);
+                state.note_keys(&new);
+                state.file_trouble = None;
                 Ok(())
             });
             return saved.await?;
         }
-        let key = self.0.storage_key.as_ref().filter(|_| self.0.stored.is_some());
-        let content = key.map(|key| key.encrypt(&new)).transpose();
-        let content = content.map_err(|error| go::os_error(&error))?;
+        if is_by_hand {
+            return self
+                .on_disk(move |shared| shared.store_or_fail(&old, &new))
+                .await?;
+        }
         // A disk that has kept the last change waiting does not delay this one.
         let is_stuck = self.0.state().unsaved.is_some() && self.0.disk.try_lock().is_err();
         {
             let mut state = self.0.state();
-            state.keys = fingerprints(&new);
-            if let Some(content) = content {
-                (state.content, state.obsolete) = (Some(content.into()), None);
+            if let Some(key) = state.storage_key.as_mut().filter(|_| self.0.stored.is_some()) {
+                let content = key.encrypt(&new).map_err(|error| go::os_error(&error))?;
+                (state.content, state.obsolete) = (Some(content), None);
                 state.unsaved = Some("the disk is not responding".to_owned());
             }
+            state.note_keys(&new);
         }
         let stored = self.on_disk(|shared| {
             shared.verify_stored();
@@ -197,7 +239,7 @@ impl KeyStore {
 
     /// Compares the files with the keys in use, and returns the result.
     pub async fn status(&self) -> KeyStatus {
-        let has_files = self.has_file() || self.0.state().content.is_some();
+        let has_files = self.0.file.is_some() || self.0.state().content.is_some();
         if has_files && self.0.state().may_inspect(Instant::now()) {
             let verified = self.on_disk(|shared| {
                 shared.verify_file();
@@ -206,6 +248,19 @@ impl KeyStore {
             let _ = timeout(INSPECT_PATIENCE, verified).await;
         }
         self.0.status()
+    }
+
+    /// True if no file can be written beside the keyring file, as on a disk that is full or read-only.
+    pub(in crate::driver) async fn cannot_save_file(&self) -> bool {
+        let path = self.0.file.clone();
+        if let Some(path) = path.filter(|_| self.0.state().may_inspect(Instant::now())) {
+            let tried = self.on_disk(move |shared| {
+                let staged = replace::stage(&path, Access::Owner, |file| file.write_all(b"\n"));
+                shared.state().cannot_save_file = staged.is_err();
+            });
+            let _ = timeout(INSPECT_PATIENCE, tried).await;
+        }
+        self.0.state().cannot_save_file
     }
 
     /// Retries failed writes, repairs damaged copies, and deletes an obsolete keyring once the node has met a member.
@@ -255,6 +310,33 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Stores a keyring, or leaves the old one in place.
+    fn store_or_fail(&self, old: &Keyring, new: &Keyring) -> Result<(), Problem> {
+        let key = self.state().storage_key.clone();
+        let (stored, mut key) = self.stored.as_ref().zip(key).ok_or("there is no snapshot")?;
+        let failed = |error| format!("write {}: {}", stored.pattern(), go::os_error(&error));
+        let before = key.encrypt(old).map_err(failed)?;
+        let is_replaced = !new.holds_back()
+            && old.is_held(new.primary())
+            && new.primary().fingerprint() != key.configured();
+        key.is_exposed |= is_replaced;
+        let content = key.encrypt(new).map_err(failed)?;
+        if let Err(error) = stored.store(&content) {
+            // The first copy may have the new content. If this fails as well, it most likely has not.
+            let _ = stored.store(&before);
+            return Err(failed(error).into());
+        }
+        let mut state = self.state();
+        state.note_keys(new);
+        (state.storage_key, state.content) = (Some(key), Some(content));
+        (state.obsolete, state.unsaved) = (None, None);
+        if let Some(warning) = state.exposure().filter(|_| is_replaced) {
+            warn!(target: "agent", "{warning}");
+        }
+        self.changed.notify_one();
+        Ok(())
+    }
+
     /// Writes the copies of the stored keyring that are missing, damaged or out of date.
     fn verify_stored(&self) {
         let content = self.state().content.clone();
@@ -278,7 +360,8 @@ impl Shared {
     }
 
     fn verify_configured(&self) {
-        let read = self.read_configured.get().filter(|_| self.storage_key.is_some());
+        let is_configured = self.state().storage_key.is_some();
+        let read = self.read_configured.get().filter(|_| is_configured);
         if let Some(key) = read.and_then(|read| read()) {
             self.state().configured = Some(key.fingerprint());
         }
@@ -334,14 +417,14 @@ impl Shared {
             .map(StoredKeyring::pattern)
             .unwrap_or_default();
         let is_stored = state.content.is_some();
-        let started_with = self.storage_key.as_ref().map(StorageKey::configured);
+        let started_with = state.storage_key.as_ref().map(StorageKey::configured);
         KeyStatus {
             source: match (&self.file, started_with) {
                 (Some(file), _) => format!("keyring file {}", file.display()),
+                (None, Some(key)) if state.keys == [key] => "configured key".to_owned(),
                 (None, Some(key)) if is_stored => {
                     format!("stored keyring, in place of the configured key {key}")
                 }
-                (None, Some(key)) if state.keys == [key] => "configured key".to_owned(),
                 (None, _) => "key changes since the start, in memory only".to_owned(),
             },
             stored: match &state.obsolete {
@@ -350,6 +433,13 @@ impl Shared {
             },
             at_restart,
             warning,
+            danger: match state.missing_key.as_slice() {
+                [] => state.exposure(),
+                signs => Some(format!("{NO_KEY}: {}", signs.join("; "))),
+            },
+            newest: state
+                .newest
+                .filter(|key| state.keys.len() > 1 && state.keys.contains(key)),
         }
     }
 
@@ -364,7 +454,7 @@ impl Shared {
             return Some((KeysAtRestart::FileChanged, warning));
         }
         let configured = state.configured?;
-        let is_reconfigured = configured != self.storage_key.as_ref()?.configured();
+        let is_reconfigured = !state.storage_key.as_ref()?.opens_with(configured);
         if let Some(stored) = self.stored.as_ref().filter(|_| !is_reconfigured) {
             let warning = unsaved_warning(stored, state.unsaved.as_ref()?);
             return Some((KeysAtRestart::Unsaved, warning));
@@ -392,36 +482,48 @@ impl std::fmt::Debug for KeyStore {
     }
 }
 
-/// Applies the stored keyring if it was stored under the configured key, and logs which keys apply.
+/// Applies the stored keyring if the configured key opens it, and logs which keys apply.
 fn restore(
     stored: &StoredKeyring,
-    key: Option<&StorageKey>,
+    key: Option<&Key>,
     ring: &mut Option<Keyring>,
     state: &mut State,
 ) -> Result<(), Problem> {
     let files = stored.pattern();
     let instead = match (key, &ring) {
-        (Some(key), _) => format!("the configured key {}", key.configured()),
+        (Some(key), _) => format!("the configured key {}", key.fingerprint()),
         (None, Some(_)) => "the keyring file".to_owned(),
-        (None, None) => "no encryption".to_owned(),
+        (None, None) => {
+            if stored.exists() {
+                let sign = format!(
+                    "the stored keyring {files} is not used; configure the key, or delete these files"
+                );
+                warn!(target: "agent", "{NO_KEY}: {sign}");
+                state.missing_key.push(sign);
+            }
+            return Ok(());
+        }
     };
     let why = match stored.load(key).map_err(|error| error.to_string())? {
         Found::Nothing => return Ok(()),
         Found::Keys {
             ring: keys,
+            key: storage_key,
             content,
             is_only_copy,
         } => {
             let (count, primary) = (keys.len(), keys.primary().fingerprint());
-            info!(
-                target: "agent",
-                "Using the stored keyring (keys: {count}, primary: {primary}) instead of {instead}: {}",
-                discard_advice(&files)
-            );
+            if !keys.keys().eq(key) {
+                info!(
+                    target: "agent",
+                    "Using the stored keyring (keys: {count}, primary: {primary}) instead of {instead}: {}",
+                    discard_advice(&files)
+                );
+            }
             if is_only_copy {
                 warn!(target: "agent", "One copy of the stored keyring is damaged or out of date; nothing is lost");
             }
-            (*ring, state.content) = (Some(keys), Some(content.into()));
+            (*ring, state.storage_key, state.content) = (Some(keys), Some(*storage_key), Some(content));
             return Ok(());
         }
         Found::OtherKey(fingerprint) => {
@@ -433,6 +535,8 @@ fn restore(
     state.obsolete = Some(why);
     Ok(())
 }
+
+const NO_KEY: &str = "This agent runs without a key";
 
 const DELETED_LATER: &str = "it will be deleted once this agent has reached another member";
 
@@ -497,7 +601,7 @@ mod tests {
     }
 
     async fn change(store: &KeyStore, keys: &[u8]) -> KeysAtRestart {
-        store.clone().save(ring(&[0]), ring(keys)).await.unwrap();
+        store.clone().save(ring(&[0]), ring(keys), false).await.unwrap();
         // On a busy machine, the write may outlast the wait in `save`.
         store.on_disk(Shared::verify_stored).await.unwrap();
         store.status().await.at_restart
@@ -530,11 +634,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_newest_key_is_known_whichever_key_is_the_primary() {
+        let (store, _) = start(1, None);
+        let new = fingerprints(&ring(&[2])).pop();
+        for (keys, newest) in [(&[1, 2][..], new), (&[2, 1], new), (&[2], None)] {
+            change(&store, keys).await;
+            assert_eq!(store.status().await.newest, newest);
+        }
+    }
+
+    #[tokio::test]
     async fn a_hanging_disk_does_not_hold_up_a_change_and_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = start(1, Some(dir.path()));
         let hanging = store.0.disk.lock().await;
-        store.clone().save(ring(&[1]), ring(&[2])).await.unwrap();
+        store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
         assert_eq!(store.status().await.at_restart, KeysAtRestart::Unsaved);
         drop(hanging);
         store.on_disk(Shared::verify_stored).await.unwrap();
