@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use fyrd_keys::{HEADROOM, Keyring, NONCE_LEN, OpenError, PeerKeys};
+use fyrd_keys::{Fingerprint, HEADROOM, Keyring, NONCE_LEN, OpenError, PeerKeys};
 
 use crate::wire::{self, DecodeError, STREAM_MESSAGE_MAX, StreamDecoder, StreamMessage};
 
@@ -295,24 +295,37 @@ impl Envelope {
 
     /// Like [`Envelope::open_stream`], but the error also tells how the encryption of the two nodes differs.
     pub fn unseal_stream(&self, from: SocketAddr, received: Received) -> Result<Opened, Sealed> {
+        Ok(self.unseal_stream_by(from, received)?.0)
+    }
+
+    /// Like [`Envelope::unseal_stream`], but also returns the key that has decrypted the message.
+    pub(crate) fn unseal_stream_by(
+        &self,
+        from: SocketAddr,
+        received: Received,
+    ) -> Result<(Opened, Option<Fingerprint>), Sealed> {
         match (&self.keyring, received) {
-            (None, Received::Plain(decoder)) => Ok(Opened::Plain(decoder)),
+            (None, Received::Plain(decoder)) => Ok((Opened::Plain(decoder), None)),
             (None, Received::Sealed { .. }) => Err(Mismatch::PeerIsSealed.into()),
             (Some(_), Received::Plain(_)) => Err(Mismatch::PeerIsPlain.into()),
             (Some(keyring), Received::Sealed { header, mut block }) => {
                 // There is rarely a hint for this address, because hints belong to the ports from which peers
                 // send datagrams.
-                let (plain, _) =
+                let (plain, key) =
                     keyring.open_stream(&header, &self.label, &mut block, self.peers.hint(&from))?;
                 let plain = HEADROOM..HEADROOM + plain.len();
                 if let Some(window) = &self.window {
                     window.check(&block).map_err(Sealed::Stale)?;
                 }
-                Ok(Opened::Sealed {
-                    block,
-                    plain,
-                    inflated: Vec::new(),
-                })
+                let inflated = Vec::new();
+                Ok((
+                    Opened::Sealed {
+                        block,
+                        plain,
+                        inflated,
+                    },
+                    Some(key),
+                ))
             }
         }
     }

@@ -142,6 +142,12 @@ impl KnownHosts {
         self.records.iter().map(|(number, line)| (*number, line.as_str()))
     }
 
+    /// The comments. Records that older versions must not report as invalid have this form.
+    #[doc(hidden)]
+    pub fn comments_mut(&mut self) -> &mut Vec<String> {
+        &mut self.comments
+    }
+
     /// Replaces the records. They are numbered as in the file that [`KnownHosts::save`] writes now.
     pub fn set_records(&mut self, lines: impl IntoIterator<Item = String>) {
         self.records = (2 + self.comments.len() + self.hosts.len()..)

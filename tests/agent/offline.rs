@@ -1,7 +1,10 @@
 //! `keys rotate -offline`: a rotation that neither waits for offline hosts nor strands them.
 
+use std::time::Duration;
+
+use crate::rotation::{OTHER_KEY, fingerprint};
 use crate::support::theft::{acquainted, keys, rotate};
-use crate::support::{Agent, KEY_32, Plan, all_alive, until};
+use crate::support::{Agent, KEY_32, Plan, all_alive, eventually, until};
 use crate::theft_away::install;
 
 /// Three members, and a laptop with these flags that is switched off.
@@ -37,6 +40,68 @@ fn stays_out(laptop: &mut Agent) {
     laptop.restart();
     laptop.says_times("Join failed", laptop.times_said("Join failed") + 4);
     assert_eq!(keys(laptop), [KEY_32]);
+}
+
+/// Makes the agent look as if it had crashed after the step `install` of a rotation to this key.
+fn add_key(agent: &Agent, key: &str) {
+    agent.write("ring", &format!(r#"["{KEY_32}", "{key}"]"#));
+}
+
+#[test]
+fn a_host_that_crashed_after_the_installation_returns() {
+    let [lead, n2, lost, mut laptop] = cluster(retry_join);
+    add_key(&laptop, OTHER_KEY);
+    rotate(&lead, &[OTHER_KEY, "-offline=1h"]).success();
+    laptop.restart();
+    all_alive(&[&lead, &n2, &lost, &laptop]);
+    assert_eq!(keys(&laptop), [OTHER_KEY]);
+}
+
+#[test]
+fn a_later_rotation_extends_an_expired_grant() {
+    let [lead, n2, lost, mut laptop] = cluster(retry_join);
+    rotate(&lead, &["-offline=0s"]).success();
+    let told = rotate(&lead, &["-offline=1h"]).success();
+    assert!(told.contains("laptop  gets a recovery token"), "{told}");
+    laptop.restart();
+    all_alive(&[&lead, &n2, &lost, &laptop]);
+}
+
+#[test]
+fn hosts_that_wake_up_together_return_although_they_are_the_majority() {
+    let mut agents: Vec<Agent> = Vec::new();
+    for plan in acquainted(&["lead", "n2", "a", "b", "c"]) {
+        let plan = plan.args(["-snapshot=state", "-profile=local"]);
+        agents.push(agents.iter().take(1).fold(plan, Plan::join).start());
+    }
+    all_alive(&agents.iter().collect::<Vec<_>>());
+    agents[2..].iter().for_each(|agent| agent.signal("STOP"));
+    until("three have failed", || {
+        let seen = agents[0].statuses().unwrap_or_default();
+        seen.values().filter(|status| *status == "failed").count() == 3
+    });
+    rotate(&agents[0], &["-offline=1h"]).success();
+    agents[2..].iter().for_each(|agent| agent.signal("CONT"));
+    eventually("all have the new key", Duration::from_secs(150), || {
+        let stale = agents.iter().find(|agent| keys(agent) == [KEY_32]);
+        stale.map_or(Ok(()), |agent| Err(agent.log()))
+    });
+}
+
+#[test]
+fn a_host_that_missed_the_end_of_a_rotation_is_told_the_cure() {
+    let [lead, n2, lost, mut laptop] = cluster(retry_join);
+    add_key(&laptop, OTHER_KEY);
+    lead.cli(&["force-leave", "laptop"]).success();
+    rotate(&lead, &[OTHER_KEY]).success();
+    laptop.restart();
+    let cure = format!("run 'fyrd keys use {}' on this host", fingerprint(OTHER_KEY));
+    laptop.says(&cure);
+    assert!(laptop.cli(&["members"]).stderr.contains(&cure));
+    assert_eq!(keys(&laptop), [KEY_32, OTHER_KEY]);
+    laptop.cli(&["keys", "use", &fingerprint(OTHER_KEY)]).success();
+    all_alive(&[&lead, &n2, &lost, &laptop]);
+    assert!(!laptop.cli(&["members"]).stderr.contains("keys use"));
 }
 
 #[test]
@@ -80,7 +145,8 @@ fn a_grant_is_only_for_its_hosts_and_its_time() {
     let [lead, n2, mut retired, mut laptop] = cluster(retry_join);
     retired.cli(&["leave"]).success();
     retired.ended();
-    rotate(&lead, &["-offline=1h"]).success();
+    let told = rotate(&lead, &["-offline=1h", "-timeout=2s"]);
+    told.success();
     n2.says(GRANTED);
     let copy = |plan: Plan, file| plan.with_file(file, &retired.read(file));
     let files = ["ring.host-key", "ring.known-hosts"];
@@ -98,7 +164,8 @@ fn a_grant_is_only_for_its_hosts_and_its_time() {
             &expiry.replace_all(&n2.read("ring.known-hosts"), "$1 1"),
         );
         n2.cli(&["keys", "hosts"]).success();
-        !n2.read("ring.known-hosts").contains("grants")
+        let list = n2.read("ring.known-hosts");
+        expiry.replace_all(&list, "$1 1") == list
     });
     stays_out(&mut laptop);
 }

@@ -7,17 +7,17 @@ use fyrd_agent::rpc::types::{RotateAction, RotateEvent, RotateRequest};
 use fyrd_keys::Key;
 
 use super::theft::cluster;
-use crate::support::theft::{keys, rotate};
+use crate::support::theft::{keys, rotate, with_keyring};
 use crate::support::{Agent, Finished, KEY_32, Kind, all_alive, until};
 
-const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
+pub const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
 
-fn fingerprint(key: &str) -> String {
+pub fn fingerprint(key: &str) -> String {
     Key::parse(key).expect("a key").fingerprint().to_string()
 }
 
 /// Runs a `keys -here` command with [`OTHER_KEY`] on standard input.
-fn here(agent: &Agent, words: &[&str]) -> Finished {
+pub fn here(agent: &Agent, words: &[&str]) -> Finished {
     let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let input = format!("echo '{OTHER_KEY}' | exec \"$@\"");
     let shell = ["sh", "-c", &input, "sh"].map(str::to_owned);
@@ -126,7 +126,12 @@ fn the_key_of_a_stopped_rotation_is_shown_and_can_be_taken_back() {
     for _ in 0..2 {
         here(&n2, &["remove", &fingerprint(OTHER_KEY)]).success();
     }
-    assert_eq!(here(&n2, &["remove", &fingerprint(KEY_32)]).code, Some(1));
+    for wrong in [&fingerprint(KEY_32), KEY_32, "junk"] {
+        assert_eq!(here(&n2, &["remove", wrong]).code, Some(1), "{wrong}");
+    }
+    here(&n2, &["install"]).success();
+    here(&n2, &["remove", OTHER_KEY]).success();
+    assert_eq!(keys(&n2), [KEY_32]);
     n2.cli(&["keys", "rotate"]).success();
 }
 
@@ -191,4 +196,25 @@ fn a_waiting_rotation_is_abandoned_when_another_one_excludes_a_host() {
     );
     assert!(!stopped.stdout.contains("resume"), "{stopped:?}");
     assert!(keys(&lead).len() == 1 && keys(&lead) == keys(&n2) && keys(&lost) == [KEY_32]);
+}
+
+#[test]
+fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
+    let [lead, n2, _n3, _lost] = cluster();
+    let young = with_keyring("young").join(&lead).start();
+    let key = young.info()["encryption"]["host_key"].clone();
+    for agent in [&lead, &n2] {
+        until("its key is known", || {
+            agent.cli(&["keys", "hosts"]).stdout.contains(&key)
+        });
+    }
+    let told = rotate(&lead, &["-without=lost"]).success();
+    assert!(told.contains("-trust=young"), "{told}");
+    for agent in [&lead, &n2] {
+        until("it gets no token", || {
+            agent.cli(&["keys", "token", "young"]).stdout.contains("revoked")
+        });
+    }
+    n2.cli(&["keys", "trust", &key]).success();
+    n2.cli(&["keys", "token", "young"]).success();
 }

@@ -1,12 +1,14 @@
 //! Which keys an agent has after a restart, and the warnings when they are not the keys in use.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
 use fyrd::Key;
 
 use crate::library::{on, wait};
+use crate::rotation::{OTHER_KEY as BY_HAND, fingerprint, here};
 use crate::support::disk::Disk;
 use crate::support::port::Port;
 use crate::support::{Agent, KEY_16 as OLD, KEY_24 as OTHER, KEY_32 as NEW, Kind, Plan, all_alive, until};
@@ -17,10 +19,6 @@ const COPIES: [&str; 2] = ["state/.keyring-1", "state/.keyring-2"];
 fn plan(name: &str, key: &str) -> Plan {
     let plan = Plan::new(Kind::Fyrd, name).with_file("key", key);
     plan.args(["-encrypt-file=key", "-snapshot=state"])
-}
-
-fn fingerprint(key: &str) -> String {
-    Key::parse(key).expect("a key").fingerprint().to_string()
 }
 
 #[track_caller]
@@ -101,6 +99,177 @@ fn another_configured_key_applies_and_the_stored_keyring_stays_until_a_member_is
     agent.write("key", OLD);
     crash(&mut agent);
     assert_uses(&agent, OLD);
+}
+
+#[test]
+fn a_retired_key_in_the_configuration_does_not_come_back() {
+    let mut agent = plan("a", OLD).start();
+    rotate(&agent, OTHER);
+    agent.write("key", OTHER);
+    assert_eq!(rotate(&agent, NEW), "");
+    // A start with the current key ends the use of all earlier ones.
+    for (configured, used) in [(OTHER, NEW), (OLD, NEW), (NEW, NEW), (OTHER, OTHER), (OLD, OLD)] {
+        agent.write("key", configured);
+        crash(&mut agent);
+        assert_uses(&agent, used);
+    }
+}
+
+#[test]
+fn a_start_without_a_key_names_the_likely_cause_and_keeps_the_stored_keyring() {
+    let plan = Plan::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{OLD}"}}"#));
+    let variables = ["env", "FYRD_ENCRYPT=secret-1", "FYRD_ENCRYPT_KEY_FILE=secret-2"].map(str::to_owned);
+    let plan = plan.launcher(&variables);
+    let mut agent = plan.args(["-config-file=a.json", "-snapshot=state"]).start();
+    rotate(&agent, NEW);
+    assert!(!agent.log().contains("FYRD_ENCRYPT"));
+    let config = agent.read("a.json");
+    agent.write("a.json", r#"{"encrypt_key": "", "keyring_file": ""}"#);
+    crash(&mut agent);
+    let member = Plan::new(Kind::Fyrd, "b").join(&agent).start();
+    all_alive(&[&agent, &member]);
+    let warning = &agent.info()["encryption"]["key_warning"];
+    for sign in [
+        "the stored keyring state/.keyring-* is not used",
+        "FYRD_ENCRYPT is ignored",
+        "FYRD_ENCRYPT_KEY_FILE is ignored",
+        "encrypt_key in 'a.json' is empty",
+        "keyring_file in 'a.json' is empty",
+    ] {
+        assert!(warning.contains(sign), "{warning}");
+        agent.says(sign);
+    }
+    assert!(!format!("{warning}{}", agent.log()).contains("secret-"));
+    assert!(!agent.log().contains("will be deleted"));
+    agent.write("a.json", &config);
+    crash(&mut agent);
+    assert_uses(&agent, NEW);
+}
+
+#[test]
+fn the_key_can_be_replaced_by_hand_with_a_stored_keyring() {
+    let mut agent = plan("a", OLD).start();
+    agent.write("state/.keyring-1/obstacle", "");
+    let refused = here(&agent, &["install"]);
+    assert!(refused.stdout.contains("could not be saved"), "{refused:?}");
+    assert_eq!(agent.info()["encryption"]["held_back"], "none");
+    fs::remove_dir_all(agent.file(COPIES[0])).expect("the obstacle");
+    for round in ["install", "use"] {
+        here(&agent, &[round]).success();
+        crash(&mut agent);
+        assert!(agent.info()["encryption"]["held_back"].contains("installed by hand"));
+    }
+    let advice = format!("Configure the current key, {}, and restart", fingerprint(BY_HAND));
+    assert!(here(&agent, &["remove"]).stderr.contains(&advice));
+    agent.says(&advice);
+    for (configured, warns) in [(OLD, true), (BY_HAND, false)] {
+        agent.write("key", configured);
+        crash(&mut agent);
+        assert_uses(&agent, BY_HAND);
+        assert_eq!(agent.info()["encryption"].contains_key("key_warning"), warns);
+    }
+    let forgets = Plan::new(Kind::Fyrd, "b").key(Some(OLD)).start();
+    let refused = here(&forgets, &["install"]);
+    assert!(refused.stdout.contains("requires a snapshot"), "{refused:?}");
+}
+
+#[test]
+fn key_changes_wait_for_a_member_that_restarts_and_name_one_that_stays_away() {
+    let a = plan("a", OLD).start();
+    let mut b = plan("b", OLD).join(&a).start();
+    let leave = |b: &mut Agent| {
+        all_alive(&[&a, b]);
+        b.cli(&["leave"]).success();
+        b.ended();
+        until("b has left", || {
+            a.statuses().is_ok_and(|seen| seen["b"] == "left")
+        });
+    };
+    all_alive(&[&a, &b]);
+    a.cli(&["keys", "install", OTHER]).success();
+    for (words, key) in [
+        (["use", OTHER], OTHER),
+        (["remove", OLD], OTHER),
+        (["rotate", NEW], NEW),
+    ] {
+        leave(&mut b);
+        let mut command = Command::new(Kind::Fyrd.program())
+            .args(["keys", &format!("-rpc-addr=127.0.0.1:{}", a.rpc_port())])
+            .args(words)
+            .stdout(fs::File::create(a.file("out")).expect("a file"))
+            .stderr(fs::File::create(a.file("err")).expect("a file"))
+            .spawn()
+            .expect("the command");
+        until("the command waits", || {
+            a.read("out").contains("waiting for b (left)") || a.read("err").contains("restarting: b")
+        });
+        b.restart();
+        assert!(
+            command.wait().expect("the command").success(),
+            "{}",
+            a.read("out")
+        );
+        assert_uses(&b, key);
+    }
+    leave(&mut b);
+    let told = a.cli(&["keys", "rotate", "-timeout=1s"]);
+    assert!(
+        told.code == Some(0) && told.stderr.contains("b has left"),
+        "{told:?}"
+    );
+    assert!(
+        !told.stderr.contains("keys token"),
+        "it needs host keys: {told:?}"
+    );
+}
+
+#[test]
+fn an_agent_that_crashes_after_key_commands_obeys_none_of_them_again() {
+    let start = |name| plan(name, OLD).arg("-profile=wan");
+    let a = start("a").start();
+    let mut b = start("b").join(&a).start();
+    all_alive(&[&a, &b]);
+    for (old, new) in [(OLD, NEW), (NEW, OTHER), (OTHER, BY_HAND)] {
+        for flag in [
+            format!("-install={new}"),
+            format!("-use={new}"),
+            format!("-remove={old}"),
+        ] {
+            a.cli(&["keys", &flag]).success();
+        }
+        b.kill();
+        let obeyed =
+            |b: &Agent| ["install", "use", "remove"].map(|op| b.times_said(&format!("Received {op}-key")));
+        let before = obeyed(&b);
+        b.restart();
+        until("gossip has ended", || a.info()["serf"]["query_queue"] == "0");
+        assert_eq!(obeyed(&b), before);
+    }
+}
+
+#[test]
+fn a_member_keeps_no_text_of_a_retired_key_in_memory() {
+    let a = plan("a", OLD).start();
+    let b = plan("b", OLD).join(&a).start();
+    all_alive(&[&a, &b]);
+    rotate(&a, NEW);
+    a.cli(&["keys", "list"]).success();
+    rotate(&a, OTHER);
+    // The allocator overwrites the start of a free block.
+    let text = regex::bytes::Regex::new(&regex::escape(&NEW[20..40])).expect("a pattern");
+    let memory = fs::File::open(format!("/proc/{}/mem", b.pid())).expect("the agent's memory");
+    let has_copy = |mapping: &str| {
+        let (start, end) = mapping.split_once(" rw")?.0.split_once('-')?;
+        let [start, end] = [start, end].map(|address| u64::from_str_radix(address, 16).expect("an address"));
+        let mut bytes = vec![0; (end - start) as usize];
+        memory.read_exact_at(&mut bytes, start).ok()?;
+        Some(text.is_match(&bytes))
+    };
+    until("the cached answers have expired, and no copy is left", || {
+        let maps = fs::read_to_string(format!("/proc/{}/maps", b.pid())).expect("its mappings");
+        let found: Vec<bool> = maps.lines().filter_map(has_copy).collect();
+        !found.is_empty() && !found.contains(&true)
+    });
 }
 
 #[test]

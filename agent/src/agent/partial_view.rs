@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fyrd_core::node::{Node, Reachability};
 use fyrd_core::serf::MemberStatus;
+use fyrd_core::serf::keyring::MissedSwitch;
 use fyrd_core::serf::{Refusal, Stats};
 
 use crate::agent::this_run::ThisRun;
@@ -25,6 +26,8 @@ pub(super) struct Outlook {
     pub stats: Stats,
     /// The refusal, if all members refuse this node.
     pub refusal: Option<Refusal>,
+    /// The sign that this node encrypts with a key that the cluster has removed.
+    pub missed_switch: Option<MissedSwitch>,
     /// True if the last run had other members, and none of them has been seen since.
     pub misses_all: bool,
     /// True if this node is one of its own seeds.
@@ -38,6 +41,7 @@ impl Outlook {
         Outlook {
             stats: node.stats(),
             refusal: node.refusal().cloned(),
+            missed_switch: node.missed_switch(),
             misses_all: node.misses_all(),
             is_seed: node.is_seed(),
             reachability: Some(node.reachability()),
@@ -47,7 +51,8 @@ impl Outlook {
     /// The reasons why this agent may not know all members; empty if there are none.
     pub fn doubts(&self, run: &ThisRun) -> Vec<String> {
         let reasons = self.reasons(run, self.misses_all || self.misses_seeds(run));
-        reasons.iter().map(Reason::to_string).collect()
+        let missed = self.missed_switch.iter().map(MissedSwitch::to_string);
+        reasons.iter().map(Reason::to_string).chain(missed).collect()
     }
 
     /// The reasons why this host should get no work; empty if there are none. If the agent has met no member, this is

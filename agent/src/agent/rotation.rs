@@ -21,8 +21,9 @@ use fyrd_runtime::problem::Problem;
 const POLL_TIME: Duration = Duration::from_millis(200);
 
 /// The error if the agent keeps no keys of hosts.
-pub(super) const NO_HOST_KEYS: &str =
-    "This agent keeps no host keys, because it has no keyring_file or cannot write to that file's directory";
+pub(super) const NO_HOST_KEYS: &str = "This agent keeps no host keys, because it has no keyring_file or cannot write to \
+    that file's directory. To lock out a stolen host without them, start with 'fyrd keys install -here' (see 'fyrd \
+    keys -help')";
 
 const NOT_STARTED: &str =
     "no rotation was started on this connection, or the agent has restarted: start the rotation again";

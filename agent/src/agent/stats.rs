@@ -1,7 +1,7 @@
 //! The statistics for `info`. All values are strings. Clients rely on every key (docs/serf-reference.md#commands).
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let ports = agent.guest_ports;
     let read = driver.read(move |node| {
         let groups = (gateway(node, ports), dead_links(node));
-        (Outlook::of(node), node.tags().clone(), groups)
+        (Outlook::of(node), node.tags().clone(), groups, restarting(node))
     });
     // Together, the requests wake the driver only once.
     let (read, keys, held) = tokio::join!(read, driver.keys(), held_back(driver));
@@ -33,7 +33,7 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
         let _ = driver.settled().await;
     }
-    let (outlook, tags, (gateway, site_links)) = read.unwrap_or_default();
+    let (outlook, tags, (gateway, site_links), restarting) = read.unwrap_or_default();
     let stats = outlook.stats;
     let mut groups = Pairs::from_iter([
         ("agent", group([("name", agent.name.clone().into())])),
@@ -43,16 +43,30 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         ("event_handlers", texts(handlers.scripts())),
         ("fyrd", fyrd(agent, outlook.reachability.as_ref())),
     ]);
+    let status = driver.key_store().status().await;
     if let Ok(Some(keys)) = keys {
         let mut group = encryption(driver.sealed_by_primary(), driver.sealed_by_all());
         group.add("cipher", text(keys.cipher));
         group.add("primary_key", text(keys.fingerprint));
         group.add("held_back", held.into());
-        let status = driver.key_store().status().await;
         group.add("source", status.source.into());
         for (name, text) in [
             ("stored_keyring", status.stored),
             ("restart_warning", status.warning),
+            ("key_warning", status.danger),
+            ("restarting", restarting),
+            (
+                "host_key",
+                agent.hosts.as_ref().map(|hosts| hosts.own().fingerprint()),
+            ),
+            (
+                "missed_key",
+                outlook.missed_switch.map(|missed| missed.key.to_string()),
+            ),
+            (
+                "missed_key_at",
+                outlook.missed_switch.map(|missed| missed.member.to_string()),
+            ),
         ] {
             if let Some(text) = text {
                 group.add(name, text.into());
@@ -62,6 +76,8 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
             group.add("rpc_warning", warning.clone().into());
         }
         groups.add("encryption", group);
+    } else if let Some(warning) = status.danger {
+        groups.add("encryption", group([("key_warning", warning.into())]));
     }
     let counters = driver.counters();
     // Adds a group unless it is empty, because Serf does not have these groups.
@@ -219,6 +235,13 @@ async fn held_back(driver: &Handle) -> String {
     } else {
         held.join(", ")
     }
+}
+
+/// The first few members that may be restarting, for which `keys use` and `keys remove` wait.
+fn restarting(node: &Node) -> Option<String> {
+    let names = node.recently_left(clock::now());
+    let names: BTreeSet<&str> = names.take(10).map(|name| &**name).collect();
+    (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
 }
 
 /// The number of packets that the primary key has sealed since the start. `own` counts this agent's packets, and `all`

@@ -12,6 +12,7 @@ mod names;
 mod offline;
 mod progress;
 mod recipients;
+mod rejoin;
 mod restart;
 mod rotate;
 mod survey;
@@ -50,7 +51,8 @@ pub(super) fn define() -> Command {
              you can refer to an installed key by its fingerprint. A command fails unless every live \
              member confirms it. It is safe to run a failed command again.\n\n\
              A rotation waits for all members to confirm each step. If a member is down, the rotation stops \
-             safely and prints the command that resumes it.\n\n\
+             safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to 30s for \
+             a member that has just left, in case it is restarting.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
              Each host also has its own key pair, the host key. Fyrd uses host keys to lock out a stolen \
@@ -63,7 +65,7 @@ pub(super) fn define() -> Command {
              token\tPrint a recovery token for a host that missed a rotation. Pass it to 'install -here' on \
              that host.\n\n\
              With -here, a subcommand applies only to the local agent, so you can distribute a new key over \
-             SSH instead of gossip. Finish each step on all hosts before you start the next:\n\n\
+             SSH instead of gossip. The agent needs a keyring file or a snapshot. Finish each step on all hosts before you start the next:\n\n\
              install -here\tRead the new key from standard input. The key is 'held back' (hidden from other \
              members) until the last step.\n\
              use -here\tMake the new key the primary key.\n\
@@ -433,6 +435,13 @@ async fn run_word(
             KeyOperation::Install(key.to_text())
         }
         (_, Some(word)) => {
+            if verb == Verb::Use && rejoin::with_key(terminal, client, &word).await? {
+                return Ok(());
+            }
+            if !flags.is_set("force") {
+                let waited = missed::await_restarts(terminal, client, progress::timeout(flags)).await;
+                waited.map_err(rpc::failed(wording.failure))?;
+            }
             let survey = Survey::take(client, KeyOperation::List)
                 .await
                 .map_err(rpc::failed(wording.failure))?;

@@ -9,20 +9,24 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use fyrd_keys::{Fingerprint, Key, Keyring};
+use tracing::warn;
 
 use super::{Endpoint, Output};
 use crate::envelope::{Drawn, Received};
 use crate::node::{ExchangeId, Failure, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::host_keys::{Event, ticket};
+use crate::serf::keyring::MissedSwitch;
 use crate::time::Time;
 use crate::wire::put_label;
 
 /// The ID of a fetch. The node counts its exchanges from 0, and diagnostic pings set the highest bit.
 pub(super) const FETCH: ExchangeId = ExchangeId(1 << 62);
 
-/// The shortest time between two fetches. Each follows a refused stream, so the node's dialling sets the rate.
+/// The shortest time between two fetches of a host that has lost its cluster, and of any other. Each follows a refused
+/// stream, so the node's dialling sets the rate.
 const FETCH_GAP: Duration = Duration::from_secs(1);
+const FETCH_GAP_IN_CLUSTER: Duration = Duration::from_secs(5);
 
 /// The timeout of a fetch, and the time for which the caller may answer a request.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,15 +56,33 @@ enum Route {
 }
 
 impl Endpoint {
+    /// Call this when a member has replied, under `key`, that it cannot decrypt this node's request.
+    pub(super) fn note_rejected_key(&mut self, member: SocketAddr, key: Option<Fingerprint>) {
+        self.fetch_token(member);
+        // In a cluster that works, it is the other member that lacks a key.
+        let ring = self.keyring().filter(|_| self.node.has_lost_cluster());
+        let Some((ring, key)) = ring
+            .zip(key)
+            .filter(|(ring, key)| ring.primary().fingerprint() != *key)
+        else {
+            return;
+        };
+        let is_held = ring.held().any(|held| held.fingerprint() == key);
+        let missed = MissedSwitch { member, key, is_held };
+        if self
+            .node
+            .set_missed_switch(Some(missed))
+            .is_none_or(|old| old.key != key)
+        {
+            warn!(target: "serf", "{missed}");
+        }
+    }
+
     /// Asks the member at this address for a token, because it seems to have another key.
     pub(super) fn fetch_token(&mut self, from: SocketAddr) {
-        let stats = self.node.stats();
-        let live = stats.members.saturating_sub(stats.failed + stats.left);
-        let has_lost_cluster = stats.isolated || live <= stats.failed.max(1);
         let is_free = self.recovery.fetch.is_none() && self.recovery.next_fetch <= self.now;
         let ring = self.keyring().filter(|ring| !ring.holds_back());
-        let Some(ring) = ring.filter(|_| has_lost_cluster && is_free && self.node.host_keys().is_some())
-        else {
+        let Some(ring) = ring.filter(|_| is_free && self.node.host_keys().is_some()) else {
             return;
         };
         let (ticket, primary) = (ticket(ring.primary()), ring.primary().fingerprint());
@@ -70,7 +92,11 @@ impl Endpoint {
     }
 
     pub(super) fn end_fetch(&mut self, reply: Result<Option<Received>, Failure>) {
-        self.recovery.next_fetch = self.now + FETCH_GAP;
+        let gap = match self.node.has_lost_cluster() {
+            true => FETCH_GAP,
+            false => FETCH_GAP_IN_CLUSTER,
+        };
+        self.recovery.next_fetch = self.now + gap;
         if let (Some((ticket, replaces)), Ok(Some(reply))) = (self.recovery.fetch.take(), reply)
             && let Some((token, _)) = self.open_with(&Keyring::new(ticket), &reply)
         {

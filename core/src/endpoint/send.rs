@@ -84,8 +84,9 @@ impl Endpoint {
         match effect {
             Effect::Send { to, plain, crc } => Some(match self.envelope.close_datagram(nonce, &plain, crc) {
                 Ok(packet) => {
-                    // The buffer of the plaintext usually has room for the packet.
+                    // The buffer of the plaintext usually has room for the packet. The plaintext may contain keys.
                     let mut bytes = plain;
+                    bytes.fill(0);
                     packet.clone_into(&mut bytes);
                     match link {
                         Some(link) => Output::Transmit { link, to, bytes },

@@ -10,7 +10,7 @@ use super::ping::Pings;
 use super::recovery::FETCH;
 use super::{Endpoint, Link, Output, Rejection};
 use crate::envelope::{Assembly, Mismatch, Received, Sealed, Unreadable};
-use crate::node::{Effect, ExchangeId, Failure, Input, StreamId};
+use crate::node::{Cause, Effect, ExchangeId, Failure, Input, StreamId};
 use crate::time::Time;
 use crate::wire::guest::CARRIER as TUNNEL_PREAMBLE;
 use crate::wire::{Fault, StreamMessage};
@@ -123,13 +123,19 @@ impl Endpoint {
         if id == FETCH {
             return self.end_fetch(reply);
         }
-        let decrypted = reply.map(|reply| reply.map(|reply| self.envelope.unseal_stream(to, reply)));
+        let decrypted = reply.map(|reply| reply.map(|reply| self.envelope.unseal_stream_by(to, reply)));
         if let Ok(Some(Err(Sealed::Mismatch(Mismatch::OtherKey)))) = decrypted {
             self.fetch_token(to);
         }
         let mut opened = decrypted.and_then(|reply| Ok(reply.transpose()?));
         let message = match &mut opened {
-            Ok(Some(opened)) => match opened.message() {
+            Ok(Some((opened, key))) => match opened.message() {
+                // The protocol has no other sign for this than memberlist's text.
+                Ok(StreamMessage::Err(text)) if text.contains(&Mismatch::OtherKey.to_string()) => {
+                    self.note_rejected_key(to, *key);
+                    let cause = Cause::Encryption(Mismatch::OtherKey);
+                    Err(Failure::new(cause, format!("remote error: {text}")))
+                }
                 Ok(StreamMessage::Err(text)) => Err(Failure::protocol(format!("remote error: {text}"))),
                 Ok(message) => Ok(Some(message)),
                 Err(error) => Err(Failure::protocol(format!("{error} from={to}"))),

@@ -167,7 +167,8 @@ impl Endpoint {
             .all
             .get(&id)
             .filter(|tunnel| tunnel.state == State::ToGateway);
-        if let Some(gateway) = opened.map(|tunnel| tunnel.peer) {
+        let gateway = opened.map(|tunnel| tunnel.peer);
+        if let Some(gateway) = gateway.filter(|_| self.node.has_lost_cluster()) {
             self.now = now;
             self.fetch_token(gateway);
         }

@@ -256,6 +256,11 @@ impl Hold {
         });
     }
 
+    /// Makes the next datagrams wait until the store has everything that the node knows at this time.
+    pub fn await_store(&mut self) {
+        self.announced_in = self.next_commit();
+    }
+
     /// Notes that the node leaves for good. From then on, changes of other members are not recorded. If the
     /// node rejoins after a restart, it needs the members that it had before the leave.
     pub fn leave(&mut self) {

@@ -1,8 +1,10 @@
 //! The node's part in key changes: what it must not forward while a key is held back, and the requests and answers of
 //! a [rotation](crate::rotation).
 
+use std::sync::Arc;
+
 use super::{Effect, KeyringId, Node};
-use crate::serf::keyring::{Holding, KeyringResult};
+use crate::serf::keyring::{Holding, KeyringResult, MissedSwitch};
 use crate::serf::{QueryKey, QueryParams};
 use crate::time::Time;
 use crate::wire::rotation::Claim;
@@ -50,6 +52,34 @@ impl Node {
     pub(crate) fn answer_leader(&mut self, now: Time, query: QueryKey, payload: &[u8]) {
         let _ = self.serf.respond(query, payload);
         self.collect(now);
+    }
+
+    /// Delays the next answer until the store knows that its query was handled. Gossip repeats a query for seconds, so
+    /// after a crash it could otherwise undo a later key change.
+    pub(crate) fn remember_handled_queries(&mut self) {
+        self.hold.await_store();
+    }
+
+    /// The members that have recently left by themselves, so that they may be restarting.
+    #[doc(hidden)]
+    pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
+        self.serf.recently_left(now)
+    }
+
+    /// The sign that this node has missed the end of a rotation, while it is out of contact with most members.
+    #[doc(hidden)]
+    pub fn missed_switch(&self) -> Option<MissedSwitch> {
+        self.serf.missed_switch().filter(|_| self.has_lost_cluster())
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_missed_switch(&mut self, missed: Option<MissedSwitch>) -> Option<MissedSwitch> {
+        self.serf.set_missed_switch(missed)
+    }
+
+    pub(crate) fn has_lost_cluster(&self) -> bool {
+        let stats = self.stats();
+        stats.isolated || stats.members.saturating_sub(stats.failed + stats.left) <= stats.failed.max(1)
     }
 
     pub(crate) fn ask_for_rotation(

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use fyrd_keys::{Key, Keyring};
 use tracing::{debug, info};
-use zeroize::Zeroizing;
 
 use super::changes::{Changes, Edit, LOCKED, Request};
 use super::lease::{Lease, Owner};
@@ -17,7 +16,7 @@ use crate::serf::QueryKey;
 use crate::serf::keyring::{self, HELD_BACK, HOLDS_BACK, KeyBytes, KeyList, KeyOp, KeyringResult};
 use crate::time::Time;
 use crate::wire::rotation::{Claim, Term};
-use crate::wire::{KeyResponse, SerfMessage, ext};
+use crate::wire::{KeyResponse, ext};
 
 /// The time for which a challenge opens a sealed key. For the first half, all leaders get the same one.
 const CHALLENGE_LIFETIME: Duration = Duration::from_secs(10);
@@ -105,6 +104,7 @@ impl Follower {
                 _ => None,
             };
             cx.node.stop_repeating_key_changes(query);
+            cx.node.set_missed_switch(None);
             self.interference = match receipt {
                 Receipt::Query(Source::Own(_), _) => None,
                 Receipt::Query(..) => Some(Interference::Query),
@@ -357,6 +357,10 @@ impl Follower {
             match receipt {
                 Receipt::Operator(id) => cx.shared.outputs.push_back(Output::Changed { id, result }),
                 Receipt::Query(source, claim) => {
+                    // The requests of a rotation are not gossiped.
+                    if claim.is_none() {
+                        cx.node.remember_handled_queries();
+                    }
                     self.answer_query(cx, source, claim, result.map(|()| KeyList::default()));
                 }
                 Receipt::Step(confirmation) => self.confirm(cx, confirmation, result),
@@ -397,9 +401,9 @@ impl Follower {
                 .unwrap_or_default(),
             keys,
         };
-        let mut bytes = Zeroizing::new(Vec::new());
-        SerfMessage::KeyResponse(response).encode(&mut bytes);
-        cx.shared.own_answers.push_back((number, bytes));
+        cx.shared
+            .own_answers
+            .push_back((number, keyring::encode(response)));
     }
 
     fn confirm(&mut self, cx: &mut Context<'_>, step: Confirmation, result: Result<(), String>) {

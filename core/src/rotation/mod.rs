@@ -35,6 +35,10 @@ use crate::wire::ext::Request;
 use follower::{Follower, Source};
 use leader::{Leader, Ticket};
 
+/// The longest time for which a key change waits for a member that has just left, and may be restarting.
+#[doc(hidden)]
+pub const RETURN_WAIT: Duration = Duration::from_secs(30);
+
 /// What the parts of this module work on.
 pub(crate) struct Context<'a> {
     pub now: Time,

@@ -128,7 +128,13 @@ pub(super) fn sends(profile: &Profile, members: usize) -> u32 {
 
 /// Encodes a Serf message as a user message.
 pub(super) fn user_message(message: &SerfMessage<'_>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(128);
+    // A response may contain keys, of which a growing buffer would leave a copy in memory.
+    let content = match message {
+        SerfMessage::QueryResponse(response) => response.from.len() + response.payload.len(),
+        SerfMessage::Relay(relay) => relay.dest_name.len() + relay.inner.len(),
+        _ => 0,
+    };
+    let mut out = Vec::with_capacity(128 + content);
     out.push(USER);
     message.encode(&mut out);
     out

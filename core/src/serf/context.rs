@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::broadcasts::Broadcasts;
 use super::effect::{CommandId, Effect};
-use super::keyring::Holding;
+use super::keyring::{Holding, MissedSwitch};
 use super::measures::SerfMeasures;
 use super::memory::Record;
 use super::types::{Answer, Event};
@@ -32,6 +32,8 @@ pub(super) struct Context {
     /// True if this node has begun to leave.
     pub is_leaving: bool,
     pub holding: Holding,
+    /// Cleared by the next change of the keyring.
+    pub missed_switch: Option<MissedSwitch>,
     pub rng: Xoshiro256PlusPlus,
     pub timers: Deadlines<Timer>,
     pub broadcasts: Broadcasts,
@@ -53,6 +55,7 @@ impl Context {
             facts,
             is_leaving: false,
             holding: Holding::Nothing,
+            missed_switch: None,
             rng,
             timers: Deadlines::default(),
             broadcasts: Broadcasts::default(),

@@ -107,6 +107,7 @@ impl Intents {
             self.announce_join(cx, members);
             return false;
         }
+        members.forget_departure(node);
         members.take_leave(cx, id, ltime);
         if prune {
             erase_once_gone(cx, members, id, ltime);

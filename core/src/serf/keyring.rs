@@ -1,12 +1,13 @@
 //! Changes of a keyring: the operations, how one keyring applies them, and the result over the whole cluster.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
-use fyrd_keys::{Key, Keyring, RingError};
+use fyrd_keys::{Fingerprint, Key, Keyring, RingError};
 use zeroize::Zeroizing;
 
-use crate::wire::SerfMessage;
 use crate::wire::ext::Request;
+use crate::wire::{KeyResponse, SerfMessage};
 
 /// The prefix of the cluster's own queries. Users never see these queries.
 pub const INTERNAL_PREFIX: &str = "_serf_";
@@ -238,6 +239,45 @@ pub fn apply(ring: Option<&mut Keyring>, op: KeyOp, key: &KeyBytes) -> KeyringRe
         .map_err(|error| error.to_string())
 }
 
+/// Encodes the answer to a key query. The buffer never grows, because that would leave a copy of the keys in memory.
+pub(crate) fn encode(response: KeyResponse<'_>) -> Zeroizing<Vec<u8>> {
+    let texts = response
+        .keys
+        .iter()
+        .chain([&response.primary_key, &response.message]);
+    let room = 64 + texts.map(|text| text.len() + 5).sum::<usize>();
+    let mut bytes = Zeroizing::new(Vec::with_capacity(room));
+    SerfMessage::KeyResponse(response).encode(&mut bytes);
+    bytes
+}
+
+/// A member has rejected this node's primary key, in a reply that another key of this node decrypts.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MissedSwitch {
+    /// The address of the member.
+    pub member: SocketAddr,
+    /// The key of its reply.
+    pub key: Fingerprint,
+    /// True if this node holds that key back.
+    pub is_held: bool,
+}
+
+impl std::fmt::Display for MissedSwitch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let MissedSwitch { member, key, .. } = self;
+        let cure = match self.is_held {
+            true => format!("'fyrd keys use -here {key}' and 'fyrd keys remove -here'"),
+            false => format!("'fyrd keys use {key}'"),
+        };
+        write!(
+            f,
+            "{member} uses a different key, {key}, which is installed here but is not the primary key. If this host \
+             has missed the end of a key rotation, run {cure} on this host"
+        )
+    }
+}
+
 /// The overall result of a key operation, with Serf's messages.
 pub fn key_verdict(report: &KeyReport) -> Result<(), String> {
     let KeyReport {
@@ -258,7 +298,7 @@ pub fn key_verdict(report: &KeyReport) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{KeyResponse, Query, QueryResponse, Relay};
+    use crate::wire::{Query, QueryResponse, Relay};
 
     const K1: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     const K2: &str = "EBESExQVFhcYGRobHB0eHw==";

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::context::Context;
 use super::effect::{Effect, KeyringId};
-use super::keyring::{Holding, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyringResult};
+use super::keyring::{self, Holding, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyringResult};
 use super::members::MemberList;
 use super::responses::OpenQuery;
 use super::types::{QueryKey, QueryParams};
@@ -99,8 +99,7 @@ impl KeyQueries {
                     _ => "",
                 },
             };
-            let mut answer = Zeroizing::new(Vec::new());
-            SerfMessage::KeyResponse(response).encode(&mut answer);
+            let answer = keyring::encode(response);
             match open.respond(cx, members, &answer) {
                 Ok(()) => return Some(answer),
                 // Drops keys from the end until the answer fits. The message says that keys are missing.

@@ -9,7 +9,7 @@ mod inherited;
 mod lost;
 mod restart;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +34,9 @@ use lost::Lost;
 
 /// The number of intents about unknown members that are remembered.
 pub const MAX_RECENT_INTENTS: usize = 1 << 14;
+
+/// The time after a leave in which a member may be only restarting.
+const RESTART_TIME: Duration = Duration::from_secs(120);
 
 /// One member.
 #[derive(Clone, Debug)]
@@ -138,6 +141,8 @@ pub(super) struct MemberList {
     /// The failed and left members, each with the time since which it is gone. This table saves a search of
     /// all members.
     gone_since: BTreeMap<MemberId, Time>,
+    /// The members that have left by themselves, with the times, until an operator forces them to leave.
+    departures: VecDeque<(Time, Arc<str>)>,
     /// Failed or left members that are back, but only by the word of other members. The value is the state of
     /// the member that listeners still know.
     unannounced: BTreeMap<MemberId, MemberEntry>,
@@ -164,6 +169,7 @@ impl MemberList {
         MemberList {
             table: Members::new(seed),
             gone_since: BTreeMap::new(),
+            departures: VecDeque::new(),
             unannounced: BTreeMap::new(),
             answered: 0,
             silent_changes: 0,
@@ -466,10 +472,33 @@ impl MemberList {
             self.gone_since.insert(id, cx.now);
         }
         entry.status = status;
+        if kind.is_some() && gone == State::Left {
+            while self
+                .departures
+                .pop_front_if(|(at, _)| cx.now.since(*at) >= RESTART_TIME)
+                .is_some()
+            {}
+            self.departures.push_back((cx.now, Arc::clone(&facts.name)));
+        }
         self.record(cx, id);
         if let Some(kind) = kind {
             self.announce(cx, kind, id, "");
         }
+    }
+
+    /// The members that have left by themselves within [`RESTART_TIME`], and have not returned. A name may repeat.
+    pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
+        let recent = self
+            .departures
+            .iter()
+            .filter(move |(at, _)| now.since(*at) < RESTART_TIME);
+        let names = recent.map(|(_, name)| name);
+        names.filter(|name| self.status_of(name) == Some(MemberStatus::Left))
+    }
+
+    /// Call this for a new leave intent. If its member has left already, it comes from an operator.
+    pub fn forget_departure(&mut self, name: &str) {
+        self.departures.retain(|(_, left)| **left != *name);
     }
 
     /// Call this when a live member has changed its tags or its address.

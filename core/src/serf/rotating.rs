@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Serf;
 use super::effect::KeyringId;
-use super::keyring::{Holding, KeyringResult};
+use super::keyring::{Holding, KeyringResult, MissedSwitch};
 use super::own_queries::Asker;
 use super::types::{QueryKey, QueryParams};
 use crate::time::Time;
@@ -26,6 +26,18 @@ impl Serf {
 
     pub(crate) fn holding(&self) -> Holding {
         self.cx.holding
+    }
+
+    pub(crate) fn missed_switch(&self) -> Option<MissedSwitch> {
+        self.cx.missed_switch
+    }
+
+    pub(crate) fn set_missed_switch(&mut self, missed: Option<MissedSwitch>) -> Option<MissedSwitch> {
+        std::mem::replace(&mut self.cx.missed_switch, missed)
+    }
+
+    pub(crate) fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
+        self.members.recently_left(now)
     }
 
     pub(crate) fn key_claim(&self, id: KeyringId) -> Option<Claim> {

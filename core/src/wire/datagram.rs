@@ -182,6 +182,8 @@ pub fn write_datagram(plain: &[u8], compress: bool, crc: bool, out: &mut Vec<u8>
     let smaller = (compress && !is_compressed).then(|| lzw::deflate(plain));
     let smaller = smaller.filter(|smaller| smaller.len() < plain.len());
     let body = smaller.as_deref().unwrap_or(plain);
+    // Encrypting in place must not make the buffer grow, which would leave the plaintext in memory.
+    out.reserve(body.len() + 32);
     if crc {
         out.push(kind::CRC);
         out.extend(crc32fast::hash(body).to_be_bytes());

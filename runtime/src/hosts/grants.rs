@@ -3,15 +3,18 @@
 //!
 //! A grant is valid only while the key of its rotation is the primary key, and proves that its author knew that key. So
 //! a rotation after a theft cancels all grants without a message, and the attacker cannot create any for the new key.
+//! A grant that has expired admits nobody, but still records which key its hosts have.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_keys::{Fingerprint, Key};
+use fyrd_keys::{Fingerprint, Key, Keyring};
 use tracing::{info, warn};
 
 use super::list::List;
-use super::statement::{Claim, Grant, Statement};
+use super::listing::ListedHost;
+use super::statement::{Claim, Entry, Grant, Statement};
 use super::trust::{Basis, Trust};
 use super::{Hosts, away, unix_seconds};
 use crate::problem::Problem;
@@ -23,7 +26,7 @@ const HOSTS_PER_GRANT: usize = 20;
 
 impl Hosts {
     /// Lets these hosts fetch a token for this long. Call this while the old key is still in the ring, behind the new
-    /// one. Grants that were valid under the old key are carried over.
+    /// one. The grants for the old key are carried over, and are extended for these hosts.
     pub async fn grant(&self, names: &[String], duration: Duration) -> Result<(), Problem> {
         let ring = self.settled_ring().await?;
         let old = ring
@@ -31,17 +34,33 @@ impl Hosts {
             .nth(1)
             .ok_or("no rotation is in progress: this agent has only one key")?;
         self.change(|list, today| {
-            let proof = proof(ring.primary());
-            let carried = valid(list, old).map(|grant| Grant {
-                proof: proof.clone(),
-                ..grant.clone()
-            });
-            let mut grants: Vec<Grant> = carried.collect();
+            let (proof, until) = (
+                proof(ring.primary()),
+                unix_seconds().saturating_add(duration.as_secs()),
+            );
             let trust = Trust::of(list, Basis::All);
-            let keys = names.iter().filter_map(|name| trust.token_key(name));
-            let hosts: Vec<u64> = keys.map(Grant::abbreviate).collect();
+            let id = |name: &String| trust.token_key(name).map(Grant::abbreviate);
+            let listed: BTreeSet<u64> = names.iter().filter_map(id).collect();
+            let mut grants = Vec::new();
+            for grant in made_for(list, old) {
+                let (extended, others) = grant.hosts.iter().partition(|host| listed.contains(host));
+                for (hosts, until) in [(extended, until.max(grant.until)), (others, grant.until)] {
+                    let (proof, ticket) = (proof.clone(), grant.ticket.clone());
+                    grants.push(Grant {
+                        until,
+                        proof,
+                        ticket,
+                        hosts,
+                    });
+                }
+            }
+            // An expired grant is carried over only for hosts that still need it.
+            let is_needed = |grant: &Grant| unix_seconds() < grant.until || listed.contains(&grant.hosts[0]);
+            grants.retain(|grant| !grant.hosts.is_empty() && is_needed(grant));
+            let has_old = names.iter().filter(|name| !has_missed(list, &ring, name));
+            let hosts: Vec<u64> = has_old.filter_map(id).collect();
             grants.extend(hosts.chunks(HOSTS_PER_GRANT).map(|hosts| Grant {
-                until: unix_seconds().saturating_add(duration.as_secs()),
+                until,
                 proof: proof.clone(),
                 ticket: ticket(old),
                 hosts: hosts.to_vec(),
@@ -96,15 +115,63 @@ pub(super) fn tickets(list: &List, primary: &Key) -> Vec<Key> {
     tickets
 }
 
+/// Notes which of the absent hosts have a grant, and which cannot get one.
+pub(super) fn describe(list: &List, ring: &Keyring, hosts: &mut [ListedHost]) {
+    let named = |grant: &Grant| grant.hosts.clone();
+    let granted: BTreeSet<u64> = valid(list, ring.primary()).flat_map(named).collect();
+    let known: BTreeSet<u64> = ring
+        .keys()
+        .flat_map(|key| made_for(list, key))
+        .flat_map(named)
+        .collect();
+    for host in hosts
+        .iter_mut()
+        .filter(|host| list.absent.contains_key(&host.name))
+    {
+        let is_in = |hosts: &BTreeSet<u64>| {
+            host.key
+                .is_some_and(|key| hosts.contains(&Grant::abbreviate(key)))
+        };
+        (host.has_grant, host.is_behind) = (
+            is_in(&granted),
+            has_missed(list, ring, &host.name) && !is_in(&known),
+        );
+    }
+}
+
+/// Removes the expired grants that no rotation can carry over.
+pub(super) fn drop_useless(list: &mut List, ring: &Keyring) {
+    let (proofs, now): (Vec<Key>, u64) = (ring.keys().map(proof).collect(), unix_seconds());
+    list.entries.retain(|entry| {
+        grant_in(entry).is_none_or(|grant| now < grant.until || proofs.contains(&grant.proof))
+    });
+}
+
+/// True if the host was last seen with a key that has been removed since.
+fn has_missed(list: &List, ring: &Keyring, name: &str) -> bool {
+    let is_removed = |last: &String| ring.keys().all(|key| key.fingerprint().to_string() != *last);
+    list.absent.get(name).is_some_and(is_removed)
+}
+
 /// The grants that have not expired, and were made for this primary key.
 fn valid<'l>(list: &'l List, primary: &Key) -> impl Iterator<Item = &'l Grant> + use<'l> {
-    let (proof, now) = (proof(primary), unix_seconds());
+    let now = unix_seconds();
+    made_for(list, primary).filter(move |grant| now < grant.until)
+}
+
+fn made_for<'l>(list: &'l List, primary: &Key) -> impl Iterator<Item = &'l Grant> + use<'l> {
+    let proof = proof(primary);
     list.entries
         .iter()
-        .filter_map(move |entry| match &entry.statement.claim {
-            Claim::Grant(grant) if grant.proof == proof && now < grant.until => Some(grant),
-            _ => None,
-        })
+        .filter_map(grant_in)
+        .filter(move |grant| grant.proof == proof)
+}
+
+fn grant_in(entry: &Entry) -> Option<&Grant> {
+    match &entry.statement.claim {
+        Claim::Grant(grant) => Some(grant),
+        _ => None,
+    }
 }
 
 fn proof(primary: &Key) -> Key {

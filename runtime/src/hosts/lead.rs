@@ -139,9 +139,9 @@ impl Rotation {
                     tokio::task::yield_now().await;
                 }
                 (News::Progress(Progress::Switched), Some(hosts)) if self.exclusion.is_some() => {
-                    let notes = hosts
-                        .notes_for(&self.exclusion.take().unwrap_or_default())
-                        .await?;
+                    let exclusion = self.exclusion.take().unwrap_or_default();
+                    let notes = hosts.notes_for(&exclusion).await?;
+                    hosts.revoke_new_hosts(&exclusion).await?;
                     self.lead.command(Command::Store(notes)).await;
                 }
                 (News::Progress(progress), _) => return Ok(Some(progress)),

@@ -14,6 +14,9 @@ use super::statement::{Claim, Entry, Statement, words};
 /// The number of former primary keys that a recovery token can replace.
 pub const MAX_RETIRED_KEYS: usize = 64;
 
+/// Begins the record of an absent host. It is a comment, because released versions report unknown records as errors.
+const ABSENT: &str = "# absent since key";
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct List {
     /// The first key of each host, and the day on which it was learned.
@@ -24,6 +27,9 @@ pub(super) struct List {
     pub entries: Vec<Entry>,
     /// The fingerprints of the cluster keys that this host has encrypted with, the latest last.
     pub primaries: Vec<String>,
+    /// The hosts that were absent when the primary key changed, each with the fingerprint of the key before. A host is
+    /// listed until it is alive again.
+    pub absent: BTreeMap<String, String>,
     /// The lines that cannot be read, with their numbers.
     pub invalid: Vec<(usize, String)>,
 }
@@ -67,6 +73,12 @@ impl List {
             }
         }
         first.set_records([]);
+        first.comments_mut().retain(|line| {
+            let absent = line.strip_prefix(ABSENT).and_then(words);
+            list.absent
+                .extend(absent.map(|([key], name)| (name.to_owned(), key.to_owned())));
+            absent.is_none()
+        });
         list.first = first;
         list.drop_orphans();
         Ok(list)
@@ -75,6 +87,11 @@ impl List {
     pub fn save(&mut self, path: &Path) -> Result<(), HostFileError> {
         self.make_room();
         let mut file = self.first.clone();
+        let absent = self
+            .absent
+            .iter()
+            .map(|(name, key)| format!("{ABSENT} {key} {name}"));
+        file.comments_mut().extend(absent);
         let invalid = self.invalid.iter().map(|(_, line)| line.clone());
         file.set_records(invalid.chain(self.lines()));
         file.save(path)?;
@@ -216,11 +233,12 @@ impl List {
             _ => true,
         });
         (self.seen, self.entries) = (seen, entries);
+        self.absent.retain(|name, _| self.first.get(name).is_some());
     }
 }
 
-/// True for the fingerprint of a cluster key.
-pub(super) fn is_fingerprint(word: &str) -> bool {
+/// True for the fingerprint of a cluster key: eight hexadecimal digits. No key has this form.
+pub fn is_fingerprint(word: &str) -> bool {
     word.len() == 8 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -248,7 +266,7 @@ pub(super) mod tests {
         let path = directory.path().join("list");
         let (a, b) = (key(1), key(2));
         let text = format!(
-            "# mine\n2026-03-01 {a} web 1\n2026-3-01 {b} db\nself {b} 7 this host\nprimary 0123abcd\n\
+            "# absent since key 0123abcd web 1\n2026-03-01 {a} web 1\n2026-3-01 {b} db\n# mine\nself {b} 7 this host\nprimary 0123abcd\n\
              statement 2026-04-01 {b} 7 confirms 1f {b} {a} web 1\nstatement 2026-04-02 {a} 0 revokes 20 {b}\n\
              statement 2026-04-03 {a} 0 restores 21 20\nstatement 2026-04-03 {a} 0 voids 22 1f\n\
              left 2026-05-01 7 {b} web 1\nseen 2026-05-01 0 none serf\nseen 2026-05-01 0 first removed\n"
@@ -258,6 +276,7 @@ pub(super) mod tests {
         assert_eq!(list.invalid, [(3, format!("2026-3-01 {b} db"))]);
         assert_eq!((list.entries.len(), list.seen.len(), list.serial()), (4, 2, 7));
         assert_eq!((list.presented("web 1"), list.presented("serf")), (Some(b), None));
+        assert_eq!(list.absent["web 1"], "0123abcd");
         list.save(&path).unwrap();
         assert_eq!(List::load(&path).unwrap(), list);
     }

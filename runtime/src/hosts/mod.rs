@@ -40,6 +40,7 @@ use crate::problem::Problem;
 use fyrd_core::serf::MemberStatus;
 pub use identity::Identity;
 use list::List;
+pub use list::is_fingerprint;
 use listing::View;
 pub use listing::{KeyState, ListedHost, Listing};
 pub use requests::answer;
@@ -177,7 +178,11 @@ impl Hosts {
     /// All hosts that are alive or whose keys are known, as a rotation with this exclusion would see them.
     pub async fn list(&self, exclusion: Option<&Exclusion>) -> Result<Listing, Problem> {
         let (list, members) = self.read().await?;
-        Ok(self.listing(&list, &members, exclusion.map_or(Basis::All, Basis::Excluding)))
+        let mut listing = self.listing(&list, &members, exclusion.map_or(Basis::All, Basis::Excluding));
+        if let Ok(ring) = self.settled_ring().await {
+            grants::describe(&list, &ring, &mut listing.hosts);
+        }
+        Ok(listing)
     }
 
     /// Trusts the key with this fingerprint, here and on all other hosts: confirms it if it is a host's new key, and undoes
@@ -227,6 +232,31 @@ impl Hosts {
             *lock(&self.own) = Arc::new(new);
         }
         self.change(|_, _| Ok(())).await
+    }
+
+    /// Revokes the keys of the hosts that a rotation leaves out as too new, because the thief may have started them.
+    /// There may be many, so they are delivered in the background and do not delay the rotation.
+    pub async fn revoke_new_hosts(&self, exclusion: &Exclusion) -> Result<(), Problem> {
+        self.change(|list, today| {
+            let trust = Trust::of(list, Basis::Excluding(exclusion));
+            let keys = |is_admitted: bool| -> BTreeSet<HostId> {
+                let hosts = list
+                    .first
+                    .iter()
+                    .filter(|(name, host)| exclusion.admits(name, &host.day) == is_admitted);
+                hosts.filter_map(|(name, _)| trust.key(name)).collect()
+            };
+            // A new host can present the public key of any other.
+            let mut new = &keys(false) - &keys(true);
+            new.retain(|key| {
+                *key != self.own() && !trust.revoked.contains_key(key) && !trust.stolen.contains_key(key)
+            });
+            for key in new.into_iter().take(MAX_NEW_HOSTS) {
+                list.add_own(Statement::new(Claim::Revoke(key))?, self.own(), today);
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// The statements that a rotation brings to all its recipients: it revokes the keys of the stolen hosts, and voids the
@@ -290,6 +320,9 @@ impl Hosts {
 
 /// The most confirmations that one rotation voids. Each costs a message to every host.
 const MAX_VOIDS: usize = 64;
+
+/// The most new hosts that one rotation revokes. Other hosts must keep room for this host's later revocations.
+const MAX_NEW_HOSTS: usize = trust::MAX_STATEMENTS_PER_HOST / 4;
 
 const CANNOT_TAKE_PART: &str =
     "This host has no host key, so a rotation that excludes a stolen host cannot reach it";

@@ -10,9 +10,8 @@ use tracing::warn;
 
 use super::list::{Answer, List};
 use super::listing::{Listing, View};
-use super::statement::Claim;
 use super::trust::{Basis, Trust};
-use super::{Hosts, Members, identity, lock, today, unix_seconds};
+use super::{Hosts, Members, grants, identity, lock, today};
 use crate::clock;
 use crate::driver::{KeyNews, Node};
 use crate::problem::Problem;
@@ -116,7 +115,11 @@ impl Hosts {
             }
             KeyNews::Exchange(Event::Token { token, replaces }) => self.use_fetched(&token, replaces).await,
             KeyNews::Exchange(_) => {}
-            KeyNews::Primary(fingerprint) => lock(&self.state).unsaved.primaries.push(fingerprint),
+            KeyNews::Primary(fingerprint) => {
+                lock(&self.state).unsaved.primaries.push(fingerprint);
+                // Records who is absent at this moment. The log has the error.
+                let _ = self.read().await;
+            }
         }
         self.changed.notify_one();
         None
@@ -174,11 +177,12 @@ impl Hosts {
             .iter()
             .chain(keys.as_ref().map(|keys| &keys.fingerprint))
         {
-            list.note_primaries([primary.to_string().as_str()]);
+            note_primary(&mut list, &members, &primary.to_string());
         }
-        let is_expired =
-            |claim: &Claim| matches!(claim, Claim::Grant(grant) if grant.until <= unix_seconds());
-        list.entries.retain(|entry| !is_expired(&entry.statement.claim));
+        let ring = self.settled_ring().await.ok();
+        if let Some(ring) = &ring {
+            grants::drop_useless(&mut list, ring);
+        }
         let unchanged = list.clone();
         change(&mut list, &today)?;
 
@@ -220,15 +224,12 @@ impl Hosts {
             let mut state = lock(&self.state);
             (state.list, state.problems) = (Arc::clone(&list), problems);
         }
-        {
-            let ring = self.settled_ring().await;
-            let tickets = ring.map(|ring| super::grants::tickets(&list, ring.primary()));
-            // An error shows in the next call.
-            let _ = self
-                .driver
-                .tell_host_keys(Input::Tickets(tickets.unwrap_or_default()))
-                .await;
-        }
+        let tickets = ring.map(|ring| grants::tickets(&list, ring.primary()));
+        // An error shows in the next call.
+        let _ = self
+            .driver
+            .tell_host_keys(Input::Tickets(tickets.unwrap_or_default()))
+            .await;
         let told = self.driver.tell_host_keys(Input::Stored(directory)).await;
         told.map_err(|stopped| stopped.to_string())?;
         Ok((list, members, saved))
@@ -313,6 +314,18 @@ fn note_answers<'n>(list: &mut List, learned: &'n BTreeMap<Arc<str>, Peer>, toda
         }
     }
     changed
+}
+
+/// Notes the key that this host encrypts with. If it is a new one, the hosts that are not alive have missed it.
+fn note_primary(list: &mut List, members: &Members, primary: &str) {
+    if let Some(old) = list.primaries.last().filter(|old| *old != primary) {
+        for (name, _) in list.first.iter() {
+            list.absent.entry(name.to_owned()).or_insert_with(|| old.clone());
+        }
+    }
+    list.absent
+        .retain(|name, _| members.get(name.as_str()) != Some(&MemberStatus::Alive));
+    list.note_primaries([primary]);
 }
 
 /// Notes which hosts are alive, and which have left.

@@ -291,6 +291,61 @@ fn a_key_query_is_not_repeated_after_another_hand_has_replaced_the_key() {
     assert_rings(&world, &hosts, &[2]);
 }
 
+fn leave(world: &mut World, host: HostId) {
+    world.ask(host, Command::Leave);
+    world.crash(host);
+}
+
+#[test]
+fn a_member_that_restarts_with_a_leave_gets_the_new_key() {
+    for stage in [None, Some(Stage::Install), Some(Stage::Use)] {
+        let (mut world, hosts) = cluster(12, 4);
+        // The rotation lasts longer than the leave.
+        world.host_mut(hosts[2]).keys.save_time = millis(2500);
+        if let Some(stage) = stage {
+            rotate(&mut world, hosts[0], 1);
+            run_to(&mut world, hosts[0], stage);
+        }
+        leave(&mut world, hosts[3]);
+        if stage.is_none() {
+            rotate(&mut world, hosts[0], 1);
+        }
+        world.run_for(Duration::from_secs(20));
+        world.start(hosts[3]);
+        world.join(hosts[3], hosts[0]);
+        let end = outcome(&mut world, hosts[0]);
+        assert!(
+            matches!(end, Progress::Done { members: 4, .. }),
+            "{stage:?}: {end:?}"
+        );
+        assert_rings(&world, &hosts, &[1]);
+    }
+}
+
+#[test]
+fn the_wait_for_a_member_that_has_left_is_limited() {
+    // The seconds since the leave, whether another member forces the leave after 5 s, and the duration.
+    for (age, is_forced, seconds) in [(0, false, 30), (0, true, 5), (121, false, 0)] {
+        let (mut world, hosts) = cluster(13, 4);
+        leave(&mut world, hosts[3]);
+        world.run_for(Duration::from_secs(age));
+        let start = world.now();
+        rotate(&mut world, hosts[0], 1);
+        if is_forced {
+            world.run_for(Duration::from_secs(5));
+            let (name, prune) = ("n3".to_owned(), false);
+            world.command(hosts[1], Command::ForceLeave { name, prune });
+        }
+        let end = outcome(&mut world, hosts[0]);
+        assert!(matches!(end, Progress::Done { members: 3, .. }), "{end:?}");
+        let took = world.now().since(start).as_secs();
+        assert!(
+            (seconds..seconds + 3).contains(&took),
+            "{took} s instead of {seconds}"
+        );
+    }
+}
+
 #[test]
 fn a_dead_leader_blocks_nobody_for_long() {
     let (mut world, hosts) = cluster(3, 5);

@@ -4,12 +4,6 @@
 #[rustfmt::skip]
 const EXPECTED_FAILURES: &[(Fault, &str)] = &[
     (Fault::LockoutAfterLeaderRestart, "key commands ignore members of the last run that have not been met yet"),
-
-    (Fault::RetiredKey, "a newly configured key replaces the stored keyring, even if the host has retired it"),
-    (Fault::RestartNotAwaited, "key commands do not wait for a member that has just left"),
-    (Fault::UnusedKeyNotNamed, "a host that has the new key but missed `use` logs only a wrong node name"),
-    (Fault::NoReturnAfterInstall, "a host that crashed after `install` gets no token"),
-    (Fault::NoReturnOfMajority, "only a host that has lost half of its members fetches a token"),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

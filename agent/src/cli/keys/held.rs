@@ -8,6 +8,7 @@ use super::names::some;
 use crate::cli::Terminal;
 use crate::go::printable::word;
 use fyrd_core::serf::keyring::HOLDS_BACK;
+pub(super) use fyrd_runtime::hosts::is_fingerprint;
 
 /// A key that members hold back.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -57,11 +58,6 @@ pub(super) fn show(terminal: &mut Terminal<'_>, held: &[HeldKey]) {
              cancel it on one of these hosts with: fyrd keys remove FINGERPRINT\n",
         );
     }
-}
-
-/// True for eight hexadecimal digits. No key has this form.
-pub(super) fn is_fingerprint(word: &str) -> bool {
-    word.len() == 8 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

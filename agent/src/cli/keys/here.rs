@@ -8,6 +8,7 @@ use fyrd_keys::Key;
 use fyrd_keys::text::Text;
 use zeroize::Zeroizing;
 
+use super::progress;
 use crate::cli::flags::Flags;
 use crate::cli::info::Format;
 use crate::cli::{Failure, Terminal, WrongWord, rpc, table};
@@ -46,6 +47,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, flags: &Flags, words: &[OsString]
         show(terminal, &keys);
         let is_repeated = is_early_round && keys.iter().all(|key| !key.held_back);
         terminal.help(if is_repeated { REPEATED } else { help });
+        // The keys have changed already, so an error of this request does not fail the command.
+        if let Ok(Some(warning)) = progress::encryption(&mut client, "key_warning").await {
+            terminal.help(&format!("Warning: {warning}.\n"));
+        }
         super::hosts::tell_revocations(terminal, &mut client).await;
         Ok(())
     })

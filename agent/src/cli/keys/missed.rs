@@ -1,17 +1,66 @@
-//! Names the members that missed a key change. They keep their old keys, and are locked out when they come back.
+//! Members that miss a key change keep their old keys, and are locked out when they come back. This module waits for
+//! those that are restarting, and names the others.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use super::super::Terminal;
 pub(super) use super::names::some;
+use super::progress::{encryption, has_host_keys};
 use super::survey::Survey;
 use crate::go::printable::word;
-use crate::rpc::client::Client;
+use crate::rpc::client::{Client, ClientError};
 use crate::rpc::types::{KeyResponse, Member};
+use fyrd_core::rotation::RETURN_WAIT;
 
-const ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here and pass the token to 'fyrd \
-     keys install -here' on that host. If it runs Serf or has no host key, give it the current key or \
+const BY_TOKEN: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here and pass the token to \
+     'fyrd keys install -here' on that host. If it runs Serf or has no host key, give it the current key or \
      keyring file and restart it.";
+
+const BY_HAND: &str = "To restore a member that missed the key, configure the current key on that host ('fyrd keys \
+     list -print' shows it) and restart its agent.";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Gives the members that have just left time to return, at most `timeout`.
+pub(super) async fn await_restarts(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    timeout: Duration,
+) -> Result<(), ClientError> {
+    let (end, mut told) = (Instant::now() + timeout.min(RETURN_WAIT), String::new());
+    while Instant::now() < end
+        && let Some(names) = encryption(client, "restarting").await?
+    {
+        if names != told {
+            terminal.help(&format!(
+                "Waiting for members that may be restarting: {}\n",
+                word(&names)
+            ));
+            told = names;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Warns on stderr about the members that have left and are not among `told`, and adds them there.
+pub(super) async fn tell_left(terminal: &mut Terminal<'_>, client: &mut Client, told: &mut BTreeSet<String>) {
+    // The next request of the rotation reports an error, if there is one.
+    let members = client.members().await.unwrap_or_default().into_iter();
+    let names = members.filter(|member| member.status == "left" && told.insert(member.name.clone()));
+    if let Some(text) = left(&names.map(|member| member.name).collect()) {
+        terminal.help(&format!("{text} {}\n", advice(client).await));
+    }
+}
+
+async fn advice(client: &mut Client) -> &'static str {
+    if has_host_keys(client).await {
+        BY_TOKEN
+    } else {
+        BY_HAND
+    }
+}
 
 /// Prints the names of the members that missed a change of keys to stderr. Call this after the change, even if only
 /// some members made it.
@@ -27,7 +76,7 @@ pub(super) async fn tell(terminal: &mut Terminal<'_>, client: &mut Client, respo
     };
     let silent = survey.silent(client).await;
     if let Some(text) = missed(&members, &silent) {
-        terminal.help(&text);
+        terminal.help(&format!("{text} {}\n", advice(client).await));
     }
 }
 
@@ -47,13 +96,13 @@ fn missed(members: &[Member], silent: &BTreeSet<String>) -> Option<String> {
         return None;
     }
     Some(format!(
-        "These members did not answer: {}. They are locked out unless they already have the key. {ADVICE}\n",
+        "These members did not answer: {}. They are locked out unless they already have the key.",
         some(&missed, ", ")
     ))
 }
 
-/// The warning about members that have left, which is shown before a rotation. `None` if there are none.
-pub(super) fn left(names: &BTreeSet<String>) -> Option<String> {
+/// The warning about members that have left; `None` if there are none.
+fn left(names: &BTreeSet<String>) -> Option<String> {
     let names: Vec<String> = names.iter().map(|name| word(name).into_owned()).collect();
     let verb = match names.len() {
         0 => return None,
@@ -61,7 +110,7 @@ pub(super) fn left(names: &BTreeSet<String>) -> Option<String> {
         _ => "have",
     };
     Some(format!(
-        "{} {verb} left and will not receive the new key. {ADVICE}\n",
+        "{} {verb} left and will not receive the new key.",
         some(&names, " and ")
     ))
 }
@@ -78,7 +127,7 @@ mod tests {
     fn members_that_have_left_are_named() {
         assert_eq!(left(&names(0)), None);
         for (count, beginning) in [
-            (1, "h01 has left and will not receive the new key. To restore"),
+            (1, "h01 has left and will not receive the new key."),
             (2, "h01 and h02 have left and"),
             (3, "h01, h02 and h03 have left and"),
             (
@@ -87,10 +136,7 @@ mod tests {
             ),
         ] {
             let text = left(&names(count)).unwrap();
-            assert!(
-                text.starts_with(beginning) && text.contains("'fyrd keys token NAME'"),
-                "{text}"
-            );
+            assert!(text.starts_with(beginning), "{text}");
         }
     }
 

@@ -32,8 +32,18 @@ pub(super) fn nanos(timeout: Duration) -> u64 {
 /// The keys that the agent holds back, in words. `None` if the agent does not encrypt, or cannot lead a rotation: Serf
 /// and older releases. They close the connection at an unknown request, so this must be asked first.
 pub(super) async fn held_back(client: &mut Client) -> Result<Option<String>, ClientError> {
+    encryption(client, "held_back").await
+}
+
+/// True if the agent is known to have host keys, so that tokens, `-offline` and `-without` work on it.
+pub(super) async fn has_host_keys(client: &mut Client) -> bool {
+    matches!(encryption(client, "host_key").await, Ok(Some(_)))
+}
+
+/// One of the agent's statistics about encryption, if it has that one.
+pub(super) async fn encryption(client: &mut Client, name: &str) -> Result<Option<String>, ClientError> {
     let encryption = client.stats().await?.remove("encryption");
-    Ok(encryption.and_then(|mut group| group.remove("held_back")))
+    Ok(encryption.and_then(|mut group| group.remove(name)))
 }
 
 /// Sends a request, and shows the progress until the rotation pauses or ends. `title` words the start of a stage.

@@ -114,7 +114,7 @@ impl Plan {
             .map_err(rpc::failed(FAILED))?;
         terminal.line(format!(
             "==> {} will get the new key now. Offline hosts will need their recovery token to rejoin, and \
-             the host keys of those named by -without will be revoked. Continue? (yes/no)",
+             the host keys of those named by -without, and of those that are too new, will be revoked. Continue? (yes/no)",
             counted(plan.chosen.len() + 1, "host")
         ));
         if !is_yes(std::io::stdin().lock()) {
@@ -179,7 +179,9 @@ impl Plan {
         for host in former {
             // Older versions record neither the last contact nor revocations, so they may have excluded this host.
             let is_offline = !host.has_left && !host.last_seen.is_empty();
-            if room > 0 && is_offline && obstacle(&host.name, hosts, exclusion).is_none() {
+            if let Some(reason) = obstacle(&host.name, hosts, exclusion) {
+                self.left_out.insert(host.name.clone(), reason);
+            } else if room > 0 && is_offline {
                 room -= 1;
                 self.away.insert(host.name.clone());
             } else {
@@ -220,9 +222,8 @@ impl Plan {
             return Ok(());
         }
         Err(format!(
-            "only {} would get the new key, and {} not named by -without would be locked out: {}. See the \
-             reasons above. Add -trust=NAME for each recently added host that is yours, or change the key \
-             manually with 'fyrd keys install -here'",
+            "only {} would get the new key, and {} not named by -without would be locked out: {}. Follow \
+             the advice above for each host that is yours, or change the key manually with 'fyrd keys install -here'",
             counted(self.chosen.len(), "other host"),
             counted(lost.len(), "live member"),
             some(&lost, " and ")
@@ -311,6 +312,10 @@ fn obstacle(name: &str, hosts: &Hosts<'_>, exclusion: &Exclusion) -> Option<Stri
     match hosts.get(name) {
         _ if exclusion.without.contains(name) => Some(NAMED.to_owned()),
         None => Some("its host key is not known".to_owned()),
+        Some(host) if state(host) == "changed" => Some(format!(
+            "{}: if 'fyrd keys hosts' on {name} shows that fingerprint, run 'fyrd keys trust FINGERPRINT' here",
+            host.remark
+        )),
         Some(host) if state(host) != "trusted" => Some(host.remark.clone()),
         Some(host) if host.is_own || exclusion.admits(name, &host.day) => None,
         Some(host) => Some(format!(
@@ -414,10 +419,10 @@ mod tests {
         assert_eq!(all(&found.chosen), ["old", "old2", "old3", "young"]);
         assert_eq!(
             found.left_out.keys().collect::<Vec<_>>(),
-            ["lost", "serf", "unset", "young2"]
+            ["lost", "serf", "unset", "young2", "young3"]
         );
         assert_eq!(all(&found.away), ["away", "laptop"]);
-        assert_eq!(found.former, ["young3", "retired", "excluded"]);
+        assert_eq!(found.former, ["retired", "excluded"]);
         assert_eq!(
             rows[1..3],
             [
@@ -438,6 +443,21 @@ mod tests {
             let problem = plan(&members, &hosts, without, trusted).unwrap_err().to_string();
             assert!(problem.contains(why), "{problem}");
         }
+    }
+
+    #[test]
+    fn a_host_with_an_unconfirmed_key_is_advised_to_be_confirmed() {
+        let members = ["me", "a", "lost"].map(|name| member(name, "alive"));
+        let mut hosts = ["me", "a", "lost"].map(|name| host(name, OLD));
+        "changed".clone_into(&mut hosts[1].state);
+        let (reports, selection) = (
+            hosts.iter().map(|host| (&*host.name, host)).collect(),
+            Exclusion::default(),
+        );
+        let advice = obstacle("a", &reports, &selection).unwrap();
+        assert!(advice.contains("'fyrd keys trust FINGERPRINT'"), "{advice}");
+        let problem = plan(&members, &hosts, &["lost"], &[]).unwrap_err().to_string();
+        assert!(!problem.contains("-trust="), "{problem}");
     }
 
     #[test]

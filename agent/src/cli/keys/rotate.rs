@@ -4,6 +4,8 @@ mod choice;
 mod fallback;
 mod outcome;
 
+use std::collections::BTreeSet;
+
 use fyrd_keys::Key;
 
 use super::super::{Failure, Terminal};
@@ -34,7 +36,10 @@ pub(super) async fn rotate(
         Ok(None) => fallback::rotate(terminal, client, wishes, &mut again).await,
         Err(error) => Err(error.into()),
     };
-    result.map_err(|stop| stop.report(terminal, &again))?;
+    if let Err(stop) = result {
+        let can_skip = matches!(stop, Stop::Doubt { .. }) && progress::has_host_keys(client).await;
+        return Err(stop.report(terminal, &again, can_skip));
+    }
     restart::warn(terminal, client).await;
     Ok(())
 }
@@ -56,7 +61,8 @@ async fn lead(
     let surveyed = follow(terminal, client, start, |_| None).await?;
     let surveyed = expect(RotateEvent::Surveyed, surveyed, None, wishes)?;
     let survey = Survey::new(surveyed.survey, String::new(), &client.members().await?);
-    let choice = begin(terminal, &survey, wishes)?;
+    let mut left = BTreeSet::new();
+    let choice = begin(terminal, client, &survey, wishes, &mut left).await?;
     *again = outcome::again(Some(&choice), wishes, 0);
     let title = |began: &RotateResponse| match began.stage {
         RotationStage::Install => Some(format!("Installing key {} on all members", name(&choice.new))),
@@ -83,22 +89,26 @@ async fn lead(
     };
     let done = follow(terminal, client, finish, title).await?;
     *again = outcome::again(Some(&choice), wishes, removed(&choice, &done).unwrap_or(0));
+    missed::tell_left(terminal, client, &mut left).await;
     let done = expect(RotateEvent::Done, done, Some(&choice), wishes)?;
     outcome::celebrate(terminal, done.members, &choice.new, wishes.print);
     Ok(())
 }
 
-/// Chooses the keys, and says which they are.
-fn begin(terminal: &mut Terminal<'_>, survey: &Survey, wishes: &Wishes) -> Result<Choice, Stop> {
+/// Chooses the keys, and says which they are. `left` becomes the members that have left.
+async fn begin(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    survey: &Survey,
+    wishes: &Wishes,
+    left: &mut BTreeSet<String>,
+) -> Result<Choice, Stop> {
     if survey.is_cut {
         let problem = "members have too many keys to list; remove some first";
         return Err(Stop::Error(problem.into()));
     }
     let choice = choice::choose(survey, wishes).map_err(Stop::Error)?;
-    // Most members that have left do not come back. So the rotation does not wait for them, but prints a warning.
-    if let Some(text) = missed::left(&survey.left) {
-        terminal.help(&text);
-    }
+    missed::tell_left(terminal, client, left).await;
     let old = match choice.old.iter().map(name).collect::<Vec<_>>() {
         names if names.is_empty() => "no other key".to_owned(),
         names => names.join(" and "),

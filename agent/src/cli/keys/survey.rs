@@ -30,8 +30,6 @@ pub(super) struct Survey {
     pub alive: BTreeSet<String>,
     /// Members that are not alive but may come back, with their status.
     pub absent: BTreeMap<String, String>,
-    /// Members that have left. They may come back.
-    pub left: BTreeSet<String>,
     /// The keys, if the operation lists them.
     pub keys: Vec<ListedKey>,
     /// True if a member holds more keys than fit into its answer.
@@ -103,7 +101,7 @@ impl Survey {
 
     pub fn new(mut response: KeyResponse, error: String, members: &[Member]) -> Survey {
         let held = held::take_from(&mut response.messages);
-        let Presence { alive, absent, left } = Presence::new(members);
+        let Presence { alive, absent } = Presence::new(members);
         let refused = response.num_err > 0;
         let remarked = !response.messages.is_empty();
         let primary_keys = response.primary_keys.unwrap_or_default();
@@ -129,7 +127,6 @@ impl Survey {
             held,
             alive,
             absent,
-            left,
             keys: response
                 .keys
                 .unwrap_or_default()
@@ -253,11 +250,10 @@ async fn counted(client: &mut Client) -> Result<Vec<Member>, ClientError> {
         .collect())
 }
 
-/// The members, divided into those that are alive, may come back, or have left.
+/// The members, divided into those that are alive and those that may come back.
 struct Presence {
     alive: BTreeSet<String>,
     absent: BTreeMap<String, String>,
-    left: BTreeSet<String>,
 }
 
 impl Presence {
@@ -271,7 +267,6 @@ impl Presence {
         Presence {
             alive: named(&["alive"]).map(|(name, _)| name).collect(),
             absent: named(&["failed", "leaving", "none"]).collect(),
-            left: named(&["left"]).map(|(name, _)| name).collect(),
         }
     }
 }

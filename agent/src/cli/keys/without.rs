@@ -23,7 +23,7 @@ use crate::cli::flags::Flags;
 use crate::cli::plural::counted;
 use crate::cli::{Failure, Terminal, rpc};
 use crate::go::printable::word;
-use crate::rpc::client::{Client, KeyOperation};
+use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse, RotationStage, StopCause};
 
 /// The pause before a step is repeated for hosts that have not confirmed it.
@@ -120,7 +120,8 @@ pub(super) async fn rotate(
     if !late.is_empty() || plan.left_out.len() > wishes.selection.without.len() {
         terminal.help(
             "To bring another host back, stop its agent, replace its configured key or its keyring file with the key \
-             that 'fyrd keys list -print' shows here, and start it again.\n",
+             that 'fyrd keys list -print' shows here, and start it again. If its host key is revoked, also \
+             run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
     Ok(())
@@ -169,7 +170,13 @@ impl Steps<'_, '_> {
             Some(title.to_owned())
         };
         let response = follow(self.terminal, self.client, request, title).await;
-        let response = response.map_err(rpc::failed(FAILED))?;
+        let response = response.map_err(|error| match error {
+            ClientError::Closed | ClientError::Write(_) => Failure::error(format!(
+                "\n{FAILED}: the agent has stopped ({error}), and the stolen host is not locked out yet.\nRun the \
+                 command again, after starting the agent or on another host that gets the key."
+            )),
+            error => rpc::failed(FAILED)(error),
+        })?;
         if response.event == until {
             return Ok(response);
         }
@@ -239,8 +246,8 @@ impl Steps<'_, '_> {
         progress::show_doubts(self.terminal, doubts);
         Failure::error(format!(
             "\n{FAILED}: not every host has confirmed the step '{step}'. {}\n\
-             Run the command again, adding -without for the hosts above if necessary. Until then the new \
-             key is held back; see 'fyrd keys list'.",
+             Fix the errors above, then run the command again. A host that stays down gets a recovery token once \
+             it is listed as failed. Until then the new key is held back; see 'fyrd keys list'.",
             state(step)
         ))
     }

@@ -15,6 +15,7 @@ use crate::rpc::types::{
 use fyrd_core::serf::KeyReport;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText, key_verdict};
 use fyrd_runtime::driver::{OwnChange, OwnKey};
+use fyrd_runtime::hosts::is_fingerprint;
 use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::problem::Problem;
 
@@ -47,9 +48,10 @@ pub(super) async fn change_own(
         "install" => Key::parse(&body.key)
             .map(OwnChange::Install)
             .map_err(Problem::from),
-        "use" => Ok(OwnChange::Use(body.key.to_string())),
+        "use" if body.key.is_empty() => Ok(OwnChange::Use(String::new())),
+        "use" => fingerprint(&body.key).map(OwnChange::Use),
         "remove" => Ok(OwnChange::RemoveOthers),
-        "withdraw" => Ok(OwnChange::Withdraw(body.key.to_ascii_lowercase())),
+        "withdraw" => fingerprint(&body.key).map(OwnChange::Withdraw),
         "list" => Ok(OwnChange::List),
         "open" => Ok(OwnChange::List),
         other => Err(format!(
@@ -76,6 +78,15 @@ pub(super) async fn change_own(
     };
     let keys = keys.into_iter().map(report).collect();
     reply.answer(&OwnKeysResponse { keys }).await
+}
+
+/// The fingerprint that an argument stands for: the argument itself, or that of the key which it is.
+fn fingerprint(text: &str) -> Result<String, Problem> {
+    match Key::parse(text) {
+        Ok(key) => Ok(key.fingerprint().to_string()),
+        Err(_) if is_fingerprint(text) => Ok(text.to_ascii_lowercase()),
+        Err(_) => Err("the argument is neither a key nor a fingerprint; see 'fyrd keys list -here'".into()),
+    }
 }
 
 /// Lists the keys of hosts, after trusting a new one if the client names it.

@@ -135,6 +135,9 @@ pub(super) struct Leader {
     primary: Primary,
     peers: BTreeMap<Arc<str>, Peer>,
     tickets: BTreeMap<Ticket, Arc<str>>,
+    /// The members that have left and are still waited for, and the end of each member's one wait.
+    restarting: BTreeSet<Arc<str>>,
+    return_by: BTreeMap<Arc<str>, Time>,
     /// The version of the member list that `peers` follows.
     version: Option<u64>,
     timeout: Duration,
@@ -214,6 +217,8 @@ impl Leader {
             primary: Primary::Unchanged,
             peers: BTreeMap::new(),
             tickets: BTreeMap::new(),
+            restarting: BTreeSet::new(),
+            return_by: BTreeMap::new(),
             version: None,
             timeout,
             started: cx.now,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::requests::Asked;
 use super::{Kind, Leader, Task};
-use crate::rotation::{Context, Doubt, LEASE, Primary};
+use crate::rotation::{Context, Doubt, LEASE, Primary, RETURN_WAIT};
 use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
 use crate::time::Time;
@@ -17,10 +17,14 @@ const RENEWAL_AGE: Duration = Duration::from_secs(LEASE.as_secs() / 3);
 /// The number of refusals after which a member is not asked again. The first may be due to a restart.
 const REFUSALS_MAX: u32 = 2;
 
+/// The time after the start of a rotation from which it waits for no further member that leaves. Otherwise it would
+/// never end in a fleet that shrinks all the time.
+const LAST_RETURN_WAIT: Duration = Duration::from_secs(60);
+
 /// Who takes part.
 #[derive(Debug)]
 pub(super) enum Scope {
-    /// All members that have not left. The named ones count only while they are alive.
+    /// All members that have not left, or may be restarting. The named ones count only while they are alive.
     AllBut(BTreeSet<String>),
     Live,
     Chosen(BTreeSet<String>),
@@ -83,7 +87,8 @@ impl Leader {
     /// Follows the member list, and voids the confirmations of members that are gone or whose lease has expired.
     pub(super) fn follow_members(&mut self, cx: &mut Context<'_>) {
         let version = Some(cx.node.members_version());
-        if std::mem::replace(&mut self.version, version) != version {
+        let has_changed = std::mem::replace(&mut self.version, version) != version;
+        if self.follow_departures(cx) || has_changed {
             self.update_peers(cx);
         }
         let is_void = |(name, peer): &(&Arc<str>, &Peer)| {
@@ -161,6 +166,30 @@ impl Leader {
         self.is_final && peer.done >= self.tasks.len()
     }
 
+    /// Finds the members that have left and get time to return. Returns true if they have changed.
+    fn follow_departures(&mut self, cx: &Context<'_>) -> bool {
+        if self.kind != Kind::Ordinary {
+            return false;
+        }
+        let mut restarting = BTreeSet::new();
+        for name in cx.node.recently_left(cx.now) {
+            if !self.return_by.contains_key(name) && cx.now.since(self.started) < LAST_RETURN_WAIT {
+                self.return_by
+                    .insert(Arc::clone(name), cx.now + RETURN_WAIT.min(self.timeout));
+            }
+            if self.return_by.get(name).is_some_and(|end| cx.now < *end) {
+                restarting.insert(Arc::clone(name));
+            }
+        }
+        // The wait does not count against the timeout of a step.
+        if !self.restarting.is_empty() && !self.is_paused {
+            self.deadline = cx.now + self.timeout;
+        }
+        let has_changed = restarting != self.restarting;
+        self.restarting = restarting;
+        has_changed
+    }
+
     fn update_peers(&mut self, cx: &mut Context<'_>) {
         let inherited = cx.node.inherited_failures().into_iter().map(|(member, _)| member);
         let members = cx.node.members().into_iter().chain(inherited);
@@ -173,7 +202,7 @@ impl Leader {
                 let members = statuses.iter().filter(|(name, status)| match (status, scope) {
                     _ if **name == self.own => true,
                     (MemberStatus::Alive, _) => true,
-                    (MemberStatus::Left, _) => false,
+                    (MemberStatus::Left, _) if !self.restarting.contains(*name) => false,
                     (_, Scope::AllBut(skip)) => !skip.contains(&***name),
                     _ => false,
                 });

@@ -108,7 +108,8 @@ impl Detector {
     pub fn send_through_helper(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
         let Roster { members, relays, .. } = &self.membership.roster;
         let Some(helper) = members.find(to).and_then(|id| relays.helper_of(members, id)) else {
-            return;
+            // The message may contain keys.
+            return zeroize::Zeroize::zeroize(&mut { relay });
         };
         match relay {
             Some(relay) => cx.above.send(helper.socket(), relay, false),

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use fyrd_keys::Key;
 
+use super::super::missed;
+use super::super::progress::ABANDONED;
 use super::super::survey::{Survey, name};
 use super::outcome::{self, Stop, switching};
 use super::{Choice, Wishes};
@@ -41,10 +43,13 @@ pub(super) async fn rotate(
         told: String::new(),
         pause: PAUSE,
         removed: 0,
+        expected: Vec::new(),
+        left: BTreeSet::new(),
         terminal,
         client,
     };
     let choice = rotation.prepare(wishes).await?;
+    rotation.expected = [&choice.old[..], &choice.kept, std::slice::from_ref(&choice.new)].concat();
     let result = rotation.run(&choice, wishes.print).await;
     *again = outcome::again(Some(&choice), wishes, rotation.removed);
     result
@@ -61,6 +66,10 @@ struct Rotation<'r, 't> {
     pause: Duration,
     /// The number of old keys that all members have removed.
     removed: usize,
+    /// The keys that members may have; empty until the keys are chosen.
+    expected: Vec<Key>,
+    /// The members that are known to have left.
+    left: BTreeSet<String>,
 }
 
 impl Rotation<'_, '_> {
@@ -80,7 +89,7 @@ impl Rotation<'_, '_> {
                 return Err(self.doubt(&survey, what, state).await);
             }
         };
-        super::begin(self.terminal, &survey, wishes)
+        super::begin(self.terminal, self.client, &survey, wishes, &mut self.left).await
     }
 
     /// Gives the next step the full timeout. In a large cluster, the steps before may have taken longer than that.
@@ -100,17 +109,7 @@ impl Rotation<'_, '_> {
             self.removed += 1;
         }
         let survey = self.list().await?;
-        let expected = |key: &&Key| **key == choice.new || choice.kept.contains(key);
-        let held = survey.keys.iter().filter_map(|listed| listed.key.as_ref());
-        let others: Vec<String> = held.filter(|key| !expected(key)).map(name).collect();
-        if !others.is_empty() {
-            let problem = format!(
-                "another rotation ran at the same time, and members also have {}. Run 'keys rotate KEY' with \
-                 the key to keep, and -old=KEY for each of the others",
-                others.join(" and ")
-            );
-            return Err(Stop::Error(problem.into()));
-        }
+        missed::tell_left(self.terminal, self.client, &mut self.left).await;
         outcome::celebrate(self.terminal, survey.alive.len(), &choice.new, print);
         Ok(())
     }
@@ -136,6 +135,7 @@ impl Rotation<'_, '_> {
                 let state = switching(choice, went_back == Some(true));
                 return Err(self.doubt(&survey, what, state).await);
             }
+            self.list().await?;
         }
     }
 
@@ -166,6 +166,7 @@ impl Rotation<'_, '_> {
                 };
                 return Err(self.doubt(&survey, what, state).await);
             }
+            self.list().await?;
         }
     }
 
@@ -216,8 +217,20 @@ impl Rotation<'_, '_> {
         }
     }
 
+    /// Lists the keys, and stops the rotation if another one has brought a key. Call this after each wait, before the
+    /// next change.
     async fn list(&mut self) -> Result<Survey, Stop> {
-        Ok(Survey::take(self.client, KeyOperation::List).await?)
+        let survey = Survey::take(self.client, KeyOperation::List).await?;
+        let listed = survey.keys.iter().filter_map(|listed| listed.key.as_ref());
+        let foreign = listed.filter(|key| !self.expected.contains(key)).map(name);
+        let held = survey.held.iter().map(|key| key.fingerprint.clone());
+        let foreign: Vec<String> = foreign.chain(held).collect();
+        if self.expected.is_empty() || foreign.is_empty() {
+            return Ok(survey);
+        }
+        let foreign = foreign.join(" and ");
+        let problem = format!("another rotation or command has installed {foreign}.\n{ABANDONED}");
+        Err(Stop::Error(problem.into()))
     }
 
     /// Waits for the members in doubt. The wait ends when the agent's member list changes, or after a pause that
@@ -323,6 +336,8 @@ mod tests {
         Silence,
         /// Another rotation installs its key.
         Rival,
+        /// One member is down, and another rotation leaves only its key on the others.
+        Replacement,
         /// The agent asks no member.
         Refusal,
     }
@@ -360,7 +375,14 @@ mod tests {
                     let install = |node: &mut Node| node.ring.extend(keys(&[K3]));
                     self.nodes.iter_mut().for_each(install);
                 }
-                Fault::Crash | Fault::Absence if now == at => self.nodes[2].is_up = false,
+                Fault::Replacement if now == at + 1 => {
+                    self.nodes[..2]
+                        .iter_mut()
+                        .for_each(|node| node.ring = keys(&[K3]));
+                }
+                Fault::Crash | Fault::Absence | Fault::Replacement if now == at => {
+                    self.nodes[2].is_up = false
+                }
                 Fault::Absence if now == at + 3 => self.nodes[2].is_up = true,
                 _ => {}
             }
@@ -484,7 +506,7 @@ mod tests {
             let mut client = Client::over(Box::new(ours), None).await.unwrap();
             let mut again = String::new();
             let result = rotate(&mut terminal, &mut client, &wishes, &mut again).await;
-            result.map_err(|stop| stop.report(&mut terminal, &again))
+            result.map_err(|stop| stop.report(&mut terminal, &again, false))
         };
         let (result, ()) = tokio::join!(rotating, model.serve(theirs));
         let mut said = String::from_utf8(out).unwrap();
@@ -567,6 +589,17 @@ mod tests {
     fn another_rotation_at_the_same_time_is_an_error() {
         let (done, said) = block_on(rotate_model(&mut Model::new(Fault::Rival, 2), 700));
         assert!(!done && said.contains("another rotation"), "{said}");
+    }
+
+    #[test]
+    fn a_waiting_rotation_does_not_install_its_key_again_after_another_has_replaced_it() {
+        let mut model = Model::new(Fault::Replacement, 2);
+        let (done, said) = block_on(rotate_model(&mut model, 2000));
+        assert_eq!(model.nodes[0].ring, keys(&[K3]), "{said}");
+        assert!(
+            !done && said.contains(ABANDONED) && !said.contains("resume"),
+            "{said}"
+        );
     }
 
     /// With any fault at any step, the rotation either succeeds on the whole cluster, or stops while all

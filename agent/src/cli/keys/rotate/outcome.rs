@@ -35,8 +35,14 @@ impl From<ClientError> for Stop {
 
 impl Stop {
     /// Prints the members in doubt, and returns the error. `again` is the command that continues the rotation.
-    pub fn report(self, terminal: &mut Terminal<'_>, again: &str) -> Failure {
+    /// `can_skip` is true if `-offline` works on the agent.
+    pub fn report(self, terminal: &mut Terminal<'_>, again: &str, can_skip: bool) -> Failure {
         match self {
+            Stop::Client(error @ (ClientError::Closed | ClientError::Write(_))) => Failure::error(format!(
+                "\nError rotating keys: the agent has stopped ({error}). No member is locked out, because the old key \
+                 is removed last.\nStart the agent, then run '{} {again}' on any member to resume.",
+                terminal.program()
+            )),
             Stop::Error(problem) => Failure::Error(problem.about("\nError rotating keys")),
             Stop::Client(error) => Failure::error(format!(
                 "\nError rotating keys: {error}. No member is locked out, because the old key is removed last"
@@ -56,14 +62,16 @@ impl Stop {
                          '{program} force-leave -failed-for=DURATION')"
                     ),
                 };
-                let hint =
-                    match rows.iter().any(|row| row.ends_with("|failed")) && !again.contains("-offline") {
-                        true => {
-                            "\nOr add -offline=DURATION to continue without the failed members. Those that \
+                let hint = match can_skip
+                    && rows.iter().any(|row| row.ends_with("|failed"))
+                    && !again.contains("-offline")
+                {
+                    true => {
+                        "\nOr add -offline=DURATION to continue without the failed members. Those that \
                          return within that time fetch the new key."
-                        }
-                        false => "",
-                    };
+                    }
+                    false => "",
+                };
                 Failure::error(format!(
                     "\nError rotating keys: {what}\n\
                      {state}\n\

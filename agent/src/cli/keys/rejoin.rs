@@ -1,0 +1,35 @@
+//! `keys use` on a host that has missed the end of a rotation. It has the cluster's key, but encrypts with a removed one.
+
+use fyrd_keys::Key;
+
+use super::progress::encryption;
+use super::survey::Survey;
+use super::{USE, perform};
+use crate::cli::{Failure, Terminal, rpc};
+use crate::rpc::client::{Client, KeyOperation};
+
+/// Switches to the key and joins the cluster, if `word` names the key that the agent has seen its members use. Returns
+/// false if it does not. The usual checks would fail, because those members cannot answer before the switch.
+pub(super) async fn with_key(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    word: &str,
+) -> Result<bool, Failure> {
+    let failed = rpc::failed(USE.failure);
+    let fingerprint =
+        Key::parse(word).map_or_else(|_| word.to_ascii_lowercase(), |key| key.fingerprint().to_string());
+    if encryption(client, "missed_key").await.map_err(&failed)? != Some(fingerprint) {
+        return Ok(false);
+    }
+    let member = encryption(client, "missed_key_at").await.map_err(&failed)?;
+    let survey = Survey::take(client, KeyOperation::List).await.map_err(&failed)?;
+    let key = survey.find(word).map_err(rpc::failed(USE.failure))?;
+    perform(terminal, client, KeyOperation::Use(key.to_text()), &USE).await?;
+    terminal.line(format!("==> {}", USE.success));
+    // If this fails, the agent finds the members as well, but later.
+    let _ = client.join(member.into_iter().collect(), false).await;
+    terminal.help(
+        "This host still accepts the old key. Once it has rejoined, remove that with 'fyrd keys remove'.\n",
+    );
+    Ok(true)
+}
