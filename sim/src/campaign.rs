@@ -86,6 +86,8 @@ struct Run {
     /// For each host, the life in which it got its seeds.
     seeded: BTreeMap<HostId, u32>,
     said: u32,
+    /// True once the faults have ended.
+    is_calm: bool,
     rotation: Rotation,
     journal: Option<Journal>,
     findings: Vec<Finding>,
@@ -122,6 +124,7 @@ impl Run {
             hosts: Vec::new(),
             seeded: BTreeMap::new(),
             said: 0,
+            is_calm: false,
             rotation: Rotation::default(),
             journal: None,
             findings: Vec::new(),
@@ -197,6 +200,7 @@ impl Run {
     /// Does what is due before time passes.
     fn operate(&mut self) {
         match self.plan.is_plain {
+            true if self.is_calm => self.join_strangers(),
             true => self.join_new_hosts(),
             false => self.name_seeds(),
         }
@@ -287,9 +291,7 @@ impl Run {
         self.pause(1..2);
         self.update_outdated_keys();
         self.pause(1..2);
-        if self.plan.is_plain {
-            self.join_strangers();
-        }
+        self.is_calm = true;
         for gateway in self.hosts_where(|run, host| run.plan_of(host).role == Role::Gateway) {
             if self.world.host(gateway).power() == Power::Down && lacks_gateway(&self.world) {
                 self.start(gateway);

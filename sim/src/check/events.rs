@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::lasting::Lasting;
 use super::{Checker, Sight};
 use crate::HostId;
-use fyrd_core::serf::Event;
+use fyrd_core::serf::{Answer, Event};
 use fyrd_core::time::Time;
 
 /// Identifies an event: Lamport time, name and payload.
@@ -40,6 +40,8 @@ struct Receiver {
     /// has stored them.
     heard: BTreeMap<usize, usize>,
     joined: Option<Joined>,
+    /// The number of the operator's joins that have ended.
+    joins: usize,
 }
 
 /// The beginning of a host's membership.
@@ -57,7 +59,9 @@ impl Joined {
         let stats = host.node()?.stats();
         if host.config.replay {
             let at = sight.standing(id).born;
-            return Some(Joined { at, ltime: 0 });
+            // A host that had left may skip the Lamport times of its stored events.
+            let ltime = if host.born.event > 1 { host.born.event } else { 0 };
+            return Some(Joined { at, ltime });
         }
         // The member clock moves with the first push/pull, whereas gossip alone may bring a member.
         (stats.members > 1 && stats.member_time > host.born.member).then_some(Joined {
@@ -94,6 +98,12 @@ impl ExactlyOnce {
             }
         }
         receiver.read = host.events.len();
+        // `fyrd join` skips older events, even on a host that all its members have left.
+        let is_join = |(_, answer): &&(Time, Answer)| matches!(answer, Answer::Joined { .. });
+        let joins = host.answers.values().filter(is_join).count();
+        if std::mem::replace(&mut receiver.joins, joins) != joins && !host.config.replay {
+            receiver.joined = None;
+        }
         let is_changing = receiver.joined.is_none() || standing.departed || host.keys.is_outdated;
         if is_changing && host.node().is_some() {
             self.changed = sight.now;

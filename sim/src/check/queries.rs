@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{Checker, Sight};
+use crate::link::Link;
 use crate::{HostId, Power};
 use fyrd_core::serf::{Event, MemberEventKind, MemberStatus, QueryKey, QueryUpdateKind};
 use fyrd_core::time::Time;
@@ -19,7 +20,7 @@ const SETTLE: Duration = Duration::from_secs(60);
 ///
 /// Among Fyrd's members it also promises that the handler runs, and that the asker gets the acknowledgement and
 /// the answer. For that, both must run and list each other during the whole query, and a direct path or one through
-/// a third member must work. It assumes that queries have no filter.
+/// a third member must work; under packet loss, those through a third of all members. It assumes that queries have no filter.
 #[derive(Debug, Default)]
 pub struct QueriesComplete {
     hosts: BTreeMap<HostId, Seen>,
@@ -180,12 +181,17 @@ fn has_path(sight: &Sight<'_>, asker: HostId, member: HostId, guests_are_served:
     let are_linked = |one, other| are_linked(sight, [one, other], guests_are_served);
     let lists =
         |host, other| sight.world.host(host).status_of(sight.name(other)) == Some(MemberStatus::Alive);
+    // The asker tries all members in turn, so a rare relay gets a single try, which loss may spoil.
+    let link = sight.world.net.links.between(asker, member);
+    let needed = match link.loss + link.corrupt > Link::wan().loss {
+        true => sight.citizens().count().div_ceil(3),
+        false => 1,
+    };
+    let relays = sight
+        .citizens()
+        .filter(|&third| are_linked(asker, third) && are_linked(third, member));
     are_linked(asker, member)
-        || lists(asker, member)
-            && lists(member, asker)
-            && sight
-                .citizens()
-                .any(|third| are_linked(asker, third) && are_linked(third, member))
+        || lists(asker, member) && lists(member, asker) && relays.take(needed).count() == needed
 }
 
 impl Checker for QueriesComplete {
