@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::rotation::{OTHER_KEY, fingerprint};
+use crate::rotation::{OTHER_KEY, fingerprint, here};
 use crate::support::theft::{acquainted, keys, rotate};
-use crate::support::{Agent, KEY_32, Plan, all_alive, eventually, until};
+use crate::support::{Agent, KEY_32, Plan, all_alive, all_see, eventually, until};
 use crate::theft_away::install;
 
 /// Three members, and a laptop with these flags that is switched off.
@@ -42,6 +42,18 @@ fn stays_out(laptop: &mut Agent) {
     assert_eq!(keys(laptop), [KEY_32]);
 }
 
+/// Rotates twice, because the first rotation must not make the second one promise a return.
+#[track_caller]
+fn assert_needs_token(lead: &Agent) {
+    for _ in 0..2 {
+        let told = rotate(lead, &["-offline=1h"]).success();
+        assert!(
+            told.contains("laptop  needs its recovery token") && !told.contains("automatically"),
+            "{told}"
+        );
+    }
+}
+
 /// Makes the agent look as if it had crashed after the step `install` of a rotation to this key.
 fn add_key(agent: &Agent, key: &str) {
     agent.write("ring", &format!(r#"["{KEY_32}", "{key}"]"#));
@@ -65,6 +77,45 @@ fn a_later_rotation_extends_an_expired_grant() {
     assert!(told.contains("laptop  gets a recovery token"), "{told}");
     laptop.restart();
     all_alive(&[&lead, &n2, &lost, &laptop]);
+}
+
+#[test]
+fn a_host_that_missed_a_manual_replacement_needs_a_token() {
+    let [mut lead, n2, lost, mut laptop] = cluster(retry_join);
+    rotate(&lead, &["-offline=1h"]).success();
+    for round in ["install", "use", "remove"] {
+        for agent in [&lead, &n2, &lost] {
+            here(agent, &[round]).success();
+        }
+    }
+    lead.kill();
+    lead.restart();
+    n2.cli(&["join", &lead.address()]).success();
+    let seen = [
+        ("laptop", "failed"),
+        ("lead", "alive"),
+        ("lost", "alive"),
+        ("n2", "alive"),
+    ];
+    all_see(&[&n2, &lost], &seen);
+    assert_needs_token(&lead);
+    stays_out(&mut laptop);
+}
+
+#[test]
+fn an_ordinary_rotation_says_which_grants_it_cancels() {
+    let [lead, n2, _lost, mut laptop] = cluster(retry_join);
+    rotate(&lead, &["-offline=1h"]).success();
+    lead.cli(&["force-leave", "-prune", "laptop"]).success();
+    let told = rotate(&lead, &[]);
+    assert!(
+        told.stderr.contains("cancels the pending grants of laptop"),
+        "{told:?}"
+    );
+    let told = rotate(&lead, &["-offline=1h"]);
+    assert!(told.stderr.contains("fyrd keys token laptop\n"), "{told:?}");
+    assert_eq!(keys(&n2), keys(&lead));
+    stays_out(&mut laptop);
 }
 
 #[test]
@@ -134,8 +185,13 @@ fn a_rotation_after_a_theft_cancels_the_grants() {
     rotate(&lead, &["-offline=1h"]).success();
     n2.says(GRANTED);
     assert_eq!(rotate(&lead, &["-without=lost", "-offline=1h"]).code, Some(1));
-    let told = rotate(&lead, &["-without=lost"]).success();
-    rotate(&lead, &["-offline=1h"]).success();
+    let told = rotate(&lead, &["-without=lost"]);
+    assert!(
+        told.stderr.contains("cancels the pending grants of laptop"),
+        "{told:?}"
+    );
+    let told = told.success();
+    assert_needs_token(&lead);
     stays_out(&mut laptop);
     install(&laptop, &told).success();
 }
@@ -146,6 +202,7 @@ fn a_grant_is_only_for_its_hosts_and_its_time() {
     retired.cli(&["leave"]).success();
     retired.ended();
     let told = rotate(&lead, &["-offline=1h", "-timeout=2s"]);
+    assert!(told.stderr.contains("fyrd keys token lost\n"), "{told:?}");
     told.success();
     n2.says(GRANTED);
     let copy = |plan: Plan, file| plan.with_file(file, &retired.read(file));

@@ -7,8 +7,9 @@ use fyrd_agent::rpc::types::{RotateAction, RotateEvent, RotateRequest};
 use fyrd_keys::Key;
 
 use super::theft::cluster;
+use crate::support::disk::Disk;
 use crate::support::theft::{keys, rotate, with_keyring};
-use crate::support::{Agent, Finished, KEY_32, Kind, all_alive, until};
+use crate::support::{Agent, Finished, KEY_32, Kind, Plan, all_alive, until};
 
 pub const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
 
@@ -199,6 +200,34 @@ fn a_waiting_rotation_is_abandoned_when_another_one_excludes_a_host() {
 }
 
 #[test]
+fn a_rotation_whose_agent_dies_can_be_finished_by_its_advice() {
+    let [mut lead, n2, n3, _lost] = cluster();
+    lead.cli(&["keys", "install", OTHER_KEY]).success();
+    let resume = format!("keys rotate {}'", fingerprint(OTHER_KEY));
+    n3.signal("STOP");
+    let stopped = std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| rotate(&lead, &[OTHER_KEY]));
+        lead.says("Initiating key rotation");
+        lead.signal("KILL");
+        waiting.join().expect("the command")
+    });
+    n3.signal("CONT");
+    assert!(
+        stopped.stdout.contains("the agent has stopped") && stopped.stdout.contains("to resume"),
+        "{stopped:?}"
+    );
+    lead.ended();
+    lead.restart();
+    n2.cli(&["join", &lead.address()]).success();
+    let refused = rotate(&lead, &[]);
+    assert!(
+        refused.code == Some(1) && refused.stdout.contains(&resume),
+        "{refused:?}"
+    );
+    rotate(&lead, &[&fingerprint(OTHER_KEY)]).success();
+}
+
+#[test]
 fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
     let [lead, n2, _n3, _lost] = cluster();
     let young = with_keyring("young").join(&lead).start();
@@ -217,4 +246,32 @@ fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
     }
     n2.cli(&["keys", "trust", &key]).success();
     n2.cli(&["keys", "token", "young"]).success();
+}
+
+#[test]
+fn a_member_that_cannot_save_its_keyring_is_a_problem_and_no_reason_to_exclude_it() {
+    let disk = Disk::new(1 << 20).expect("a small disk");
+    disk.shell(&format!("echo {KEY_32} >ring"));
+    let lead = with_keyring("lead").start();
+    let lost = with_keyring("lost").join(&lead).start();
+    let full = Plan::new(Kind::Fyrd, "full")
+        .launcher(&disk.launcher())
+        .join(&lead);
+    let full = full
+        .arg(format!("-keyring-file={}/ring", disk.path().display()))
+        .start();
+    all_alive(&[&lead, &lost, &full]);
+    let readiness = || lead.cli(&["keys", "hosts", "-format=json"]).success();
+    until("there is no problem", || {
+        readiness().contains(r#""problems": []"#)
+    });
+    disk.shell("cat /dev/zero >full");
+    until("the member is a problem", || {
+        readiness().contains("full: cannot save its keyring")
+    });
+    let stopped = rotate(&lead, &["-without=lost", "-since=2999-01-01", "-timeout=1s"]).stdout;
+    assert!(
+        stopped.contains("Fix the errors above") && !stopped.contains("adding -without"),
+        "{stopped}"
+    );
 }

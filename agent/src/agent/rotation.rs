@@ -1,20 +1,23 @@
 //! Performs the RPC requests about rotations. A rotation belongs to the connection that has started it, and ends with it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fyrd_keys::{Cipher, Key};
 use tracing::info;
 
-use super::Agent;
+use super::{Agent, survey};
 use crate::rpc::server::key_response;
 use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotateWithoutResponse, RotationPrimary,
     RotationStage, StopCause,
 };
+use fyrd_core::node::Node;
 use fyrd_core::rotation::{Cause, Command, Doubts, Plan, Primary, Progress, Stage, Step, Stop};
 use fyrd_runtime::hosts::lead::{Rotation, Wishes};
 use fyrd_runtime::hosts::{Exclusion, away};
+use fyrd_runtime::members::report::field_of;
 use fyrd_runtime::problem::Problem;
 
 /// The time for which a request waits for progress. The server notices only between two requests that a client is gone.
@@ -82,6 +85,15 @@ pub(super) async fn rotate(
         }
         RotateAction::Finish => Some(Command::Finish),
         RotateAction::Wait => None,
+        RotateAction::Inspect => return Ok(inspect(agent).await),
+        RotateAction::Grants => {
+            let (granted, behind) = hosts.ok_or(NO_HOST_KEYS)?.absent_hosts().await?;
+            return Ok(RotateResponse {
+                behind,
+                granted,
+                ..RotateResponse::default()
+            });
+        }
     };
     let rotation = slot.as_mut().ok_or(NOT_STARTED)?;
     if let Some(command) = command {
@@ -141,6 +153,20 @@ pub(super) async fn take_step(
         }
         return Ok(answer);
     }
+}
+
+async fn inspect(agent: &Agent) -> RotateResponse {
+    let mut response = RotateResponse::default();
+    let note = |name: &Arc<str>, report: Option<&[u8]>| {
+        let field = |key| field_of(report?, key);
+        response.newest.extend(field("newest").map(str::to_owned));
+        if field("saves") == Some("no") {
+            response.cannot_save.insert(name.to_string());
+        }
+    };
+    let members = agent.0.driver.read(Node::members).await.unwrap_or_default();
+    survey::ask_live(agent, &members, note).await;
+    response
 }
 
 fn cipher(name: &str) -> Result<Option<Cipher>, Problem> {

@@ -57,13 +57,15 @@ type Reports = BTreeMap<Arc<str>, MemberReport>;
 /// Collects the reports of the members in this list that are alive. The result has an entry for each member, in the
 /// same order.
 pub(super) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
-    let is_here =
-        |member: &&Arc<Member>| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
-    let here = members.iter().filter(is_here);
-    let asked: BTreeSet<Arc<str>> = here.map(|member| Arc::clone(&member.name)).collect();
     let mut reports = Reports::new();
-    // After the timeout, the reports so far count.
-    let _ = timeout(SURVEY_TIME_MAX, ask(agent, &asked, &mut reports)).await;
+    let note = |name: &Arc<str>, payload: Option<&[u8]>| {
+        let report = reports.entry(Arc::clone(name)).or_default();
+        report.answered = true;
+        if let Some(payload) = payload {
+            read_report(payload, report);
+        }
+    };
+    ask_live(agent, members, note).await;
     let names: Vec<Arc<str>> = members.iter().map(|member| Arc::clone(&member.name)).collect();
     let since = move |node: &fyrd_core::node::Node| -> Vec<Option<Time>> {
         names.iter().map(|name| node.since(name)).collect()
@@ -88,9 +90,23 @@ pub(super) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<Member
     reports.collect()
 }
 
+/// Asks the members in this list that are alive. `note` gets each report, and `None` for each acknowledgement.
+pub(super) async fn ask_live(
+    agent: &Agent,
+    members: &[Arc<Member>],
+    note: impl FnMut(&Arc<str>, Option<&[u8]>),
+) {
+    let is_here =
+        |member: &&Arc<Member>| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
+    let here = members.iter().filter(is_here);
+    let asked: BTreeSet<Arc<str>> = here.map(|member| Arc::clone(&member.name)).collect();
+    // After the timeout, the reports so far count.
+    let _ = timeout(SURVEY_TIME_MAX, ask(agent, &asked, note)).await;
+}
+
 /// Asks these members for their reports. Returns when all have answered, or when the query ends. The node repeats it
 /// for silent members, and ends it early if only members that run Serf are left.
-async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, reports: &mut Reports) {
+async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, mut note: impl FnMut(&Arc<str>, Option<&[u8]>)) {
     if asked.is_empty() {
         return;
     }
@@ -121,10 +137,8 @@ async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, reports: &mut Reports) {
         let Some(name) = asked.get(from.as_str()) else {
             continue;
         };
-        let report = reports.entry(Arc::clone(name)).or_default();
-        report.answered = true;
-        if let Some(payload) = payload {
-            read_report(&payload, report);
+        note(name, payload.as_deref());
+        if payload.is_some() {
             open.remove(name);
         }
     }

@@ -450,7 +450,12 @@ async fn run_word(
                 object(terminal, client, verb, &key, &survey).await?;
             }
             match verb {
-                Verb::Use => KeyOperation::Use(key.to_text()),
+                Verb::Use => {
+                    if survey.users(&key) == 0 {
+                        offline::warn_of_grants(terminal, client).await;
+                    }
+                    KeyOperation::Use(key.to_text())
+                }
                 _ => KeyOperation::Remove(key.to_text()),
             }
         }

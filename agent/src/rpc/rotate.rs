@@ -1,6 +1,6 @@
 //! The request `rotate` and its answer (docs/interfaces.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -57,6 +57,10 @@ pub enum RotateAction {
     Switch,
     /// After `switched`: remove the old keys.
     Finish,
+    /// Only report on the grants of absent hosts.
+    Grants,
+    /// Only ask the members about the state of their keyrings.
+    Inspect,
     /// Only wait.
     #[default]
     Wait,
@@ -66,18 +70,26 @@ pub enum RotateAction {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct RotateResponse {
+    /// After `grants`: the hosts that have missed a key change without a grant, so that no later grant brings them back.
+    pub behind: BTreeSet<String>,
+    /// After `inspect`: the members that have a host key and cannot save their keyring file.
+    pub cannot_save: BTreeSet<String>,
     /// With `stopped`: why.
     pub cause: StopCause,
     /// With `waiting` and `stopped`: why members have not confirmed the stage, by name.
     pub doubts: BTreeMap<String, String>,
     /// What has happened.
     pub event: RotateEvent,
+    /// After `grants`: the absent hosts that may fetch a recovery token.
+    pub granted: BTreeSet<String>,
     /// With `stopped`: the number of live members that have confirmed the new key.
     pub holders: u64,
     /// With `done`: the new key.
     pub key: Zeroizing<String>,
     /// With `done` and `stopped`: the number of live members in the rotation.
     pub members: u64,
+    /// After `inspect`: the fingerprints of the keys that members with several keys have installed last.
+    pub newest: BTreeSet<String>,
     /// With `done`: the members that run Serf or an older release.
     pub older: Vec<String>,
     /// With `stopped`: the key that members encrypt with.

@@ -13,7 +13,6 @@ use fyrd_keys::{Fingerprint, Key, Keyring};
 use tracing::{info, warn};
 
 use super::list::List;
-use super::listing::ListedHost;
 use super::statement::{Claim, Entry, Grant, Statement};
 use super::trust::{Basis, Trust};
 use super::{Hosts, away, unix_seconds};
@@ -73,6 +72,35 @@ impl Hosts {
         .await
     }
 
+    /// The absent hosts that have a grant, and those that have missed a key change without one. No later grant can bring
+    /// the latter back. Both are empty while a key is held back.
+    pub async fn absent_hosts(&self) -> Result<(BTreeSet<String>, BTreeSet<String>), Problem> {
+        let (list, _) = self.read().await?;
+        let Ok(ring) = self.settled_ring().await else {
+            return Ok(Default::default());
+        };
+        let trust = Trust::of(&list, Basis::All);
+        let hosts = |grant: &Grant| grant.hosts.clone();
+        let granted: BTreeSet<u64> = valid(&list, ring.primary()).flat_map(hosts).collect();
+        let recorded: BTreeSet<u64> = ring
+            .keys()
+            .flat_map(|key| made_for(&list, key))
+            .flat_map(hosts)
+            .collect();
+        let is_in = |hosts: &BTreeSet<u64>, name: &str| {
+            trust
+                .token_key(name)
+                .is_some_and(|key| hosts.contains(&Grant::abbreviate(key)))
+        };
+        let absent = || list.absent.keys().cloned();
+        Ok((
+            absent().filter(|name| is_in(&granted, name)).collect(),
+            absent()
+                .filter(|name| has_missed(&list, &ring, name) && !is_in(&recorded, name))
+                .collect(),
+        ))
+    }
+
     /// The token for a host that has shown this ticket, if it has a grant.
     pub(super) async fn granted_token(&self, name: &str, ticket: &Key) -> Option<String> {
         let (list, ring) = (self.cached(), self.settled_ring().await.ok()?);
@@ -113,30 +141,6 @@ pub(super) fn tickets(list: &List, primary: &Key) -> Vec<Key> {
     tickets.dedup();
     tickets.truncate(fyrd_keys::MAX_KEYS);
     tickets
-}
-
-/// Notes which of the absent hosts have a grant, and which cannot get one.
-pub(super) fn describe(list: &List, ring: &Keyring, hosts: &mut [ListedHost]) {
-    let named = |grant: &Grant| grant.hosts.clone();
-    let granted: BTreeSet<u64> = valid(list, ring.primary()).flat_map(named).collect();
-    let known: BTreeSet<u64> = ring
-        .keys()
-        .flat_map(|key| made_for(list, key))
-        .flat_map(named)
-        .collect();
-    for host in hosts
-        .iter_mut()
-        .filter(|host| list.absent.contains_key(&host.name))
-    {
-        let is_in = |hosts: &BTreeSet<u64>| {
-            host.key
-                .is_some_and(|key| hosts.contains(&Grant::abbreviate(key)))
-        };
-        (host.has_grant, host.is_behind) = (
-            is_in(&granted),
-            has_missed(list, ring, &host.name) && !is_in(&known),
-        );
-    }
 }
 
 /// Removes the expired grants that no rotation can carry over.

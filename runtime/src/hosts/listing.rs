@@ -63,10 +63,6 @@ pub struct ListedHost {
     pub is_own: bool,
     /// True if the host is not alive, and has left the cluster or was removed from it.
     pub has_left: bool,
-    /// True if the host is absent, and may fetch a recovery token.
-    pub has_grant: bool,
-    /// True if the host has missed a key change without a grant, so that no later grant can bring it back.
-    pub is_behind: bool,
 }
 
 /// All hosts that are alive or whose keys are known.
@@ -171,7 +167,6 @@ impl<'v> View<'v> {
             remark,
             is_own,
             has_left: seen.is_some_and(|seen| seen.has_left),
-            ..ListedHost::default()
         }
     }
 

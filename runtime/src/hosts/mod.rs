@@ -178,11 +178,7 @@ impl Hosts {
     /// All hosts that are alive or whose keys are known, as a rotation with this exclusion would see them.
     pub async fn list(&self, exclusion: Option<&Exclusion>) -> Result<Listing, Problem> {
         let (list, members) = self.read().await?;
-        let mut listing = self.listing(&list, &members, exclusion.map_or(Basis::All, Basis::Excluding));
-        if let Ok(ring) = self.settled_ring().await {
-            grants::describe(&list, &ring, &mut listing.hosts);
-        }
-        Ok(listing)
+        Ok(self.listing(&list, &members, exclusion.map_or(Basis::All, Basis::Excluding)))
     }
 
     /// Trusts the key with this fingerprint, here and on all other hosts: confirms it if it is a host's new key, and undoes

@@ -96,9 +96,14 @@ impl KeysAtRestart {
 
 /// The public key of the host in a report.
 pub fn host_of(report: &[u8]) -> Option<HostId> {
-    let words = report.split(|byte| *byte == b' ');
-    let mut keys = words.filter_map(|word| word.strip_prefix(b"host="));
-    std::str::from_utf8(keys.next()?).ok()?.parse().ok()
+    field_of(report, "host")?.parse().ok()
+}
+
+/// The value of a field in a report.
+pub fn field_of<'r>(report: &'r [u8], key: &str) -> Option<&'r str> {
+    let mut words = report.split(|byte| *byte == b' ');
+    let value = words.find_map(|word| word.strip_prefix(key.as_bytes())?.strip_prefix(b"="))?;
+    std::str::from_utf8(value).ok()
 }
 
 /// Formats a coordinate in microseconds: height, adjustment, and the Euclidean part.

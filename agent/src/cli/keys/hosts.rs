@@ -6,13 +6,14 @@ use std::ffi::OsString;
 use serde::Serialize;
 
 use super::missed::some;
+use super::progress;
 use crate::cli::flags::Flags;
 use crate::cli::info::Format;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::go;
 use crate::go::printable::word;
 use crate::rpc::client::Client;
-use crate::rpc::types::{HostReport, HostsRequest, HostsResponse, Member};
+use crate::rpc::types::{HostReport, HostsRequest, HostsResponse, Member, RotateAction};
 use fyrd_runtime::hosts::Exclusion;
 
 /// A host may have been started by the thief if its key was learned this many days ago or later.
@@ -57,7 +58,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, flags: &Flags, request: HostsRequ
         _ => "Error reading host keys",
     };
     rpc::with_agent(flags, terminal, async |terminal, mut client| {
-        let answer = client.hosts(request.clone()).await.map_err(rpc::failed(failed))?;
+        let mut answer = client.hosts(request.clone()).await.map_err(rpc::failed(failed))?;
         let own = answer
             .hosts
             .iter()
@@ -81,6 +82,12 @@ pub(super) fn run(terminal: &mut Terminal<'_>, flags: &Flags, request: HostsRequ
         }
         if is_json || terminal.is_screen() {
             let members = client.members().await.map_err(rpc::failed(failed))?;
+            let inspected = progress::report(&mut client, RotateAction::Inspect).await;
+            let unable = inspected.map_err(rpc::failed(failed))?.cannot_save;
+            let problem = "cannot save its keyring: the directory is read-only, or the disk is full";
+            answer
+                .problems
+                .extend(unable.iter().map(|name| format!("{}: {problem}", word(name))));
             let readiness = Readiness::of(&answer, &members);
             match is_json {
                 true => {

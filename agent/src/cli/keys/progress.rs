@@ -8,7 +8,7 @@ use crate::cli::flags::Flags;
 use crate::cli::{Terminal, table};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
-use crate::rpc::types::{RotateEvent, RotateRequest, RotateResponse};
+use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,6 +38,19 @@ pub(super) async fn held_back(client: &mut Client) -> Result<Option<String>, Cli
 /// True if the agent is known to have host keys, so that tokens, `-offline` and `-without` work on it.
 pub(super) async fn has_host_keys(client: &mut Client) -> bool {
     matches!(encryption(client, "host_key").await, Ok(Some(_)))
+}
+
+/// Sends a request that only reports. The answer is empty if the agent has no host keys, or is too old to know it.
+pub(super) async fn report(client: &mut Client, action: RotateAction) -> Result<RotateResponse, ClientError> {
+    if !has_host_keys(client).await {
+        return Ok(RotateResponse::default());
+    }
+    client
+        .rotate(RotateRequest {
+            action,
+            ..RotateRequest::default()
+        })
+        .await
 }
 
 /// One of the agent's statistics about encryption, if it has that one.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use fyrd_keys::Key;
 
 use super::super::{Failure, Terminal};
-use super::offline::Offline;
+use super::offline::{self, Offline};
 use super::progress::{self, follow};
 use super::survey::{Survey, name};
 use super::{missed, restart};
@@ -61,8 +61,14 @@ async fn lead(
     let surveyed = follow(terminal, client, start, |_| None).await?;
     let surveyed = expect(RotateEvent::Surveyed, surveyed, None, wishes)?;
     let survey = Survey::new(surveyed.survey, String::new(), &client.members().await?);
+    if wishes.new.is_none() && survey.keys.len() > 1 {
+        unfinished(client, &survey).await?;
+    }
     let mut left = BTreeSet::new();
     let choice = begin(terminal, client, &survey, wishes, &mut left).await?;
+    if wishes.offline.is_none() {
+        offline::warn_of_grants(terminal, client).await;
+    }
     *again = outcome::again(Some(&choice), wishes, 0);
     let title = |began: &RotateResponse| match began.stage {
         RotationStage::Install => Some(format!("Installing key {} on all members", name(&choice.new))),
@@ -93,6 +99,27 @@ async fn lead(
     let done = expect(RotateEvent::Done, done, Some(&choice), wishes)?;
     outcome::celebrate(terminal, done.members, &choice.new, wishes.print);
     Ok(())
+}
+
+/// Fails with the command that finishes an earlier rotation, if members agree on which key they have installed last.
+async fn unfinished(client: &mut Client, survey: &Survey) -> Result<(), Stop> {
+    let inspect = RotateRequest {
+        action: RotateAction::Inspect,
+        ..RotateRequest::default()
+    };
+    // An older agent does not know the request. The command then fails with a more general error.
+    let newest = client.rotate(inspect).await.unwrap_or_default().newest;
+    let Some(new) = newest
+        .first()
+        .filter(|_| newest.len() == 1 && survey.keys.len() == 2)
+    else {
+        return Ok(());
+    };
+    let problem = format!(
+        "members have 2 keys, possibly from an unfinished rotation, and {new} is the new one. To finish, run 'fyrd \
+         keys rotate {new}'; or specify the key to keep"
+    );
+    Err(Stop::Error(problem.into()))
 }
 
 /// Chooses the keys, and says which they are. `left` becomes the members that have left.

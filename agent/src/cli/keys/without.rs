@@ -67,6 +67,7 @@ pub(super) async fn rotate(
         .await
         .map_err(rpc::failed(FAILED))?
         .is_some();
+    super::offline::warn_of_grants(terminal, client).await;
     let plan = Plan::confirmed(terminal, client, &wishes.selection).await?;
     let hosts = counted(plan.chosen.len() + 1, "host");
     let mut steps = Steps {
