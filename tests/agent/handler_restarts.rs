@@ -381,6 +381,23 @@ fn a_handler_that_kills_its_agent_runs_at_most_twice() {
     assert!((1..=2).contains(&boots), "{boots}");
 }
 
+/// The first start learns of the members and the event together, so a lost flush leaves the snapshot without either.
+#[test]
+fn a_replayed_event_whose_handler_kills_the_agent_runs_once() {
+    let config = r#"{"replay_on_join": true,
+        "event_handlers": ["user:reboot=kill -9 $PPID; echo >>boots", "user:deploy=./deploy; kill $PPID"]}"#;
+    let sender = plan("sender", "{}").start();
+    sender.cli(&["event", "-coalesce=false", "reboot"]).success();
+    deploy(&sender, "v1");
+    let mut agent = plan("a", config).start();
+    agent.kill();
+    until("the agent gets past the event", || {
+        run_to_its_end(&agent, &sender);
+        agent.read("runs").ends_with("done v1\n")
+    });
+    assert_eq!(agent.read("boots"), "\n");
+}
+
 #[test]
 fn a_reload_lets_no_two_scripts_of_a_handler_overlap() {
     let config = |order: &str, timeout: &str| {

@@ -28,7 +28,7 @@ pub(super) struct Home {
     pub shares_key: bool,
     /// The time at which the node first met the cluster of its last run again.
     returned: Option<Time>,
-    /// The highest event clock of the peers that the node has met just after that.
+    /// The highest event clock of the peers that the node has met in its first join, or just after its return.
     pub fetched_before: u64,
     /// True once a join has ended, or a peer has started a push/pull.
     pub has_joined: bool,
@@ -113,7 +113,7 @@ impl Home {
                 events.order.skip_to(peer.state.event_ltime);
             }
         }
-        if self.is_just_back(cx) {
+        if !self.has_joined || self.is_just_back(cx) {
             self.fetched_before = self.fetched_before.max(peer.state.event_ltime);
         }
         self.skip_as_newcomer(cx.now, events, peer);

@@ -18,8 +18,8 @@ pub(super) const REJOIN_WAIT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Schedule<L, J> {
     pub order: Order,
-    /// No queue is empty. An entry without a run keeps the place of one whose owner is being determined.
-    waiting: BTreeMap<L, VecDeque<(Ticket, Option<(J, Origin)>)>>,
+    /// No queue is empty.
+    waiting: BTreeMap<L, VecDeque<Place<J>>>,
     running: Vec<L>,
     tickets: u64,
     is_ready: bool,
@@ -28,7 +28,10 @@ pub(super) struct Schedule<L, J> {
     is_closed: bool,
 }
 
-/// A run's place in the order of all runs.
+/// A place in a handler's queue. It has no run while the owner of its event is being determined.
+type Place<J> = (Ticket, Option<(J, Origin)>);
+
+/// A run's rank in the order of all runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket(u64);
 
