@@ -28,8 +28,9 @@ use tracing::warn;
 
 use crate::go;
 use crate::scripts::environment::{SECRET_VARIABLES, SERVICE_VARIABLES};
+use crate::scripts::program;
 use crate::scripts::shell::Shell;
-use crate::scripts::{program, survivor};
+use crate::scripts::survivor::{self, LAST_WORDS};
 use fyrd_runtime::snapshot;
 pub(crate) use system::text;
 use system::{Child, Output, as_text, command, signal_name, signal_of};
@@ -51,9 +52,6 @@ const SHOWN: usize = 300;
 /// The number of bytes to keep from the start of every output for the log line about a failure. A character
 /// has at most 4 bytes.
 const START: usize = 4 * SHOWN;
-
-/// The time that a script gets to end by itself after SIGTERM.
-pub(super) const LAST_WORDS: Duration = Duration::from_secs(1);
 
 /// The time within which a script usually ends after its time limit.
 const ENDING: Duration = Duration::from_secs(2);

@@ -10,8 +10,10 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::script::LAST_WORDS;
 use fyrd_runtime::snapshot::Process;
+
+/// The time that a script gets to end by itself after SIGTERM.
+pub(super) const LAST_WORDS: Duration = Duration::from_secs(1);
 
 /// The interval at which a survivor is checked. Only its parent can wait for a process.
 const SURVIVOR_POLL: Duration = Duration::from_millis(50);

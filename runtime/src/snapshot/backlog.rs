@@ -10,7 +10,6 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::batch::Batch;
-use super::mailbox::Parcel;
 use super::runs::{Run, RunId, Stage};
 use fyrd_core::serf::Event;
 
@@ -34,15 +33,13 @@ pub(super) struct Runs {
 /// Changes of the runs that reach the disk together.
 #[derive(Debug)]
 pub struct Edit<'a> {
-    runs: &'a mut Runs,
-    parcel: &'a mut Parcel,
+    pub(super) runs: &'a mut Runs,
+    pub(super) batch: &'a mut Batch,
+    pub(super) hurry: &'a mut bool,
+    pub(super) waiters: &'a mut Vec<oneshot::Sender<()>>,
 }
 
-impl<'a> Edit<'a> {
-    pub(super) fn new(runs: &'a mut Runs, parcel: &'a mut Parcel) -> Self {
-        Edit { runs, parcel }
-    }
-
+impl Edit<'_> {
     /// Stores user events from now on, and returns the runs that the last agent has left, in their order. Call this
     /// before the driver runs.
     pub fn open(&mut self) -> Vec<(RunId, Arc<Run>)> {
@@ -71,18 +68,18 @@ impl<'a> Edit<'a> {
     /// Replaces a run, which keeps its place in the order.
     pub fn replace(&mut self, id: RunId, run: Run) {
         // A crash repeats a script whose start is not on the disk yet.
-        self.parcel.hurry |= matches!(run.stage, Stage::Started(_));
+        *self.hurry |= matches!(run.stage, Stage::Started(_));
         let run = Arc::new(run);
         self.runs.bytes += run.size();
         let old = self.runs.all.insert(id, Arc::clone(&run));
         self.runs.bytes -= old.map_or(0, |old| old.size());
-        self.parcel.batch.runs.insert(id, Some(run));
+        self.batch.runs.insert(id, Some(run));
     }
 
     /// Completes when these changes are on the disk, or their write has failed.
     pub fn flushed(&mut self) -> oneshot::Receiver<()> {
         let (waiter, flushed) = oneshot::channel();
-        self.parcel.waiters.push(waiter);
+        self.waiters.push(waiter);
         flushed
     }
 
@@ -94,9 +91,9 @@ impl<'a> Edit<'a> {
         self.runs.bytes -= old.size();
         self.runs.is_full &= !self.runs.all.is_empty();
         if id.0 < self.runs.unwritten {
-            self.parcel.batch.runs.insert(id, None);
+            self.batch.runs.insert(id, None);
         } else {
-            self.parcel.batch.runs.remove(&id);
+            self.batch.runs.remove(&id);
         }
     }
 

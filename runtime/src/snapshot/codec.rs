@@ -33,6 +33,7 @@ use fyrd_core::serf::{MemberStatus, QueryKey};
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
 use fyrd_core::wire::{META_MAX, PEER_NAME_MAX};
+use fyrd_keys::Key;
 
 /// The maximum size of a value in the store. A longer event is written in parts. sled keeps up to 17 entries on a page.
 /// It writes a page above 128 KiB to a separate file, which it does not sync.
@@ -106,7 +107,7 @@ pub(super) struct Checkpoint {
     pub serial: u64,
     /// The sum of the tree `runs`; empty if the version that wrote it did not know that tree.
     pub runs: Sum,
-    /// Identifies the node's primary key. See [`key_tag`](super::last_run::key_tag).
+    /// Identifies the node's primary key. See [`key_tag`].
     pub key: Option<NonZeroU64>,
 }
 
@@ -356,6 +357,12 @@ pub(super) fn decode_runs<'a>(
     let run = |id: u64, whole: &[u8]| rmp_serde::from_slice(whole).ok().filter(|_| id < 1 << 63);
     let runs = joined.into_iter();
     runs.map(|(id, whole)| (RunId(id), run(id, &whole))).collect()
+}
+
+/// The number by which a snapshot identifies a key: 1 for none, otherwise 2 plus its fingerprint, which is no secret.
+pub(super) fn key_tag(key: Option<&Key>) -> NonZeroU64 {
+    let fingerprint = key.and_then(|key| u64::from_str_radix(&key.fingerprint().to_string(), 16).ok());
+    NonZeroU64::MIN.saturating_add(fingerprint.map_or(0, |fingerprint| fingerprint + 1))
 }
 
 pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {

@@ -6,11 +6,12 @@ use std::path::Path;
 use fyrd_core::node::NodeConfig;
 use fyrd_core::node::memory::{MemberRecord, Memory};
 use fyrd_core::serf::MemberStatus;
-use fyrd_keys::{Key, Keyring};
+use fyrd_keys::Keyring;
 use tracing::{info, warn};
 
 use crate::clock;
 
+use crate::snapshot::codec::key_tag;
 use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, open};
 
 /// The state of the last run, and the recorder for this run. Without a snapshot, it is empty.
@@ -86,10 +87,4 @@ impl Past {
             None => key_tag(None) != last,
         })
     }
-}
-
-/// The number by which a snapshot identifies a key: 1 for none, otherwise 2 plus its fingerprint, which is no secret.
-pub(super) fn key_tag(key: Option<&Key>) -> NonZeroU64 {
-    let fingerprint = key.and_then(|key| u64::from_str_radix(&key.fingerprint().to_string(), 16).ok());
-    NonZeroU64::MIN.saturating_add(fingerprint.map_or(0, |fingerprint| fingerprint + 1))
 }

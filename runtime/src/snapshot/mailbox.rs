@@ -25,8 +25,14 @@ pub struct Backlog(pub(super) Arc<Mailbox>);
 impl Backlog {
     /// Changes runs. The snapshot's thread waits meanwhile, so `change` must not block.
     pub fn edit<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> T {
-        self.0
-            .change_with_runs(|parcel, runs| change(&mut Edit::new(runs, parcel)))
+        self.0.change_with_runs(|parcel, runs| {
+            change(&mut Edit {
+                runs,
+                batch: &mut parcel.batch,
+                hurry: &mut parcel.hurry,
+                waiters: &mut parcel.waiters,
+            })
+        })
     }
 }
 

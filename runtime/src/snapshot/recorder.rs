@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::batch::highest;
-use super::last_run::key_tag;
+use super::codec::key_tag;
 use super::mailbox::{Backlog, Mailbox};
 use super::worker::Progress;
 use crate::clock;
