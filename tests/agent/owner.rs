@@ -172,3 +172,39 @@ fn a_new_host_counts_members_that_failed_before_it_joined_until_they_are_forced_
     }
     new.cli(&["keys", "rotate"]).success();
 }
+
+#[test]
+fn a_minority_that_returns_from_a_power_cut_counts_the_hosts_that_are_still_down() {
+    let plan = |name| plan(name).key(Some(KEY_32)).arg("-snapshot=state");
+    let mut agents = vec![plan("a").start()];
+    for name in ["b", "c", "d", "e"] {
+        agents.push(plan(name).join(&agents[0]).start());
+    }
+    all_alive(&agents.iter().collect::<Vec<_>>());
+    for agent in &mut agents {
+        agent.signal("TERM");
+        agent.ended();
+    }
+    agents[..2].iter_mut().for_each(Agent::restart);
+    let a = &agents[0];
+    until("a has met b", || {
+        a.statuses().is_ok_and(|seen| seen.contains_key("b"))
+    });
+    let found = a.cli(&["owner", "-quorum=majority", "backup"]);
+    assert!(found.stderr.contains("only 2 of 5"), "{found:?}");
+
+    let rotation = a.cli(&["keys", "rotate", "-timeout=1s"]);
+    assert!(
+        rotation.code == Some(1) && rotation.stdout.contains("e (failed)"),
+        "{rotation:?}"
+    );
+    for name in ["c", "d", "e"] {
+        a.cli(&["force-leave", name]).success();
+    }
+    owner(a, &["-quorum=majority"]);
+    let rotation = a.cli(&["keys", "rotate"]);
+    assert!(
+        rotation.code == Some(0) && rotation.stderr.contains("c, d and e have left"),
+        "{rotation:?}"
+    );
+}

@@ -63,7 +63,7 @@ impl Backend for Agent {
     }
 
     async fn counted_members(&self) -> (Vec<Arc<Member>>, Vec<Arc<Member>>) {
-        let both = |node: &Node| (node.members(), fyrd_runtime::members::inherited(node));
+        let both = |node: &Node| (node.members(), node.unlisted_members());
         self.0.driver.read(both).await.unwrap_or_default()
     }
 

@@ -121,7 +121,11 @@ async fn find(
         })
         .collect();
     let owner = owner(key, &candidates, quorum).map_err(|reason| {
-        let reason = reason.explain(members.inherited.iter().map(|member| member.name.as_str()));
+        let failed = members
+            .inherited
+            .iter()
+            .filter(|member| member.status == "failed");
+        let reason = reason.explain(failed.map(|member| member.name.as_str()));
         Failure::Error(format!("There is no owner: {reason}").into())
     })?;
     Ok((owner.to_owned(), value("agent", "name").unwrap_or_default()))

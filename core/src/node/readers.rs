@@ -50,6 +50,14 @@ impl Node {
         self.serf.inherited_failures()
     }
 
+    /// The members that quorums and key rotations must know although [`Node::members`] lacks them: the inherited
+    /// failures, and the members of the last run that have not been met yet, as failed or left.
+    #[doc(hidden)]
+    pub fn unlisted_members(&self) -> Vec<Arc<Member>> {
+        let inherited = self.inherited_failures().into_iter().map(|(member, _)| member);
+        inherited.chain(self.serf.presumed_gone()).collect()
+    }
+
     /// A counter that grows with each change of [`Node::members`], [`Node::inherited_failures`] and [`Node::nearby`],
     /// and sometimes without one.
     pub fn members_version(&self) -> u64 {

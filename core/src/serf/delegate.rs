@@ -31,6 +31,10 @@ impl Serf {
         self.members.inherited()
     }
 
+    pub(crate) fn presumed_gone(&self) -> Vec<Arc<Member>> {
+        self.members.presumed_gone()
+    }
+
     /// Without repair, the node exchanges no more than Serf does.
     fn shares_failures(&self) -> bool {
         !self.cx.config.profile.repair_interval.is_zero()

@@ -576,6 +576,8 @@ impl MemberList {
 
     /// Keeps an intent about a name that no member has. Returns true if the intent was new.
     pub fn keep_early_intent(&mut self, cx: &mut Context, name: &str, ltime: u64, leaves: bool) -> bool {
+        // The intent may change the presumed status of an absent member.
+        self.inherited.changes += u64::from(self.was_alive(name));
         if leaves {
             self.lost.note_leave(cx, name, ltime);
             self.inherited.note_leave(cx, name, ltime);

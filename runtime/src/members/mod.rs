@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fyrd_core::node::Node;
-use fyrd_core::serf::{Member, RawAddr, tags};
+use fyrd_core::serf::{Member, MemberStatus, RawAddr, tags};
 
 /// The members under the addresses at which programs on this host reach them. `nearby` has the addresses for hosts near
 /// a member, where this host has got an answer.
@@ -40,8 +40,9 @@ pub fn reached(
 
 /// The failed members that the node counts but does not list.
 pub fn inherited(node: &Node) -> Vec<Arc<Member>> {
-    let failures = node.inherited_failures().into_iter();
-    failures.map(|(member, _)| member).collect()
+    let mut members = node.unlisted_members();
+    members.retain(|member| member.status == MemberStatus::Failed);
+    members
 }
 
 /// The members that a quorum counts, sorted by name.
@@ -54,8 +55,6 @@ pub fn counted(node: &Node) -> Vec<Arc<Member>> {
 
 #[cfg(test)]
 mod tests {
-    use fyrd_core::serf::MemberStatus;
-
     use super::*;
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::super::Terminal;
 pub(super) use super::names::some;
 use super::progress::{encryption, has_host_keys};
-use super::survey::Survey;
+use super::survey::{Survey, counted};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::types::{KeyResponse, Member};
@@ -47,7 +47,7 @@ pub(super) async fn await_restarts(
 /// Warns on stderr about the members that have left and are not among `told`, and adds them there.
 pub(super) async fn tell_left(terminal: &mut Terminal<'_>, client: &mut Client, told: &mut BTreeSet<String>) {
     // The next request of the rotation reports an error, if there is one.
-    let members = client.members().await.unwrap_or_default().into_iter();
+    let members = counted(client).await.unwrap_or_default().into_iter();
     let names = members.filter(|member| member.status == "left" && told.insert(member.name.clone()));
     if let Some(text) = left(&names.map(|member| member.name).collect()) {
         terminal.help(&format!("{text} {}\n", advice(client).await));
@@ -66,7 +66,7 @@ async fn advice(client: &mut Client) -> &'static str {
 /// some members made it.
 pub(super) async fn tell(terminal: &mut Terminal<'_>, client: &mut Client, response: &KeyResponse) {
     // The keys are changed already, so an error of this request is ignored.
-    let members = client.members().await.unwrap_or_default();
+    let members = counted(client).await.unwrap_or_default();
     let alive = members.iter().filter(|member| member.status == "alive");
     let survey = Survey {
         asked: response.num_nodes,

@@ -240,8 +240,8 @@ impl Survey {
     }
 }
 
-/// All members, including those that failed before the agent met them.
-async fn counted(client: &mut Client) -> Result<Vec<Member>, ClientError> {
+/// All members, including those that the agent has not met in this run.
+pub(super) async fn counted(client: &mut Client) -> Result<Vec<Member>, ClientError> {
     Ok(client
         .counted_members(Default::default())
         .await?

@@ -82,7 +82,7 @@ pub trait Backend: Clone + 'static {
     async fn members(&self) -> Vec<Arc<serf::Member>>;
     /// All known members and the version of the list. `None` if the list still has the version `known`.
     async fn members_since(&self, known: Option<u64>) -> Option<(u64, Vec<Arc<serf::Member>>)>;
-    /// All known members, and those that failed before the agent met them.
+    /// All listed members, and those that count although the agent has not met them in this run.
     async fn counted_members(&self) -> (Vec<Arc<serf::Member>>, Vec<Arc<serf::Member>>) {
         (self.members().await, Vec::new())
     }

@@ -191,8 +191,7 @@ impl Leader {
     }
 
     fn update_peers(&mut self, cx: &mut Context<'_>) {
-        let inherited = cx.node.inherited_failures().into_iter().map(|(member, _)| member);
-        let members = cx.node.members().into_iter().chain(inherited);
+        let members = cx.node.members().into_iter().chain(cx.node.unlisted_members());
         let statuses: BTreeMap<Arc<str>, MemberStatus> = members
             .map(|member| (Arc::clone(&member.name), member.status))
             .collect();

@@ -167,6 +167,13 @@ impl Inherited {
         self.failures.len()
     }
 
+    /// Returns true if a failure of this member counts.
+    pub fn is_open(&self, name: &str) -> bool {
+        self.failures
+            .get(name)
+            .is_some_and(|failure| !failure.is_cleared())
+    }
+
     fn open(&self) -> impl Iterator<Item = &Failure> {
         self.failures.values().filter(|failure| !failure.is_cleared())
     }

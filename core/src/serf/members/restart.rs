@@ -12,7 +12,7 @@ use crate::bounds::MAX_MEMBERS;
 use crate::serf::Ask;
 use crate::serf::context::Context;
 use crate::serf::memory::{MemberRecord, Record};
-use crate::serf::types::{MemberEventKind, MemberStatus};
+use crate::serf::types::{Member, MemberEventKind, MemberStatus};
 use crate::swim::members::{self, Facts, State};
 use crate::time::Time;
 
@@ -89,31 +89,54 @@ impl MemberList {
     /// Lists the absent members as gone, because the peers that were met do not know them. Listeners get the events as
     /// if this node had not been offline, and the dialer tries to reach the failed members.
     pub fn list_absent(&mut self, cx: &mut Context) {
-        for MemberRecord {
-            facts,
-            status,
-            status_ltime,
-            ..
-        } in std::mem::take(&mut self.absent).into_values()
-        {
+        for record in std::mem::take(&mut self.absent).into_values() {
+            let facts = &record.facts;
             if self.table.find(&facts.name).is_some() || self.table.len() >= MAX_MEMBERS {
                 continue;
             }
-            let intent = self.early_intents.get(&*facts.name);
-            let (leaves, status_ltime) = match intent.filter(|intent| intent.follows(status_ltime)) {
-                Some(intent) => (intent.leaves, intent.ltime),
-                None => (status == MemberStatus::Leaving, status_ltime),
-            };
-            let (status, kind) = if leaves {
-                (MemberStatus::Left, MemberEventKind::Leave)
-            } else {
-                (MemberStatus::Failed, MemberEventKind::Failed)
+            let (status, status_ltime) = self.presumed_status(&record);
+            let kind = match status {
+                MemberStatus::Left => MemberEventKind::Leave,
+                _ => MemberEventKind::Failed,
             };
             let since = self.inherited.take(&facts.name).unwrap_or(cx.now);
-            let id = self.insert_gone(&facts, status, status_ltime, since);
+            let id = self.insert_gone(facts, status, status_ltime, since);
             self.record(cx, id);
             self.announce(cx, kind, id, " (while this node was offline)");
         }
+    }
+
+    /// The absent members that are neither listed nor inherited, as [`MemberList::list_absent`] would list them now.
+    pub fn presumed_gone(&self) -> Vec<Arc<Member>> {
+        let is_known = |name: &str| self.table.find(name).is_some() || self.inherited.is_open(name);
+        let member = |record: &MemberRecord| {
+            let entry = MemberEntry {
+                status: self.presumed_status(record).0,
+                ..MemberEntry::met(&record.facts)
+            };
+            Arc::new(entry.snapshot())
+        };
+        self.absent()
+            .filter(|record| !is_known(&record.facts.name))
+            .map(member)
+            .collect()
+    }
+
+    /// Whether an absent member has left or failed, with the Lamport time of its last intent.
+    fn presumed_status(&self, record: &MemberRecord) -> (MemberStatus, u64) {
+        let intent = self.early_intents.get(&*record.facts.name);
+        let (leaves, ltime) = match intent.filter(|intent| intent.follows(record.status_ltime)) {
+            Some(intent) => (intent.leaves, intent.ltime),
+            None => (record.status == MemberStatus::Leaving, record.status_ltime),
+        };
+        (
+            if leaves {
+                MemberStatus::Left
+            } else {
+                MemberStatus::Failed
+            },
+            ltime,
+        )
     }
 
     fn insert_gone(
