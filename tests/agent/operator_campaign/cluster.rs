@@ -96,7 +96,7 @@ impl Cluster {
         }
     }
 
-    /// The hosts of a cluster. The first one never moves or loses its snapshot.
+    /// The hosts of a cluster.
     pub fn members(&self, cluster: usize) -> Vec<usize> {
         (0..self.hosts.len())
             .filter(|&host| self.hosts[host].cluster == cluster)
@@ -129,23 +129,17 @@ impl Cluster {
         assert!(status.expect("sh").success(), "{line}");
     }
 
-    /// Fails the run, unless all of these faults are expected.
+    /// Fails the run if there is a finding.
     pub fn report(&mut self, findings: impl IntoIterator<Item = Finding>) {
-        let mut broken = Vec::new();
-        for Finding {
-            fault, host, detail, ..
-        } in findings
-        {
-            let text = format!("{fault:?} on {}: {detail}", self.hosts[host].label);
-            match fault.excuse() {
-                Some(reason) => self.journal.note(format_args!("expected: {text} ({reason})")),
-                None => broken.push(text),
-            }
-        }
-        if !broken.is_empty() {
-            self.journal.note(broken.join("\n"));
-            panic!("{}", broken.join("\n"));
-        }
+        let describe = |found: Finding| {
+            format!(
+                "{:?} on {}: {}\n",
+                found.fault, self.hosts[found.host].label, found.detail
+            )
+        };
+        let text: String = findings.into_iter().map(describe).collect();
+        self.journal.note(&text);
+        assert!(text.is_empty(), "{text}");
     }
 }
 
@@ -200,9 +194,6 @@ impl Cluster {
                 self.events.replace_audit(number);
             }
         }
-        if self.setup.has_independent_handlers {
-            self.events.reload_queue(number);
-        }
         self.shell(
             number,
             &format!("echo '{}' >handlers.json", self.hosts[number].config.handlers()),
@@ -243,7 +234,7 @@ impl Cluster {
         self.hosts.push(host);
         self.events.add_host(cluster, is_serf);
         self.keys.add_host();
-        self.keys.start(number, false, Instant::now());
+        self.keys.start(number, Instant::now());
     }
 
     fn seeds(&self, cluster: usize, contact: Contact) -> Vec<String> {
@@ -280,11 +271,10 @@ impl Cluster {
         if host.is_up {
             return;
         }
-        let is_reconfigured = !host.config.has_keyring_file() && host.config.key != host.started_with;
         self.journal
             .command(&host.label, start_command(host, &host.config.flags()));
         host.start();
-        self.keys.start(number, is_reconfigured, Instant::now());
+        self.keys.start(number, Instant::now());
         self.observe_keys(number);
     }
 
@@ -299,7 +289,6 @@ impl Cluster {
         host.agent.set_args(flags);
         let ended = host.agent.try_restart().expect_err("the join fails");
         self.journal.note(format_args!("exit code {:?}", ended.code));
-        self.events.fail_to_start(number);
         self.events.stop(number, false);
     }
 
@@ -348,6 +337,7 @@ impl Cluster {
 impl Cluster {
     pub fn configure_key(&mut self, host: usize, number: usize) {
         self.hosts[host].config.key = number;
+        self.keys.replace_key(host);
         match self.hosts[host].config.has_keyring_file() {
             true => self.shell(
                 host,

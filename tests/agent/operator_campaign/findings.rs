@@ -1,11 +1,5 @@
 //! The ways in which a run can break an invariant.
 
-/// Known faults, each with its reason. A run notes such a finding in its journal and goes on; any other fails it.
-#[rustfmt::skip]
-const EXPECTED_FAILURES: &[(Fault, &str)] = &[
-    (Fault::LockoutAfterLeaderRestart, "key commands ignore members of the last run that have not been met yet"),
-];
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A handler has not run an event that it is owed.
@@ -16,54 +10,34 @@ pub enum Fault {
     WrongOrder,
     /// A handler ran twice at the same time.
     OverlappingRuns,
-    /// One of the last two, after a reload with independent handlers.
-    SecondQueue,
     /// A handler ran an event of another cluster.
     ForeignEvent,
-    /// A host without a snapshot ran an event from before it joined.
+    /// A host that is new to its cluster, or has lost its snapshot, ran an event from before it joined.
     OldEvent,
-    /// A moved host ran an event that its new cluster had before it came.
-    OldEventAfterMove,
     /// A script did not finish after its agent was stopped.
     KilledScript,
-    /// A start that failed has begun or lost a queued run.
+    /// A start that failed has begun a queued run.
     RunInFailedStart,
 
-    /// A key that the host had removed is its primary key, or a key that it had used has displaced newer ones.
+    /// A key that the host had removed is its primary key.
     RetiredKey,
     /// A host whose snapshot was deleted has other keys than the configured one.
     KeysSurviveDeletion,
     /// A host is locked out, and no command has named it.
     SilentLockout,
-    /// The same, and the agent that ran the command had just restarted.
-    LockoutAfterLeaderRestart,
     /// A host is locked out by a command that should have waited for its restart.
     RestartNotAwaited,
-    /// The log of a locked-out host does not name the key as the cause.
+    /// The log of a locked-out host does not name the key as the cause, or the cure if the host has the new key.
     CauseNotNamed,
-    /// The log of a locked-out host that has the new key does not say how to use it.
-    UnusedKeyNotNamed,
     /// A locked-out host does not use the new key after the steps that its log or the manual names.
     CureFails,
     /// A host that `-offline` has listed does not get the new key.
     NoReturn,
-    /// The same, and it had crashed after `install`.
-    NoReturnAfterInstall,
-    /// The same, and most hosts were offline.
-    NoReturnOfMajority,
 
     /// All hosts run and share a key, but do not list exactly each other as alive, or never stop gossiping an event.
     NoConvergence,
     /// All hosts are alive, but `keys rotate` does not leave them with only the new key.
     StuckRotation,
-}
-
-impl Fault {
-    /// The reason for which this fault is expected, if it is.
-    pub fn excuse(self) -> Option<&'static str> {
-        let entry = EXPECTED_FAILURES.iter().find(|(fault, _)| *fault == self);
-        entry.map(|(_, reason)| *reason)
-    }
 }
 
 /// A broken invariant.

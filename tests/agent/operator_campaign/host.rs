@@ -38,8 +38,6 @@ pub struct Host {
     pub is_up: bool,
     /// It has neither seeds nor a snapshot with members.
     pub needs_dial: bool,
-    /// The configured key at its latest start.
-    pub started_with: usize,
     /// The length of the log before its latest start.
     log_start: usize,
 }
@@ -114,7 +112,6 @@ impl Host {
             label,
             is_up: true,
             needs_dial: false,
-            started_with: config.key,
             log_start: 0,
             config,
         }
@@ -129,7 +126,7 @@ impl Host {
         if !self.is_fyrd() && self.agent.read("ring").is_empty() {
             self.agent.write("ring", &self.config.keyring());
         }
-        (self.log_start, self.started_with) = (self.agent.log().len(), self.config.key);
+        self.log_start = self.agent.log().len();
         self.agent.set_args(self.config.flags());
         self.agent.restart();
         self.is_up = true;

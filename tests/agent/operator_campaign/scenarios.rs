@@ -63,6 +63,26 @@ fn a_host_without_a_snapshot_skips_old_events_when_a_peer_dials_it() {
 }
 
 #[test]
+fn a_host_with_a_backup_from_before_a_rotation_and_a_new_host_get_later_events() {
+    let stop = Stop(vec![1], Signal::Term);
+    let mut actions = vec![
+        stop.clone(),
+        CopySnapshot(1),
+        Start(1),
+        Keys(0, KeyStep::Rotate),
+        Send(0),
+        Settle,
+    ];
+    actions.extend([stop, RestoreSnapshot(1), Settle]);
+    actions.extend([
+        Reload(1, HandlerChange::Command),
+        AddHost(Contact::Dials),
+        Send(1),
+    ]);
+    run("restored snapshot", Setup::default(), &actions);
+}
+
+#[test]
 fn a_running_script_finishes_and_queued_runs_outlast_starts_that_fail() {
     let stops = vec![
         Stop(vec![1], Signal::Int),
@@ -131,8 +151,13 @@ fn hosts_that_missed_all_or_part_of_a_rotation_name_the_key_and_catch_up() {
 #[test]
 fn an_offline_host_returns_even_if_it_crashed_after_the_install() {
     let crash = |host| vec![Stop(vec![host], Signal::Kill), AwaitFailure(0, host)];
-    let actions = [keys(KeyStep::Install), crash(1), keys(KeyStep::RotateOffline)];
-    run("offline after install", with_keyring_files(), &actions.concat());
+    let rounds = [vec![], keys(KeyStep::Install)]
+        .map(|first| [first, crash(1), keys(KeyStep::RotateOffline)].concat());
+    run(
+        "offline after install",
+        with_keyring_files(),
+        &rounds.join(&Settle),
+    );
 }
 
 #[test]

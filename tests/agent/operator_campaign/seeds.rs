@@ -275,3 +275,14 @@ impl Generator {
         Duration::from_millis(self.rng.random_range(0..millis))
     }
 }
+
+#[test]
+fn a_night_of_seeds_has_every_kind_of_trouble() {
+    let actions = format!("{:?}", (0..150).map(generate).collect::<Vec<_>>());
+    let kinds = "Install RotateOffline ConfigureKey Int Term Kill FailToStart ForceLeave Timeout Command \
+                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move";
+    for kind in kinds.split(' ') {
+        let count = actions.matches(kind).count();
+        assert!(count >= 5, "{kind} occurs {count} times");
+    }
+}

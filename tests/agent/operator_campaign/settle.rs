@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::actions::{SERF_HOST, Signal};
 use super::cluster::{Cluster, PATIENCE, POLL_INTERVAL};
@@ -11,9 +11,6 @@ use super::host::{Host, key};
 use super::model::events::Evidence;
 use super::model::keys::Ring;
 use crate::theft_away::install;
-
-/// The wait for something that a known fault prevents.
-const PATIENCE_IF_EXPECTED: Duration = Duration::from_secs(10);
 
 impl Cluster {
     pub fn settle(&mut self) {
@@ -44,25 +41,16 @@ impl Cluster {
         self.journal.note("settled");
     }
 
-    /// Checks until no finding is pending or the patience has run out, and returns the last findings.
-    fn poll(&mut self, mut check: impl FnMut(&mut Cluster) -> Vec<Finding>) -> Vec<Finding> {
+    /// Checks until no finding is pending or the patience has run out, and reports the last findings.
+    fn require(&mut self, mut check: impl FnMut(&mut Cluster) -> Vec<Finding>) {
         let began = Instant::now();
         loop {
             let findings = check(self);
-            let is_worth_waiting = |finding: &Finding| {
-                let patience = finding.fault.excuse().map_or(PATIENCE, |_| PATIENCE_IF_EXPECTED);
-                finding.is_pending && began.elapsed() < patience
-            };
-            if !findings.iter().any(is_worth_waiting) {
-                return findings;
+            if began.elapsed() > PATIENCE || !findings.iter().any(|finding| finding.is_pending) {
+                return self.report(findings);
             }
             thread::sleep(POLL_INTERVAL.max(began.elapsed() / 10));
         }
-    }
-
-    fn require(&mut self, check: impl FnMut(&mut Cluster) -> Vec<Finding>) {
-        let findings = self.poll(check);
-        self.report(findings);
     }
 
     fn rings(&self) -> Vec<(usize, Ring)> {
@@ -88,9 +76,11 @@ impl Cluster {
         self.require(|cluster| {
             let judge = |(host, ring): &(usize, Ring)| {
                 let (model, seen) = (&cluster.keys, &cluster.hosts[*host]);
-                if let Some(fault) = model.owed_return(*host, ring, &rings) {
+                if model.is_promised_return(*host) {
                     let detail = format!("it has not fetched key {newest}");
-                    return vec![(seen.ring()[0] != newest).then(|| Finding::pending(fault, *host, detail))];
+                    return vec![
+                        (seen.ring()[0] != newest).then(|| Finding::pending(Fault::NoReturn, *host, detail)),
+                    ];
                 }
                 let cure = ring.contains(&newest).then_some(cure.as_str());
                 vec![
@@ -125,7 +115,6 @@ impl Cluster {
         } else {
             self.stop(&[host], Signal::Term);
             self.configure_key(host, number);
-            self.keys.replace_key(host);
             self.start(host);
         }
         self.require(|cluster| {
@@ -199,12 +188,7 @@ impl Cluster {
     /// Waits for the events so far, and then for one more, which is also owed to the hosts that have just joined.
     fn settle_events(&mut self) {
         self.events.converge();
-        let findings = self.poll(|cluster| cluster.events.check(&cluster.evidence()));
-        self.report(
-            findings
-                .into_iter()
-                .filter(|finding| finding.fault.excuse().is_none()),
-        );
+        self.require(|cluster| cluster.events.check(&cluster.evidence()));
         for cluster in 0..2 {
             if let Some(&first) = self.members(cluster).first() {
                 self.send(first);

@@ -40,11 +40,10 @@ struct Host {
     has_joined: bool,
     /// A handler without a duty for an event must not run it.
     duties: BTreeMap<(usize, Handler), Duty>,
-    /// The events that were settled when it last came to a cluster without a past there, and the fault of running one.
-    newcomer: Option<(usize, Fault)>,
+    /// The first event that was not settled when it last came to a cluster without a past there.
+    first_event: usize,
     /// The first event that its backup may lack.
     backup: usize,
-    has_reloaded_queue: bool,
 }
 
 /// What one handler of one host has to do with one event.
@@ -59,7 +58,6 @@ struct Duty {
     /// The host does not pass the event on, because it has got a key that it never had.
     is_withheld: bool,
     has_met_stop: bool,
-    has_met_failed_start: bool,
 }
 
 const HANDLERS: [Handler; 2] = [Handler::Deploy, Handler::Audit];
@@ -127,18 +125,6 @@ impl Events {
         }
     }
 
-    /// The host has a backlog of `deploy`, and its start fails.
-    pub fn fail_to_start(&mut self, host: usize) {
-        for (handler, duty) in self.open_duties(host) {
-            duty.has_met_failed_start |= handler == Handler::Deploy;
-        }
-    }
-
-    /// The host reloads a changed handler that has a queue of its own.
-    pub fn reload_queue(&mut self, host: usize) {
-        self.hosts[host].has_reloaded_queue = true;
-    }
-
     /// The queued runs of the old handler may be dropped, and the new one gets no old events.
     pub fn replace_audit(&mut self, host: usize) {
         for (handler, duty) in self.open_duties(host) {
@@ -154,13 +140,14 @@ impl Events {
     }
 
     pub fn lose_snapshot(&mut self, host: usize) {
-        self.arrive(host, Fault::OldEvent);
+        self.forget(host);
+        self.hosts[host].first_event = self.settled();
+        self.allow_again(host, |_, event, _| event.is_open);
     }
 
     pub fn move_to(&mut self, host: usize, cluster: usize) {
-        self.forget(host);
         self.hosts[host].cluster = cluster;
-        self.arrive(host, Fault::OldEventAfterMove);
+        self.lose_snapshot(host);
     }
 
     pub fn copy_snapshot(&mut self, host: usize) {
@@ -206,12 +193,6 @@ impl Events {
             .iter()
             .rposition(|event| !event.is_open)
             .map_or(0, |last| last + 1)
-    }
-
-    fn arrive(&mut self, host: usize, fault: Fault) {
-        self.forget(host);
-        self.hosts[host].newcomer = Some((self.settled(), fault));
-        self.allow_again(host, |_, event, _| event.is_open);
     }
 
     /// The host is owed nothing until it has joined again, and may have lost what it had.
@@ -287,19 +268,11 @@ impl Events {
                     .log
                     .contains(&format!("was running for event 'deploy' (Lamport time {ltime})"))
             });
-            let fault = match duty {
-                Duty {
-                    may_be_forgotten: true,
-                    ..
-                } if is_reported => continue,
-                Duty {
-                    has_met_failed_start: true,
-                    ..
-                } => Fault::RunInFailedStart,
-                _ => Fault::MissedEvent,
-            };
+            if is_reported && duty.may_be_forgotten {
+                continue;
+            }
             findings.push(Finding::pending(
-                fault,
+                Fault::MissedEvent,
                 host,
                 format!("{handler:?} has not run event {number}"),
             ));
@@ -317,11 +290,14 @@ impl Events {
                     .duties
                     .get(&(number, handler))
                     .map_or(0, |duty| duty.allowed_runs);
-                let fault = match state.newcomer {
-                    _ if runs <= allowed => continue,
-                    _ if event.cluster != state.cluster => Fault::ForeignEvent,
-                    Some((first, fault)) if number < first => fault,
-                    _ => Fault::RepeatedEvent,
+                let fault = if runs <= allowed {
+                    continue;
+                } else if event.cluster != state.cluster {
+                    Fault::ForeignEvent
+                } else if number < state.first_event {
+                    Fault::OldEvent
+                } else {
+                    Fault::RepeatedEvent
                 };
                 let detail =
                     format!("{handler:?} ran event {number} {runs} times, at most {allowed} allowed");
@@ -370,11 +346,6 @@ impl Events {
                     (true, _) => (Fault::OverlappingRuns, "during"),
                     (_, true) => (Fault::WrongOrder, "after"),
                     _ => continue,
-                };
-                let fault = if self.hosts[host].has_reloaded_queue {
-                    Fault::SecondQueue
-                } else {
-                    fault
                 };
                 let detail = format!(
                     "{:?} ran event {} {how} event {}",

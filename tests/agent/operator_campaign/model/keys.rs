@@ -31,8 +31,6 @@ struct Host {
     is_exempt: bool,
     /// The only key that it can have after the deletion of its stored keyring.
     stale_key: Option<usize>,
-    /// It has started with a newly configured key.
-    is_reconfigured: bool,
     /// Its latest start, if that was after the cluster settled.
     started: Option<Instant>,
     /// It has left by itself, and nobody has run `force-leave` for it.
@@ -74,7 +72,7 @@ impl Keys {
         }
     }
 
-    pub fn start(&mut self, host: usize, is_reconfigured: bool, now: Instant) {
+    pub fn start(&mut self, host: usize, now: Instant) {
         let host = &mut self.hosts[host];
         host.is_awaited = host.left.take().is_some_and(|left| {
             let mut waiting = self
@@ -88,7 +86,6 @@ impl Keys {
                     && now < command.began + QUICK_RETURN
             })
         });
-        host.is_reconfigured |= is_reconfigured;
         host.started = Some(now);
     }
 
@@ -198,56 +195,37 @@ impl Keys {
         !ring.contains(&newest) || rings.iter().any(rejects)
     }
 
-    /// The fault if this locked-out host does not get the key by itself; `None` if it need not.
-    pub fn owed_return(&self, host: usize, ring: &Ring, rings: &[(usize, Ring)]) -> Option<Fault> {
-        let offline = self.hosts.iter().filter(|host| host.is_promised_return).count();
-        self.hosts[host]
-            .is_promised_return
-            .then(|| match ring.contains(&self.newest(rings)) {
-                true => Fault::NoReturnAfterInstall,
-                false if 2 * offline > rings.len() => Fault::NoReturnOfMajority,
-                false => Fault::NoReturn,
-            })
+    /// Whether this host must get the new key by itself.
+    pub fn is_promised_return(&self, host: usize) -> bool {
+        self.hosts[host].is_promised_return
     }
 
     /// Checks that this host may be locked out.
     pub fn judge_lockout(&self, host: usize) -> Option<Finding> {
-        let (fault, detail) = match self.hosts[host] {
-            Host { is_exempt: true, .. } => return None,
-            Host {
-                is_reconfigured: true,
-                is_warned: false,
-                ..
-            } => (Fault::RetiredKey, "its new configuration has locked it out"),
-            Host { is_awaited: true, .. } => (Fault::RestartNotAwaited, "a restart has locked it out"),
-            Host { is_warned: false, .. }
-                if self
-                    .commands
-                    .iter()
-                    .any(|command| command.leader_started.is_some()) =>
-            {
-                (Fault::LockoutAfterLeaderRestart, "no command has named it")
-            }
-            Host { is_warned: false, .. } => (
-                Fault::SilentLockout,
-                "it is locked out, and no command has named it",
-            ),
-            _ => return None,
+        let state = &self.hosts[host];
+        let (fault, detail) = if state.is_exempt || (state.is_warned && !state.is_awaited) {
+            return None;
+        } else if state.is_awaited {
+            (Fault::RestartNotAwaited, "a restart has locked it out")
+        } else {
+            (Fault::SilentLockout, "no command has named it")
         };
         Some(Finding::new(fault, host, detail.to_owned()))
     }
 
     /// Checks the log of a locked-out host since its start. `cure` is the command that it must name if it has the key.
     pub fn judge_log(&self, host: usize, log: &str, cure: Option<&str>) -> Option<Finding> {
-        let (fault, texts) = match cure {
-            Some(cure) => (Fault::UnusedKeyNotNamed, vec![cure]),
-            None => (
-                Fault::CauseNotNamed,
-                vec!["different key", "No installed keys could decrypt"],
-            ),
-        };
+        let texts = cure.map_or(vec!["different key", "No installed keys could decrypt"], |cure| {
+            vec![cure]
+        });
         let is_fine = self.hosts[host].is_exempt || texts.iter().any(|text| log.contains(text));
-        (!is_fine).then(|| Finding::pending(fault, host, format!("its log has none of {texts:?}")))
+        (!is_fine).then(|| {
+            Finding::pending(
+                Fault::CauseNotNamed,
+                host,
+                format!("its log has none of {texts:?}"),
+            )
+        })
     }
 }
 
@@ -290,7 +268,7 @@ mod tests {
             model.stop(1, true, now);
             model.begin_command(0, KeyStep::Rotate, now);
             model.end_command(true, named, now + Duration::from_secs(1));
-            model.start(1, false, now + Duration::from_secs(seconds));
+            model.start(1, now + Duration::from_secs(seconds));
             assert_eq!(fault(model.judge_lockout(1)), expected);
         }
         assert_eq!(
