@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
 use fyrd_agent::rpc::client::Client;
+use fyrd_core::serf::host_keys::ticket;
 use fyrd_keys::packet::stream_block_len;
 use fyrd_keys::{HostKey, Key, Keyring, KnownHosts, STREAM_HEADER_LEN};
 
@@ -295,8 +296,10 @@ fn a_recording_and_the_files_of_the_stolen_host_open_no_later_packet() {
             .any(|text| text.windows(secret.len()).any(|part| part == secret))
     };
     assert!(!is_there(new.to_text().as_bytes()) && !is_there(&new.to_wire()));
+    // A member whose key the stolen host has rejected asks it for a token, under a key derived from the new one.
+    let current = Keyring::from_keys(vec![ticket(&new), new]).expect("keys");
     for packet in after {
         assert_eq!(open(&ring, &packet), None);
-        assert!(open(&Keyring::new(new.clone()), &packet).is_some());
+        assert!(open(&current, &packet).is_some());
     }
 }

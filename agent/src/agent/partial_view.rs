@@ -26,8 +26,10 @@ pub(super) struct Outlook {
     pub stats: Stats,
     /// The refusal, if all members refuse this node.
     pub refusal: Option<Refusal>,
-    /// The sign that this node encrypts with a key that the cluster has removed.
+    /// The sign that this node or another member has missed a key change.
     pub missed_switch: Option<MissedSwitch>,
+    /// True if it is this node, as far as it can tell: it has lost its cluster.
+    pub is_behind: bool,
     /// True if the last run had other members, and none of them has been seen since.
     pub misses_all: bool,
     /// True if this node is one of its own seeds.
@@ -42,6 +44,7 @@ impl Outlook {
             stats: node.stats(),
             refusal: node.refusal().cloned(),
             missed_switch: node.missed_switch(),
+            is_behind: node.missed_switch().is_some() && node.has_lost_cluster(),
             misses_all: node.misses_all(),
             is_seed: node.is_seed(),
             reachability: Some(node.reachability()),
@@ -51,7 +54,10 @@ impl Outlook {
     /// The reasons why this agent may not know all members; empty if there are none.
     pub fn doubts(&self, run: &ThisRun) -> Vec<String> {
         let reasons = self.reasons(run, self.misses_all || self.misses_seeds(run));
-        let missed = self.missed_switch.iter().map(MissedSwitch::to_string);
+        let missed = self
+            .missed_switch
+            .filter(|_| self.is_behind)
+            .map(|missed| missed.to_string());
         reasons.iter().map(Reason::to_string).chain(missed).collect()
     }
 

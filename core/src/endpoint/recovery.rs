@@ -59,8 +59,7 @@ impl Endpoint {
     /// Call this when a member has replied, under `key`, that it cannot decrypt this node's request.
     pub(super) fn note_rejected_key(&mut self, member: SocketAddr, key: Option<Fingerprint>) {
         self.fetch_token(member);
-        // In a cluster that works, it is the other member that lacks a key.
-        let ring = self.keyring().filter(|_| self.node.has_lost_cluster());
+        let ring = self.keyring();
         let Some((ring, key)) = ring
             .zip(key)
             .filter(|(ring, key)| ring.primary().fingerprint() != *key)

@@ -66,10 +66,10 @@ impl Node {
         self.serf.recently_left(now)
     }
 
-    /// The sign that this node has missed the end of a rotation, while it is out of contact with most members.
+    /// The sign that either this node or another member has missed a key change.
     #[doc(hidden)]
     pub fn missed_switch(&self) -> Option<MissedSwitch> {
-        self.serf.missed_switch().filter(|_| self.has_lost_cluster())
+        self.serf.missed_switch()
     }
 
     /// Returns the previous value.
@@ -77,9 +77,12 @@ impl Node {
         self.serf.set_missed_switch(missed)
     }
 
-    pub(crate) fn has_lost_cluster(&self) -> bool {
+    /// Returns true if this node is alone, or at least half of its members are missing.
+    #[doc(hidden)]
+    pub fn has_lost_cluster(&self) -> bool {
         let stats = self.stats();
-        stats.isolated || stats.members.saturating_sub(stats.failed + stats.left) <= stats.failed.max(1)
+        let missing = stats.failed + self.serf.unmet_members();
+        stats.isolated || stats.members.saturating_sub(stats.failed + stats.left) <= missing.max(1)
     }
 
     pub(crate) fn ask_for_rotation(

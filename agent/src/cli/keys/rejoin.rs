@@ -24,10 +24,17 @@ pub(super) async fn with_key(
     let member = encryption(client, "missed_key_at").await.map_err(&failed)?;
     let survey = Survey::take(client, KeyOperation::List).await.map_err(&failed)?;
     let key = survey.find(word).map_err(rpc::failed(USE.failure))?;
-    perform(terminal, client, KeyOperation::Use(key.to_text()), &USE).await?;
-    terminal.line(format!("==> {}", USE.success));
+    // In a cluster that works, it is the other member that has missed a change, and no live member must be locked out.
+    let is_minority = survey.alive.len() <= survey.absent.len().max(1);
+    if !is_minority && survey.holders(&key) < survey.answered {
+        return Ok(false);
+    }
+    // Other hosts that have missed the rotation may be members, and refuse the key. This one switches all the same.
+    let switched = perform(terminal, client, KeyOperation::Use(key.to_text()), &USE).await;
     // If this fails, the agent finds the members as well, but later.
     let _ = client.join(member.into_iter().collect(), false).await;
+    switched?;
+    terminal.line(format!("==> {}", USE.success));
     terminal.help(
         "This host still accepts the old key. Once it has rejoined, remove that with 'fyrd keys remove'.\n",
     );

@@ -471,7 +471,7 @@ mod tests {
                     seq: header.seq,
                 };
                 match &request {
-                    Request::MembersFiltered(_) => {
+                    Request::Members | Request::MembersFiltered(_) => {
                         encode_into(&answer, &mut bytes).unwrap();
                         encode_into(&self.members(), &mut bytes).unwrap();
                     }
