@@ -33,7 +33,7 @@ pub fn parse(text: &str, default_port: Option<u16>) -> Result<SocketAddr, Proble
     }
     match host.parse::<IpAddr>() {
         Ok(ip) => Ok(SocketAddr::new(ip, port)),
-        Err(_) => look_up(&host, port),
+        Err(_) => Ok(look_up(&host, port)?[0]),
     }
 }
 
@@ -119,15 +119,25 @@ fn parse_port(port: &str) -> Result<u16, Problem> {
     }
 }
 
-/// Looks up a name. Returns its first IPv4 address, or its first IPv6 address if it has no other.
-fn look_up(host: &str, port: u16) -> Result<SocketAddr, Problem> {
-    let found: Vec<SocketAddr> = (host, port)
-        .to_socket_addrs()
-        .map_err(|e| go::lookup_error(host, &e))?
-        .collect();
-    let best = found.iter().find(|addr| addr.is_ipv4()).or(found.first());
-    best.copied()
-        .ok_or_else(|| format!("lookup {host}: no such host").into())
+/// Like [`parse`], but returns all addresses of a name.
+#[doc(hidden)]
+pub fn parse_all(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, Problem> {
+    match split(text, Some(default_port))? {
+        (host, port) if !host.is_empty() && !host.contains(':') => look_up(&host, port),
+        _ => Ok(vec![parse(text, Some(default_port))?]),
+    }
+}
+
+/// Looks up a name. Returns at least one address, and those of IPv4 first.
+fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, Problem> {
+    let found = (host, port).to_socket_addrs();
+    let mut found: Vec<SocketAddr> = found.map_err(|e| go::lookup_error(host, &e))?.collect();
+    found.sort_by_key(SocketAddr::is_ipv6);
+    found.dedup();
+    match found.is_empty() {
+        true => Err(format!("lookup {host}: no such host").into()),
+        false => Ok(found),
+    }
 }
 
 /// Converts the zone of an IPv6 address into its number. As in Go, a zone is an interface's name if such an interface
@@ -181,7 +191,7 @@ pub enum InterfaceError {
 
 impl Advice for InterfaceError {}
 
-/// The addresses of an interface.
+/// The addresses of an interface, the preferred one first.
 pub fn interface_addresses(name: &str) -> Result<Vec<IpAddr>, InterfaceError> {
     let all = if_addrs::get_if_addrs().map_err(|e| InterfaceError::Invalid(go::os_error(&e)))?;
     let addresses: Vec<IpAddr> = all.iter().filter(|i| i.name == name).map(Interface::ip).collect();

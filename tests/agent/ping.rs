@@ -50,6 +50,17 @@ fn a_member_answers_every_test() {
         (Some(3), &"no-agent".into()),
         "{result}"
     );
+    let all = a.cli(&["ping", "-all"]).success();
+    assert!(all.contains("\nFailed members skipped: 1 "), "{all}");
+}
+
+#[test]
+fn an_rpc_port_is_named_as_the_cause() {
+    let [own, other] = ["own", "other"].map(|name| plan(name).key(Some(KEY_32)).start());
+    let (code, result) = ping(&own, &format!("127.0.0.1:{}", other.rpc_port()));
+    assert_eq!((code, &result["label"]), (Some(3), &"none".into()), "{result}");
+    let advice = result["problems"][0]["advice"].to_string();
+    assert!(advice.contains("is an agent's RPC port"), "{result}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::network::Routed;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side};
 
 fn network(hosts: usize) -> Routed {
     Routed::new(hosts).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"))
@@ -90,6 +90,70 @@ fn each_broken_path_to_a_serf_member_is_named() {
         (&"old".into(), &"c".into())
     );
     c.cli(&["ping", "-all"]).success();
+}
+
+fn advice(result: &Value) -> &str {
+    result["problems"][0]["advice"].as_str().expect("advice")
+}
+
+#[test]
+#[ignore = "needs serf, network namespaces and root (tests/run)"]
+fn an_advertise_address_that_does_not_work_is_named() {
+    side_by_side(&[Kind::Serf, Kind::Fyrd], |kind| {
+        let network = network(2);
+        let target = plan(&network, 0, *kind, "target").start();
+        let own = plan(&network, 1, Kind::Fyrd, "own").join(&target).start();
+        all_alive(&[&target, &own]);
+        network.hide(1, 200);
+        let result = expect(&own, "target", 2, &["advertise"]);
+        assert!(advice(&result).contains(&own.address()), "{result}");
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces and root (tests/run)"]
+fn packet_loss_and_a_firewall_that_rejects_are_named() {
+    let network = network(2);
+    let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).start());
+    let from_a = format!("ip saddr {}", network.address(0));
+    let small = "meta l4proto udp ip length < 500";
+    filter(
+        &network,
+        1,
+        &format!("{from_a} {small} numgen inc mod 10 < 3 drop"),
+    );
+    let result = expect(&a, &b.address(), 2, &["loss"]);
+    assert!(advice(&result).contains("Only 14 of 20 pings"), "{result}");
+    filter(
+        &network,
+        1,
+        &format!("{from_a} reject with icmp type admin-prohibited"),
+    );
+    let result = expect(&a, &b.address(), 3, &["no-route"]);
+    assert!(advice(&result).contains("firewall"), "{result}");
+}
+
+#[test]
+#[ignore = "needs network namespaces and root (tests/run)"]
+fn each_address_of_a_name_is_tested() {
+    let network = network(2);
+    let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).start());
+    let script = format!(
+        "mount -t tmpfs none /mnt; printf '10.78.9.9 seed\\n{} seed\\n' >/mnt/hosts; mount --bind /mnt/hosts /etc/hosts; \
+         umount -l /mnt; RESOLV_MULTI=on {} ping -rpc-addr=127.0.0.1:{} seed:{} || echo exit $?",
+        network.address(1),
+        env!("CARGO_BIN_EXE_fyrd"),
+        a.rpc_port(),
+        b.gossip_port()
+    );
+    let output = run(
+        &network,
+        0,
+        &format!("unshare -m sh -ec \"{}\"", script.replace('$', "\\$")),
+    );
+    for part in ["10.78.9.9:", &b.address(), "TCP              ok", "exit 2"] {
+        assert!(output.contains(part), "{part}: {output}");
+    }
 }
 
 #[test]

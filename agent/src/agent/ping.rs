@@ -8,15 +8,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use super::STOPPED;
+use crate::rpc::client::Client;
 use crate::rpc::types::{PingRequest, PingResult};
 use fyrd_core::endpoint::{PingError, PingReport, PingTarget, Route, TcpResult};
-use fyrd_core::node::Node;
+use fyrd_core::node::{Cause, Node};
 use fyrd_core::serf::MemberStatus;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::problem::Problem;
 
 /// The number of members that `-all` pings at the same time. Each takes a TCP connection.
 const AT_ONCE: usize = 64;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<PingResult>, Problem> {
     let targets = if request.all {
@@ -36,7 +39,7 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
             running.spawn_local(async move { driver.ping(target).await });
         }
         match running.join_next().await {
-            Some(Ok(Ok(Ok(report)))) => results.push(result(&report)),
+            Some(Ok(Ok(Ok(report)))) => results.push(result(&report, is_rpc_port(&report).await)),
             // The member was reaped meanwhile.
             Some(Ok(Ok(Err(PingError::UnknownMember(_))))) if request.all => {}
             Some(Ok(Ok(Err(error)))) => return Err(error.to_string().into()),
@@ -57,7 +60,18 @@ fn live_peers(node: &Node) -> Vec<PingTarget> {
         .collect()
 }
 
-fn result(report: &PingReport) -> PingResult {
+/// An RPC server hangs up on a ping, as an agent with another label does. Only a handshake tells them apart.
+async fn is_rpc_port(report: &PingReport) -> bool {
+    let has_hung_up = matches!(report.tcp, TcpResult::Failed(Cause::Closed | Cause::Reset));
+    if !has_hung_up || report.udp.is_some() || report.name.is_some() {
+        return false;
+    }
+    let address = report.to.to_string();
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, Client::connect(&address, None));
+    matches!(handshake.await, Ok(Ok(_)))
+}
+
+fn result(report: &PingReport, is_rpc_port: bool) -> PingResult {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (path, gateway) = match &report.route {
         Route::Inside => ("inside", None),
@@ -73,10 +87,14 @@ fn result(report: &PingReport) -> PingResult {
         full_udp: report.full_udp.is_some(),
         tcp: report.tcp,
         is_relayed: report.through.is_some(),
+        is_unreached: report.unreached.is_some(),
+        is_rpc_port,
+        lost: report.sent - report.answered,
     };
     let faults = verdict::faults(&seen);
     PingResult {
         address: report.to.to_string(),
+        answered: report.answered,
         encrypted: report.is_encrypted,
         full_size: report.full_size as u64,
         full_udp: report.full_udp.map(micros),
@@ -85,6 +103,7 @@ fn result(report: &PingReport) -> PingResult {
         name: report.name.as_deref().unwrap_or_default().to_owned(),
         path: path.to_owned(),
         problems: faults.into_iter().map(|fault| fault.explain(report)).collect(),
+        sent: report.sent,
         tcp,
         through: report.through.as_deref().unwrap_or_default().to_owned(),
         tunnelled: report.is_tunnelled,

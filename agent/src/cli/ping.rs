@@ -1,6 +1,7 @@
 //! `ping`: tests the network path from the agent to another host.
 
 use std::ffi::OsString;
+use std::net::SocketAddr;
 
 use clap::Command;
 use serde::Serialize;
@@ -9,8 +10,7 @@ use super::info::Format;
 use super::progress::Progress;
 use super::{Failure, Terminal, flags, rpc, table};
 use crate::go::printable::word;
-use crate::rpc::client::Client;
-use crate::rpc::types::{PingRequest, PingResult};
+use crate::rpc::types::{Member, PingRequest, PingResult};
 use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
 
@@ -25,8 +25,8 @@ pub(super) fn define() -> Command {
         .about("Test the network path to a member or address")
         .long_about(
             "Test the path from the agent to another host: UDP, full-size UDP (MTU), TCP, the encryption key \
-             and the label. The output shows the round-trip time, the path taken, and the likely cause of \
-             each failure. The target can be a Serf agent and does not have to be a member. A ping never \
+             and the label. The output shows the round-trip time, the packet loss, the path taken, and the likely cause of \
+             each failure. The target can be a Serf agent and does not have to be a member. Each address of a host name is tested. A ping never \
              causes a join.\n\n\
              The exit code is 0 if all tests pass, 2 if only some pass, 3 if a target does not answer at \
              all, and 1 if the tests could not run.",
@@ -59,16 +59,24 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         _ => return Err(Failure::Usage(Some("Give one member name or address, or -all."))),
     };
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let request = request(&mut client, target.as_deref()).await?;
-        let progress = Progress::start();
-        let results = progress
-            .wait(terminal, "Waiting for answers", client.ping(request))
-            .await;
-        let mut results = results.map_err(rpc::failed("Error pinging"))?;
-        let (tested, code) = (results.len(), results.iter().map(exit_code).max());
+        let members = client.members().await;
+        let members = members.map_err(rpc::failed("Error retrieving members"))?;
+        let is_skipped = |member: &&Member| target.is_none() && member.status == "failed";
+        let skipped = members.iter().filter(is_skipped).count();
+        let (progress, mut results) = (Progress::start(), Vec::new());
+        for request in requests(&members, target.as_deref())? {
+            let answer = progress.wait(terminal, "Waiting for answers", client.ping(request));
+            results.extend(answer.await.map_err(rpc::failed("Error pinging"))?);
+        }
+        let (tested, mut code) = (results.len(), results.iter().map(exit_code).max());
+        if target.is_some() && results.iter().any(is_answered) {
+            // One address of a name is enough to reach the target.
+            code = code.min(Some(DEGRADED));
+        }
         results.retain(|result| target.is_some() || !result.problems.is_empty());
         let json = Json {
             tested,
+            skipped,
             results: results.iter().map(JsonResult::of).collect(),
         };
         format.print(terminal, &json, || {
@@ -79,7 +87,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
                     results.len()
                 ));
             }
-            parts.join("\n\n")
+            let mut text = parts.join("\n\n");
+            if skipped > 0 {
+                text += &format!("\nFailed members skipped: {skipped} (test each with 'fyrd ping NAME')");
+            }
+            text
         })?;
         code.filter(|code| *code != 0)
             .map_or(Ok(()), |code| Err(Failure::Exit(code)))
@@ -87,29 +99,28 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 }
 
 /// A member's name wins over a host name.
-async fn request(client: &mut Client, target: Option<&str>) -> Result<PingRequest, Failure> {
+fn requests(members: &[Member], target: Option<&str>) -> Result<Vec<PingRequest>, Failure> {
     let mut request = PingRequest::default();
     let Some(target) = target else {
         request.all = true;
-        return Ok(request);
+        return Ok(vec![request]);
     };
-    let members = client
-        .members()
-        .await
-        .map_err(rpc::failed("Error retrieving members"))?;
     if members.iter().any(|member| member.name == target) {
         target.clone_into(&mut request.node);
-        return Ok(request);
+        return Ok(vec![request]);
     }
-    let address = address::parse(target, Some(address::DEFAULT_PORT)).map_err(|reason| {
+    let addresses = address::parse_all(target, address::DEFAULT_PORT).map_err(|reason| {
         let text = format!(
             "Error: '{}' is neither a member nor an address: {reason}",
             word(target)
         );
         Failure::Error(Problem::from(text).with_advice("'fyrd members' lists the names of the members."))
     })?;
-    request.address = address.to_string();
-    Ok(request)
+    let request = |address: &SocketAddr| PingRequest {
+        address: address.to_string(),
+        ..PingRequest::default()
+    };
+    Ok(addresses.iter().map(request).collect())
 }
 
 fn is_answered(result: &PingResult) -> bool {
@@ -152,9 +163,13 @@ fn describe(result: &PingResult) -> String {
     if !result.through.is_empty() {
         path += &format!("; UDP works only through member {}", result.through);
     }
+    let mut udp = time(result.udp);
+    if result.udp.is_some() && result.answered < result.sent {
+        udp += &format!(", {} of {} answered", result.answered, result.sent);
+    }
     let rows = [
         ("path".to_owned(), path),
-        ("UDP".to_owned(), time(result.udp)),
+        ("UDP".to_owned(), udp),
         (format!("UDP, {} bytes", result.full_size), time(result.full_udp)),
         ("TCP".to_owned(), time(result.tcp)),
         (
@@ -184,6 +199,7 @@ fn describe(result: &PingResult) -> String {
 #[derive(Serialize)]
 struct Json<'a> {
     tested: usize,
+    skipped: usize,
     results: Vec<JsonResult<'a>>,
 }
 
@@ -196,6 +212,8 @@ struct JsonResult<'a> {
     tunnelled: bool,
     through: Option<&'a str>,
     udp_ms: Option<f64>,
+    udp_sent: u32,
+    udp_answered: u32,
     full_udp_ms: Option<f64>,
     full_udp_bytes: u64,
     tcp_ms: Option<f64>,
@@ -225,6 +243,8 @@ impl<'a> JsonResult<'a> {
             tunnelled: result.tunnelled,
             through: named(&result.through),
             udp_ms: millis(result.udp),
+            udp_sent: result.sent,
+            udp_answered: result.answered,
             full_udp_ms: millis(result.full_udp),
             full_udp_bytes: result.full_size,
             tcp_ms: millis(result.tcp),

@@ -115,6 +115,8 @@ pub struct PingResponse {
 pub struct PingResult {
     /// The address that was pinged.
     pub address: String,
+    /// The number of small datagrams that were answered.
+    pub answered: u32,
     /// True if the agent encrypts gossip.
     pub encrypted: bool,
     /// The size of a full-size datagram in bytes.
@@ -131,6 +133,8 @@ pub struct PingResult {
     pub path: String,
     /// The likely causes of the failed tests.
     pub problems: Vec<PingProblem>,
+    /// The number of small datagrams that were sent.
+    pub sent: u32,
     /// The time of a ping over TCP, including the connection.
     pub tcp: Option<u64>,
     /// A member that reaches the target by UDP, if the agent does not.

@@ -1,5 +1,6 @@
 //! Diagnostic pings, for `fyrd ping`: a small datagram, a full-size one and a ping over TCP, all with this cluster's
-//! key and label. If UDP gets no answer, other members are asked to try.
+//! key and label. If UDP gets an answer, a series of small datagrams measures the loss. If not, other members are asked to
+//! try, and a ping without a source address shows whether the announced address is to blame.
 //!
 //! They are ordinary SWIM pings, so Serf answers them. The failure detector never sees them, and they never cause a
 //! join: a ping to a host that is not a live member names neither side, and the gossip on its ack is dropped.
@@ -28,6 +29,10 @@ const PINGS_MAX: usize = 256;
 const ROUNDS: u32 = 3;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of small datagrams that measure the loss, and the pause between them.
+const SERIES: u32 = 20;
+const SERIES_PAUSE: Duration = Duration::from_millis(20);
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -62,8 +67,10 @@ struct Running {
     member: Option<Arc<Facts>>,
     dialled: Time,
     next_round: Time,
-    /// The number of rounds that have begun. One more than [`ROUNDS`] once the last has timed out.
+    /// The number of rounds that have begun. The first answer ends them, and begins the series.
     round: u32,
+    has_timed_out: bool,
+    /// The datagrams without an answer.
     sent: Vec<(u32, Time, Kind)>,
     has_tcp_result: bool,
 }
@@ -72,13 +79,39 @@ struct Running {
 enum Kind {
     Small,
     Full,
+    /// A ping that names no source address. It has the announced one, for the report.
+    Sourceless(SocketAddr),
     Through(Arc<str>),
 }
 
 impl Running {
     fn deadline(&self) -> Option<Time> {
-        let is_answered = self.report.udp.is_some() && self.report.full_udp.is_some();
-        (!is_answered && self.round <= ROUNDS).then_some(self.next_round)
+        let is_answered = self.report.answered >= SERIES && self.report.full_udp.is_some();
+        (!is_answered && !self.has_timed_out).then_some(self.next_round)
+    }
+
+    /// The round-trip time of UDP. A full-size datagram proves the path for small ones.
+    fn round_trip(&self) -> Option<Duration> {
+        self.report.udp.or(self.report.full_udp)
+    }
+
+    fn note_ack(&mut self, now: Time, seq_no: u32) {
+        let Some(place) = self.sent.iter().position(|(sent, ..)| *sent == seq_no) else {
+            return;
+        };
+        let (had_answer, report) = (self.round_trip().is_some(), &mut self.report);
+        match self.sent.swap_remove(place) {
+            (_, at, Kind::Small) => {
+                report.udp.get_or_insert(now.since(at));
+                report.answered += 1;
+            }
+            (_, at, Kind::Full) => report.full_udp = report.full_udp.or(Some(now.since(at))),
+            (_, _, Kind::Sourceless(announced)) => report.unreached = Some(announced),
+            (_, _, Kind::Through(name)) => report.through = Some(name),
+        }
+        if !had_answer && self.round_trip().is_some() {
+            self.next_round = now + SERIES_PAUSE;
+        }
     }
 }
 
@@ -99,30 +132,23 @@ impl Pings {
                 && ack.seq_no >= OWN_SEQ
             {
                 is_stranger |= ack.seq_no >= STRANGER_SEQ;
-                self.note_ack(now, ack.seq_no);
+                for ping in self.running.values_mut() {
+                    ping.note_ack(now, ack.seq_no);
+                }
             }
         }
         is_stranger
     }
 
-    fn note_ack(&mut self, now: Time, seq_no: u32) {
-        for Running { report, sent, .. } in self.running.values_mut() {
-            match sent.iter().find(|(sent, ..)| *sent == seq_no) {
-                Some((_, at, Kind::Small)) => report.udp = report.udp.or(Some(now.since(*at))),
-                Some((_, at, Kind::Full)) => report.full_udp = report.full_udp.or(Some(now.since(*at))),
-                Some((_, _, Kind::Through(name))) => report.through = Some(Arc::clone(name)),
-                None => {}
-            }
-        }
-    }
-
     /// The next ping that has ended.
     pub fn poll(&mut self) -> Option<(PingId, Box<PingReport>)> {
         let has_ended = |_: &PingId, ping: &mut Running| ping.has_tcp_result && ping.deadline().is_none();
-        let (id, Running { mut report, .. }) = self.running.extract_if(.., has_ended).next()?;
-        // A full-size datagram proves the path for small ones.
-        report.udp = report.udp.or(report.full_udp);
-        report.through.take_if(|_| report.udp.is_some());
+        let (id, ping) = self.running.extract_if(.., has_ended).next()?;
+        let (udp, mut report) = (ping.round_trip(), ping.report);
+        report.udp = udp;
+        if udp.is_some() {
+            (report.through, report.unreached) = (None, None);
+        }
         Some((id, Box::new(report)))
     }
 
@@ -207,6 +233,9 @@ impl Endpoint {
             full_size: node.datagram_size(),
             tcp: TcpResult::Failed(Cause::Local),
             through: None,
+            unreached: None,
+            sent: 0,
+            answered: 0,
         };
         Ok(Running {
             report,
@@ -214,6 +243,7 @@ impl Endpoint {
             dialled: self.now,
             next_round: self.now,
             round: 0,
+            has_timed_out: false,
             sent: Vec::new(),
             has_tcp_result: false,
         })
@@ -224,33 +254,50 @@ impl Endpoint {
         let is_due = |_: &PingId, ping: &mut Running| ping.deadline().is_some_and(|due| due <= now);
         let due: Vec<_> = self.pings.running.extract_if(.., is_due).collect();
         for (id, mut ping) in due {
-            ping.round += 1;
-            ping.next_round = now + INTERVAL;
-            if ping.round <= ROUNDS {
-                self.send_round(now, &mut ping);
+            match ping.round_trip() {
+                None if ping.round < ROUNDS => self.send_round(now, &mut ping),
+                Some(round_trip) if ping.report.sent < SERIES => {
+                    self.send_datagrams(now, &mut ping);
+                    let is_last = ping.report.sent == SERIES;
+                    ping.next_round = now
+                        + if is_last {
+                            round_trip + INTERVAL
+                        } else {
+                            SERIES_PAUSE
+                        };
+                }
+                _ => ping.has_timed_out = true,
             }
             self.pings.running.insert(id, ping);
         }
     }
 
-    fn send_round(&mut self, now: Time, ping: &mut Running) {
+    /// Sends a small datagram, and a full-size one unless that has been answered.
+    fn send_datagrams(&mut self, now: Time, ping: &mut Running) {
         let own = self.node.own_facts();
         let overhead = self.envelope.label_overhead() + self.envelope.seal_overhead();
-        let full = ping.report.full_size.saturating_sub(overhead);
-        for (kind, size, answer) in [
-            (Kind::Small, SMALL, ping.report.udp),
-            (Kind::Full, full, ping.report.full_udp),
-        ] {
-            if answer.is_none() {
-                let seq_no = self.pings.next_seq(ping.member.is_none());
-                self.send_plain(ping.report.to, padded(&ping_of(&own, ping, seq_no), size));
-                ping.sent.push((seq_no, now, kind));
-            }
+        let full = (Kind::Full, ping.report.full_size.saturating_sub(overhead));
+        let full = ping.report.full_udp.is_none().then_some(full);
+        for (kind, size) in [(Kind::Small, SMALL)].into_iter().chain(full) {
+            let seq_no = self.pings.next_seq(ping.member.is_none());
+            self.send_plain(ping.report.to, padded(&ping_of(&own, ping, seq_no), size));
+            ping.sent.push((seq_no, now, kind));
         }
-        let needs_help = ping.round > 1 && ping.report.udp.is_none() && ping.report.through.is_none();
-        let Some(target) = ping.member.clone().filter(|_| needs_help) else {
+        ping.report.sent += 1;
+    }
+
+    fn send_round(&mut self, now: Time, ping: &mut Running) {
+        (ping.round, ping.next_round) = (ping.round + 1, now + INTERVAL);
+        self.send_datagrams(now, ping);
+        let Some(target) = ping.member.clone().filter(|_| ping.round > 1) else {
             return;
         };
+        let (own, seq_no) = (self.node.own_facts(), self.pings.next_seq(true));
+        self.send_plain(ping.report.to, padded(&sourceless(seq_no), SMALL));
+        ping.sent.push((seq_no, now, Kind::Sourceless(own.socket())));
+        if ping.report.through.is_some() {
+            return;
+        }
         for helper in self.helpers(&target) {
             let seq_no = self.pings.next_seq(false);
             let request = IndirectPing {
@@ -314,10 +361,15 @@ impl Endpoint {
 fn ping_of<'a>(own: &'a Facts, ping: &'a Running, seq_no: u32) -> Ping<'a> {
     match &ping.member {
         Some(member) => own.ping(&member.name, seq_no),
-        None => Ping {
-            seq_no,
-            ..Ping::default()
-        },
+        None => sourceless(seq_no),
+    }
+}
+
+/// A ping whose ack goes to the source of the datagram.
+fn sourceless(seq_no: u32) -> Ping<'static> {
+    Ping {
+        seq_no,
+        ..Ping::default()
     }
 }
 

@@ -61,6 +61,14 @@ pub struct PingReport {
     pub tcp: TcpResult,
     /// A member that has reached the target by UDP, when this one has not.
     pub through: Option<Arc<str>>,
+    /// This member's announced address, if the target answers only pings that ask for the ack at their source.
+    #[doc(hidden)]
+    pub unreached: Option<SocketAddr>,
+    /// The numbers of small datagrams that were sent and answered.
+    #[doc(hidden)]
+    pub sent: u32,
+    #[doc(hidden)]
+    pub answered: u32,
 }
 
 /// The way that packets take to a target.

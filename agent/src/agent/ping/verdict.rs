@@ -4,6 +4,10 @@ use crate::rpc::types::PingProblem;
 use fyrd_core::endpoint::{PingReport, Route, TcpResult};
 use fyrd_core::envelope::Mismatch;
 use fyrd_core::node::Cause;
+use fyrd_runtime::address::DEFAULT_PORT;
+
+/// A single datagram is lost on any network now and then.
+const TOLERATED_LOSS: u32 = 1;
 
 /// The parts of a ping that were answered.
 pub(super) struct Seen {
@@ -12,11 +16,20 @@ pub(super) struct Seen {
     pub tcp: TcpResult,
     /// Another member has reached the target.
     pub is_relayed: bool,
+    /// The target answers to the source of a ping, but not to this host's announced address.
+    pub is_unreached: bool,
+    /// The target has answered an RPC handshake.
+    pub is_rpc_port: bool,
+    /// The number of small datagrams without an answer.
+    pub lost: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     UdpBlocked,
+    Unreached,
+    Loss,
+    RpcPort,
     Mtu,
     TcpBlocked,
     TcpDropped,
@@ -38,12 +51,16 @@ pub(super) fn faults(seen: &Seen) -> Vec<Fault> {
         _ => return vec![Fault::Rejected],
     };
     let mut faults = Vec::from_iter((seen.udp && !seen.full_udp).then_some(Fault::Mtu));
-    faults.extend(cause.map_or((!seen.udp).then_some(Fault::UdpBlocked), |cause| {
+    faults.extend((seen.udp && seen.lost > TOLERATED_LOSS).then_some(Fault::Loss));
+    faults.extend(seen.is_unreached.then_some(Fault::Unreached));
+    let passes_udp = seen.udp || seen.is_unreached;
+    faults.extend(cause.map_or((!passes_udp).then_some(Fault::UdpBlocked), |cause| {
         Some(match cause {
+            _ if seen.is_rpc_port => Fault::RpcPort,
             Cause::Encryption(mismatch) => Fault::Encryption(mismatch),
             Cause::Local => Fault::Local,
-            Cause::Refused | Cause::Unanswered | Cause::Unreachable if seen.udp => Fault::TcpBlocked,
-            _ if seen.udp => Fault::TcpDropped,
+            Cause::Refused | Cause::Unanswered | Cause::Unreachable if passes_udp => Fault::TcpBlocked,
+            _ if passes_udp => Fault::TcpDropped,
             _ if seen.is_relayed => Fault::LinkBlocked,
             Cause::Refused => Fault::NotListening,
             Cause::Unanswered => Fault::Down,
@@ -60,12 +77,14 @@ impl Fault {
     fn kind(self) -> &'static str {
         match self {
             Fault::UdpBlocked => "udp-blocked",
+            Fault::Unreached => "advertise",
+            Fault::Loss => "loss",
             Fault::Mtu => "mtu",
             Fault::TcpBlocked | Fault::TcpDropped => "tcp-blocked",
             Fault::LinkBlocked => "link-blocked",
             Fault::Down => "no-answer",
             Fault::NoRoute => "no-route",
-            Fault::NotListening | Fault::NotAnAgent => "no-agent",
+            Fault::NotListening | Fault::NotAnAgent | Fault::RpcPort => "no-agent",
             Fault::Local => "local",
             Fault::Label => "label",
             Fault::Rejected | Fault::Encryption(_) => "key",
@@ -78,6 +97,20 @@ impl Fault {
             Fault::UdpBlocked => format!(
                 "TCP works, but UDP gets no answer, so events are slow and queries get lost. Allow UDP to port \
                  {port} on the target, and to the gossip port on this host, in all firewalls and security groups."
+            ),
+            Fault::Unreached => format!(
+                "The target receives this host's pings, but its answers to the advertise address {} do not arrive. \
+                 This host is behind NAT, or advertises the wrong address. Correct -advertise, forward the port, or \
+                 run a gateway (-gateway).",
+                report.unreached.map(|addr| addr.to_string()).unwrap_or_default()
+            ),
+            Fault::Loss => format!(
+                "Only {} of {} pings were answered. Packet loss slows gossip and causes false suspicions. Check the \
+                 links between these two hosts, and the load on both.",
+                report.answered, report.sent
+            ),
+            Fault::RpcPort => format!(
+                "Port {port} is an agent's RPC port. Use its gossip port (-bind, {DEFAULT_PORT} by default)."
             ),
             Fault::Mtu => format!(
                 "Datagrams of {size} bytes are dropped in transit, so some gossip is lost. The path MTU is probably \
@@ -99,9 +132,10 @@ impl Fault {
             Fault::Down => format!(
                 "No answer at all. The host is down, or a firewall drops UDP and TCP to port {port}."
             ),
-            Fault::NoRoute => "The network reports that the host is unreachable. Check that it is up, and this \
-                               host's routes and VPN."
-                .to_owned(),
+            Fault::NoRoute => format!(
+                "The network reports that the host is unreachable. It is down, a firewall such as firewalld rejects \
+                 port {port}, or a route or VPN is missing on this host."
+            ),
             Fault::NotListening => format!(
                 "The connection was refused. No agent listens on port {port}, or a firewall rejects it. Check that \
                  the agent is running, and its -bind."
@@ -111,7 +145,8 @@ impl Fault {
                  or another program's port, and that the agent is not frozen."
             ),
             Fault::Local => "This host could not open a connection. Check its outbound firewall rules and the \
-                             agent's limit on open files."
+                             agent's limit on open files. With IPv6, a firewall that rejects the port has the same \
+                             effect."
                 .to_owned(),
             Fault::Label => "The target closes the connection without an answer. It probably has a different \
                              -label, or is not the agent that you expect. Use the same label on all members."
@@ -134,7 +169,7 @@ impl Fault {
         if report.has_label && self == Fault::Encryption(Mismatch::OtherKey) {
             advice += " If it runs Serf, the label is the cause: Serf does not support labels.";
         }
-        if matches!(report.route, Route::Gateway(_)) && self.kind() != "key" {
+        if matches!(report.route, Route::Gateway(_)) && self.kind() != "key" && self != Fault::Unreached {
             advice += " The target is a guest, so this address and port belong to its gateway.";
         }
         let kind = self.kind().to_owned();
@@ -169,6 +204,9 @@ mod tests {
                 full_udp,
                 tcp,
                 is_relayed,
+                is_unreached: false,
+                is_rpc_port: false,
+                lost: TOLERATED_LOSS,
             };
             assert_eq!(faults(&seen), expected, "{udp} {full_udp} {tcp:?} {is_relayed}");
         }
