@@ -45,6 +45,7 @@ impl Detector {
                     .note_life_of(&roster.members, ping.source_node);
                 let turn = self.prober.turns.number(cx);
                 self.answers.answer_ping(cx, roster, turn, from, ping);
+                self.calls.note_ping(cx, &roster.members, ping.source_node);
             }
             Message::Ping(_) => {}
             Message::IndirectPing(ping) => self.answers.relay(cx, roster, from, ping),

@@ -7,10 +7,13 @@
 //! So this node pings the members a moment later. A member that lists the new address answers with a digest or a turn
 //! (docs/protocol.md#a15-probe-cycle). A member that answers without them gets the push/pull.
 //!
+//! Serf's coalescer drops that pair of events, so the list ends with a change of the metadata, which its handlers get as an
+//! update.
+//!
 //! Serf ignores the leave of a member that it lists as failed. If its answer shows that, a second push/pull first revives
 //! this node at the old address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +25,7 @@ use crate::swim::questions::{Exchange, Purpose};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, encoded};
 use crate::time::Time;
+use crate::wire::META_MAX;
 use crate::wire::message::{Ack, PushNodeState, PushPull, RefusedNodes};
 
 /// The number of members that get a packet at once, and the pause before the next ones.
@@ -61,6 +65,8 @@ pub struct Calls {
     left: Vec<SocketAddr>,
     /// True if this node still answers at the latest. Then members that do not confirm the move get the push/pull, too.
     old_answers: bool,
+    /// In that case, the members that have answered a call, or got a late one.
+    told: BTreeSet<Arc<str>>,
 }
 
 impl Calls {
@@ -70,6 +76,7 @@ impl Calls {
         self.left.drain(..self.left.len().saturating_sub(LEFT_MAX - 1));
         self.left.push(addr);
         self.old_answers = old_answers;
+        self.told.clear();
     }
 
     /// Returns true if no other agent can have this node's name at this address.
@@ -88,6 +95,17 @@ impl Calls {
         }
     }
 
+    /// Tells a member that was out of touch during the move. While the old address answers, it would take the new one for
+    /// a name conflict.
+    pub(crate) fn note_ping(&mut self, cx: &mut Context<'_>, members: &Members, name: &str) {
+        let is_untold = self.old_answers && self.open.is_empty() && !self.told.contains(name);
+        if is_untold && let Some(record) = members.by_name(name).filter(|_| !cx.is_me(name)) {
+            self.told.retain(|told| members.find(told).is_some());
+            self.told.insert(Arc::clone(&record.facts.name));
+            self.add(cx, members, Arc::clone(&record.facts));
+        }
+    }
+
     /// Moves this node in the list of a member that has it as failed at the address of `listed`.
     pub(crate) fn revive(&mut self, cx: &mut Context<'_>, members: &Members, to: SocketAddr, listed: &Facts) {
         if let Some(me) = members
@@ -96,7 +114,7 @@ impl Calls {
         {
             self.dialling += 1;
             let timeout = cx.config.profile.tcp_timeout;
-            cx.dial(Exchange::Call(None), to, listed_twice(me, Some(listed)), timeout);
+            cx.dial(Exchange::Call(None), to, move_list(me, Some(listed)), timeout);
         }
     }
 
@@ -165,7 +183,13 @@ impl Calls {
             return;
         }
         cx.questions.close(ack.seq_no);
-        if let Some(call) = self.open.remove(&ack.seq_no).filter(|_| !lists_new) {
+        let Some(call) = self.open.remove(&ack.seq_no) else {
+            return;
+        };
+        if self.old_answers {
+            self.told.insert(Arc::clone(&call.facts.name));
+        }
+        if !lists_new {
             self.refusing.push(call.facts.socket());
             self.dial(cx, members);
         }
@@ -191,7 +215,7 @@ impl Calls {
             cx.dial(
                 Exchange::Call(Some(to)),
                 to,
-                listed_twice(me, None),
+                move_list(me, None),
                 cx.config.profile.tcp_timeout,
             );
         }
@@ -204,22 +228,30 @@ impl Calls {
 }
 
 /// A push/pull that lists this node as left, and in its present incarnation as alive. With `revived`, it first lists this
-/// node as alive at that old address.
-fn listed_twice(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
+/// node as alive at that old address. Otherwise it adds an update, which after a failure would hide the join from handlers.
+fn move_list(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
     let before = me.incarnation.saturating_sub(1);
+    // Serf compares the bytes of metadata, and reads nothing behind the tags.
+    let meta = &*me.facts.meta;
+    let padded = if meta.len() < META_MAX {
+        [meta, b" "].concat()
+    } else {
+        Vec::new()
+    };
     let entries = [
-        revived.map(|old| (old, State::Alive, before)),
-        Some((&*me.facts, State::Left, before)),
-        Some((&*me.facts, State::Alive, me.incarnation)),
+        revived.map(|old| (old, meta, State::Alive, before)),
+        Some((&*me.facts, meta, State::Left, before)),
+        Some((&*me.facts, &*padded, State::Alive, before)).filter(|_| revived.is_none()),
+        Some((&*me.facts, meta, State::Alive, me.incarnation)),
     ];
     let nodes = entries
         .into_iter()
         .flatten()
-        .map(|(at, state, incarnation)| PushNodeState {
+        .map(|(at, meta, state, incarnation)| PushNodeState {
             name: &me.facts.name,
             addr: at.addr.as_bytes(),
             port: at.port,
-            meta: &me.facts.meta,
+            meta,
             incarnation,
             state: state.code(),
             vsn: &me.facts.vsn,
