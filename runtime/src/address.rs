@@ -193,7 +193,7 @@ impl Advice for InterfaceError {}
 
 /// The addresses of an interface, the preferred one first.
 pub fn interface_addresses(name: &str) -> Result<Vec<IpAddr>, InterfaceError> {
-    let all = if_addrs::get_if_addrs().map_err(|e| InterfaceError::Invalid(go::os_error(&e)))?;
+    let all = local::interfaces().map_err(|e| InterfaceError::Invalid(go::os_error(&e)))?;
     let addresses: Vec<IpAddr> = all.iter().filter(|i| i.name == name).map(Interface::ip).collect();
     match addresses.is_empty() {
         // The system's list omits interfaces without addresses.
@@ -292,7 +292,7 @@ pub fn announced(bound: IpAddr) -> Result<RawAddr, Problem> {
     if !bound.to_canonical().is_unspecified() {
         return Ok(RawAddr::from(bound));
     }
-    let interfaces = if_addrs::get_if_addrs().map_err(|e| go::os_error(&e))?;
+    let interfaces = local::interfaces().map_err(|e| go::os_error(&e))?;
     let routed = source_of_the_default_route();
     let is_routed = |name: &str| {
         interfaces

@@ -166,7 +166,11 @@ fn an_agent_waits_for_an_address_if_it_has_seeds_to_retry() {
             &early,
             "no member reaches this host: it has no private IP address yet",
         );
-        network.renumber(2, Some("10.78.3.50"));
+        // DHCP clients add the route after the address.
+        network.route_to(2, "10.78.3.50");
+        network.ip(2, "addr add 10.78.3.50/32 dev eth0");
+        early.says("retrying in 30s");
+        network.ip(2, "route add default via 10.78.3.1 dev eth0 onlink");
         is_listed(&[&serf, &release], "early", "10.78.3.50", MOVE);
     });
 }

@@ -30,7 +30,12 @@ pub(super) fn reachability(figures: &Figures) -> Value {
     });
     let relay = |relay: &Relay| json!({ "name": relay.name.as_deref(), "addr": relay.address.to_string(), "tunnelled": relay.is_tunnelled });
     match &state.reach {
-        Reach::Direct { interface, .. } => shown["interface"] = json!(interface),
+        Reach::Direct { interface, .. } => {
+            shown["interface"] = json!(interface);
+            if let Some(first) = state.fallback_from {
+                shown["fallback_from"] = first.to_string().into();
+            }
+        }
         Reach::Relayed { gateway, spare, .. } => {
             shown["gateway"] = relay(gateway);
             shown["spare"] = spare.as_ref().map(relay).into();

@@ -24,7 +24,7 @@ mod tunnels;
 mod types;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use fyrd_keys::Keyring;
 
@@ -145,6 +145,14 @@ impl Endpoint {
         self.now = now;
         self.node
             .handle_addresses(now, addresses, self.keyring().is_some());
+    }
+
+    /// For sockets that are bound to one address of an interface: takes all its addresses, and returns the one to bind to,
+    /// if any will do. Call this before [`Endpoint::handle_addresses`], which gets only the bound address, and every second
+    /// while the interface lacks that.
+    #[doc(hidden)]
+    pub fn choose_socket(&mut self, now: Time, addresses: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
+        self.node.choose_socket(now, addresses, bound)
     }
 
     /// Passes on an input that does not come from the network: the result of an [`Output::Node`], such as

@@ -38,6 +38,16 @@ impl Node {
         self.collect(now);
     }
 
+    /// The address to which sockets that are confined to one interface belong.
+    pub(crate) fn choose_socket(
+        &mut self,
+        now: Time,
+        list: &[LocalAddress],
+        bound: IpAddr,
+    ) -> Option<IpAddr> {
+        self.swim.address_mut().choose_socket(now, list, bound)
+    }
+
     /// The peer for whose route the caller must report the source address.
     pub(crate) fn route_target(&self) -> Option<SocketAddr> {
         self.swim.address().route_target()

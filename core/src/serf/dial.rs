@@ -160,10 +160,11 @@ impl Dialer {
         self.dial(cx, members);
     }
 
-    /// Looks up the seeds at once if this node is alone.
+    /// Looks up the seeds and dials failed members at once, if this node is alone.
     pub fn hurry_seeds(&mut self, cx: &mut Context, members: &MemberList) {
         if !members.has_company() {
             self.seeds.hurry(cx.now);
+            self.reconnect(cx, members);
             self.dial(cx, members);
         }
     }

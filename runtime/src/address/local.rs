@@ -1,6 +1,8 @@
 //! Lists the addresses of this host that the agent may announce, in the order of its preference.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use if_addrs::Interface;
 
 use fyrd_core::addr::is_private;
 use fyrd_core::node::LocalAddress;
@@ -17,13 +19,31 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// The addresses in this scope, for sockets that are bound to `bound`.
+    /// The addresses at which sockets that are bound to `bound` receive, or else the one that can replace it.
     pub fn list(&self, bound: IpAddr, peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
-        Ok(match self {
-            Scope::All => candidates(peer)?,
-            Scope::Interface(name) => one_address(bound, Some(name))?.into_iter().collect(),
-            Scope::One(ip) => one_address(*ip, None)?.into_iter().collect(),
-        })
+        let mut all = self.all(peer)?;
+        if *self != Scope::All {
+            all.sort_by_key(|local| local.ip != bound);
+            all.truncate(1);
+        }
+        Ok(all)
+    }
+
+    /// All addresses in this scope, the preferred one first.
+    pub(crate) fn all(&self, peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
+        let mut all = match self {
+            Scope::All => return candidates(peer),
+            _ => interfaces()?,
+        };
+        all.retain(|one| match self {
+            Scope::Interface(name) => one.name == *name && !one.is_link_local(),
+            _ => *self == Scope::One(one.ip()),
+        });
+        // The operator has chosen the interface, so only the family can be wrong.
+        let is_routed =
+            |ip: IpAddr| *self == Scope::One(ip) || peer.is_none_or(|peer| peer.is_ipv4() == ip.is_ipv4());
+        let local = |one: Interface| LocalAddress::new(one.ip(), &one.name).routed(is_routed(one.ip()));
+        Ok(all.into_iter().map(local).collect())
     }
 }
 
@@ -36,12 +56,26 @@ struct Found {
     is_idle: bool,
     /// True for an IPv6 privacy address, which lasts a day.
     is_temporary: bool,
+    /// True for an IPv6 address that is about to expire (RFC 6724, rule 3).
+    is_deprecated: bool,
+}
+
+/// The flags of IPv6 addresses in Linux.
+const IFA_F_TEMPORARY: u32 = 0x01;
+const IFA_F_DEPRECATED: u32 = 0x20;
+
+/// The host's addresses in the system's order, but deprecated and temporary ones last.
+pub(super) fn interfaces() -> std::io::Result<Vec<Interface>> {
+    let (mut all, table) = (if_addrs::get_if_addrs()?, ipv6_table());
+    all.sort_by_cached_key(|one| {
+        [IFA_F_DEPRECATED, IFA_F_TEMPORARY].map(|flag| has_flag(&table, one.ip(), flag))
+    });
+    Ok(all)
 }
 
 /// All addresses that other hosts could reach, the preferred one first. The source of the route to `peer` is marked.
 fn candidates(peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
-    let temporary = temporary_addresses(&std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
-    let interfaces = if_addrs::get_if_addrs()?;
+    let (interfaces, table) = (if_addrs::get_if_addrs()?, ipv6_table());
     let is_loopback = |name: &str| interfaces.iter().any(|one| one.name == name && one.is_loopback());
     let usable = interfaces
         .iter()
@@ -50,23 +84,15 @@ fn candidates(peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
         ip: one.ip(),
         interface: one.name.clone(),
         is_idle: !one.is_oper_up() || is_loopback(&one.name) || is_empty_bridge(&one.name),
-        is_temporary: temporary.contains(&one.ip()),
+        is_temporary: has_flag(&table, one.ip(), IFA_F_TEMPORARY),
+        is_deprecated: has_flag(&table, one.ip(), IFA_F_DEPRECATED),
     });
     let default = super::source_of_the_default_route();
     Ok(rank(found.collect(), default, peer.and_then(source_towards)))
 }
 
-/// The address of this host that is `ip`, or else the first usable one of `interface`.
-fn one_address(ip: IpAddr, interface: Option<&str>) -> std::io::Result<Option<LocalAddress>> {
-    let mut all = if_addrs::get_if_addrs()?;
-    all.retain(|one| interface.is_none_or(|name| one.name == name));
-    let other = || all.iter().find(|one| interface.is_some() && !one.is_link_local());
-    let found = all.iter().find(|one| one.ip() == ip).or_else(other);
-    Ok(found.map(|one| LocalAddress::new(one.ip(), &one.name).routed(true)))
-}
-
 /// The source address of packets to this peer. This sends no packet.
-pub(super) fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
+pub(crate) fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
     socket.connect(peer).ok()?;
     socket.local_addr().ok().map(|addr| addr.ip())
@@ -87,7 +113,14 @@ fn rank(mut found: Vec<Found>, default: Option<IpAddr>, routed: Option<IpAddr>) 
     let has_good = [has_good(false), has_good(true)];
     found.retain(|one| is_good(one) || !has_good[usize::from(is_private(one.ip))]);
     let is_main = |one: &Found| main.as_ref().is_some_and(|main| main.interface == one.interface);
-    found.sort_by_key(|one| (!is_private(one.ip), !is_main(one), one.ip.is_ipv6()));
+    found.sort_by_key(|one| {
+        (
+            !is_private(one.ip),
+            !is_main(one),
+            one.ip.is_ipv6(),
+            one.is_deprecated,
+        )
+    });
     // The stable address beside a temporary one has the same route.
     let stands_in = |one: &&Found| {
         source.as_ref().is_some_and(|source| {
@@ -105,32 +138,35 @@ fn is_empty_bridge(name: &str) -> bool {
     ports.is_ok_and(|mut ports| ports.next().is_none())
 }
 
-/// The temporary addresses in the content of Linux's `/proc/net/if_inet6`.
-fn temporary_addresses(table: &str) -> Vec<IpAddr> {
-    const IFA_F_TEMPORARY: u32 = 1;
-    let temporary = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let ip = u128::from_str_radix(fields.next()?, 16).ok()?;
-        let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
-        (flags & IFA_F_TEMPORARY != 0).then_some(Ipv6Addr::from(ip).into())
-    };
-    table.lines().filter_map(temporary).collect()
+fn ipv6_table() -> String {
+    std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default()
+}
+
+/// Returns true if an address has this flag in the content of Linux's `/proc/net/if_inet6`.
+fn has_flag(table: &str, ip: IpAddr, flag: u32) -> bool {
+    let IpAddr::V6(ip) = ip else { return false };
+    let hex = format!("{:032x}", ip.to_bits());
+    let line = table.lines().find(|line| line.starts_with(&hex));
+    let flags = line.and_then(|line| u32::from_str_radix(line.split_whitespace().nth(4)?, 16).ok());
+    flags.is_some_and(|flags| flags & flag != 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Ranks addresses of the form `interface=IP`, in which `-` marks an idle one and `~` a temporary one. In the result,
+    /// Ranks addresses of the form `interface=IP`, in which `-` marks an idle one, `~` a temporary one and `!` a deprecated one.
+    /// In the result,
     /// `*` marks the source of the route.
     fn ranked(list: &str, default: &str, routed: &str) -> String {
         let found = list.split(' ').map(|text| {
-            let (interface, ip) = text.trim_end_matches(['-', '~']).split_once('=').unwrap();
+            let (interface, ip) = text.trim_end_matches(['-', '~', '!']).split_once('=').unwrap();
             Found {
                 ip: ip.parse().unwrap(),
                 interface: interface.to_owned(),
                 is_idle: text.ends_with('-'),
                 is_temporary: text.ends_with('~'),
+                is_deprecated: text.ends_with('!'),
             }
         });
         let ranked = rank(found.collect(), default.parse().ok(), routed.parse().ok());
@@ -139,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_and_temporary_addresses_are_a_last_resort() {
+    fn idle_temporary_and_deprecated_addresses_are_a_last_resort() {
         #[rustfmt::skip]
         let table = [
             ("d0=172.17.0.1 e0=10.0.0.1 w0=10.8.0.1", "10.0.0.1", "10.8.0.1", "10.0.0.1 172.17.0.1 10.8.0.1*"),
@@ -148,6 +184,7 @@ mod tests {
             ("lo=10.9.9.9- e0=10.0.0.1", "10.0.0.1", "", "10.0.0.1"),
             ("lo=10.9.9.9- e0=10.0.0.1", "10.9.9.9", "", "10.9.9.9 10.0.0.1"),
             ("e0=fd00::9~ e0=2606::1 e0=fd00::1", "", "fd00::9", "fd00::1* 2606::1"),
+            ("e0=fd00::9! e0=fd01::1", "", "", "fd01::1 fd00::9"),
         ];
         for (list, default, routed, expected) in table {
             assert_eq!(ranked(list, default, routed), expected, "{list}");
@@ -155,9 +192,15 @@ mod tests {
     }
 
     #[test]
-    fn temporary_addresses_are_read_from_the_kernels_table() {
+    fn flags_are_read_from_the_kernels_table() {
         let table = "fd000000000000000000000000000009 02 40 00 01     eth0\n\
-                     fd000000000000000000000000000001 02 40 00 80     eth0\n";
-        assert_eq!(temporary_addresses(table), ["fd00::9".parse::<IpAddr>().unwrap()]);
+                     fd000000000000000000000000000001 02 40 00 a0     eth0\n";
+        let flags = |ip: &str| {
+            [IFA_F_TEMPORARY, IFA_F_DEPRECATED].map(|flag| has_flag(table, ip.parse().unwrap(), flag))
+        };
+        assert_eq!(
+            ["fd00::9", "fd00::1", "10.0.0.1"].map(flags),
+            [[true, false], [false, true], [false, false]]
+        );
     }
 }

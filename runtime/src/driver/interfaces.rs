@@ -8,7 +8,7 @@ use tracing::{info, warn};
 
 use super::ledger::count;
 use super::{Driver, Sockets};
-use crate::address::local::Scope;
+use crate::address::local::{Scope, source_towards};
 use crate::clock;
 use fyrd_core::endpoint::LinkEvent;
 use fyrd_core::node::{LocalAddress, Node};
@@ -82,7 +82,7 @@ impl Interfaces {
     }
 
     fn list(&self) -> std::io::Result<Vec<LocalAddress>> {
-        let mut list = self.scope.list(self.bound.ip(), self.peer)?;
+        let mut list = self.scope.all(self.peer)?;
         list.retain(|local| self.scope != Scope::All || self.bound.is_ipv6() || local.ip.is_ipv4());
         Ok(list)
     }
@@ -110,10 +110,21 @@ impl Driver {
                     .note_failure(format_args!("Failed to list this host's addresses: {error}"));
             }
         };
-        let moved = list
-            .first()
-            .filter(|local| interfaces.scope != Scope::All && local.ip != interfaces.bound.ip());
-        let moved = moved.map(|local| SocketAddr::new(local.ip, interfaces.bound.port()));
+        let mut moved = None;
+        if let Scope::Interface(_) = interfaces.scope {
+            let bound = interfaces.bound;
+            let chosen = self.endpoint.choose_socket(clock::now(), &list, bound.ip());
+            if chosen.is_none() && !list.is_empty() {
+                // Another address becomes a fallback after a while.
+                interfaces.next_look = Some(Instant::now() + POLL);
+            }
+            list.retain(|local| Some(local.ip) == chosen);
+            let has_route = interfaces.peer.is_none_or(|peer| source_towards(peer).is_some());
+            list.iter_mut().for_each(|local| local.is_routed = has_route);
+            moved = chosen
+                .filter(|ip| *ip != bound.ip())
+                .map(|ip| SocketAddr::new(ip, bound.port()));
+        }
         match moved.map(Sockets::bind_once) {
             Some(Ok(sockets)) => {
                 (interfaces.bound, interfaces.has_warned) = (sockets.local_addr(), false);

@@ -12,7 +12,16 @@ pub fn describe(state: &Reachability, now: Time) -> String {
         Reach::Direct {
             interface: Some(name),
             ..
-        } => format!("directly at {} on {name}", state.address),
+        } => {
+            let fallback = state
+                .fallback_from
+                .map(|first| format!(", as a fallback from {first}"));
+            format!(
+                "directly at {} on {name}{}",
+                state.address,
+                fallback.unwrap_or_default()
+            )
+        }
         Reach::Relayed { gateway, spare, .. } => {
             let checked = match state.confirmed {
                 Some(at) => format!("checked {} s ago", now.since(at).as_secs()),

@@ -10,25 +10,29 @@
 //!                 +--> Unreachable <---+
 //! ```
 //!
-//! There is one rule: keep an address that works, otherwise take the nearest one that works.
+//! The address that first worked is the first choice. While it fails, the nearest one that works is a fallback.
 //!
 //! | file | job |
 //! | --- | --- |
 //! | `candidates` | which local addresses may be announced |
+//! | `first_choice` | to which of them this node returns |
 //! | `watch`, `survey` | whether members reach the announced address |
 //! | `check`, `holds` | whether they would reach another one |
-//! | `retest` | whether a guest can do without its gateway |
+//! | `retest` | whether this node can leave its fallback, or a guest its gateway |
 //! | `signs` | the inputs |
-//! | `choice` | the transitions |
+//! | `choice`, `transition` | when the state changes, and how |
 
 mod candidates;
 pub(in crate::swim) mod check;
 mod choice;
+mod first_choice;
 mod holds;
+mod local_address;
 mod retest;
 mod signs;
 mod status;
 pub(in crate::swim) mod survey;
+mod transition;
 mod watch;
 
 use std::net::{IpAddr, SocketAddr};
@@ -44,14 +48,16 @@ use check::{Check, SourcedPings};
 use holds::Holds;
 use retest::Retest;
 use survey::Survey;
+use transition::Reason;
 use watch::{Watch, Witnesses};
 
-pub use candidates::LocalAddress;
+pub use local_address::LocalAddress;
 pub use status::{Obstacle, Reach, Reachability, Relay};
 
 /// How other members reach this node.
 #[derive(Debug, Default)]
 pub struct Address {
+    /// Only [`Address::enter`] changes it.
     state: State,
     role: Role,
     is_gateway: bool,
@@ -120,7 +126,7 @@ enum Goal {
     First { doubt_until: Time },
     /// What replaces an address that has failed?
     Repair,
-    /// Can a guest do without its gateway?
+    /// Does the first choice work again, or can a guest do without its gateway?
     Return,
 }
 
@@ -130,7 +136,7 @@ impl Address {
         if self.via.is_none() {
             self.role = Role::Any;
             if self.state != State::Waiting {
-                self.state = State::Checking { is_silent };
+                self.enter(State::Checking { is_silent }, Reason::Start);
             }
         }
     }
@@ -141,11 +147,12 @@ impl Address {
         self.role = Role::Guest;
         self.cancel_check(cx);
         let via = self.via.get_or_insert_with(|| Via::new(cx));
-        if via.is_waiting() {
-            self.state = State::Allocating { until: None };
-        }
+        let is_waiting = via.is_waiting();
         if let Some(gateway) = gateway {
             via.find(cx, gateway);
+        }
+        if is_waiting {
+            self.enter(State::Allocating { until: None }, Reason::Start);
         }
     }
 
@@ -166,6 +173,12 @@ impl Address {
             State::Checking { is_silent } => !is_silent && !self.is_testing() || members.has_others(),
             State::Waiting | State::Allocating { .. } => false,
         }
+    }
+
+    /// Returns true if this node is alone, and tests its addresses. It must learn of no member yet, or it would announce an
+    /// address that may fail the test.
+    pub fn is_checking_alone(&self, members: &Members) -> bool {
+        self.is_testing() && !self.may_announce(members)
     }
 
     pub fn join_mode(&self) -> JoinMode {
@@ -230,6 +243,11 @@ impl Address {
         self.candidates.target()
     }
 
+    /// See [`Candidates::choose_socket`].
+    pub fn choose_socket(&mut self, now: Time, list: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
+        self.candidates.choose_socket(now, list, bound)
+    }
+
     /// Takes a datagram that must leave from a certain local address.
     pub fn take_sourced_ping(&mut self) -> Option<(IpAddr, SocketAddr, Vec<u8>)> {
         self.sourced_pings.pop_front()
@@ -276,6 +294,10 @@ impl Address {
             address,
             reach,
             confirmed: self.watch.confirmed(),
+            fallback_from: self
+                .candidates
+                .fallback_from()
+                .filter(|_| self.state == State::Direct),
         }
     }
 

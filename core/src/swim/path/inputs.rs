@@ -32,6 +32,8 @@ impl Path {
         match message {
             Message::Ack(ack) => self.handle_ack(cx, detector, speaker, ack),
             _ if self.address.is_missing() => return,
+            // Serf adds gossip to its echoes.
+            Message::Alive(_) if self.address.is_checking_alone(detector.members()) => return,
             Message::Ping(ping) => self.address.note_ping(cx, detector, ping),
             Message::Dead(dead) if cx.is_me(dead.node) => self.address.note_failure(cx, dead.incarnation),
             Message::Dead(dead) if dead.node == dead.from => self.gateway.note_left(cx.now, dead.node),
@@ -77,7 +79,7 @@ impl Path {
             }
             _ if is_local => {}
             (Some(Purpose::Gateway), Some(via)) => via.note_ack(from),
-            (Some(Purpose::Echo), _) => self.address.note_echo(cx, detector, ack.seq_no),
+            (Some(Purpose::Echo), _) => self.address.note_echo(cx, detector, from, ack.seq_no),
             (Some(Purpose::Watch), _) => self.address.note_ack(cx, detector, from, None),
             (Some(Purpose::Probe), _) => {
                 if let Some(target) = detector.prober.target(ack.seq_no) {

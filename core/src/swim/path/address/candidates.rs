@@ -1,7 +1,10 @@
 //! The host's own addresses, and which of them this node may announce.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
+use super::first_choice::FirstChoice;
+use super::local_address::LocalAddress;
 use crate::addr::{RawAddr, is_private};
 use crate::swim::Context;
 use crate::swim::path::client::Home;
@@ -10,34 +13,8 @@ use crate::time::Time;
 /// The number of local addresses in one test. Each costs every asked gateway a connection.
 const TESTED_MAX: usize = 3;
 
-/// An address of this host at which the node's sockets receive.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LocalAddress {
-    /// The address.
-    pub ip: IpAddr,
-    /// The name of its network interface.
-    pub interface: String,
-    /// True if it is the source address of the route that the endpoint has last asked about.
-    pub is_routed: bool,
-}
-
-impl LocalAddress {
-    /// An address that is not the source of the route.
-    pub fn new(ip: IpAddr, interface: impl Into<String>) -> LocalAddress {
-        LocalAddress {
-            ip,
-            interface: interface.into(),
-            is_routed: false,
-        }
-    }
-
-    /// Sets [`LocalAddress::is_routed`].
-    #[must_use]
-    pub fn routed(self, is_routed: bool) -> LocalAddress {
-        LocalAddress { is_routed, ..self }
-    }
-}
+/// A running node leaves an address only after it has failed for this long.
+pub const GRACE: Duration = Duration::from_secs(10);
 
 /// The local addresses, and the one that this node has chosen.
 #[derive(Debug, Default)]
@@ -49,6 +26,9 @@ pub struct Candidates {
     /// The interface on which that address was last seen.
     interface: Option<String>,
     vanished: Option<Time>,
+    first: FirstChoice,
+    /// The address of the sockets, if they are bound to one address of an interface. Then `list` has only that one.
+    socket: Option<IpAddr>,
     /// The peer whose route matters.
     target: Option<SocketAddr>,
     is_encrypted: bool,
@@ -71,8 +51,36 @@ impl Candidates {
         };
         let has_changed = self.list.as_deref().is_some_and(|old| !is_same(old));
         (self.list, self.is_encrypted) = (Some(list), is_encrypted);
+        if let (Some(list), None) = (&self.list, self.socket) {
+            let best = self.preferred().cloned();
+            self.first.update(now, list, best.as_ref());
+        }
         self.locate(now);
         has_changed
+    }
+
+    /// Takes the addresses of the interface to which the sockets are confined, and returns the one to bind them to. Nothing
+    /// can test an address without sockets, so they leave only one that is gone, and go back at once.
+    pub fn choose_socket(&mut self, now: Time, list: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
+        if self.socket.replace(bound).is_none() {
+            self.first = FirstChoice::default();
+        }
+        self.first.update(now, list, list.first());
+        let is_allowed =
+            |local: &&LocalAddress| !self.is_listed() || !self.stays_private || is_private(local.ip);
+        let current = list.iter().find(|local| local.ip == bound);
+        // The fallback is tested in the rest of the grace period.
+        let is_due = self
+            .first
+            .vanished()
+            .is_some_and(|since| since + GRACE / 2 <= now);
+        let fallback = list
+            .iter()
+            .filter(is_allowed)
+            .find(|local| local.is_routed && is_due);
+        let chosen = self.first.present().filter(is_allowed).or(current).or(fallback)?;
+        self.socket = Some(chosen.ip);
+        self.socket
     }
 
     /// Chooses another address.
@@ -89,13 +97,17 @@ impl Candidates {
             (self.interface, self.vanished) = (Some(local.interface.clone()), None);
         } else {
             self.vanished.get_or_insert(now);
-            self.stays_private |= is_private(own);
+            let is_lost = !self.first.is_on_host(own) && self.fallback_from().is_none();
+            self.stays_private |= is_private(own) && is_lost;
         }
     }
 
     /// Notes that members have reached the chosen address.
     pub fn note_proof(&mut self) {
         self.stays_private |= self.own_ip().is_some_and(is_private);
+        if let Some(ip) = self.socket.or(self.own_ip()) {
+            self.first.note_proof(ip, self.target().is_some());
+        }
     }
 
     /// Notes a peer whose route matters. With `is_seed`, this node joins the peer.
@@ -126,15 +138,41 @@ impl Candidates {
         self.vanished
     }
 
-    /// Returns true if the interface of the vanished address has another one, as after a new DHCP lease.
+    /// Returns true if the chosen address has vanished, and a new lease or the first choice can take over.
     pub fn is_replaced(&self) -> bool {
-        let is_successor = |local: &LocalAddress| {
-            let is_same_family = self
-                .own_ip()
-                .is_some_and(|own| own.is_ipv4() == local.ip.is_ipv4());
-            is_same_family && Some(&local.interface) == self.interface.as_ref()
+        let (Some(vanished), Some(ip), Some(name)) = (self.vanished, self.own_ip(), self.interface()) else {
+            return false;
         };
-        self.vanished.is_some() && self.eligible().any(is_successor)
+        let newcomer = self.first.newcomer(&LocalAddress::new(ip, name), vanished);
+        self.way_back().is_some()
+            || self
+                .eligible()
+                .any(|local| Some(local.ip) == newcomer.map(|new| new.ip))
+    }
+
+    /// The first choice, if the chosen address is another one.
+    pub fn fallback_from(&self) -> Option<IpAddr> {
+        self.first.settled().filter(|first| Some(*first) != self.own_ip())
+    }
+
+    /// The first choice, if the host has it and may announce it.
+    fn first_choice(&self) -> Option<Home> {
+        let first = self.first.present()?;
+        self.home(self.eligible().find(|local| local.ip == first.ip)?)
+    }
+
+    /// A better address than the chosen one: the first choice, or while that is gone, the one with which a node would start.
+    pub fn way_back(&self) -> Option<Home> {
+        let is_on_fallback = self.vanished.is_none() && self.fallback_from().is_some();
+        let stand_in = || {
+            self.home(
+                self.preferred()
+                    .filter(|local| local.is_routed && is_on_fallback)?,
+            )
+        };
+        self.first_choice()
+            .or_else(stand_in)
+            .filter(|better| Some(*better) != self.own)
     }
 
     /// Returns true if the caller reports the host's addresses.
@@ -162,7 +200,11 @@ impl Candidates {
 
     fn may_announce(&self, local: &LocalAddress) -> bool {
         let may_go_public = self.is_encrypted && self.has_seed && !self.stays_private;
-        is_private(local.ip) || local.is_routed && may_go_public || Some(local.ip) == self.own_ip()
+        let has_worked = Some(local.ip) == self.first.settled() && !self.stays_private;
+        is_private(local.ip)
+            || local.is_routed && may_go_public
+            || has_worked
+            || Some(local.ip) == self.own_ip()
     }
 
     fn eligible(&self) -> impl Iterator<Item = &LocalAddress> {
@@ -179,11 +221,15 @@ impl Candidates {
 
     /// The address to announce while nobody can test it.
     pub fn untested(&self) -> Option<Home> {
+        self.first_choice().or_else(|| self.home(self.preferred()?))
+    }
+
+    /// The address with which a node starts.
+    fn preferred(&self) -> Option<&LocalAddress> {
         let private = self.all().iter().find(|local| is_private(local.ip));
         // The route to a private seed leads through a public address until the VPN is up.
         let is_public_seed = self.target.is_some_and(|seed| !is_private(seed.ip()));
-        let public = || self.routed().filter(|_| is_public_seed);
-        private.and_then(|local| self.home(local)).or_else(public)
+        private.or_else(|| self.eligible().find(|local| local.is_routed && is_public_seed))
     }
 
     /// The source address of the route, if it may be announced.
@@ -191,20 +237,27 @@ impl Candidates {
         self.home(self.eligible().find(|local| local.is_routed)?)
     }
 
-    /// The address for the tag of a guest whose chosen address has vanished.
+    /// A better address for the tag of a guest than the chosen one.
     pub fn for_guest(&self) -> Option<Home> {
+        if self.vanished.is_none() {
+            return self.way_back();
+        }
         let routed = self.all().iter().find(|local| local.is_routed);
         let private = |local: &&LocalAddress| is_private(local.ip);
         let local = routed.filter(private).or_else(|| self.all().iter().find(private));
         self.home(local?)
     }
 
-    /// The addresses to test, best first: the chosen one, the source of the route, then the others.
+    /// The addresses to test, best first: the first choice, the chosen one, the source of the route, then the others.
     pub fn to_test(&self) -> Vec<Home> {
         let own = self.own.filter(|_| self.vanished.is_none());
         let others = self.eligible().filter_map(|local| self.home(local));
         let mut homes = Vec::new();
-        for home in own.into_iter().chain(self.routed()).chain(others) {
+        for home in [self.way_back(), own, self.routed()]
+            .into_iter()
+            .flatten()
+            .chain(others)
+        {
             if homes.len() < TESTED_MAX && !homes.contains(&home) {
                 homes.push(home);
             }
@@ -215,6 +268,15 @@ impl Candidates {
     /// Returns true if packets to the peer leave from another local address than this one.
     pub fn is_off_route(&self, ip: IpAddr) -> bool {
         self.all().iter().any(|local| local.is_routed && local.ip != ip)
+    }
+
+    pub fn has_route(&self) -> bool {
+        self.all().iter().any(|local| local.is_routed)
+    }
+
+    /// Returns true if no address has worked yet, and the chosen one is not the source of the route.
+    pub fn is_unproven_off_route(&self) -> bool {
+        self.first.settled().is_none() && self.own_ip().is_some_and(|own| self.is_off_route(own))
     }
 
     /// Members compare the bytes of addresses, so a new address keeps the form of the configured one.

@@ -5,6 +5,7 @@
 //! * Any member, even one that runs Serf, sends the ack of a ping to the address that the ping names. Such an echo is
 //!   weaker evidence, because a stateful firewall lets answers in.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ pub enum Standard {
     OneAndEcho,
     /// All that answer.
     Answering,
-    /// All that are asked.
+    /// All that are asked. Without gateways, all witnesses must echo.
     All,
 }
 
@@ -76,6 +77,8 @@ struct Subject {
     open: usize,
     yes: usize,
     no: usize,
+    /// The members that have echoed, and whether these are enough.
+    echoes: BTreeSet<SocketAddr>,
     is_echoed: bool,
 }
 
@@ -103,6 +106,7 @@ impl Check {
                 open: gateways.len(),
                 yes: 0,
                 no: 0,
+                echoes: BTreeSet::new(),
                 is_echoed: false,
             }
         };
@@ -146,11 +150,15 @@ impl Check {
             };
             let plain = encoded(|out| ping.encode(out));
             for &to in self.survey.witnesses.iter().filter(|to| !candidates.is_own(**to)) {
-                // Fyrd answers an unknown address only if the ping came from there.
-                if candidates.is_off_route(addr.ip()) {
+                // Fyrd answers an unknown address only if the ping came from there. In a retest, the gossip socket sends
+                // from the fallback.
+                let is_retest = subject.standard == Standard::All;
+                if is_retest || candidates.is_off_route(addr.ip()) {
                     sourced.push_back((addr.ip(), to, plain.clone()));
                 }
-                cx.above.send(to, plain.clone(), false);
+                if !is_retest {
+                    cx.above.send(to, plain.clone(), false);
+                }
             }
         }
     }
@@ -159,9 +167,12 @@ impl Check {
         self.next_ping
     }
 
-    pub fn note_echo(&mut self, seq_no: u32) {
-        for subject in &mut self.subjects {
-            subject.is_echoed |= subject.seq_no == seq_no;
+    pub fn note_echo(&mut self, seq_no: u32, from: SocketAddr) {
+        let lacks_echo = |subject: &&mut Subject| subject.seq_no == seq_no && !subject.is_echoed;
+        if let Some(subject) = self.subjects.iter_mut().find(lacks_echo) {
+            subject.echoes.insert(from);
+            subject.is_echoed =
+                subject.standard != Standard::All || subject.echoes.len() >= self.survey.witnesses.len();
         }
     }
 

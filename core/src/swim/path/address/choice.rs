@@ -1,15 +1,15 @@
-//! The transitions of the state machine: when this node tests, moves, or admits that no member reaches it.
+//! The decisions of the state machine: when this node tests, moves, or admits that no member reaches it.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use tracing::{info, warn};
 
+use super::candidates::GRACE;
 use super::check::{Check, Evidence, Standard};
-use super::retest::{RETEST, Retest};
-use super::signs::incarnation;
+use super::retest::Retest;
 use super::survey::Survey;
-use super::watch::{Witnesses, interval};
+use super::transition::{Reason, incarnation};
+use super::watch::Witnesses;
 use super::{Address, Goal, Obstacle, Role, State};
 use crate::swim::Context;
 use crate::swim::detector::Detector;
@@ -19,12 +19,6 @@ use crate::swim::path::client::{Home, Via};
 use crate::swim::timers::Timer;
 use crate::time::Time;
 use crate::wire::{GUEST, has_tag};
-
-/// A running node leaves an address only after it has failed for this long.
-const GRACE: Duration = Duration::from_secs(10);
-
-/// The time that the search for another address gets before the log reports an unreachable host.
-const SEARCH_TIME: Duration = Duration::from_secs(8);
 
 /// Members accept a new address one probe timeout after they hear of it. After this many, nothing goes to the old one.
 const CATCH_UP: u32 = 3;
@@ -75,12 +69,12 @@ impl Address {
             self.catch_up = Some(at);
             self.wake_at(cx, at);
         }
+        if self.state != State::Relayed {
+            self.retest = Retest::after(cx.now, self.retest_pauses(cx).0);
+        }
         if self.relay().is_some() {
             self.cancel_check(cx);
-            if self.state != State::Relayed {
-                self.retest = Retest::after(cx.now, RETEST);
-            }
-            (self.state, self.is_tested) = (State::Relayed, true);
+            self.enter(State::Relayed, Reason::Port);
         }
         self.watch.restart(cx, incarnation(detector));
         if was_member && self.has_met {
@@ -124,10 +118,18 @@ impl Address {
     fn follow_host(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let vanished = self.candidates.vanished();
         if self.role == Role::Guest || self.relay().is_some() {
-            if let Some(home) = vanished.and_then(|_| self.candidates.for_guest()) {
+            if let Some(home) = self.candidates.for_guest() {
                 self.candidates.choose(cx.now, home);
             }
             return;
+        }
+        if let Some(first) = self
+            .candidates
+            .way_back()
+            .filter(|_| !self.is_tested && self.via.is_none())
+        {
+            self.cancel_check(cx);
+            return self.take(cx, detector, first, Reason::Untested);
         }
         let is_starting = matches!(self.state, State::Waiting | State::Checking { .. });
         if !is_starting && vanished.is_none() || self.is_testing() || self.via.is_some() {
@@ -147,13 +149,7 @@ impl Address {
         if let Some(due) = due.map(|vanished| vanished + GRACE).filter(|due| cx.now < *due) {
             return self.wake_at(cx, due);
         }
-        let state = match self.state {
-            State::Waiting => State::Checking { is_silent: true },
-            State::Checking { .. } => self.state,
-            _ => State::Direct,
-        };
-        self.take(cx, detector, home);
-        (self.state, self.is_tested) = (state, false);
+        self.take(cx, detector, home, Reason::Untested);
     }
 
     /// Watches an address that has worked so far.
@@ -170,8 +166,10 @@ impl Address {
             if let Some(next) = self.watch.read_list(cx, detector.members(), witnesses, false) {
                 self.wake_at(cx, next);
             }
-        } else if self.state == State::Relayed && self.role == Role::Any && self.retest.at <= cx.now {
-            self.test_own_address(cx, detector);
+        }
+        // A fallback that few members reach is in doubt most of the time.
+        if !is_doubtful || self.state == State::Direct {
+            self.plan_retest(cx, detector);
         }
     }
 
@@ -189,17 +187,15 @@ impl Address {
             _ => false,
         };
         if is_back && self.next.is_none() {
-            return self.resume(cx, detector);
+            return self.resume(cx, detector, Reason::Contact);
         }
         match tell_at {
             Some(at) if cx.now < at => self.wake_at(cx, at),
             Some(_) => {
                 let reason = self.or_public(obstacle);
                 warn!(target: "memberlist", "No member can reach this host at {}: {reason}", cx.config.facts.socket());
-                self.state = State::Unreachable {
-                    obstacle,
-                    tell_at: None,
-                };
+                let tell_at = None;
+                self.enter(State::Unreachable { obstacle, tell_at }, Reason::Failed);
             }
             None => {}
         }
@@ -289,6 +285,7 @@ impl Address {
     fn begin_test(&mut self, cx: &mut Context<'_>, goal: Goal, mut survey: Survey) {
         let mut homes = match self.role {
             Role::Guest => Vec::new(),
+            _ if goal == Goal::Return && self.relay().is_none() => Vec::from_iter(self.candidates.way_back()),
             _ => self.candidates.to_test(),
         };
         let is_first = matches!(goal, Goal::First { .. });
@@ -359,7 +356,7 @@ impl Address {
         doubt_until: Time,
     ) {
         if let Some(home) = check.best(Evidence::Reached) {
-            return self.take(cx, detector, home);
+            return self.take(cx, detector, home, Reason::Tested);
         }
         let by_route = self.candidates.routed().filter(|_| self.doubts_guests());
         if self.state == State::Direct
@@ -368,7 +365,7 @@ impl Address {
             && check.best(Evidence::Echoed).is_none()
         {
             // Members reach this node, whatever the gateways say.
-            self.is_tested = true;
+            self.enter(State::Direct, Reason::Tested);
             return;
         }
         if check.is_refused() && cx.now < doubt_until {
@@ -380,11 +377,11 @@ impl Address {
             warn!(target: "memberlist", "The gateway {gateway} cannot reach this host at {} (NAT or firewall), so \
                 this host becomes its guest (disable with -via=none)", cx.config.facts.socket());
             self.via.get_or_insert_with(|| Via::new(cx)).offer(cx, &gateways);
-            self.is_tested = true;
-            if self.state != State::Direct {
-                let until = Some(cx.now + port_timeout(cx));
-                self.state = State::Allocating { until };
-            }
+            let until = Some(cx.now + port_timeout(cx));
+            match self.state {
+                State::Direct => self.enter(State::Direct, Reason::Tested),
+                _ => self.enter(State::Allocating { until }, Reason::Tested),
+            };
             return;
         }
         if !gateways.is_empty() {
@@ -396,9 +393,9 @@ impl Address {
             .or(by_route)
             .or(self.candidates.to_test().first().copied())
         {
-            Some(home) => self.take(cx, detector, home),
+            Some(home) => self.take(cx, detector, home, Reason::Tested),
             None if self.state == State::Waiting => self.refuse_joins(cx, detector),
-            None => (self.state, self.is_tested) = (State::Direct, true),
+            None => _ = self.enter(State::Direct, Reason::Tested),
         }
     }
 
@@ -416,12 +413,12 @@ impl Address {
                 joins without a gateway");
         }
         match self.candidates.to_test().first() {
-            Some(&home) => self.take(cx, detector, home),
+            Some(&home) => self.take(cx, detector, home, Reason::NoPort),
             None if cx.config.facts.addr.ip().is_unspecified() => {
-                self.state = State::Waiting;
+                self.enter(State::Waiting, Reason::NoPort);
                 self.refuse_joins(cx, detector);
             }
-            None => self.state = State::Direct,
+            None => _ = self.enter(State::Direct, Reason::NoPort),
         }
     }
 
@@ -461,7 +458,7 @@ impl Address {
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
             if has_failed || evidence != Evidence::None {
                 self.holds.place(now, addr.socket(port), evidence);
-                self.take(cx, detector, (addr, port));
+                self.take(cx, detector, (addr, port), Reason::Failed);
             }
             return;
         }
@@ -508,51 +505,8 @@ impl Address {
             self.holds.place(cx.now, gateway, evidence);
         }
         if is_free && !is_fresh_verdict {
-            self.resume(cx, detector);
+            self.resume(cx, detector, Reason::Contact);
         }
         is_free && !is_fresh_verdict
-    }
-
-    /// Announces a local address, which may be the present one.
-    pub(super) fn take(&mut self, cx: &mut Context<'_>, detector: &mut Detector, home: Home) {
-        let addr = home.0.socket(home.1);
-        self.candidates.choose(cx.now, home);
-        (self.via, self.is_tested) = (None, true);
-        if addr == cx.config.facts.socket() {
-            return self.resume(cx, detector);
-        }
-        let interface = self
-            .candidates
-            .interface()
-            .map(|name| format!(" on {name}"))
-            .unwrap_or_default();
-        info!(target: "memberlist", "This host now advertises {addr}{interface}");
-        (self.state, self.next) = (State::Direct, Some(home));
-    }
-
-    fn withdraw(&mut self, cx: &mut Context<'_>, detector: &mut Detector, obstacle: Obstacle) {
-        let tell_at = match self.state {
-            State::Unreachable { tell_at, .. } => tell_at,
-            _ => Some(cx.now + SEARCH_TIME),
-        };
-        self.state = State::Unreachable { obstacle, tell_at };
-        detector.membership.withdraw(cx);
-        self.wake_at(cx, cx.now + interval(cx));
-    }
-
-    /// Carries on at the announced address.
-    pub(super) fn resume(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        let is_relayed = self.relay().is_some();
-        let state = if is_relayed { State::Relayed } else { State::Direct };
-        if let State::Unreachable { tell_at, .. } = std::mem::replace(&mut self.state, state) {
-            if tell_at.is_none() {
-                info!(target: "memberlist", "This host advertises {} again", cx.config.facts.socket());
-            }
-            self.cancel_check(cx);
-            self.via.take_if(|via| via.is_waiting());
-            detector.membership.rejoin(cx);
-            detector.exchange_with(cx, self.watch.fresh_contact(cx));
-        }
-        self.watch.restart(cx, incarnation(detector));
     }
 }

@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::candidates::GRACE;
 use super::check::Evidence;
 use super::holds::Holds;
 use super::retest::Retest;
 use super::survey::Survey;
+use super::transition::{Reason, incarnation};
 use super::watch::Witnesses;
 use super::{Address, Goal, LocalAddress, Role, State};
 use crate::swim::Context;
@@ -38,7 +40,7 @@ impl Address {
         self.is_gateway = true;
     }
 
-    /// Takes the current addresses of the host. Returns true if one has appeared or vanished.
+    /// Takes the current addresses of the host. Returns true if one has appeared or vanished, or got its route.
     pub fn handle_addresses(
         &mut self,
         cx: &mut Context<'_>,
@@ -48,12 +50,14 @@ impl Address {
     ) -> bool {
         let is_first = !self.candidates.is_listed();
         self.begin_watch(cx);
+        // DHCP clients add the routes after the address.
+        let awaits_route = !self.candidates.has_route() && self.changed.is_some_and(|at| cx.now < at + GRACE);
         let has_changed = self.candidates.update(cx.now, list, is_encrypted);
         if is_first && self.role != Role::Guest {
             if cx.config.facts.addr.ip().is_unspecified() {
-                self.state = State::Waiting;
+                self.enter(State::Waiting, Reason::Start);
             } else if self.state == State::Direct && self.candidates.has_choice() {
-                self.state = State::Checking { is_silent: false };
+                self.enter(State::Checking { is_silent: false }, Reason::Start);
             }
         }
         if has_changed {
@@ -67,7 +71,7 @@ impl Address {
             }
         }
         self.step(cx, detector);
-        has_changed
+        has_changed || awaits_route && self.candidates.has_route()
     }
 
     /// Notes the targets of a join. The route to them orders the candidates.
@@ -102,6 +106,8 @@ impl Address {
             return;
         }
         let is_witness = match self.witnesses(cx) {
+            // The sender may list another address of this host. Only an ack surely comes to the announced one.
+            _ if self.relay().is_none() && self.candidates.is_unproven_off_route() => false,
             Witnesses::All => true,
             witnesses => {
                 let sender = detector.members().by_name(ping.source_node);
@@ -153,12 +159,12 @@ impl Address {
         match self.state {
             // The hole that the last run has left in a firewall soon closes, so the check goes on.
             State::Waiting | State::Checking { .. } | State::Allocating { .. } => return,
-            State::Unreachable { .. } => self.resume(cx, detector),
+            State::Unreachable { .. } => self.resume(cx, detector, Reason::Contact),
             State::Direct | State::Relayed => {}
         }
         self.watch.note_proof(cx);
-        if !self.is_tested && self.candidates.has_choice() {
-            // The member may have sent it to another address of this host, which the last run has announced.
+        if !self.is_tested && (self.candidates.has_choice() || self.candidates.fallback_from().is_some()) {
+            // The member may have sent it to another address of this host, which was announced before.
             return;
         }
         if self.relay().is_none() {
@@ -171,9 +177,15 @@ impl Address {
         }
     }
 
-    pub fn note_echo(&mut self, cx: &mut Context<'_>, detector: &mut Detector, seq_no: u32) {
+    pub fn note_echo(
+        &mut self,
+        cx: &mut Context<'_>,
+        detector: &mut Detector,
+        from: SocketAddr,
+        seq_no: u32,
+    ) {
         if let Some((_, check)) = &mut self.check {
-            check.note_echo(seq_no);
+            check.note_echo(seq_no, from);
             self.step(cx, detector);
         }
     }
@@ -233,7 +245,7 @@ impl Address {
         if let State::Unreachable { .. } = self.state {
             if self.candidates.vanished().is_none() && self.holds.weigh(cx.now, own, Evidence::Reached) {
                 self.holds.place(cx.now, own, Evidence::Reached);
-                self.resume(cx, detector);
+                self.resume(cx, detector, Reason::Contact);
             }
             return true;
         }
@@ -248,7 +260,7 @@ impl Address {
             self.state != State::Direct && listed.is_some_and(|at| at != own && self.is_local(at));
         if self.state != State::Direct && !must_wait {
             self.cancel_check(cx);
-            self.state = State::Direct;
+            self.enter(State::Direct, Reason::Contact);
             self.watch.restart(cx, incarnation(detector));
         }
         if !self.is_local(survey.peer) {
@@ -301,7 +313,7 @@ impl Address {
         if self.candidates.is_own(peer) {
             // A seed is another address of this host.
             if let State::Checking { .. } = self.state {
-                self.state = State::Direct;
+                self.enter(State::Direct, Reason::Contact);
             } else if self.state == State::Waiting {
                 self.refuse_joins(cx, detector);
             }
@@ -343,8 +355,4 @@ impl Address {
         self.planned = Some((goal, survey));
         self.wake_at(cx, cx.now);
     }
-}
-
-pub(super) fn incarnation(detector: &Detector) -> u32 {
-    detector.members().own().map_or(0, |me| me.incarnation)
 }

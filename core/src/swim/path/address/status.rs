@@ -16,6 +16,9 @@ pub struct Reachability {
     pub reach: Reach,
     /// The last time at which a member did. `None` if none has yet, or if the node does not watch its address.
     pub confirmed: Option<Time>,
+    /// The first choice, if the node announces another address of its host as a fallback.
+    #[doc(hidden)]
+    pub fallback_from: Option<IpAddr>,
 }
 
 /// How members reach a node.

@@ -1,0 +1,105 @@
+//! Changes the state, and the announced address with it. Every transition passes through [`Address::enter`].
+
+use std::time::Duration;
+
+use tracing::{debug, info};
+
+use super::watch::interval;
+use super::{Address, Obstacle, State};
+use crate::swim::Context;
+use crate::swim::detector::Detector;
+use crate::swim::path::client::Home;
+
+/// The time that the search for another address gets before the log reports an unreachable host.
+const SEARCH_TIME: Duration = Duration::from_secs(8);
+
+/// The reason for a transition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// The configuration and the host's addresses at the start.
+    Start,
+    /// The host's addresses have changed, and nobody has tested the new one.
+    Untested,
+    /// The first test has ended.
+    Tested,
+    /// The announced address has failed.
+    Failed,
+    /// A better address has passed its retest.
+    Return,
+    /// A gateway has allocated a port.
+    Port,
+    /// No gateway has in time.
+    NoPort,
+    /// A peer has reached this host, or the obstacle is gone.
+    Contact,
+}
+
+impl Address {
+    /// Enters a state. The reason decides whether the address counts as tested. Returns the state that has ended.
+    pub(super) fn enter(&mut self, state: State, reason: Reason) -> State {
+        let state = match (self.state, reason) {
+            // The first test is still to come.
+            (State::Waiting, Reason::Untested) => State::Checking { is_silent: true },
+            (State::Checking { .. }, Reason::Untested) => self.state,
+            _ => state,
+        };
+        self.is_tested = match reason {
+            Reason::Untested => false,
+            Reason::Tested | Reason::Return | Reason::Port => true,
+            Reason::Failed | Reason::NoPort => self.is_tested || state == State::Direct,
+            Reason::Start | Reason::Contact => self.is_tested,
+        };
+        if state != self.state && reason != Reason::Start {
+            debug!(target: "memberlist", "Advertise address: {:?} becomes {state:?} ({reason:?})", self.state);
+        }
+        std::mem::replace(&mut self.state, state)
+    }
+
+    /// Announces a local address, which may be the present one.
+    pub(super) fn take(&mut self, cx: &mut Context<'_>, detector: &mut Detector, home: Home, reason: Reason) {
+        let addr = home.0.socket(home.1);
+        self.candidates.choose(cx.now, home);
+        self.via = None;
+        if addr == cx.config.facts.socket() {
+            return self.resume(cx, detector, reason);
+        }
+        let interface = self.candidates.interface().map(|name| format!(" on {name}"));
+        let fallback = self.candidates.fallback_from();
+        let fallback = fallback.map(|first| format!(", as a fallback from {first}"));
+        info!(target: "memberlist", "This host now advertises {addr}{}{}", interface.unwrap_or_default(),
+            fallback.unwrap_or_default());
+        self.next = Some(home);
+        self.enter(State::Direct, reason);
+    }
+
+    /// Admits that no member reaches this node.
+    pub(super) fn withdraw(&mut self, cx: &mut Context<'_>, detector: &mut Detector, obstacle: Obstacle) {
+        let tell_at = match self.state {
+            State::Unreachable { tell_at, .. } => tell_at,
+            _ => Some(cx.now + SEARCH_TIME),
+        };
+        self.enter(State::Unreachable { obstacle, tell_at }, Reason::Failed);
+        detector.membership.withdraw(cx);
+        self.wake_at(cx, cx.now + interval(cx));
+    }
+
+    /// Carries on at the announced address.
+    pub(super) fn resume(&mut self, cx: &mut Context<'_>, detector: &mut Detector, reason: Reason) {
+        let is_relayed = self.relay().is_some();
+        let state = if is_relayed { State::Relayed } else { State::Direct };
+        if let State::Unreachable { tell_at, .. } = self.enter(state, reason) {
+            if tell_at.is_none() {
+                info!(target: "memberlist", "This host advertises {} again", cx.config.facts.socket());
+            }
+            self.cancel_check(cx);
+            self.via.take_if(|via| via.is_waiting());
+            detector.membership.rejoin(cx);
+            detector.exchange_with(cx, self.watch.fresh_contact(cx));
+        }
+        self.watch.restart(cx, incarnation(detector));
+    }
+}
+
+pub(super) fn incarnation(detector: &Detector) -> u32 {
+    detector.members().own().map_or(0, |me| me.incarnation)
+}
