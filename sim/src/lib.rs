@@ -32,6 +32,8 @@ pub mod trace;
 mod transport;
 pub mod trial;
 
+#[doc(hidden)]
+pub use addresses::Fallback;
 pub use config::WorldConfig;
 pub use disk::Disk;
 pub use happening::Power;

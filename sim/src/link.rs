@@ -261,6 +261,8 @@ pub struct Links {
     inside: BTreeMap<HostId, Inside>,
     /// Gateways whose firewall blocks the ports for guests.
     closed_ports: BTreeSet<HostId>,
+    /// Hosts whose firewall drops all that comes to their main address, or that have lost this address.
+    outages: BTreeSet<HostId>,
     /// The sites whose hosts do not reach each other, nor themselves, at the addresses that they announce.
     without_hairpin: BTreeSet<usize>,
 }
@@ -313,6 +315,19 @@ impl Links {
     /// Undoes [`Links::hide`].
     pub fn reveal(&mut self, host: HostId) {
         self.hidden.remove(&host);
+    }
+
+    /// Sets whether a host receives nothing at its main address. It still sends from there, and its other addresses work.
+    /// [`Links::heal`] does not change this.
+    pub fn close_main_address(&mut self, host: HostId, is_closed: bool) {
+        match is_closed {
+            true => self.outages.insert(host),
+            false => self.outages.remove(&host),
+        };
+    }
+
+    pub(super) fn is_main_address_closed(&self, host: HostId) -> bool {
+        self.outages.contains(&host)
     }
 
     /// Makes a gateway's firewall block the ports for guests.
@@ -404,6 +419,7 @@ impl Links {
     /// Returns true if no link is cut, and hardly any packet is lost.
     pub fn is_calm(&self) -> bool {
         self.cuts.is_empty()
+            && self.outages.is_empty()
             && self.forbidden.is_empty()
             && self.refusals.is_empty()
             && self.no_streams.is_empty()
@@ -416,6 +432,7 @@ impl Links {
     /// Returns true if no link is cut, and no packet is lost or damaged.
     pub fn is_clean(&self) -> bool {
         self.cuts.is_empty()
+            && self.outages.is_empty()
             && self.forbidden.is_empty()
             && self.refusals.is_empty()
             && self.no_streams.is_empty()
@@ -434,7 +451,6 @@ impl Links {
     }
 
     /// Returns true if the host is behind a NAT that forwards nothing.
-    #[cfg(feature = "campaign")]
     pub(super) fn is_hidden(&self, host: HostId) -> bool {
         self.hidden.contains_key(&host)
     }

@@ -144,11 +144,13 @@ impl Net {
         let main = self.host_at(to).map(|host| (host, None));
         let main = main.or(gateway.map(|gateway| (*gateway, Some(to.port()))));
         let other = || self.links.behind(to).or_else(|| self.owner_of_extra(from, to));
-        let listener = main.filter(|(host, _)| self.has_main_address(*host));
+        let listener = main.filter(|(host, _)| self.is_main_open(*host));
         let listener = listener.or_else(|| Some((other()?, None)));
         listener.filter(|(host, _)| {
-            let is_connected = self.routed(from).is_some() && self.routed(*host).is_some();
-            (*host == from || is_connected) && !self.links.lacks_hairpin(from, *host)
+            let is_connected = self.routed(from).is_some() && self.routed(*host).is_some()
+                || self.shared_network(from, *host, to.ip()).is_some();
+            let has_socket = self.links.is_hidden(*host) || self.bound(*host).is_none_or(|ip| ip == to.ip());
+            (*host == from || is_connected) && has_socket && !self.links.lacks_hairpin(from, *host)
         })
     }
 
@@ -265,10 +267,13 @@ impl Net {
         let is_inside = self.links.inside(target) == Some(to);
         let inside = self.links.inside(from).filter(|_| is_inside);
         let mut source = inside.unwrap_or_else(|| self.source(from));
+        let is_off_main = self.routed(from).is_none() || !self.is_routable(target, to.ip());
+        if let Some(ip) = self.shared_network(from, target, to.ip()).filter(|_| is_off_main) {
+            source.set_ip(ip);
+        }
         match link {
             Link::GuestPort(port) => source = SocketAddr::new(self.addr(from).ip(), port),
-            // A container bridge is masqueraded.
-            Link::Source(ip) if self.is_routable(from, ip) => {
+            Link::Source(ip) if self.is_source(from, ip) => {
                 source = self.links.source(from, SocketAddr::new(ip, 40_000));
             }
             _ => {}

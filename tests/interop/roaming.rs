@@ -2,6 +2,8 @@
 //!
 //! `FYRD_RELEASE` names the binary of a release for the member `release`. Without it, that member runs this build.
 
+mod fallbacks;
+
 use std::process::Command;
 use std::time::Duration;
 
@@ -198,7 +200,22 @@ fn a_server_with_a_public_address_and_docker_announces_the_one_that_works() {
         all_alive(&[&seed, &docker, &private]);
         is_listed(&[&seed, &private], "docker", "203.0.113.2", Duration::ZERO);
         is_listed(&[&seed, &docker], "private", "10.99.0.1", Duration::ZERO);
+        assert!(!seed.log().contains("docker 172.17.0.1"), "{}", seed.log());
     });
+}
+
+#[test]
+#[ignore = "needs serf and network namespaces (tests/run)"]
+fn the_handlers_of_serf_get_an_update_with_the_new_address() {
+    let network = network(2);
+    let handler = r#"-event-handler=echo "$SERF_EVENT $(cat)" | xargs"#;
+    let serf = plan(&network, 0, Kind::Serf, "serf").host(&network.address(0));
+    let serf = serf.args([handler, "-log-level=debug"]).start();
+    let mover = plan(&network, 1, Kind::Fyrd, "mover").arg("-tag=role=web");
+    let _mover = mover.join(&serf).start();
+    serf.says("mover 10.78.2.2 web role=web");
+    network.renumber(1, Some("10.78.2.50"));
+    serf.says("member-update mover 10.78.2.50 web role=web");
 }
 
 #[test]

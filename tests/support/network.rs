@@ -150,6 +150,13 @@ impl Routed {
         self.hosts[host].ip(batch).expect("commands of the host");
     }
 
+    /// Runs commands of `nft` on a host.
+    pub fn nft(&self, host: usize, rules: &str) {
+        self.hosts[host]
+            .feed(&["nft", "-f", "-"], rules)
+            .expect("rules of the host");
+    }
+
     /// Makes the router send the packets for a further address to this host.
     pub fn route_to(&self, host: usize, address: &str) {
         let route = format!("route replace {address}/32 dev to{}", host + 1);

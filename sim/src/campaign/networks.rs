@@ -1,4 +1,4 @@
-//! Changes the networks of running hosts: new addresses, NAT, and gateways that lose the other servers.
+//! Changes the networks of running hosts: new addresses, outages, NAT, and gateways that lose the other servers.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -30,7 +30,11 @@ impl Run {
     }
 
     fn renumber(&mut self, host: HostId) {
-        let interface = if self.rng.random() { "eth0" } else { "wlan0" };
+        let interface = if self.rng.random() || self.plan_of(host).has_iface {
+            "eth0"
+        } else {
+            "wlan0"
+        };
         self.world.renumber(host, interface);
         let addr = self.world.host(host).addr();
         self.note(format!("{} now has {addr} on {interface}", host.0));
@@ -41,6 +45,38 @@ impl Run {
             if self.world.host(guest).power() != Power::Down {
                 self.world.hosts[guest.0].input(&mut self.world.net, Input::Via(Some(addr)));
             }
+        }
+    }
+
+    fn host_with_fallback(&mut self) -> Option<HostId> {
+        let hosts = self.hosts_where(|run, host| run.plan_of(host).fallback.is_some());
+        hosts.choose(&mut self.rng).copied()
+    }
+
+    /// Begins or ends an outage of some host's main address.
+    pub(super) fn toggle_outage(&mut self) {
+        match self.host_with_fallback() {
+            Some(host) if self.world.net.links.is_main_address_closed(host) => self.end_outage(host),
+            Some(host) => self.begin_outage(host),
+            None => {}
+        }
+    }
+
+    fn begin_outage(&mut self, host: HostId) {
+        let is_firewall = self.rng.random();
+        self.note(format!(
+            "the main address of {} fails; by a firewall: {is_firewall}",
+            host.0
+        ));
+        self.world.net.links.close_main_address(host, true);
+        self.world.set_online(host, is_firewall);
+    }
+
+    fn end_outage(&mut self, host: HostId) {
+        if self.world.net.links.is_main_address_closed(host) {
+            self.note(format!("the main address of {} works again", host.0));
+            self.world.net.links.close_main_address(host, false);
+            self.world.set_online(host, true);
         }
     }
 
@@ -76,8 +112,11 @@ impl Run {
         }
     }
 
-    /// Brings all hosts out from behind NAT if the world has no gateway for them.
+    /// Ends all outages, and brings all hosts out from behind NAT if the world has no gateway for them.
     pub(super) fn end_travels(&mut self) {
+        for host in self.hosts.clone() {
+            self.end_outage(host);
+        }
         if self.plan.hosts.iter().all(|host| host.role != Role::Gateway) {
             for &host in &self.hosts {
                 self.world.net.links.reveal(host);
@@ -87,6 +126,16 @@ impl Run {
 
     /// Changes one thing at a time in a healthy cluster.
     pub(super) fn change_networks(&mut self) {
+        for _ in 0..SINGLE_CHANGES {
+            let Some(host) = self.host_with_fallback() else {
+                break;
+            };
+            self.begin_outage(host);
+            let longest = self.world.config.profile.probe_interval.as_millis() as u64 * 40;
+            self.pause(1000..longest);
+            self.end_outage(host);
+            self.settle();
+        }
         for _ in 0..if self.plan.changes_networks {
             SINGLE_CHANGES
         } else {

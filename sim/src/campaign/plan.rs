@@ -13,6 +13,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
+use crate::Fallback;
 use crate::thief::Tactic;
 use crate::trial::Network;
 
@@ -55,6 +56,7 @@ const FEATURES: &[(f64, Feature)] = &[
     (0.5, |plan, _| plan.rotates_before_theft = plan.theft.is_some()),
     (0.3, |plan, _| plan.troubles.push(Trouble::ForceLeaves)),
     (0.4, |plan, _| plan.has_host_keys = true),
+    (0.35, draw_fallbacks),
 ];
 
 /// The same for the worlds with the plain set-up.
@@ -119,6 +121,8 @@ pub enum Trouble {
     Blackouts,
     /// An operator runs `force-leave`, usually for a host that is down.
     ForceLeaves,
+    /// A host loses its main address, or a firewall closes it.
+    AddressOutages,
 }
 
 /// The faults that need no feature.
@@ -185,6 +189,10 @@ pub struct HostPlan {
     pub blocks_udp: bool,
     /// True if the host's first private address is that of a container bridge.
     pub has_bridge: bool,
+    /// A further address, which the host ranks below its main one.
+    pub fallback: Option<Fallback>,
+    /// True if the agent runs with `-iface=eth0`.
+    pub has_iface: bool,
 }
 
 impl HostPlan {
@@ -287,6 +295,8 @@ impl Plan {
             forwarded: false,
             blocks_udp: false,
             has_bridge: false,
+            fallback: None,
+            has_iface: false,
         };
         let mut plan = Plan {
             is_plain,
@@ -371,6 +381,12 @@ impl std::fmt::Display for Plan {
             }
             if host.has_bridge {
                 write!(f, ", bridge")?;
+            }
+            if let Some(fallback) = host.fallback {
+                write!(f, ", {fallback:?}")?;
+            }
+            if host.has_iface {
+                write!(f, ", -iface")?;
             }
             if host.blocks_udp {
                 write!(f, ", no UDP")?;
@@ -470,4 +486,22 @@ fn draw_changing_networks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     for host in plan.hosts.iter_mut().skip(1) {
         host.has_bridge = host.role != Role::Serf && !host.inside && rng.random_bool(0.2);
     }
+}
+
+/// Second networks, floating addresses, IPv6 and bridges, on servers that have no other special network.
+fn draw_fallbacks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+    let kinds = [
+        Fallback::Floating,
+        Fallback::SecondNetwork,
+        Fallback::Ipv6,
+        Fallback::Bridge,
+    ];
+    let is_plain = |host: &&mut HostPlan| {
+        host.role == Role::Server && !host.inside && !host.forwarded && !host.has_bridge
+    };
+    for host in plan.hosts.iter_mut().skip(1).filter(is_plain) {
+        host.fallback = kinds.choose(rng).copied();
+        host.has_iface = rng.random_bool(0.3);
+    }
+    plan.draw_troubles(rng, &[Trouble::AddressOutages]);
 }

@@ -97,6 +97,9 @@ impl Run {
         if planned.has_bridge {
             self.add_bridge(id);
         }
+        if let Some(kind) = planned.fallback {
+            self.world.add_fallback(id, kind);
+        }
         if planned.forwarded {
             let source = Ipv4Addr::new(198, 51, 100, id.0 as u8);
             let port = self.rng.random_range(20_000..60_000);
@@ -122,6 +125,9 @@ impl Run {
     pub(super) fn start(&mut self, id: HostId) {
         if let Role::Guest { via: Some(gateway) } = self.plan_of(id).role {
             self.world.host_mut(id).via = Some(self.world.host(HostId(gateway)).addr());
+        }
+        if self.plan_of(id).has_iface {
+            self.world.bind_to_interface(id);
         }
         self.world.start(id);
     }

@@ -125,6 +125,7 @@ impl Run {
             }
             Trouble::Renumbering => self.renumber_some_host(),
             Trouble::Travel => self.travel(),
+            Trouble::AddressOutages => self.toggle_outage(),
             Trouble::SiteLinks | Trouble::SiteOutages | Trouble::GatewayLinks
                 if self.rng.random_range(0..3) > 0 =>
             {

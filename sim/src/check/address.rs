@@ -1,6 +1,7 @@
-//! Checks that each agent keeps a working address, says so if it has none, and leaves a working one alone.
+//! Checks that each agent keeps a working address, says so if it has none, leaves a working one alone, and returns
+//! from a fallback.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use super::lasting::Lasting;
 use super::members::find;
 use super::{Checker, Sight, lacks_gateway};
 use crate::{HostId, Power};
-use fyrd_core::node::{Reach, Reachability};
+use fyrd_core::node::{LocalAddress, Reach, Reachability};
 use fyrd_core::serf::{Member, MemberStatus};
 use fyrd_core::time::Time;
 
@@ -30,15 +31,30 @@ pub struct KeepsAddress {
 /// Promises that a host without any working address says so in time, and then suspects nobody.
 #[derive(Debug, Default)]
 pub struct AdmitsFailure {
+    circumstances: Vec<Circumstances>,
     silent: Lasting<HostId>,
     /// The hosts that said so at the last look.
     admitted: Vec<HostId>,
 }
 
-/// Promises that a host keeps an address of its own that has worked, whatever happens outside its own network.
+/// Promises that a host returns in time to the address that first worked, or to its successor.
+#[derive(Debug, Default)]
+pub struct Returns {
+    /// For each host, its life and the first address at which it was confirmed in that life, if that is its main one.
+    first: BTreeMap<HostId, (u32, Option<LocalAddress>)>,
+    /// The hosts that have lacked their main address since they last announced it, while the network was healthy otherwise.
+    lost: BTreeSet<HostId>,
+    late: Lasting<HostId>,
+    late_after_loss: Lasting<HostId>,
+}
+
+/// Promises that a host keeps an address of its own that has worked, whatever happens outside its own network. It may leave
+/// a fallback for its main address.
 #[derive(Debug, Default)]
 pub struct StaysPut {
     settled: BTreeMap<HostId, (Circumstances, SocketAddr)>,
+    /// The last outage of each host's main address. A move that began then may end a little later.
+    outages: BTreeMap<HostId, Time>,
 }
 
 /// What decides whether a host's address works.
@@ -48,9 +64,18 @@ struct Circumstances {
     is_running: bool,
     source: Option<IpAddr>,
     is_hidden: bool,
+    is_main_open: bool,
 }
 
 impl Circumstances {
+    fn all(sight: &Sight<'_>) -> Vec<Circumstances> {
+        sight
+            .world
+            .hosts()
+            .map(|id| Circumstances::of(sight, id))
+            .collect()
+    }
+
     fn of(sight: &Sight<'_>, id: HostId) -> Circumstances {
         let standing = sight.standing(id);
         Circumstances {
@@ -58,6 +83,7 @@ impl Circumstances {
             is_running: standing.power != Power::Down && !standing.departed,
             source: sight.world.net.routed(id),
             is_hidden: sight.world.net.links.is_hidden(id),
+            is_main_open: sight.world.net.is_main_open(id),
         }
     }
 }
@@ -103,12 +129,7 @@ fn is_at(member: Option<&Member>, address: SocketAddr) -> bool {
 impl KeepsAddress {
     /// Sets the deadlines for what has changed since the last look.
     fn note_changes(&mut self, sight: &Sight<'_>) {
-        let now: Vec<_> = sight
-            .world
-            .hosts()
-            .map(|id| Circumstances::of(sight, id))
-            .collect();
-        let before = std::mem::replace(&mut self.circumstances, now);
+        let before = std::mem::replace(&mut self.circumstances, Circumstances::all(sight));
         if before == self.circumstances {
             return;
         }
@@ -189,6 +210,7 @@ impl Checker for KeepsAddress {
         }
         let Some(views) = sight.views else { return };
         let mut all_work = true;
+        sight.count(watchers(sight).count());
         for (id, _) in watchers(sight).filter(|(id, state)| !works(sight, *id, state)) {
             all_work = false;
             if sight.world.net.routed(id).is_some() && sight.world.node(id).known() > 1 {
@@ -226,12 +248,18 @@ impl Checker for AdmitsFailure {
         let has_gateway = sight.citizens().any(|id| world.host(id).gateway.is_some());
         let is_hopeless =
             !has_gateway && lacks_gateway(world) && links.is_calm() && !world.hosts().any(is_stalled);
+        // While other hosts change their networks, the host may find no member whose list it can read.
+        let circumstances = Circumstances::all(sight);
+        if std::mem::replace(&mut self.circumstances, circumstances) != self.circumstances {
+            self.silent.clear();
+        }
         let before = std::mem::take(&mut self.admitted);
         for (id, state) in watchers(sight) {
             let is_member = |other: HostId| {
                 !links.is_hidden(other) && world.node(id).status_of(sight.name(other)).is_some()
             };
             if state.obstacle().is_some() {
+                sight.count(1);
                 self.admitted.push(id);
                 if before.contains(&id)
                     && sight.suspicions[id.0] > 0
@@ -245,6 +273,7 @@ impl Checker for AdmitsFailure {
                     ));
                 }
             } else if is_hopeless && links.is_hidden(id) && sight.citizens().any(is_member) {
+                sight.count(1);
                 self.silent.note(id);
             }
         }
@@ -262,6 +291,77 @@ impl Checker for AdmitsFailure {
     }
 }
 
+impl Returns {
+    /// Returns true if the host's first choice is its main address.
+    fn note_first(&mut self, sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
+        let (main, life) = (sight.world.net.main_address(id), sight.standing(id).life);
+        self.first.retain(|host, (then, _)| *host != id || *then == life);
+        if state.confirmed.is_some() && matches!(state.reach, Reach::Direct { .. }) {
+            let is_main = state.address.ip() == main.ip && works(sight, id, state);
+            self.first
+                .entry(id)
+                .or_insert((life, is_main.then(|| main.clone())));
+        }
+        let Some((_, first)) = self.first.get_mut(&id) else {
+            return false;
+        };
+        // A lease that comes long after the loss of the last one is no successor.
+        let is_successor =
+            |first: &LocalAddress| first.interface == main.interface && !self.lost.contains(&id);
+        *first = first
+            .take()
+            .filter(|first| first.ip == main.ip || is_successor(first))
+            .map(|_| main);
+        first.is_some()
+    }
+}
+
+impl Checker for Returns {
+    fn promise(&self) -> &'static str {
+        "a host returns to the address that first worked"
+    }
+
+    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+        let net = &sight.world.net;
+        for (id, state) in watchers(sight) {
+            let has_first = self.note_first(sight, id, &state);
+            let main = net.addr(id).ip();
+            // A guest has its own, longer pauses.
+            let is_away = state.address.ip() != main && sight.world.node(id).via().is_none();
+            if !net.has_main_address(id) {
+                self.lost.insert(id);
+            } else if !is_away || sight.calm_since.is_none() || !net.links.is_healthy() {
+                self.lost.remove(&id);
+            }
+            let is_open = net.is_routable(id, main) && !net.links.is_hidden(id);
+            let has_witness = sight
+                .citizens()
+                .any(|other| other != id && !net.links.is_hidden(other));
+            if has_first && is_away && is_open && has_witness && sight.calm_since.is_some() {
+                sight.count(1);
+                self.late.note(id);
+                if self.lost.contains(&id) {
+                    self.late_after_loss.note(id);
+                }
+            }
+        }
+        let (short, long) = deadlines(sight);
+        for (late, deadline) in [(&mut self.late_after_loss, short), (&mut self.late, long)] {
+            for id in late.end_glance(sight.now, deadline) {
+                let (name, state) = (sight.name(id), sight.world.node(id).reachability());
+                report.push(format!(
+                    "{deadline:?} after {} works again, {name} has {state:?}",
+                    net.addr(id)
+                ));
+            }
+        }
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.late.is_waiting()
+    }
+}
+
 impl Checker for StaysPut {
     fn promise(&self) -> &'static str {
         "a host keeps an address of its own that works"
@@ -271,18 +371,30 @@ impl Checker for StaysPut {
         self.settled
             .retain(|&id, (then, _)| *then == Circumstances::of(sight, id));
         for (id, state) in watchers(sight) {
+            if !sight.world.net.is_main_open(id) {
+                self.outages.insert(id, sight.now);
+            }
+            let is_recovering = self
+                .outages
+                .get(&id)
+                .is_some_and(|at| sight.now.since(*at) < deadlines(sight).0);
             let is_direct = matches!(state.reach, Reach::Direct { .. });
             match self.settled.get(&id) {
+                Some(&(_, address))
+                    if address != state.address && state.address == sight.world.net.addr(id) =>
+                {
+                    self.settled.remove(&id);
+                }
                 Some(&(_, address)) if !is_direct || address != state.address => {
                     report.push(format!("{} has left {address} for {state:?}", sight.name(id)));
                     self.settled.remove(&id);
                 }
-                Some(_) => {}
+                Some(_) => sight.count(1),
                 None => {
                     // An earlier confirmation may be from before the last change.
                     let clock = sight.world.host(id).clock(&sight.world.net);
                     let is_confirmed = state.confirmed.is_some_and(|at| clock.since(at) < super::GLANCE);
-                    if is_direct && is_confirmed && works(sight, id, &state) {
+                    if is_direct && is_confirmed && !is_recovering && works(sight, id, &state) {
                         self.settled
                             .insert(id, (Circumstances::of(sight, id), state.address));
                     }

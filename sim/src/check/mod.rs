@@ -20,7 +20,7 @@ mod secrecy;
 mod stored;
 mod theft;
 
-pub use address::{AdmitsFailure, KeepsAddress, StaysPut};
+pub use address::{AdmitsFailure, KeepsAddress, Returns, StaysPut};
 pub use bounds::WithinBounds;
 pub use clocks::NeverBack;
 pub use events::ExactlyOnce;
@@ -186,6 +186,7 @@ impl Watch {
             Box::new(KeepsAddress::default()),
             Box::new(AdmitsFailure::default()),
             Box::new(StaysPut::default()),
+            Box::new(Returns::default()),
             Box::new(ExactlyOnce::default()),
             Box::new(Gossips::default()),
             Box::new(QueriesComplete::default()),

@@ -33,7 +33,12 @@ impl Host {
         }
     }
 
-    fn hand_addresses(&mut self, net: &Net) {
+    fn hand_addresses(&mut self, net: &mut Net) {
+        if let Some(bound) = net.bound(self.id) {
+            let all = net.interface_addresses(self.id);
+            let chosen = self.call(net, |endpoint, now| endpoint.choose_socket(now, &all, bound));
+            net.interfaces_mut(self.id).bound = chosen.flatten().or(Some(bound));
+        }
         let addresses = net.local_addresses(self.id);
         #[cfg(feature = "campaign")]
         let Some(addresses) = super::fault::bend_addresses(self, addresses) else {
@@ -43,6 +48,10 @@ impl Host {
     }
 
     pub(super) fn carry_out_all(&mut self, net: &mut Net) {
+        // The driver polls while its sockets are bound to an address that is gone.
+        if net.bound(self.id).is_some() && net.local_addresses(self.id).is_empty() {
+            self.hand_addresses(net);
+        }
         while let Some((output, plain)) = self.poll(net) {
             #[cfg(feature = "campaign")]
             let Some(output) = super::fault::bend_output(self, net, output, plain.as_ref()) else {

@@ -16,16 +16,29 @@ pub(crate) struct HostInterfaces {
     /// The interface of the main address, if it is not `eth0`.
     pub main: Option<&'static str>,
     pub is_offline: bool,
-    /// Further addresses. An agent prefers them to the main one.
     pub extra: Vec<Extra>,
+    /// The only address at which the agent receives, if it runs with `-iface=eth0`.
+    pub bound: Option<IpAddr>,
 }
 
+/// A further address.
 #[derive(Debug)]
 pub(crate) struct Extra {
     pub ip: IpAddr,
     pub name: &'static str,
-    /// False for a container bridge, which only the host itself reaches.
-    pub is_routable: bool,
+    pub audience: Audience,
+    /// True if an agent prefers it to the main address.
+    pub is_preferred: bool,
+}
+
+/// The other hosts that reach an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// None, as on a container bridge.
+    Nobody,
+    /// Those in the same second network, or with IPv6.
+    Peers,
+    All,
 }
 
 impl Net {
@@ -33,49 +46,96 @@ impl Net {
         self.interfaces.entry(id).or_default()
     }
 
-    fn extra(&self, id: HostId) -> &[Extra] {
-        self.interfaces.get(&id).map_or(&[], |host| &host.extra)
+    fn extra(&self, id: HostId) -> impl Iterator<Item = &Extra> + Clone {
+        self.interfaces.get(&id).into_iter().flat_map(|host| &host.extra)
     }
 
-    pub(super) fn has_main_address(&self, id: HostId) -> bool {
+    pub(crate) fn has_main_address(&self, id: HostId) -> bool {
         self.interfaces.get(&id).is_none_or(|host| !host.is_offline)
+    }
+
+    /// Returns true if packets to the main address reach the host.
+    pub(crate) fn is_main_open(&self, id: HostId) -> bool {
+        self.has_main_address(id) && !self.links.is_main_address_closed(id)
+    }
+
+    pub(crate) fn bound(&self, id: HostId) -> Option<IpAddr> {
+        self.interfaces.get(&id)?.bound
     }
 
     /// The source address of a host's packets, or `None` if it has no route.
     pub(crate) fn routed(&self, id: HostId) -> Option<IpAddr> {
-        let other = || self.extra(id).iter().find(|extra| extra.is_routable);
+        let other = || self.extra(id).find(|extra| extra.audience == Audience::All);
         let main = self.has_main_address(id).then(|| self.addr(id).ip());
         main.or_else(|| other().map(|extra| extra.ip))
     }
 
-    /// Returns true if the network routes this address to the host.
+    /// Returns true if the network routes this address to the host from everywhere.
     pub(crate) fn is_routable(&self, id: HostId, ip: IpAddr) -> bool {
-        let is_main = self.has_main_address(id) && self.addr(id).ip() == ip;
-        is_main
-            || self
-                .extra(id)
-                .iter()
-                .any(|extra| extra.is_routable && extra.ip == ip)
+        let mut routable = self.extra(id).filter(|extra| extra.audience == Audience::All);
+        self.is_main_open(id) && self.addr(id).ip() == ip || routable.any(|extra| extra.ip == ip)
+    }
+
+    /// Returns true if packets can leave from this address. Those from a container bridge are masqueraded.
+    pub(super) fn is_source(&self, id: HostId, ip: IpAddr) -> bool {
+        let mut sources = self.extra(id).filter(|extra| extra.audience != Audience::Nobody);
+        self.routed(id) == Some(ip) || sources.any(|extra| extra.ip == ip)
+    }
+
+    /// The address of `from` in a second network that both hosts are in, and that carries the family of `to`.
+    pub(super) fn shared_network(&self, from: HostId, host: HostId, to: IpAddr) -> Option<IpAddr> {
+        let fits = |extra: &&Extra| extra.audience == Audience::Peers && extra.ip.is_ipv4() == to.is_ipv4();
+        self.extra(host).find(fits)?;
+        self.extra(from).find(fits).map(|extra| extra.ip)
     }
 
     /// The host that `from` reaches at one of the further addresses.
     pub(super) fn owner_of_extra(&self, from: HostId, to: SocketAddr) -> Option<HostId> {
         let has = |id: HostId| {
-            let mut extra = self.extra(id).iter();
-            extra.any(|extra| extra.ip == to.ip() && (extra.is_routable || id == from))
+            let mut extra = self.extra(id).filter(|extra| extra.ip == to.ip());
+            extra.any(|extra| match extra.audience {
+                Audience::Nobody => id == from,
+                Audience::Peers => self.shared_network(from, id, to.ip()).is_some(),
+                Audience::All => true,
+            })
         };
         let mut hosts = self.interfaces.keys().copied();
         hosts.find(|&id| has(id) && self.addr(id).port() == to.port())
     }
 
-    /// The addresses of a host, as its agent reports them.
-    pub(crate) fn local_addresses(&self, id: HostId) -> Vec<LocalAddress> {
-        let extra = self.extra(id).iter().map(|extra| (extra.ip, extra.name));
+    /// The main address, whether or not the host has it now.
+    pub(crate) fn main_address(&self, id: HostId) -> LocalAddress {
         let name = self.interfaces.get(&id).and_then(|host| host.main);
-        let main = self
-            .has_main_address(id)
-            .then(|| (self.addr(id).ip(), name.unwrap_or("eth0")));
-        let local = |(ip, name)| LocalAddress::new(ip, name).routed(Some(ip) == self.routed(id));
-        extra.chain(main).map(local).collect()
+        LocalAddress::new(self.addr(id).ip(), name.unwrap_or("eth0"))
+    }
+
+    /// All addresses of a host, in the order of an agent's preference.
+    fn all_addresses(&self, id: HostId) -> impl Iterator<Item = LocalAddress> {
+        let extra = |is_preferred| {
+            let extra = self
+                .extra(id)
+                .filter(move |extra| extra.is_preferred == is_preferred);
+            extra.map(|extra| LocalAddress::new(extra.ip, extra.name))
+        };
+        let main = self.has_main_address(id).then(|| self.main_address(id));
+        extra(true).chain(main).chain(extra(false))
+    }
+
+    /// The addresses of `eth0`, as an agent with `-iface` sees them. The seeds use IPv4.
+    pub(crate) fn interface_addresses(&self, id: HostId) -> Vec<LocalAddress> {
+        let own = self.all_addresses(id).filter(|local| local.interface == "eth0");
+        own.map(|local| local.clone().routed(local.ip.is_ipv4()))
+            .collect()
+    }
+
+    /// The addresses at which a host's agent receives.
+    pub(crate) fn local_addresses(&self, id: HostId) -> Vec<LocalAddress> {
+        let bound = self.bound(id);
+        let open = self
+            .all_addresses(id)
+            .filter(|local| bound.is_none_or(|ip| ip == local.ip));
+        let is_routed = |ip| bound.is_some() || Some(ip) == self.routed(id);
+        open.map(|local| local.clone().routed(is_routed(local.ip)))
+            .collect()
     }
 }

@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use fyrd_sim::Fallback;
 use fyrd_sim::campaign::{self, HostPlan, Outcome, Plan, Role, Theft, Trouble};
 use fyrd_sim::thief::Tactic;
 
@@ -63,6 +64,20 @@ const FEATURES: &[(&str, HasFeature)] = &[
         plan.troubles.contains(&Trouble::Travel)
     }),
     ("a container bridge", |plan| has(plan, |host| host.has_bridge)),
+    ("a floating address and -iface", |plan| {
+        has(plan, |host| {
+            host.has_iface && host.fallback == Some(Fallback::Floating)
+        })
+    }),
+    ("IPv6", |plan| {
+        has(plan, |host| host.fallback == Some(Fallback::Ipv6))
+    }),
+    ("a second network", |plan| {
+        has(plan, |host| host.fallback == Some(Fallback::SecondNetwork))
+    }),
+    ("outages of addresses", |plan| {
+        plan.troubles.contains(&Trouble::AddressOutages)
+    }),
     ("overlapping faults", |plan| plan.overlapping),
     ("a key rotation under faults", |plan| plan.rotates_under_faults),
     ("two operators who exclude a host", |plan| {
@@ -77,7 +92,10 @@ const FEATURES: &[(&str, HasFeature)] = &[
 /// about half of the actual numbers.
 const FLOORS: &[(&str, u64)] = &[
     ("a dead node", 90_000),
-    ("a host", 0),
+    ("a host keeps", 600_000),
+    ("a host returns", 150),
+    ("a host that has", 75_000),
+    ("a host without", 6000),
     ("a key change by hand", 3000),
     ("a living, connected node", 900_000),
     ("a member's broadcasts", 1500),

@@ -1,0 +1,68 @@
+//! Each checker of addresses finds a planted bug.
+
+use fyrd_sim::Fallback;
+use fyrd_sim::check::{AdmitsFailure, Checker, KeepsAddress, Returns, StaysPut, Watch};
+use fyrd_sim::fault::Fault;
+
+use super::*;
+
+/// Runs a story with and without a bug in one member. Returns what the checker finds with it.
+fn bites(
+    checker: fn() -> Box<dyn Checker>,
+    fault: fn(HostId) -> Fault,
+    story: fn(&mut World, HostId),
+) -> String {
+    let [clean, found] = [false, true].map(|has_bug| {
+        let (mut world, hosts) = cluster(1, 0);
+        let host = member(&mut world, &hosts, "server", false);
+        let mut watch = Watch::with(vec![checker()]);
+        watch.run_for(&mut world, secs(10));
+        if has_bug {
+            world.plant(fault(host));
+        }
+        story(&mut world, host);
+        watch.run_for(&mut world, secs(70));
+        watch.findings().first().map(ToString::to_string)
+    });
+    assert_eq!(clean, None);
+    found.expect("the planted bug is found")
+}
+
+#[test]
+fn each_checker_of_addresses_finds_its_planted_bug() {
+    let renumber = |world: &mut World, host| world.renumber(host, "eth0");
+    let found = bites(
+        || Box::new(KeepsAddress::default()),
+        Fault::MissAddresses,
+        renumber,
+    );
+    assert!(found.contains("15.5s after the change, server has"), "{found}");
+    let found = bites(|| Box::new(AdmitsFailure::default()), Fault::SwallowResults, hide);
+    assert!(
+        found.contains("server is behind NAT without a gateway"),
+        "{found}"
+    );
+    let found = bites(|| Box::new(StaysPut::default()), Fault::InventAddress, |_, _| {});
+    assert!(found.contains("server has left 10.0.0.6:7946"), "{found}");
+}
+
+#[test]
+fn a_host_that_stays_on_its_fallback_is_found() {
+    let (mut world, hosts) = cluster(1, 0);
+    let host = member(&mut world, &hosts, "server", false);
+    world.add_fallback(host, Fallback::Floating);
+    let mut watch = Watch::with(vec![Box::new(Returns::default())]);
+    for has_bug in [false, true] {
+        watch.run_for(&mut world, secs(10));
+        world.set_online(host, false);
+        watch.run_for(&mut world, secs(20));
+        if has_bug {
+            world.plant(Fault::MissAddresses(host));
+        }
+        world.set_online(host, true);
+        watch.run_for(&mut world, secs(20));
+        let found = watch.findings().first().map(ToString::to_string);
+        let is_late = found.map(|found| found.contains("15s after 10.0.0.6:7946 works again"));
+        assert_eq!(is_late, has_bug.then_some(true));
+    }
+}

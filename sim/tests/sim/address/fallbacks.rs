@@ -1,0 +1,268 @@
+//! An agent returns from a fallback to the address that first worked.
+
+use fyrd_sim::Fallback;
+
+use super::*;
+
+/// Calls `story` with a cluster in each profile, without and with a gateway. It also gets the factor of the deadlines.
+fn in_each_cluster(story: impl Fn(World, Vec<HostId>, u64)) {
+    for seed in SEEDS {
+        for (config, times) in [(WorldConfig::new(seed), 1), (wan(seed), 3)] {
+            for gateways in [0, 1] {
+                println!("seed {seed}, {times} times the deadlines, {gateways} gateways");
+                let (world, hosts) = cluster_of(config.clone(), gateways);
+                story(world, hosts, times);
+            }
+        }
+    }
+}
+
+/// Adds a member with a further address, and returns both. With `has_iface`, it runs with `-iface=eth0`.
+fn member_with(world: &mut World, hosts: &[HostId], kind: Fallback, has_iface: bool) -> (HostId, IpAddr) {
+    let host = add(world, "server");
+    // A guest is on no fallback.
+    world.host_mut(host).may_need_gateway = kind != Fallback::SecondNetwork;
+    let fallback = world.add_fallback(host, kind);
+    if has_iface {
+        world.bind_to_interface(host);
+    }
+    start(world, host, &hosts[4..]);
+    world.run_for(secs(20));
+    assert!(is_at(world, hosts, host, host));
+    (host, fallback)
+}
+
+#[track_caller]
+fn falls_back(world: &mut World, host: HostId, fallback: IpAddr, within: u64) {
+    let has_moved = world.run_until(secs(within), |world| world.node(host).address().ip() == fallback);
+    let state = world.node(host).reachability();
+    assert!(has_moved, "{state:?}");
+    assert_eq!(state.fallback_from, Some(world.host(host).addr().ip()));
+}
+
+#[track_caller]
+fn stays(world: &mut World, host: HostId, time: u64) {
+    let before = world.node(host).address();
+    let has_moved = world.run_until(secs(time), |world| world.node(host).address() != before);
+    assert!(!has_moved, "{:?}", world.node(host).reachability());
+}
+
+#[track_caller]
+fn returns(world: &mut World, hosts: &[HostId], host: HostId, within: u64) {
+    let is_back = |world: &World| {
+        world.node(host).address() == world.host(host).addr() && is_at(world, hosts, host, host)
+    };
+    assert!(
+        world.run_until(secs(within), is_back),
+        "{:?}",
+        world.node(host).reachability()
+    );
+    stays(world, host, 120);
+    assert_eq!(world.node(host).reachability().fallback_from, None);
+}
+
+#[test]
+fn a_short_loss_of_the_address_moves_a_host_to_no_other_one_on_its_interface() {
+    for kind in [Fallback::Floating, Fallback::Ipv6] {
+        for has_iface in [false, true] {
+            in_each_cluster(|mut world, hosts, _| {
+                let (host, _) = member_with(&mut world, &hosts, kind, has_iface);
+                world.set_online(host, false);
+                stays(&mut world, host, 2);
+                world.set_online(host, true);
+                stays(&mut world, host, 60);
+                assert!(is_at(&world, &hosts, host, host));
+            });
+        }
+    }
+}
+
+#[test]
+fn a_floating_address_is_a_fallback_for_as_long_as_the_own_one_is_gone() {
+    for has_iface in [false, true] {
+        in_each_cluster(|mut world, hosts, times| {
+            let (host, floating) = member_with(&mut world, &hosts, Fallback::Floating, has_iface);
+            for _ in 0..2 {
+                world.set_online(host, false);
+                falls_back(&mut world, host, floating, 15 * times);
+                stays(&mut world, host, 100);
+                world.set_online(host, true);
+                returns(&mut world, &hosts, host, 15 * times);
+            }
+        });
+    }
+}
+
+#[test]
+fn a_host_leaves_a_storage_network_once_its_firewall_or_its_address_is_repaired() {
+    for (is_firewall, peers) in [(true, 1), (true, 5), (false, 1), (false, 5)] {
+        in_each_cluster(|mut world, hosts, times| {
+            for &peer in hosts.iter().rev().take(peers) {
+                world.add_fallback(peer, Fallback::SecondNetwork);
+            }
+            let (host, storage) = member_with(&mut world, &hosts, Fallback::SecondNetwork, false);
+            let set_fault = |world: &mut World, is_on: bool| match is_firewall {
+                true => world.net.links.close_main_address(host, is_on),
+                false => world.set_online(host, !is_on),
+            };
+            set_fault(&mut world, true);
+            falls_back(&mut world, host, storage, 200 * times);
+            stays(&mut world, host, 300);
+            set_fault(&mut world, false);
+            returns(
+                &mut world,
+                &hosts,
+                host,
+                if is_firewall { 60 } else { 15 } * times,
+            );
+        });
+    }
+}
+
+#[test]
+fn a_host_that_starts_behind_a_closed_firewall_takes_its_main_address_later() {
+    in_each_cluster(|mut world, hosts, times| {
+        let host = add(&mut world, "server");
+        let floating = world.add_fallback(host, Fallback::Floating);
+        world.net.links.close_main_address(host, true);
+        start(&mut world, host, &hosts[4..]);
+        world.run_for(secs(90 * times));
+        falls_back(&mut world, host, floating, 0);
+        world.net.links.close_main_address(host, false);
+        returns(&mut world, &hosts, host, 60 * times);
+    });
+}
+
+#[test]
+fn a_new_lease_replaces_the_first_choice_even_beside_a_floating_address() {
+    for has_iface in [false, true] {
+        in_each_cluster(|mut world, hosts, times| {
+            let (host, _) = member_with(&mut world, &hosts, Fallback::Floating, has_iface);
+            world.set_online(host, false);
+            world.run_for(secs(40));
+            world.renumber(host, "eth0");
+            returns(&mut world, &hosts, host, 15 * times);
+        });
+    }
+}
+
+#[test]
+fn an_agent_with_iface_takes_ipv4_when_that_arrives_after_ipv6() {
+    in_each_cluster(|mut world, hosts, times| {
+        let host = add(&mut world, "server");
+        world.set_online(host, false);
+        let ipv6 = world.add_fallback(host, Fallback::Ipv6);
+        world.bind_to_interface(host);
+        start(&mut world, host, &hosts[4..]);
+        world.run_for(secs(5));
+        assert_eq!(world.node(host).address().ip(), ipv6);
+        world.set_online(host, true);
+        returns(&mut world, &hosts, host, 15 * times);
+    });
+}
+
+#[test]
+fn docker_hosts_take_their_addresses_back_at_once_after_an_outage_of_all() {
+    for (seed, outage) in (1..7).zip([12, 20, 30, 45, 60, 300]) {
+        let mut world = World::new(WorldConfig::new(seed));
+        let hosts = ["a", "b", "c", "d"].map(|name| add(&mut world, name));
+        for host in hosts {
+            world.add_fallback(host, Fallback::Bridge);
+            start(&mut world, host, &hosts[..1]);
+        }
+        world.run_for(secs(60));
+        // A host moves to an untested address only if no member is left to test it.
+        world.net.links.partition(&hosts, &hosts);
+        world.run_for(secs(90));
+        hosts.iter().for_each(|&host| world.set_online(host, false));
+        world.net.links.heal();
+        world.run_for(secs(outage));
+        for host in hosts {
+            assert_eq!(
+                world.node(host).address().ip(),
+                IpAddr::from(BRIDGE),
+                "{outage} s"
+            );
+            world.set_online(host, true);
+            assert_eq!(world.node(host).address(), world.host(host).addr(), "{outage} s");
+        }
+        let has_healed = |world: &World| hosts.iter().all(|&host| is_at(world, &hosts, host, host));
+        assert!(world.run_until(secs(15), has_healed), "{outage} s");
+    }
+}
+
+#[test]
+fn a_guest_does_not_keep_a_bridge_in_its_tag_after_an_outage() {
+    let (mut world, hosts) = cluster(1, 1);
+    let laptop = member(&mut world, &hosts, "laptop", true);
+    world.add_fallback(laptop, Fallback::Bridge);
+    for is_online in [false, true] {
+        world.set_online(laptop, is_online);
+        world.run_for(secs(15));
+    }
+    assert_eq!(world.node(laptop).local_address(), world.host(laptop).addr());
+}
+
+#[test]
+fn a_host_does_not_return_from_a_private_address_to_a_public_one() {
+    let mut config = WorldConfig::new(1);
+    config.key = Some(KEY.parse().expect("a key"));
+    let (mut world, hosts) = cluster_of(config, 0);
+    let host = world.add_with("server", |node| node.addr = IpAddr::from([203, 0, 113, 1]).into());
+    world.crash(host);
+    world.host_mut(host).follows_addresses = true;
+    start(&mut world, host, &hosts[4..]);
+    world.run_for(secs(20));
+    assert!(is_at(&world, &hosts, host, host));
+    let private = world.add_fallback(host, Fallback::Floating);
+    world.run_for(secs(20));
+    world.set_online(host, false);
+    falls_back(&mut world, host, private, 15);
+    world.run_for(secs(10));
+    world.set_online(host, true);
+    stays(&mut world, host, 300);
+}
+
+#[test]
+fn a_host_does_not_flap_between_a_fallback_and_an_address_that_comes_and_goes() {
+    let (mut world, hosts) = cluster(1, 0);
+    let (host, floating) = member_with(&mut world, &hosts, Fallback::Floating, false);
+    world.set_online(host, false);
+    falls_back(&mut world, host, floating, 15);
+    for is_online in [false, true].repeat(20) {
+        world.set_online(host, is_online);
+        stays(&mut world, host, 3);
+    }
+    returns(&mut world, &hosts, host, 15);
+}
+
+/// The fallback still answers, so gossip about the first choice looks like a name conflict.
+#[test]
+fn a_member_that_was_cut_off_during_the_return_learns_of_it() {
+    for seed in 1..7 {
+        let (mut world, hosts) = cluster(seed, 0);
+        let (host, floating) = member_with(&mut world, &hosts, Fallback::Floating, false);
+        world.set_online(host, false);
+        falls_back(&mut world, host, floating, 15);
+        world.run_for(secs(10));
+        world.set_online(host, true);
+        assert!(world.run_until(secs(15), |world| world.node(host).address().ip() != floating));
+        world.net.links.cut(host, hosts[0]);
+        world.run_for(secs(15));
+        world.net.links.heal();
+        arrives(&mut world, &hosts, (host, host), 15);
+    }
+}
+
+#[test]
+fn a_host_whose_first_choice_is_gone_for_good_returns_to_its_best_fallback() {
+    let (mut world, hosts) = cluster(1, 0);
+    let (host, floating) = member_with(&mut world, &hosts, Fallback::Floating, false);
+    world.renumber(host, "wlan0");
+    arrives(&mut world, &hosts, (host, host), 15);
+    world.net.links.close_main_address(host, true);
+    assert!(world.run_until(secs(60), |world| world.node(host).address().ip() == floating));
+    world.run_for(secs(10));
+    world.net.links.close_main_address(host, false);
+    arrives(&mut world, &hosts, (host, host), 60);
+}
