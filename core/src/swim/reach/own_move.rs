@@ -65,7 +65,7 @@ pub struct Calls {
     left: Vec<SocketAddr>,
     /// True if this node still answers at the latest. Then members that do not confirm the move get the push/pull, too.
     old_answers: bool,
-    /// In that case, the members that have answered a call, or got a late one.
+    /// In that case, the members that have answered a call.
     told: BTreeSet<Arc<str>>,
 }
 
@@ -101,7 +101,6 @@ impl Calls {
         let is_untold = self.old_answers && self.open.is_empty() && !self.told.contains(name);
         if is_untold && let Some(record) = members.by_name(name).filter(|_| !cx.is_me(name)) {
             self.told.retain(|told| members.find(told).is_some());
-            self.told.insert(Arc::clone(&record.facts.name));
             self.add(cx, members, Arc::clone(&record.facts));
         }
     }
