@@ -27,7 +27,7 @@ cat >/srv/upgrade <<'SCRIPT'
 #!/bin/sh -e
 read -r command
 echo "begun $command" >>/srv/runs
-scratch=$(mktemp)
+scratch=$(setpriv --reuid=nobody mktemp)
 $command 2>/srv/output
 # Still more output, and the temporary file is still there.
 seq 100000

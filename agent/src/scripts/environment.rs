@@ -1,7 +1,11 @@
 //! The environment variables for scripts: facts about this node, and the way to reach the agent. They contain no
 //! secrets.
 
+use std::sync::LazyLock;
+
 use fyrd_core::serf::Tags;
+use rand::TryRng;
+use rand::rngs::SysRng;
 
 use crate::secret::Secret;
 
@@ -50,10 +54,17 @@ impl WayIn {
 /// `TMPDIR` for event handlers of the packaged service, unless it is set. systemd removes the private `/tmp` when the
 /// agent stops, and a handler may outlive it.
 pub fn lasting_tmpdir() -> Option<(String, String)> {
+    static NAME: LazyLock<Option<u64>> = LazyLock::new(|| SysRng.try_next_u64().ok());
     let directories = std::env::var("CACHE_DIRECTORY").ok()?;
-    let directory = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"))?;
-    let is_set = std::env::var_os("TMPDIR").is_some();
-    (!is_set).then(|| ("TMPDIR".to_owned(), directory.to_owned()))
+    let parent = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"));
+    let parent = parent.filter(|_| std::env::var_os("TMPDIR").is_none())?;
+    // A handler that runs as root may switch to another user, so this is writable for all, like /tmp. Nobody else can
+    // list the parent, so the random name keeps it private.
+    let directory = format!("{parent}/{:016x}", (*NAME)?);
+    std::fs::create_dir_all(&directory).ok()?;
+    #[cfg(unix)]
+    std::fs::set_permissions(&directory, std::os::unix::fs::PermissionsExt::from_mode(0o1777)).ok()?;
+    Some(("TMPDIR".to_owned(), directory))
 }
 
 /// The variable with the token of the RPC port. Event handlers inherit it, as with Serf.
