@@ -94,8 +94,10 @@ impl Intents {
         let stays = !cx.is_leaving && cx.is_me(node);
         let is_tie = ltime == entry.status_ltime;
         // A leave and a join of this node can have the same time. Members that received the leave first
-        // ignore the join. So the leave has to be refuted.
-        let contradicts_join = stays && is_tie && ltime > 0;
+        // ignore the join. So the leave has to be refuted. An older leave shows that its sender has missed the
+        // join, unless that is still being gossiped.
+        let has_missed_join = cx.repairs() && cx.broadcasts.intents.is_empty();
+        let contradicts_join = stays && (is_tie || has_missed_join) && ltime > 0;
         // A member that learned of the leave by push/pull knows only an upper limit of its time. That limit
         // may be the time of the prune that follows the leave.
         let erases = prune && is_tie && entry.is_gone();

@@ -75,6 +75,19 @@ fn agrees(world: &World, host: HostId, subject: HostId) -> bool {
     entry(host) == entry(subject)
 }
 
+/// Tells `to` that `subject` leaves, at the next time of the subject's clock.
+fn forge_leave(world: &mut World, subject: HostId, to: HostId) {
+    let leave = LeaveIntent {
+        ltime: world.node(subject).stats().member_time,
+        node: world.host(subject).name(),
+        prune: false,
+    };
+    let (mut intent, mut plain) = (Vec::new(), Vec::new());
+    SerfMessage::Leave(leave).encode(&mut intent);
+    Message::User(&intent).encode(&mut plain);
+    world.forge(world.host(subject).addr(), to, plain);
+}
+
 /// The snapshot lists the failed member, so the guest plans a wave of gossip before it has a port.
 #[test]
 fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
@@ -178,21 +191,38 @@ fn a_member_in_another_site_is_not_listed_as_leaving_for_good() {
         let (mistaken, subject) = (hosts[3], hosts[4]);
         let others: Vec<HostId> = hosts.iter().copied().filter(|&host| host != mistaken).collect();
         world.net.links.partition(&[mistaken], &others);
-        let leave = LeaveIntent {
-            ltime: world.node(subject).stats().member_time,
-            node: "n4",
-            prune: false,
-        };
-        let (mut intent, mut plain) = (Vec::new(), Vec::new());
-        SerfMessage::Leave(leave).encode(&mut intent);
-        Message::User(&intent).encode(&mut plain);
-        world.forge(world.host(subject).addr(), mistaken, plain);
+        forge_leave(&mut world, subject, mistaken);
         world.join(subject, hosts[1]);
         world.run_for(secs(3));
         world.net.links.heal();
         let sees = |world: &World, status| world.all_see(&[mistaken], subject, status);
         assert!(sees(&world, MemberStatus::Leaving), "seed {seed}");
         let is_alive = world.run_until(secs(35), |world| sees(world, MemberStatus::Alive));
+        assert!(is_alive, "seed {seed}");
+    }
+}
+
+/// Digests do not cover intents, so no repair brings the lost objection.
+#[test]
+fn a_member_objects_to_a_leave_again_if_all_have_missed_its_join() {
+    for seed in 1..=5 {
+        let (mut world, hosts) = cluster(WorldConfig::new(seed), 5);
+        let (subject, others) = (hosts[0], &hosts[1..]);
+        world.run_for(secs(60));
+        for &host in others {
+            world
+                .net
+                .links
+                .set_one_way(subject, host, Link::default().losing(1.0));
+        }
+        forge_leave(&mut world, subject, others[0]);
+        world.run_for(secs(2));
+        world.net.links.clear_special();
+        assert!(
+            world.all_see(others, subject, MemberStatus::Leaving),
+            "seed {seed}"
+        );
+        let is_alive = world.run_until(secs(16), |world| world.all_alive(&hosts));
         assert!(is_alive, "seed {seed}");
     }
 }
