@@ -53,8 +53,10 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
         "{rotated:?}"
     );
     let stdout = rotated.success();
+    let (wait, rest) = stdout.split_once("==> Rotating").expect("a rotation");
+    assert!(wait.contains("waiting for h3 (left)"), "{stdout}");
     assert!(
-        stdout.contains("Successfully rotated! All 2 members") && !stdout.contains("h3"),
+        rest.contains("Successfully rotated! All 2 members") && !rest.contains("h3"),
         "{stdout}"
     );
     h3.restart();
