@@ -65,8 +65,8 @@ pub struct Calls {
     left: Vec<SocketAddr>,
     /// True if this node still answers at the latest. Then members that do not confirm the move get the push/pull, too.
     old_answers: bool,
-    /// In that case, the members that have answered a call.
-    told: BTreeSet<Arc<str>>,
+    /// In that case, the members from before the move that have not answered a call.
+    untold: BTreeSet<Arc<str>>,
 }
 
 impl Calls {
@@ -76,7 +76,7 @@ impl Calls {
         self.left.drain(..self.left.len().saturating_sub(LEFT_MAX - 1));
         self.left.push(addr);
         self.old_answers = old_answers;
-        self.told.clear();
+        self.untold.clear();
     }
 
     /// Returns true if no other agent can have this node's name at this address.
@@ -98,9 +98,8 @@ impl Calls {
     /// Tells a member that was out of touch during the move. While the old address answers, it would take the new one for
     /// a name conflict.
     pub(crate) fn note_ping(&mut self, cx: &mut Context<'_>, members: &Members, name: &str) {
-        let is_untold = self.old_answers && self.open.is_empty() && !self.told.contains(name);
-        if is_untold && let Some(record) = members.by_name(name).filter(|_| !cx.is_me(name)) {
-            self.told.retain(|told| members.find(told).is_some());
+        let is_untold = self.open.is_empty() && self.untold.contains(name);
+        if is_untold && let Some(record) = members.by_name(name) {
             self.add(cx, members, Arc::clone(&record.facts));
         }
     }
@@ -124,8 +123,14 @@ impl Calls {
         (self.asks, self.until) = (asks, cx.now + PATIENCE);
         let others = members
             .iter()
-            .filter(|record| !record.state.is_gone() && !cx.config.facts.name.eq(&record.facts.name));
+            .filter(|record| record.facts.name != cx.config.facts.name);
         for record in others {
+            if self.old_answers {
+                self.untold.insert(Arc::clone(&record.facts.name));
+            }
+            if record.state.is_gone() {
+                continue;
+            }
             let call = Call {
                 facts: Arc::clone(&record.facts),
                 sent: 0,
@@ -185,9 +190,7 @@ impl Calls {
         let Some(call) = self.open.remove(&ack.seq_no) else {
             return;
         };
-        if self.old_answers {
-            self.told.insert(Arc::clone(&call.facts.name));
-        }
+        self.untold.remove(&call.facts.name);
         if !lists_new {
             self.refusing.push(call.facts.socket());
             self.dial(cx, members);
