@@ -8,8 +8,9 @@ use std::time::Duration;
 use super::check::Evidence;
 use crate::time::Time;
 
-/// The first hold lasts this long, and each further one four times as long as the one before.
-const FIRST: Duration = Duration::from_secs(60);
+/// The first hold lasts this long, and each further one four times as long as the one before. A firewall may open just
+/// as an address fails, so the first hold and the next test must fit into the 60 s of docs/addresses.md.
+const FIRST: Duration = Duration::from_secs(40);
 const LONGEST: Duration = Duration::from_secs(3600);
 
 /// The addresses that were tried.
@@ -71,7 +72,7 @@ mod tests {
                 taken.push(second);
             }
         }
-        assert_eq!(taken, [0, 60, 300, 1260, 4860]);
+        assert_eq!(taken, [0, 40, 200, 840, 3400]);
         assert!(holds.weigh(at(6000), addr, Evidence::Reached));
         assert!(!holds.weigh(at(6000), addr, Evidence::Echoed));
         holds.weigh(at(6001), addr, Evidence::None);
