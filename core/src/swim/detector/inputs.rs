@@ -135,6 +135,7 @@ impl Detector {
             StreamMessage::Ping(ping) => {
                 if answers::is_for_me(cx, members, from, ping) {
                     answers::answer_stream_ping(cx, from, stream, ping, accepts_ranges);
+                    self.calls.note_ping(cx, members, ping.source_node);
                 }
             }
             StreamMessage::User(bytes) => cx.above.user_message(cx.now, bytes),

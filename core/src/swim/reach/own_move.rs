@@ -65,8 +65,8 @@ pub struct Calls {
     left: Vec<SocketAddr>,
     /// True if this node still answers at the latest. Then members that do not confirm the move get the push/pull, too.
     old_answers: bool,
-    /// In that case, the members from before the move that have not answered a call.
-    untold: BTreeSet<Arc<str>>,
+    /// In that case, the members that have answered a call. `None` if no member has known the old address.
+    told: Option<BTreeSet<Arc<str>>>,
 }
 
 impl Calls {
@@ -76,7 +76,7 @@ impl Calls {
         self.left.drain(..self.left.len().saturating_sub(LEFT_MAX - 1));
         self.left.push(addr);
         self.old_answers = old_answers;
-        self.untold.clear();
+        self.told = None;
     }
 
     /// Returns true if no other agent can have this node's name at this address.
@@ -98,8 +98,12 @@ impl Calls {
     /// Tells a member that was out of touch during the move. While the old address answers, it would take the new one for
     /// a name conflict.
     pub(crate) fn note_ping(&mut self, cx: &mut Context<'_>, members: &Members, name: &str) {
-        let is_untold = self.open.is_empty() && self.untold.contains(name);
-        if is_untold && let Some(record) = members.by_name(name) {
+        if let Some(told) = &mut self.told
+            && self.open.is_empty()
+            && !told.contains(name)
+            && let Some(record) = members.by_name(name).filter(|_| !cx.is_me(name))
+        {
+            told.retain(|told| members.find(told).is_some());
             self.add(cx, members, Arc::clone(&record.facts));
         }
     }
@@ -120,17 +124,12 @@ impl Calls {
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, asks: bool) {
         self.open.clear();
         self.refusing.clear();
+        self.told = self.old_answers.then(BTreeSet::new);
         (self.asks, self.until) = (asks, cx.now + PATIENCE);
         let others = members
             .iter()
-            .filter(|record| record.facts.name != cx.config.facts.name);
+            .filter(|record| !record.state.is_gone() && !cx.config.facts.name.eq(&record.facts.name));
         for record in others {
-            if self.old_answers {
-                self.untold.insert(Arc::clone(&record.facts.name));
-            }
-            if record.state.is_gone() {
-                continue;
-            }
             let call = Call {
                 facts: Arc::clone(&record.facts),
                 sent: 0,
@@ -190,7 +189,9 @@ impl Calls {
         let Some(call) = self.open.remove(&ack.seq_no) else {
             return;
         };
-        self.untold.remove(&call.facts.name);
+        if let Some(told) = &mut self.told {
+            told.insert(Arc::clone(&call.facts.name));
+        }
         if !lists_new {
             self.refusing.push(call.facts.socket());
             self.dial(cx, members);
