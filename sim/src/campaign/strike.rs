@@ -211,8 +211,12 @@ impl Run {
         }
     }
 
-    /// One time in four the operator names a live member, which has to refute.
+    /// One time in four the operator names a live member, which has to refute. A rotation would go on without the host and
+    /// lock it out, so the operator waits for its end.
     fn force_leave(&mut self) {
+        if !self.hosts_where(Run::is_leading).is_empty() {
+            return;
+        }
         let power = if self.rng.random_range(0..4) == 0 {
             Power::Up
         } else {
