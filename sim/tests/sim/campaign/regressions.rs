@@ -7,7 +7,7 @@ use std::time::Duration;
 use fyrd_core::node::SiteSettings;
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, QueryParams, Tags};
 use fyrd_core::wire::{LeaveIntent, Message, SerfMessage};
-use fyrd_sim::check::{KeepsWord, Watch};
+use fyrd_sim::check::{Gossips, KeepsWord, Watch};
 use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
@@ -112,8 +112,14 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
     world.run_for(secs(1));
     world.crash(guest);
     world.start(guest);
-    world.run_for(secs(20));
-    // Retries would deliver a query without gossip, and a repair would deliver the event within seconds.
+    let mut watch = Watch::with(vec![Box::new(Gossips::default())]);
+    world.tap();
+    watch.run_for(&mut world, secs(20));
+    world.run_for(millis(1));
+    world.ask(guest, Command::Query(QueryParams::default()));
+    watch.run_for(&mut world, secs(3));
+    assert_eq!(watch.findings(), []);
+    // A repair would deliver the event within seconds.
     world.ask(guest, event());
     world.run_for(millis(100));
     for &host in &hosts[..3] {
