@@ -61,6 +61,8 @@ all_alive() {
     done
 }
 
+is_free() { [ -z "$(ss --no-header --listening --tcp --udp "sport = :$1")" ]; }
+
 # all_handled COUNT: each agent has handled this many events.
 all_handled() {
     local system
@@ -96,6 +98,12 @@ eventually all_handled 2
 for system in "${!ports[@]}"; do
     kill -KILL "${processes[$system]}"
     wait "${processes[$system]}" 2>/dev/null || true
+    if [[ $system = *windows ]]; then
+        # The server of wine 8 can keep the sockets of a killed program open until it exits itself.
+        /usr/lib/wine/wineserver64 --kill || true
+        eventually is_free "${ports[$system]}"
+        /usr/lib/wine/wineserver64 --wait
+    fi
     start "$system"
     eventually grep -F 're-join' "$work/$system/log"
     eventually all_alive

@@ -257,7 +257,16 @@ impl Agent {
     }
 
     /// Ends the process without any warning to it.
+    #[track_caller]
     pub fn kill(&mut self) {
+        assert!(
+            self.plan.kind != Kind::Windows,
+            "wine can leak the sockets of a killed program: use Wine::crash"
+        );
+        self.end_process();
+    }
+
+    fn end_process(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
             let _ = child.wait();
@@ -308,7 +317,28 @@ impl Agent {
     #[track_caller]
     pub fn try_restart(&mut self) -> Result<(), Ended> {
         assert!(self.child.is_none(), "{} still runs", self.plan.name);
+        if self.plan.kind == Kind::Windows {
+            self.wait_for_wine();
+        }
         self.launch()
+    }
+
+    /// Waits until the wine server, which owns the sockets of its programs, has closed those of the ended agent.
+    #[track_caller]
+    fn wait_for_wine(&self) {
+        const LISTENING: [&str; 2] = ["0A", "07"];
+        let (_wine, host) = self.plan.launcher.split_last().expect("a launcher");
+        let ports = [self.gossip_port(), self.rpc_port()].map(|port| format!(":{port:04X}"));
+        eventually("wine closes the agent's ports", PATIENCE, || {
+            let tables = ["tcp", "tcp6", "udp", "udp6"].map(|table| format!("/proc/net/{table}"));
+            let read = Command::new("env").args(host).arg("cat").args(tables).output();
+            let sockets = String::from_utf8(read.expect("cat").stdout).expect("text");
+            let open = sockets.lines().find(|line| {
+                let fields: Vec<&str> = line.split_whitespace().collect();
+                ports.iter().any(|port| fields[1].ends_with(port)) && LISTENING.contains(&fields[3])
+            });
+            open.map_or(Ok(()), |line| Err(line.to_owned()))
+        });
     }
 
     /// Replaces the flags of its plan from its next start on.
@@ -482,7 +512,7 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.kill();
+        self.end_process();
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();

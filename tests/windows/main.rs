@@ -6,67 +6,15 @@
 
 #[path = "../support/mod.rs"]
 mod support;
+mod wine;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::sync::Mutex;
+use std::process::Command;
 
 use support::network::Routed;
 use support::port::Port;
 use support::{Agent, Finished, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually};
-
-/// Debian's `wine` asks for its 32-bit half at each start; the program behind it does not.
-const WINE: &str = "/usr/lib/wine/wine64";
-
-/// The prefix that `tests/windows.sh` has created.
-fn shared_prefix() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("target/wine/prefix")
-}
-
-/// A prefix with the same drives. Wine runs one server for each prefix.
-fn second_prefix() -> tempfile::TempDir {
-    let prefix = tempfile::tempdir().unwrap();
-    for entry in std::fs::read_dir(shared_prefix()).unwrap() {
-        let from = entry.unwrap().path();
-        let to = prefix.path().join(from.file_name().unwrap());
-        match from.is_dir() {
-            true => std::os::unix::fs::symlink(from, to).unwrap(),
-            // The other server replaces its registry through temporary files.
-            false if from.extension().is_some_and(|it| it == "tmp") => {}
-            false => drop(std::fs::copy(from, to).unwrap()),
-        }
-    }
-    prefix
-}
-
-/// The command that starts a Windows program.
-fn wine() -> Vec<String> {
-    wine_in(&shared_prefix())
-}
-
-fn wine_in(prefix: &Path) -> Vec<String> {
-    let ready = prefix
-        .join("drive_c/windows/system32/bcryptprimitives.dll")
-        .exists()
-        && Path::new(Kind::Windows.program()).exists();
-    let wine = Command::new(WINE).arg("--version").stdout(Stdio::null()).status();
-    assert!(
-        ready && wine.is_ok_and(|status| status.success()),
-        "these tests need wine, a wine prefix at {} and the program {}: run tests/run, or tests/windows.sh once \
-         what tests/run installs is there",
-        prefix.display(),
-        Kind::Windows.program(),
-    );
-    let variable = |name: &str, value: &str| format!("{name}={value}");
-    vec![
-        "env".to_owned(),
-        "--unset=DISPLAY".to_owned(),
-        variable("WINEPREFIX", &prefix.to_string_lossy()),
-        variable("WINEDEBUG", "-all"),
-        variable("WINEDLLOVERRIDES", "mscoree,mshtml="),
-        WINE.to_owned(),
-    ]
-}
+use wine::Wine;
 
 /// Checks an exit code. If a program takes longer than a second to end, as an agent does on a busy machine,
 /// wine kills it without a code.
@@ -77,15 +25,6 @@ fn ended_with(code: i32, found: Option<i32>) -> bool {
 /// A file's name as Windows knows it: wine shows the whole system as drive Z.
 fn windows_path(path: &Path) -> String {
     format!("Z:{}", path.to_string_lossy().replace('/', "\\"))
-}
-
-fn windows(name: &str) -> Plan {
-    Plan::new(Kind::Windows, name).launcher(&wine())
-}
-
-/// Runs the Windows program to its end.
-fn run_windows(args: &[&str]) -> Finished {
-    Kind::Windows.run_with(args, &wine(), &[])
 }
 
 /// Writes a file as an editor of Windows does: with a mark in front and CR LF.
@@ -111,7 +50,7 @@ struct Mixed {
 }
 
 /// An agent with a keyring file, handlers for user events and for the query `who`; all paths have blanks.
-fn mixed(kind: Kind, name: &str, seed: Option<&Agent>) -> Mixed {
+fn mixed(wine: &Wine, kind: Kind, name: &str, seed: Option<&Agent>) -> Mixed {
     let folder = tempfile::Builder::new().prefix("a b ").tempdir().unwrap();
     let keyring = folder.path().join("key ring.json");
     let events = folder.path().join("events of this.txt");
@@ -123,7 +62,7 @@ fn mixed(kind: Kind, name: &str, seed: Option<&Agent>) -> Mixed {
         // `set /p` reads the payload, which is one line.
         let note = "@echo off\nset /p payload=\necho %~1 %SERF_USER_EVENT% %payload% %SERF_TAG_OS%>>\"%~dp0events of this.txt\"\n";
         std::fs::write(&script, note.replace('\n', "\r\n")).unwrap();
-        windows(name).args([
+        wine.agent(name).args([
             format!("-keyring-file={}", windows_path(&keyring)),
             format!("-snapshot={}", windows_path(&snapshot)),
             format!("-event-handler=user=\"{}\" \"{name}\"", windows_path(&script)),
@@ -232,11 +171,11 @@ fn events_from_all(members: &[&Mixed], name: &str) {
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
 fn a_mixed_cluster_of_two_systems_and_two_programs() {
-    let _session = Session::begin();
-    let mut l1 = mixed(Kind::Fyrd, "l1", None);
-    let mut w1 = mixed(Kind::Windows, "w1", Some(&l1.agent));
-    let s1 = mixed(Kind::Serf, "s1", Some(&w1.agent));
-    let l2 = mixed(Kind::Fyrd, "l2", Some(&w1.agent));
+    let mut wine = Wine::boot();
+    let mut l1 = mixed(&wine, Kind::Fyrd, "l1", None);
+    let mut w1 = mixed(&wine, Kind::Windows, "w1", Some(&l1.agent));
+    let s1 = mixed(&wine, Kind::Serf, "s1", Some(&w1.agent));
+    let l2 = mixed(&wine, Kind::Fyrd, "l2", Some(&w1.agent));
     let all = [&l1, &w1, &s1, &l2];
     all_alive(&all.map(|member| &member.agent));
 
@@ -269,7 +208,7 @@ fn a_mixed_cluster_of_two_systems_and_two_programs() {
     // The agent is killed and started again, with its keyring, and joins from its snapshot. `info` answers
     // once all handled events are stored.
     w1.agent.info();
-    w1.agent.kill();
+    wine.crash(&mut w1.agent);
     all_see(
         &[&l1.agent],
         &[
@@ -282,8 +221,7 @@ fn a_mixed_cluster_of_two_systems_and_two_programs() {
     w1.agent.restart();
     let all = [&l1, &w1, &s1, &l2];
     all_alive(&all.map(|member| &member.agent));
-    let rejoined = "Attempting re-join to previously known node: ";
-    assert!(w1.agent.log().contains(rejoined), "{}", w1.agent.log());
+    w1.agent.says("Attempting re-join to previously known node: ");
     events_from_all(&all, "third");
 
     // Ctrl-C.
@@ -303,10 +241,7 @@ fn a_mixed_cluster_of_two_systems_and_two_programs() {
 #[ignore = "needs wine, network namespaces and root (tests/run)"]
 fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
     let network = Routed::new(3).expect("network namespaces");
-    // The wine server opens the sockets of its programs, so this host needs a server, and a prefix, of its own.
-    let prefix = second_prefix();
-    let launcher = [network.launcher(2), wine_in(prefix.path())].concat();
-    let _session = Session::begin_by(&launcher);
+    let mut wine = Wine::boot_in(&network.launcher(2));
 
     let plan = |kind, name| {
         let plan = Plan::new(kind, name).key(Some(KEY_32));
@@ -320,7 +255,7 @@ fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
     let l2 = linux("l2", 1).join(&l1).start();
     let mut w1 = plan(Kind::Windows, "w1")
         .host("0.0.0.0")
-        .launcher(&launcher)
+        .launcher(&wine.launcher())
         .start();
     w1.cli(&["join", &l1.address()]).success();
     all_alive(&[&l1, &l2, &w1]);
@@ -328,7 +263,7 @@ fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
     for (step, key) in [("install", KEY_16), ("use", KEY_16), ("remove", KEY_32)] {
         w1.cli(&["keys", step, key]).success();
     }
-    w1.kill();
+    wine.crash(&mut w1);
     w1.restart();
     all_alive(&[&l1, &l2, &w1]);
     let keys = l1.cli(&["keys", "list", "-print"]).success();
@@ -357,7 +292,7 @@ fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
 fn files_and_handlers_of_windows() {
-    let _session = Session::begin();
+    let wine = Wine::boot();
     let folder = tempfile::Builder::new().prefix("c d ").tempdir().unwrap();
     let file = |name: &str| folder.path().join(name);
     let of_windows = |name: &str| windows_path(&file(name));
@@ -381,7 +316,8 @@ fn files_and_handlers_of_windows() {
     );
     write_like_windows(&file("tags of it.json"), "{\n  \"role\": \"web\"\n}\n");
     write_like_windows(&file("key file"), &format!("{KEY_32}\n"));
-    let agent = windows("w")
+    let agent = wine
+        .agent("w")
         .args([
             format!("-config-dir={}", of_windows("conf d")),
             format!("-encrypt-file={}", of_windows("key file")),
@@ -403,10 +339,11 @@ fn files_and_handlers_of_windows() {
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
 fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
-    let _session = Session::begin();
+    let wine = Wine::boot();
     let script = "@echo off\r\necho begun>>runs\r\n:wait\r\nif exist go goto over\r\nping -n 2 127.0.0.1 >nul\r\n\
                   if exist runs goto wait\r\n:over\r\necho done>>runs\r\n";
-    let mut agent = windows("w")
+    let mut agent = wine
+        .agent("w")
         .with_file("deploy.cmd", script)
         .args([
             "-profile=local",
@@ -430,63 +367,25 @@ fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
 fn features_that_windows_lacks_are_refused() {
-    let _session = Session::begin();
-    let unix = run_windows(&["members", "-rpc-addr=unix:/run/fyrd.sock"]);
+    let wine = Wine::boot();
+    let unix = wine.run(&["members", "-rpc-addr=unix:/run/fyrd.sock"]);
     let text = "Unix sockets are not available on this system";
     assert!(unix.code == Some(1) && unix.stdout.contains(text), "{unix:?}");
-    let agent = run_windows(&["agent", "-bind=127.0.0.1:0", "-rpc-addr=unix:/run/fyrd.sock"]);
+    let agent = wine.run(&["agent", "-bind=127.0.0.1:0", "-rpc-addr=unix:/run/fyrd.sock"]);
     assert!(
         ended_with(1, agent.code) && agent.stdout.contains(text),
         "{agent:?}"
     );
-    let drive = run_windows(&["members", r"-rpc-addr=C:\fyrd.sock"]);
+    let drive = wine.run(&["members", r"-rpc-addr=C:\fyrd.sock"]);
     assert!(
         drive.code == Some(1) && drive.stdout.contains(r"C:\fyrd.sock"),
         "{drive:?}"
     );
 }
 
-/// Keeps wine running during a test. Without a program, wine ends, and its next start also starts the
-/// services that start with the system. The process that starts wine's server passes its output on to it for
-/// good, so the test must not wait for the end of that output.
-struct Session(std::process::Child);
-
-impl Session {
-    fn begin() -> Session {
-        Session::begin_by(&wine())
-    }
-
-    fn begin_by(line: &[String]) -> Session {
-        static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-        let _turn = ONE_AT_A_TIME
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
-        let quiet = |words: &[&str]| {
-            let (launcher, arguments) = line.split_first().unwrap();
-            let mut program = Command::new(launcher);
-            program.args(arguments).args(words);
-            program
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(Stdio::null());
-            program.spawn().unwrap()
-        };
-        let session = Session(quiet(&["ping", "-n", "600", "127.0.0.1"]));
-        // The server is up when a second program has run.
-        quiet(&["cmd", "/c", "exit"]).wait().unwrap();
-        session
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// A service with its configuration.
-struct Service {
+struct Service<'a> {
+    wine: &'a Wine,
     folder: tempfile::TempDir,
     name: String,
     gossip: String,
@@ -494,13 +393,14 @@ struct Service {
     _reserved: [Port; 2],
 }
 
-impl Service {
-    fn new(name: &str) -> Service {
+impl<'a> Service<'a> {
+    fn new(wine: &'a Wine, name: &str) -> Service<'a> {
         let reserved = [Port::reserve(), Port::reserve()];
         let address = |port: &Port| format!("127.0.0.1:{}", port.number());
         Service {
+            wine,
             folder: tempfile::Builder::new().prefix("e f ").tempdir().unwrap(),
-            name: format!("{name} {}", std::process::id()),
+            name: format!("{name} service"),
             gossip: address(&reserved[0]),
             rpc: address(&reserved[1]),
             _reserved: reserved,
@@ -514,7 +414,7 @@ impl Service {
     /// Runs the command `service`.
     fn fyrd(&self, verb: &str) -> Finished {
         let config = windows_path(self.folder.path());
-        run_windows(&[
+        self.wine.run(&[
             "service",
             verb,
             &format!("-name={}", self.name),
@@ -524,11 +424,9 @@ impl Service {
 
     /// Runs a program of Windows with this service.
     fn manager(&self, program: &str, verb: &str) -> Result<String, String> {
-        let line = wine();
-        let (launcher, arguments) = line.split_first().unwrap();
         let run = Command::new("timeout")
-            .args(["60", launcher])
-            .args(arguments)
+            .arg("60")
+            .args(self.wine.launcher())
             .args([program, verb, &self.name])
             .output()
             .unwrap();
@@ -551,7 +449,9 @@ impl Service {
 
     /// The members that the agent knows.
     fn members(&self) -> Vec<String> {
-        let listing = run_windows(&["members", &format!("-rpc-addr={}", self.rpc), "-format=json"]);
+        let listing = self
+            .wine
+            .run(&["members", &format!("-rpc-addr={}", self.rpc), "-format=json"]);
         let members = support::parse_members(&listing.stdout);
         let members = members.unwrap_or_else(|error| panic!("{error}: {listing:?}"));
         members.into_iter().map(|member| member.name).collect()
@@ -562,8 +462,8 @@ impl Service {
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
 fn a_service_is_installed_started_stopped_and_removed() {
-    let _session = Session::begin();
-    let service = Service::new("fyrd");
+    let wine = Wine::boot();
+    let service = Service::new(&wine, "fyrd");
     service.write(
         "10.json",
         &serde_json::json!({
@@ -575,9 +475,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
         }),
     );
     service.write("ring", &serde_json::json!([KEY_32]));
-    // Not a separate test: if this ran while the manager starts a service, the manager would mistake it for
-    // that one.
-    let run = run_windows(&["service", "run"]);
+    let run = wine.run(&["service", "run"]);
     let text = "Only the service manager can run this command";
     assert!(run.code == Some(1) && run.stdout.contains(text), "{run:?}");
     let installed = service.fyrd("install").success();
@@ -614,19 +512,20 @@ fn a_service_is_installed_started_stopped_and_removed() {
         });
     }
     service.fyrd("uninstall").success();
-    let gone = service.fyrd("uninstall");
-    assert!(
-        gone.code == Some(1) && gone.stdout.contains("There is no service"),
-        "{gone:?}"
-    );
+    // The manager keeps a deleted service until its process, which outlasts the state STOPPED, has exited.
+    eventually("the service is gone", PATIENCE, || {
+        let again = service.fyrd("uninstall");
+        let is_gone = again.code == Some(1) && again.stdout.contains("There is no service");
+        is_gone.then_some(()).ok_or(format!("{again:?}"))
+    });
 }
 
 /// Without a key, the agent would talk to every network.
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
 fn a_service_without_a_right_configuration_never_runs() {
-    let _session = Session::begin();
-    let service = Service::new("bare");
+    let wine = Wine::boot();
+    let service = Service::new(&wine, "bare");
     service.fyrd("install").success();
     let right = serde_json::json!({ "bind": service.gossip, "rpc_addr": service.rpc });
     // Notepad makes such a name.
@@ -650,11 +549,14 @@ fn a_service_without_a_right_configuration_never_runs() {
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
 fn only_a_new_installation_in_the_default_directory_gets_a_token() {
-    let _session = Session::begin();
-    let service = Service::new("default");
-    let directory = shared_prefix().join("drive_c/ProgramData/Fyrd");
+    let wine = Wine::boot();
+    let service = Service::new(&wine, "default");
+    let directory = Path::new(wine::TEMPLATE).join("drive_c/ProgramData/Fyrd");
     let (token, config) = (directory.join("00-rpc.json"), directory.join("agent.json"));
-    let fyrd = |verb| run_windows(&["service", verb, &format!("-name={}", service.name)]).success();
+    let fyrd = |verb| {
+        wine.run(&["service", verb, &format!("-name={}", service.name)])
+            .success()
+    };
     let settings = serde_json::json!({ "bind": service.gossip, "rpc_addr": service.rpc }).to_string();
     let _ = std::fs::remove_dir_all(&directory);
     std::fs::create_dir_all(&directory).unwrap();
@@ -671,14 +573,14 @@ fn only_a_new_installation_in_the_default_directory_gets_a_token() {
     service.manager("net", "start").unwrap();
     service.becomes("RUNNING");
     let address = format!("-rpc-addr={}", service.rpc);
-    let stranger = run_windows(&["members", &address]);
+    let stranger = wine.run(&["members", &address]);
     assert!(
         stranger.stdout.contains("Authentication required"),
         "{stranger:?}"
     );
     let written: serde_json::Value = serde_json::from_slice(&std::fs::read(&token).unwrap()).unwrap();
     let auth = format!("-rpc-auth={}", written["rpc_auth"].as_str().unwrap());
-    run_windows(&["members", &address, &auth]).success();
+    wine.run(&["members", &address, &auth]).success();
     fyrd("uninstall");
     std::fs::remove_dir_all(&directory).unwrap();
 }

@@ -1,0 +1,130 @@
+//! A wine server for one test. It stands for a Windows host: it owns the sockets, file locks and services of its
+//! programs, so tests that shared one would disturb each other.
+
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use crate::support::{Agent, Finished, Kind, Plan};
+
+/// Debian's `wine` asks for its 32-bit half at each start; the program behind it does not.
+const WINE: &str = "/usr/lib/wine/wine64";
+const SERVER: &str = "/usr/lib/wine/wineserver64";
+
+/// The prefix that `tests/windows.sh` has created. All tests share its drives.
+pub const TEMPLATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/wine/prefix");
+
+pub struct Wine {
+    /// The command that runs its arguments in the network and the prefix of this host.
+    environment: Vec<String>,
+    /// Without a program, the server exits. The process that starts the next one passes its output on to it, so a test
+    /// would wait for the end of that output forever.
+    keeper: Option<Child>,
+    _prefix: tempfile::TempDir,
+}
+
+impl Wine {
+    pub fn boot() -> Wine {
+        Wine::boot_in(&[])
+    }
+
+    /// Starts the server through a launcher, such as that of a network namespace.
+    pub fn boot_in(launcher: &[String]) -> Wine {
+        let prefix = new_prefix();
+        let variable = format!("WINEPREFIX={}", prefix.path().display());
+        let env = [
+            "env",
+            "--unset=DISPLAY",
+            &variable,
+            "WINEDEBUG=-all",
+            "WINEDLLOVERRIDES=mscoree,mshtml=",
+        ];
+        let mut wine = Wine {
+            environment: [launcher, &env.map(str::to_owned)].concat(),
+            keeper: None,
+            _prefix: prefix,
+        };
+        wine.start();
+        wine
+    }
+
+    /// The command that starts a Windows program.
+    pub fn launcher(&self) -> Vec<String> {
+        [&self.environment[..], &[WINE.to_owned()]].concat()
+    }
+
+    pub fn agent(&self, name: &str) -> Plan {
+        Plan::new(Kind::Windows, name).launcher(&self.launcher())
+    }
+
+    /// Runs a command of the Windows binary to its end.
+    pub fn run(&self, args: &[&str]) -> Finished {
+        Kind::Windows.run_with(args, &self.launcher(), &[])
+    }
+
+    /// Kills an agent, and restarts the server. If a program is killed in the middle of a send or a receive, the server
+    /// of wine 8 keeps that socket open until it exits itself.
+    pub fn crash(&mut self, agent: &mut Agent) {
+        agent.signal("KILL");
+        agent.ended();
+        self.stop();
+        self.start();
+    }
+
+    fn start(&mut self) {
+        self.keeper = Some(self.spawn(&[WINE, "ping", "-n", "600", "127.0.0.1"]));
+        // The server is up when a second program has run.
+        self.spawn(&[WINE, "cmd", "/c", "exit"]).wait().unwrap();
+    }
+
+    /// Ends the server of this prefix and its programs, and waits until it has exited.
+    fn stop(&mut self) {
+        for flag in ["--kill", "--wait"] {
+            let _ = self.spawn(&[SERVER, flag]).wait();
+        }
+        if let Some(mut keeper) = self.keeper.take() {
+            let _ = keeper.kill();
+            let _ = keeper.wait();
+        }
+    }
+
+    fn spawn(&self, words: &[&str]) -> Child {
+        Command::new("timeout")
+            .args(["--foreground", "600"])
+            .args(&self.environment)
+            .args(words)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap()
+    }
+}
+
+impl Drop for Wine {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// A prefix with the drives of the template, and a copy of its registry. Wine runs one server for each prefix.
+fn new_prefix() -> tempfile::TempDir {
+    let library = format!("{TEMPLATE}/drive_c/windows/system32/bcryptprimitives.dll");
+    for needed in [WINE, &library, Kind::Windows.program()] {
+        assert!(
+            Path::new(needed).exists(),
+            "{needed} is missing: run tests/run windows"
+        );
+    }
+    let prefix = tempfile::tempdir().unwrap();
+    for entry in std::fs::read_dir(TEMPLATE).unwrap() {
+        let from = entry.unwrap().path();
+        let to = prefix.path().join(from.file_name().unwrap());
+        match from.is_dir() {
+            true => std::os::unix::fs::symlink(from, to).unwrap(),
+            // The server of the unit tests replaces its registry through temporary files.
+            false if from.extension().is_some_and(|it| it == "tmp") => {}
+            false => drop(std::fs::copy(from, to).unwrap()),
+        }
+    }
+    prefix
+}
