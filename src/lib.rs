@@ -61,7 +61,7 @@ pub use embed::{
     Query, Question, UserEvent,
 };
 #[doc(inline)]
-pub use fyrd_core::serf::{MemberEventKind as ChangeKind, MemberStatus, Tags};
+pub use fyrd_core::serf::{MemberEventKind as ChangeKind, MemberStatus, NoAnswer, Tags};
 #[doc(inline)]
 pub use fyrd_keys::{Cipher, Key, KeyError, file::KeyringFileError};
 #[doc(inline)]

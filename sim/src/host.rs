@@ -27,7 +27,8 @@ use fyrd_core::envelope::Envelope;
 use fyrd_core::node::memory::{Marks, Record};
 use fyrd_core::node::{CommandId, Effect, GatewayLimits, Input, Node, NodeConfig, SiteSettings};
 use fyrd_core::serf::{
-    Answer, Command, Event, MemberEventKind, MemberStatus, QueryKey, QueryUpdate, QueryUpdateKind, keyring,
+    Answer, Command, Event, MemberEventKind, MemberStatus, NoAnswer, QueryKey, QueryStatus, QueryUpdate,
+    QueryUpdateKind, keyring,
 };
 use fyrd_core::time::Time;
 
@@ -43,6 +44,8 @@ pub struct Host {
     pub answers: BTreeMap<CommandId, (Time, Answer)>,
     /// The answers to the node's own queries, each with its time.
     pub updates: Vec<(Time, QueryUpdate)>,
+    /// The reasons that members have given for not answering its queries.
+    pub statuses: Vec<QueryStatus>,
     /// The time at which the node lost its name to another node, if it did.
     pub lost_name: Option<Time>,
     /// The failed attempts of `-retry-join`. Each has its time, and the time until the next attempt, if there is one.
@@ -103,6 +106,7 @@ impl Host {
             events: Vec::new(),
             answers: BTreeMap::new(),
             updates: Vec::new(),
+            statuses: Vec::new(),
             lost_name: None,
             failed_joins: Vec::new(),
             responder: None,
@@ -382,8 +386,10 @@ impl Host {
         id
     }
 
-    pub(super) fn finish_query(&mut self, net: &mut Net, query: QueryKey) {
-        self.call(net, |endpoint, now| endpoint.finish_query(now, query));
+    pub(super) fn decline_query(&mut self, net: &mut Net, query: QueryKey, reason: NoAnswer, is_final: bool) {
+        self.call(net, |endpoint, now| {
+            endpoint.decline_query(now, query, reason, is_final)
+        });
         self.drain_outputs(net);
     }
 

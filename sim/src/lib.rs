@@ -56,7 +56,9 @@ use crate::host::Host;
 use crate::trace::Trace;
 use fyrd_core::addr::RawAddr;
 use fyrd_core::node::{CommandId, Company, ExchangeId, GatewayLimits, Input, Node, NodeConfig};
-use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberEventKind, MemberStatus, QueryKey, Seeds};
+use fyrd_core::serf::{
+    Answer, Command, Event, JoinTarget, MemberEventKind, MemberStatus, NoAnswer, QueryKey, Seeds,
+};
 use fyrd_core::time::Time;
 
 /// The default number of sites, if the nodes stand at sites.
@@ -162,9 +164,9 @@ impl World {
         self.host(id).answers[&command].1.clone()
     }
 
-    /// Tells a host's node that all handlers of a query have finished.
-    pub fn finish_query(&mut self, id: HostId, query: QueryKey) {
-        self.hosts[id.0].finish_query(&mut self.net, query);
+    /// Tells a host's node why its handlers have not answered a query.
+    pub fn decline_query(&mut self, id: HostId, query: QueryKey, reason: NoAnswer, is_final: bool) {
+        self.hosts[id.0].decline_query(&mut self.net, query, reason, is_final);
     }
 
     /// Makes one host join another by a user's command.

@@ -1,6 +1,6 @@
 //! Queries to the cluster, and their responses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use futures_core::Stream;
 use fyrd_core::re2;
-use fyrd_core::serf::{INTERNAL_PREFIX, QueryParams, QueryUpdateKind};
+use fyrd_core::serf::{INTERNAL_PREFIX, NoAnswer, QueryParams};
 
 use serde::Serialize;
 
 use super::{Error, Members};
-use fyrd_runtime::driver::QueryAnswers;
+use fyrd_runtime::driver::{QueryAnswers, QueryReply};
 
 /// A query to the members of the cluster. A string can be used as a question: it is the query's name, and all members
 /// are asked, without a payload.
@@ -97,7 +97,7 @@ pub struct Answer {
 pub struct Answers {
     updates: QueryAnswers,
     /// The members that have not answered yet.
-    silent: BTreeSet<String>,
+    silent: BTreeMap<String, NoAnswer>,
     /// The members that have acknowledged the question or answered it.
     reached: BTreeSet<String>,
     has_ended: bool,
@@ -109,7 +109,7 @@ impl Answers {
     pub(super) fn new(updates: QueryAnswers, asked: BTreeSet<String>) -> Answers {
         Answers {
             updates,
-            silent: asked,
+            silent: asked.into_iter().map(|name| (name, NoAnswer::Silent)).collect(),
             reached: BTreeSet::new(),
             has_ended: false,
         }
@@ -129,7 +129,12 @@ impl Answers {
 
     /// The live members that were asked and have not answered so far.
     pub fn silent(&self) -> impl Iterator<Item = &str> {
-        self.silent.iter().map(String::as_str)
+        self.silent.keys().map(String::as_str)
+    }
+
+    /// The members of [`Answers::silent`], each with the reason that it has given so far.
+    pub fn reasons(&self) -> impl Iterator<Item = (&str, NoAnswer)> {
+        self.silent.iter().map(|(name, reason)| (name.as_str(), *reason))
     }
 
     /// The number of lost answers since the last call. An answer is lost if 4,096 earlier answers are still
@@ -141,15 +146,20 @@ impl Answers {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
         while !self.has_ended {
             match ready!(self.updates.poll_recv(cx)) {
-                Some(QueryUpdateKind::Ack { from }) => {
+                Some(QueryReply::Ack { from }) => {
                     self.reached.insert(from);
                 }
-                Some(QueryUpdateKind::Response { from, payload }) => {
+                Some(QueryReply::Response { from, payload }) => {
                     self.reached.insert(from.clone());
-                    self.has_ended = self.silent.remove(&from) && self.silent.is_empty();
+                    self.has_ended = self.silent.remove(&from).is_some() && self.silent.is_empty();
                     return Poll::Ready(Some(Answer { from, payload }));
                 }
-                Some(QueryUpdateKind::Done) | None => self.has_ended = true,
+                Some(QueryReply::Status(status)) => {
+                    self.silent
+                        .entry(status.from)
+                        .and_modify(|reason| *reason = status.reason);
+                }
+                None => self.has_ended = true,
             }
         }
         Poll::Ready(None)

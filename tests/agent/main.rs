@@ -35,6 +35,7 @@ mod owner;
 mod owners;
 mod page;
 mod ping;
+mod queries;
 mod reload;
 mod rotation;
 mod rpc_clients;

@@ -14,9 +14,10 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::Agent;
-use fyrd_core::serf::{Member, QueryUpdateKind};
+use fyrd_core::serf::Member;
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::ext::Request;
+use fyrd_runtime::driver::QueryReply;
 use fyrd_runtime::members::probe_timing::ProbeTiming;
 
 /// The number of members that are asked for their profile after a start. More than one, because some may run Serf.
@@ -58,7 +59,7 @@ async fn compare(agent: &Agent, name: &str) -> Option<String> {
     let own = driver.read(|node| ProbeTiming::of(node.profile())).await.ok()?;
     let mut answers = driver.ask(name, Request::Report.encode()).await.ok()?;
     loop {
-        if let QueryUpdateKind::Response { payload, .. } = answers.recv().await? {
+        if let QueryReply::Response { payload, .. } = answers.recv().await? {
             return warning(name, ProbeTiming::in_report(&payload)?, own);
         }
     }

@@ -10,10 +10,11 @@ use tracing::warn;
 use super::Agent;
 use crate::rpc::client::SURVEY_TIME_MAX;
 use crate::rpc::types::MemberReport;
-use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams, QueryUpdateKind};
+use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams};
 use fyrd_core::time::Time;
 use fyrd_core::wire::ext::Request;
 use fyrd_runtime::clock;
+use fyrd_runtime::driver::QueryReply;
 use fyrd_runtime::members::report::{KeysAtRestart, host_of};
 
 /// The maximum size of a report.
@@ -130,9 +131,10 @@ async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, mut note: impl FnMut(&Ar
     let mut open = asked.clone();
     while !open.is_empty() {
         let (from, payload) = match answers.recv().await {
-            Some(QueryUpdateKind::Ack { from }) => (from, None),
-            Some(QueryUpdateKind::Response { from, payload }) => (from, Some(payload)),
-            Some(QueryUpdateKind::Done) | None => return,
+            Some(QueryReply::Ack { from }) => (from, None),
+            Some(QueryReply::Response { from, payload }) => (from, Some(payload)),
+            Some(QueryReply::Status(_)) => continue,
+            None => return,
         };
         let Some(name) = asked.get(from.as_str()) else {
             continue;

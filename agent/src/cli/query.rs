@@ -1,10 +1,14 @@
 //! `query`: sends a query to the cluster and prints the answers.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod roll;
+
+use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::Command;
 use serde::Serialize;
+use tokio::time::timeout;
 
 use super::flags::Flags;
 use super::info::Format;
@@ -16,6 +20,11 @@ use crate::go::printable::word;
 use crate::rpc::client::{Client, Record};
 use crate::rpc::types::{MembersFilteredRequest, QueryRequest};
 use crate::rpc::types::{QueryRecord, QueryRecordKind};
+use roll::Roll;
+
+/// Once `-require` cannot be met, the query ends after this time without a reply. If it ended at the first failure,
+/// the members that are a moment slower would be listed without their reasons.
+const LAST_REASONS: Duration = Duration::from_secs(1);
 
 pub(super) fn define() -> Command {
     Command::new("query")
@@ -27,7 +36,9 @@ pub(super) fn define() -> Command {
         )
         .after_help(
             "# Run the handler for query:uptime on all web servers\n\
-             fyrd query -tag role=web -wait=all uptime",
+             fyrd query -tag role=web -wait=all uptime\n\n\
+             # Fail unless the handler for query:version succeeds on every member\n\
+             fyrd query -require=all version 1.4.2",
         )
         .override_usage("query [options] name payload")
         .args([
@@ -46,7 +57,13 @@ pub(super) fn define() -> Command {
             ),
             rpc::Wait::argument(
                 "Return before the timeout, as soon as all matching live members, or this many, have \
-                 responded.",
+                 responded. Lists the members without a response on stderr.",
+            ),
+            flags::string(
+                "require",
+                "all|<n>",
+                "Exit with 1 unless all matching members, including failed ones, or this many, respond. Returns as \
+                 soon as the result is known, and lists the members without a response on stderr.",
             ),
             flags::boolean("no-ack", "Do not request acknowledgements."),
             flags::integer(
@@ -60,11 +77,14 @@ pub(super) fn define() -> Command {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
-    let query = request(&flags)?;
-    let wait = Wait::of(&flags)?;
+    let mut query = request(&flags)?;
+    // An empty value, as from an unset variable, must not turn the check off.
+    let required = flags.string("require").map(|text| Wait::parse("require", text));
+    let ends = (Wait::of(&flags)?, required.unwrap_or(Ok(Wait::Time))?);
+    query.reasons = ends != (Wait::Time, Wait::Time);
     rpc::with_agent(&flags, terminal, async |terminal, client| {
         tokio::select! {
-            result = ask(terminal, client, query, wait, flags.string("format").unwrap_or("text")) => result,
+            result = ask(terminal, client, query, ends, flags.string("format").unwrap_or("text")) => result,
             _ = tokio::signal::ctrl_c() => Err(Failure::Exit(FAILED)),
         }
     })
@@ -87,6 +107,7 @@ fn request(flags: &Flags) -> Result<QueryRequest, Failure> {
         filter_tags: rpc::key_values(&flags.list("tag"))?,
         name: rpc::text_word(name)?,
         payload: rpc::payload(payload),
+        reasons: false,
         relay_factor,
         request_ack: !flags.is_set("no-ack"),
         timeout: flags.duration("timeout").unwrap_or_default().nanos,
@@ -97,15 +118,18 @@ async fn ask(
     terminal: &mut Terminal<'_>,
     mut client: Client,
     query: QueryRequest,
-    wait: Wait,
+    (wait, required): (Wait, Wait),
     format: &str,
 ) -> Result<(), Failure> {
     let mut printer = Printer::new(format, query.request_ack)?;
-    let awaited = match wait {
-        Wait::All => living(&mut client, &query).await?,
-        Wait::Time | Wait::Some(_) => BTreeSet::new(),
+    let is_required = required != Wait::Time;
+    let mut roll = match (wait, required) {
+        (Wait::Time, Wait::Time) => Roll::default(),
+        // Here the members are only needed for stderr.
+        (Wait::Some(_), Wait::Time) => expected(&mut client, &query).await.unwrap_or_default(),
+        _ => expected(&mut client, &query).await?,
     };
-    let mut responded = BTreeSet::new();
+    let may_miss_members = required == Wait::All && rpc::warn_of_doubts(terminal, &mut client).await;
     let dispatched = format!("Query '{}' dispatched", word(&query.name));
     client
         .query(query)
@@ -116,16 +140,24 @@ async fn ask(
     }
     // If the agent dies, the query ends with the answers that have arrived.
     let progress = Progress::start();
-    while !wait.is_over(&responded, &awaited) {
-        let so_far = format!("responses: {}", responded.len());
-        let record = progress.wait(terminal, &so_far, client.next_record()).await;
-        let Ok((_, record)) = record else { break };
+    loop {
+        let has_waited = wait.is_over(&roll.responded, &roll.live) || is_required && wait == Wait::Time;
+        if has_waited && roll.meets(required) {
+            roll.excuse_open();
+            break;
+        }
+        let patience = match has_waited && !roll.can_meet(required) {
+            true if roll.is_complete() => break,
+            true => LAST_REASONS,
+            false => Duration::MAX,
+        };
+        let so_far = format!("responses: {}", roll.responded.len());
+        let record = progress.wait(terminal, &so_far, timeout(patience, client.next_record()));
+        let Ok(Ok((_, record))) = record.await else { break };
         match record {
             Record::Query(answer) if answer.r#type == QueryRecordKind::Done => break,
             Record::Query(answer) => {
-                if answer.r#type == QueryRecordKind::Response {
-                    responded.insert(answer.from.clone());
-                }
+                roll.note(&answer);
                 printer.show(terminal, answer);
             }
             _ => {}
@@ -134,24 +166,24 @@ async fn ask(
             return Err(Failure::Exit(FAILED));
         }
     }
-    printer.finish(terminal)
+    if let Some(json) = &mut printer.json {
+        json.missing = is_required.then(|| roll.missing().clone());
+    }
+    printer.finish(terminal)?;
+    terminal.help(&roll.summary());
+    let incomplete = may_miss_members.then(|| "this agent may not know all members".to_owned());
+    let Some(error) = roll.shortfall(required).or(incomplete) else {
+        return Ok(());
+    };
+    // Other errors go to stdout, as Serf's do. This one would break the JSON there.
+    terminal.help(&format!("Error: {error}\n"));
+    Err(Failure::Exit(FAILED))
 }
 
-/// The names of the live members that a query selects.
-async fn living(client: &mut Client, query: &QueryRequest) -> Result<BTreeSet<String>, Failure> {
-    // A query's pattern may match a part of a tag, but a member filter must match the whole tag.
-    let tags = query.filter_tags.iter();
-    let tags = tags.map(|(key, pattern)| (key.clone(), format!("(?s:.*)(?:{pattern})(?s:.*)")));
-    let filter = MembersFilteredRequest {
-        status: "alive".to_owned(),
-        tags: tags.collect(),
-        ..MembersFilteredRequest::default()
-    };
-    let members = client.members_filtered(filter).await;
-    let members = members.map_err(rpc::failed("Error getting members"))?;
-    let names = members.into_iter().map(|member| member.name);
-    let is_meant = |name: &String| query.filter_nodes.is_empty() || query.filter_nodes.contains(name);
-    Ok(names.filter(is_meant).collect())
+async fn expected(client: &mut Client, query: &QueryRequest) -> Result<Roll, Failure> {
+    const FAILURE: &str = "Error getting members";
+    let members = client.counted_members(MembersFilteredRequest::default()).await;
+    Roll::new(&members.map_err(rpc::failed(FAILURE))?, query).map_err(rpc::failed(FAILURE))
 }
 
 /// Prints each answer at once as text, or all answers together as JSON.
@@ -168,6 +200,9 @@ struct JsonAnswers {
     /// The acknowledgements; null if there are none.
     acks: Option<Vec<String>>,
     responses: BTreeMap<String, String>,
+    /// With `-require`: the members without a response, each with the reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missing: Option<BTreeMap<String, String>>,
 }
 
 impl Printer {
@@ -213,7 +248,7 @@ impl Printer {
                 }
                 terminal.payload(&format!("Response from '{}': ", word(&from)), &payload);
             }
-            (QueryRecordKind::Done, _) => {}
+            (QueryRecordKind::Pending | QueryRecordKind::Finished | QueryRecordKind::Done, _) => {}
         }
     }
 

@@ -108,7 +108,7 @@ async fn test(
         };
         match answer.r#type {
             QueryRecordKind::Done => break,
-            QueryRecordKind::Response => {}
+            QueryRecordKind::Response | QueryRecordKind::Pending | QueryRecordKind::Finished => {}
             QueryRecordKind::Ack => {
                 if is_text && verbose {
                     terminal.line(format!("\tAck from '{}'", word(&answer.from)));

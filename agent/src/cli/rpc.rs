@@ -140,15 +140,20 @@ fn reachable(address: &str) -> String {
 }
 
 /// Warns on stderr if the agent may not know all members. Otherwise, an incomplete list could pass for a small cluster.
-pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) {
+/// Returns true if it has warned.
+pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
     // Without statistics, there is nothing to warn of: the agent is Serf's, or about to end.
-    let Ok(stats) = client.stats().await else { return };
-    if let Some(warning) = stats.get("doubts").and_then(|doubts| doubts.get("warning")) {
+    let Ok(stats) = client.stats().await else {
+        return false;
+    };
+    let warning = stats.get("doubts").and_then(|doubts| doubts.get("warning"));
+    if let Some(warning) = warning {
         let warning = printable::lines(warning);
         terminal.help(&format!(
             "Warning: the member list may be incomplete: {warning}\n"
         ));
     }
+    warning.is_some()
 }
 
 /// Returns a function that puts the command's text before an error: `PREFIX: ERROR`.
@@ -163,7 +168,7 @@ pub(super) fn json_line(terminal: &mut Terminal<'_>, value: &impl Serialize) -> 
     Ok(())
 }
 
-/// The number of answers after which a query ends (`-wait`).
+/// The number of answers after which a query ends (`-wait`, `-require`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
     /// The query ends when its time is over.
@@ -182,11 +187,17 @@ impl Wait {
     pub(super) fn of(flags: &Flags) -> Result<Wait, Failure> {
         match flags.string("wait").unwrap_or_default() {
             "" => Ok(Wait::Time),
+            text => Wait::parse("wait", text),
+        }
+    }
+
+    pub(super) fn parse(flag: &str, text: &str) -> Result<Wait, Failure> {
+        match text {
             "all" => Ok(Wait::All),
             text => match text.parse() {
                 Ok(number) if number > 0 => Ok(Wait::Some(number)),
                 _ => Err(Failure::error(format!(
-                    "Error: -wait={text}: must be 'all' or a positive number"
+                    "Error: -{flag}={text}: must be 'all' or a positive number"
                 ))),
             },
         }

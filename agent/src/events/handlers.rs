@@ -36,7 +36,7 @@ use super::spec::HandlerSpec;
 use crate::go;
 use crate::scripts::environment::{WayIn, lasting_tmpdir};
 use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
-use fyrd_core::serf::{Answer, Command, Event, Member, MemberEventKind, STREAM_ANSWER_MAX, Tags};
+use fyrd_core::serf::{Answer, Command, Event, Member, MemberEventKind, NoAnswer, STREAM_ANSWER_MAX, Tags};
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::Handle;
@@ -345,27 +345,32 @@ impl Handlers {
         wanting.collect()
     }
 
-    /// Runs the handlers of a query one after the other. Then the asker is told that they have finished, unless
-    /// the query `is_streamed` to an RPC client, which may answer at any time.
+    /// Runs the handlers of a query one after the other. If none answers, the asker is told why. That is final,
+    /// unless the query `is_streamed` to an RPC client, which may answer at any time.
     pub fn handle_query(&self, query: &Arc<Event>, is_streamed: bool) {
         let Event::Query { ltime, id, .. } = **query else {
             return;
         };
         let wanting = self.wanting(query).into_iter().map(|(handler, ..)| handler);
-        let chain: Vec<_> = wanting
-            .filter(|handler| handler.has_room_for(&handler.queries_waiting))
-            .collect();
+        let (chain, full): (Vec<_>, Vec<_>) =
+            wanting.partition(|handler| handler.has_room_for(&handler.queries_waiting));
+        let mut reason = if full.is_empty() {
+            NoAnswer::NoHandler
+        } else {
+            NoAnswer::Failed
+        };
         let (surroundings, query) = (Rc::clone(&self.surroundings), Arc::clone(query));
         self.surroundings.spawn(async move {
             for handler in chain {
                 let _turn = handler.query_turn.lock().await;
                 let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
-                handler.run(&surroundings, job, &handler.queries_waiting).await;
+                reason = reason.max(handler.run(&surroundings, job, &handler.queries_waiting).await);
             }
-            if !is_streamed {
-                // An error means that the node has stopped.
-                let _ = surroundings.node.finish_query((ltime, id)).await;
-            }
+            // An error means that the node has stopped.
+            let _ = surroundings
+                .node
+                .decline_query((ltime, id), reason, !is_streamed)
+                .await;
         });
     }
 
@@ -564,25 +569,28 @@ impl Handler {
         }
     }
 
-    /// Runs the script if the event is still due. Until the script starts, the event counts as `waiting`.
-    async fn run(&self, surroundings: &Surroundings, mut job: Job, waiting: &Cell<usize>) {
+    /// Runs the script if the event is still due. Until the script starts, the event counts as `waiting`. Returns the
+    /// reason to give if the event is a query and stays unanswered.
+    async fn run(&self, surroundings: &Surroundings, mut job: Job, waiting: &Cell<usize>) -> NoAnswer {
         let is_due = self.is_due(surroundings, &job.event).await;
         if is_due {
             job.store_start_if_repeatable(surroundings).await;
         }
         waiting.update(|waiting| waiting - 1);
         if *surroundings.stop.borrow() {
-            return job.store(surroundings, Stage::Waiting);
+            job.store(surroundings, Stage::Waiting);
+            return NoAnswer::Failed;
         }
-        let mut outlives_agent = false;
+        let mut ended = Some(NoAnswer::NoHandler);
         if is_due {
             self.running.update(|running| running + 1);
-            outlives_agent = self.invoke(surroundings, &mut job).await;
+            ended = self.invoke(surroundings, &mut job).await;
             self.running.update(|running| running - 1);
         }
-        if !outlives_agent {
+        if ended.is_some() {
             surroundings.forget(job.stored);
         }
+        ended.unwrap_or(NoAnswer::Failed)
     }
 
     async fn is_due(&self, surroundings: &Surroundings, event: &Arc<Event>) -> bool {
@@ -599,8 +607,8 @@ impl Handler {
         }
     }
 
-    /// Returns true if the script outlives the agent.
-    async fn invoke(&self, surroundings: &Surroundings, job: &mut Job) -> bool {
+    /// Returns the same as [`Handler::run`], or `None` if the script outlives the agent.
+    async fn invoke(&self, surroundings: &Surroundings, job: &mut Job) -> Option<NoAnswer> {
         let event = &*Arc::clone(&job.event);
         let command = self.spec.script.as_str();
         // Read at the start of the script, because the tags may have changed while the event waited.
@@ -622,14 +630,14 @@ impl Handler {
         let outcome = script::run_as_handler(&script, surroundings.stopped(), started).await;
         if outcome.result == Err(Failure::Stopped) {
             info!(target: "agent", "Script '{command}' is still running, and continues without the agent");
-            return true;
+            return None;
         }
         self.log_output(event, &outcome);
-        match &outcome.result {
+        Some(match &outcome.result {
             Ok(()) => {
                 count(&self.done);
                 self.failing_since.set(None);
-                self.respond(&surroundings.node, event, outcome).await;
+                self.respond(&surroundings.node, event, outcome).await
             }
             Err(failure) => {
                 count(match failure {
@@ -640,9 +648,15 @@ impl Handler {
                 self.failing_since.set(Some(since));
                 let said = outcome.last_words();
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
+                match *failure {
+                    Failure::Status(status) | Failure::NotRunnable { status, .. } => {
+                        NoAnswer::ExitStatus(status)
+                    }
+                    Failure::TimeLimit(_) => NoAnswer::TimedOut,
+                    _ => NoAnswer::Failed,
+                }
             }
-        }
-        false
+        })
     }
 
     fn log_output(&self, event: &Event, outcome: &Outcome) {
@@ -662,14 +676,12 @@ impl Handler {
         }
     }
 
-    /// Answers a query with the script's output, unless the output is empty.
-    async fn respond(&self, node: &Handle, event: &Event, outcome: Outcome) {
-        let Event::Query { ltime, id, name, .. } = event else {
-            return;
+    /// Answers a query with the script's output, unless the output is empty. Returns the same as [`Handler::run`]:
+    /// the node refuses an answer to an open query only for its size.
+    async fn respond(&self, node: &Handle, event: &Event, outcome: Outcome) -> NoAnswer {
+        let (Event::Query { ltime, id, name, .. }, 1..) = (event, outcome.written) else {
+            return NoAnswer::NoOutput;
         };
-        if outcome.written == 0 {
-            return;
-        }
         let refused = if outcome.written > STREAM_ANSWER_MAX as u64 {
             Some(format!(
                 "script '{}' generated {} bytes of output, but a response is limited to {STREAM_ANSWER_MAX}",
@@ -686,6 +698,7 @@ impl Handler {
             count(&self.unsent);
             warn!(target: "agent", "Failed to respond to query 'query: {name}': {reason}");
         }
+        NoAnswer::TooLarge
     }
 }
 

@@ -13,8 +13,8 @@ use tracing::info;
 
 use super::rule::Rule;
 use super::spec::HandlerSpec;
-use fyrd_core::serf::{MemberStatus, PING_QUERY, QueryParams, QueryUpdateKind, Tags};
-use fyrd_runtime::driver::Handle;
+use fyrd_core::serf::{MemberStatus, PING_QUERY, QueryParams, Tags};
+use fyrd_runtime::driver::{Handle, QueryReply};
 use fyrd_runtime::members::counted;
 use fyrd_runtime::members::owner::Quorum;
 
@@ -126,7 +126,7 @@ async fn ask(
     while !is_enough(names.len())
         && let Some(answer) = answers.recv().await
     {
-        if let QueryUpdateKind::Ack { from } = answer
+        if let QueryReply::Ack { from } = answer
             && candidates.contains(&from)
         {
             names.insert(from);

@@ -106,6 +106,10 @@ pub enum QueryRecordKind {
     Ack,
     /// A node answers the query.
     Response,
+    /// A node has no answer yet. The payload is the reason. Only for clients that ask for reasons.
+    Pending,
+    /// The same, but the node will not answer.
+    Finished,
     /// The deadline has passed. This is the last record.
     #[default]
     Done,

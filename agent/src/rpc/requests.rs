@@ -363,6 +363,9 @@ pub struct QueryRequest {
     /// The payload. It may have any bytes, or none.
     #[serde(alias = "6", with = "payload")]
     pub payload: Vec<u8>,
+    /// Asks for records that tell why a node has not answered. Serf's agent ignores this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reasons: bool,
     /// The number of further members that relay each answer.
     #[serde(alias = "3")]
     pub relay_factor: u8,
@@ -585,6 +588,7 @@ mod tests {
                     filter_tags: strings(&[("dc", "east")]),
                     name: "load".into(),
                     payload: b"hi".to_vec(),
+                    reasons: false,
                     relay_factor: 0,
                     request_ack: true,
                     timeout: 300_000_000,

@@ -33,7 +33,7 @@ use crate::node::{CommandId, Company, Effect, Input, LocalAddress, Node, StreamI
 use crate::outbox::Outbox;
 use crate::serf::keyring::Holding;
 use crate::serf::measures::SerfMeasures;
-use crate::serf::{Command, host_keys};
+use crate::serf::{Command, NoAnswer, QueryKey, host_keys};
 use crate::swim::measures::SwimMeasures;
 use crate::time::Time;
 use crate::wire::Scratch;
@@ -119,9 +119,16 @@ impl Endpoint {
     }
 
     /// Reports that all handlers of a query have finished; see [`Node::finish_query`].
-    pub fn finish_query(&mut self, now: Time, query: crate::serf::QueryKey) {
+    pub fn finish_query(&mut self, now: Time, query: QueryKey) {
         self.now = now;
         self.node.finish_query(now, query);
+    }
+
+    /// Like [`Endpoint::finish_query`], with a reason that the asker gets as an [`Output::QueryStatus`]. Unless the reason
+    /// `is_final`, the asker still waits for an answer.
+    pub fn decline_query(&mut self, now: Time, query: QueryKey, reason: NoAnswer, is_final: bool) {
+        self.now = now;
+        self.node.decline_query(now, query, reason, is_final);
     }
 
     /// Handles a change of a socket or tunnel.

@@ -37,6 +37,9 @@ impl Endpoint {
             if let Some(event) = self.node.poll_host_keys() {
                 return Some(Output::HostKeys(event));
             }
+            if let Some(status) = self.node.poll_query_status() {
+                return Some(Output::QueryStatus(status));
+            }
             let target = self.node.route_target();
             if let Some(target) =
                 target.filter(|_| std::mem::replace(&mut self.route_target, target) != target)

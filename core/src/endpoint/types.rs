@@ -110,6 +110,8 @@ pub enum Output {
         /// The result.
         report: Box<PingReport>,
     },
+    /// A member tells why it has not answered a query of this member.
+    QueryStatus(crate::serf::QueryStatus),
     /// Work for a caller that has started the [exchange of host keys](crate::serf::host_keys).
     HostKeys(crate::serf::host_keys::Event),
     /// An effect that does not concern the network: an event, an answer, or work for the keyring, the resolver or the

@@ -2,7 +2,7 @@
 
 use super::leave::{Broadcast, Leave, Step};
 use super::{CommandId, Node};
-use crate::serf::{Answer, Command, QueryKey, Tags};
+use crate::serf::{Answer, Command, NoAnswer, QueryKey, QueryStatus, Tags};
 use crate::swim::queue::Token;
 use crate::time::Time;
 
@@ -23,8 +23,16 @@ impl Node {
     /// Reports that all handlers of a query have finished. If none has answered, the asker is told, and stops
     /// asking this node. Without this call it asks until its timeout, which costs a few datagrams.
     pub fn finish_query(&mut self, now: Time, query: QueryKey) {
-        self.serf.finish_query(query);
+        self.decline_query(now, query, NoAnswer::Silent, true);
+    }
+
+    pub(crate) fn decline_query(&mut self, now: Time, query: QueryKey, reason: NoAnswer, is_final: bool) {
+        self.serf.decline_query(query, reason, is_final);
         self.collect(now);
+    }
+
+    pub(crate) fn poll_query_status(&mut self) -> Option<QueryStatus> {
+        self.serf.poll_query_status()
     }
 
     pub(super) fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {

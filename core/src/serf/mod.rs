@@ -11,6 +11,7 @@
 //! | `user_events`, `event_order` | user events, and the order in which listeners get them |
 //! | `queries`, `open_queries`, `responses` | queries of others, their progress, and the answers to them |
 //! | `own_queries`, `retries` | queries of this node, and their repetition for silent members |
+//! | `no_answer` | the reasons why a member has not answered a query |
 //! | `query_clock` | keeps the query clocks of all members close together |
 //! | `conflict` | the vote about a name that two nodes claim |
 //! | `keys`, `rotating` | changes of the keyring |
@@ -39,6 +40,7 @@ pub mod limits;
 pub mod measures;
 mod members;
 pub mod memory;
+mod no_answer;
 mod open_queries;
 mod own_queries;
 mod queries;
@@ -62,6 +64,7 @@ pub use keys::MAX_OPEN_QUERIES;
 pub use limits::USER_EVENT_HARD_LIMIT;
 pub use members::MAX_RECENT_INTENTS;
 pub(crate) use members::{MemberEntry, Members};
+pub use no_answer::{NoAnswer, QueryStatus};
 pub use open_queries::{CACHED_ANSWER_BYTES_MAX, PAST_DEADLINE};
 pub use own_queries::MAX_OWN_QUERIES;
 pub use refusals::Refusal;
@@ -418,9 +421,15 @@ impl Serf {
         self.queries.respond(&mut self.cx, &self.members, key, payload)
     }
 
-    /// Tells the asker of a query that the handlers have finished. Does nothing if the query was answered.
-    pub(crate) fn finish_query(&mut self, key: QueryKey) {
-        self.queries.finish(&mut self.cx, &self.members, key);
+    /// Tells the asker of a query why there is no answer. Does nothing if the query was answered.
+    pub(crate) fn decline_query(&mut self, key: QueryKey, reason: NoAnswer, is_final: bool) {
+        self.queries
+            .open
+            .decline(&mut self.cx, &self.members, key, reason, is_final);
+    }
+
+    pub(crate) fn poll_query_status(&mut self) -> Option<QueryStatus> {
+        self.own_queries.statuses.pop_front()
     }
 
     /// Takes the seeds that the user has named. The dialer joins them again whenever they are missing.

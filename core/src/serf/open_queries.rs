@@ -11,6 +11,7 @@ use super::Timer;
 use super::context::Context;
 use super::keys::MAX_OPEN_QUERIES;
 use super::members::MemberList;
+use super::no_answer::NoAnswer;
 use super::responses::OpenQuery;
 use super::types::QueryKey;
 use crate::time::Time;
@@ -38,6 +39,8 @@ const ALREADY_SENT: &str = "failed to respond to key query: response already sen
 struct Entry {
     query: OpenQuery,
     progress: Progress,
+    /// The reason that each status carries.
+    reason: NoAnswer,
     /// Limits the repetitions of an answer by stream: those sent directly, and those sent through a relay.
     streams: [Backoff; 2],
 }
@@ -108,6 +111,7 @@ impl OpenQueries {
         let entry = Entry {
             query,
             progress: Progress::Running,
+            reason: NoAnswer::Running,
             streams: [backoff; 2],
         };
         self.entries.insert(entry.query.key, entry);
@@ -147,7 +151,7 @@ impl OpenQueries {
             self.cached.insert(key);
             self.cached_bytes += payload.len();
         }
-        entry.progress = Progress::Answered(answer);
+        (entry.progress, entry.reason) = (Progress::Answered(answer), NoAnswer::Silent);
         for backoff in &mut entry.streams {
             backoff.allows(cx);
         }
@@ -158,12 +162,25 @@ impl OpenQueries {
         }
     }
 
-    /// Tells the asker that no answer is to be expected, unless the query was answered.
-    pub fn finish(&mut self, cx: &mut Context, members: &MemberList, key: QueryKey) {
+    /// Tells the asker why there is no answer, unless the query was answered. After a final reason, it stops asking.
+    pub fn decline(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        key: QueryKey,
+        reason: NoAnswer,
+        is_final: bool,
+    ) {
         let entry = self.entries.get_mut(&key);
         if let Some(entry) = entry.filter(|entry| matches!(entry.progress, Progress::Running)) {
-            entry.progress = Progress::Finished;
-            entry.query.report(cx, members, FLAG_ACK | FLAG_FINISHED);
+            entry.reason = reason;
+            let status = if is_final {
+                entry.progress = Progress::Finished;
+                FLAG_FINISHED
+            } else {
+                FLAG_RUNNING
+            };
+            entry.query.report(cx, members, FLAG_ACK | status, reason);
         }
     }
 
@@ -187,7 +204,7 @@ impl OpenQueries {
                 return;
             }
         };
-        entry.query.report(cx, members, FLAG_ACK | status);
+        entry.query.report(cx, members, FLAG_ACK | status, entry.reason);
     }
 
     /// Forgets a query whose time is over.

@@ -1,7 +1,7 @@
 //! The queries of this node: sends them to the cluster and collects the answers
 //! (docs/protocol.md#b9-queries).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use super::context::Context;
 use super::effect::{CommandId, Effect};
 use super::keyring::{INTERNAL_PREFIX, KeyOp, KeyReport};
 use super::members::MemberList;
+use super::no_answer::{NoAnswer, QueryStatus};
 use super::open_queries::QUERY_TIMEOUT_MAX;
 use super::queries::Queries;
 use super::responses::{PING_QUERY, wrap};
@@ -48,6 +49,9 @@ pub(super) enum Asker {
 struct OwnQuery {
     acks: BTreeSet<Box<str>>,
     responses: BTreeSet<Box<str>>,
+    /// The last status of each member without an answer: whether it is final, and the reason. `None` for internal
+    /// queries.
+    statuses: Option<BTreeMap<Box<str>, (bool, NoAnswer)>>,
     asker: Asker,
     /// True if the asker wants acknowledgements. Retries need them even if it does not.
     wants_acks: bool,
@@ -62,6 +66,8 @@ struct OwnQuery {
 pub(super) struct OwnQueries {
     running: BTreeMap<QueryKey, OwnQuery>,
     budget: Budget,
+    /// The statuses that the caller has not taken yet.
+    pub statuses: VecDeque<QueryStatus>,
 }
 
 impl OwnQueries {
@@ -127,6 +133,7 @@ impl OwnQueries {
         let query_state = OwnQuery {
             acks: BTreeSet::new(),
             responses: BTreeSet::new(),
+            statuses: (expect == Some(Expect::Handler)).then(BTreeMap::new),
             changes_keys: matches!(asker, Asker::Keys { .. })
                 && !params.name.ends_with(KeyOp::List.query_name()),
             asker,
@@ -187,9 +194,11 @@ impl OwnQueries {
             report.nodes += usize::from(is_answer && is_newcomer);
         }
         let is_last_answer = is_answer && query.count_answer(cx, key, from, payload);
+        let status = members.find(from).and_then(|_| query.note_status(key, response));
         if is_last_answer || query.is_over() {
             self.end(cx, key);
         }
+        self.statuses.extend(status);
     }
 
     /// The running query that a response belongs to. Serf and older releases respond under the ID of a retry.
@@ -229,6 +238,8 @@ impl OwnQueries {
 
     /// Ends a query because its time is up, or because all members have answered.
     pub fn end(&mut self, cx: &mut Context, key: QueryKey) {
+        // A caller that drives a node without an endpoint never takes them.
+        self.statuses.retain(|status| status.query != key);
         match self.running.remove(&key).map(|query| query.asker) {
             Some(Asker::User | Asker::Rotation) => update(cx, key, QueryUpdateKind::Done),
             Some(Asker::Vote(vote)) => vote.end(cx),
@@ -280,6 +291,29 @@ impl OwnQuery {
             Asker::Keys { report, .. } => return report.count(from, payload),
         }
         false
+    }
+
+    /// Returns the status in a response if it tells more than those before it, which may be repeated or reordered.
+    fn note_status(&mut self, query: QueryKey, response: &QueryResponse<'_>) -> Option<QueryStatus> {
+        let from = response.from;
+        if response.flags & (FLAG_RUNNING | FLAG_FINISHED) == 0 || self.responses.contains(from) {
+            return None;
+        }
+        let last = self.statuses.as_mut()?.entry(from.into()).or_default();
+        let (is_final, reason) = (
+            response.flags & FLAG_FINISHED != 0,
+            NoAnswer::decode(response.payload),
+        );
+        (*last < (is_final, reason)).then(|| {
+            *last = (is_final, reason);
+            let from = from.to_owned();
+            QueryStatus {
+                query,
+                from,
+                reason,
+                is_final,
+            }
+        })
     }
 
     fn is_over(&self) -> bool {

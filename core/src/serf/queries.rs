@@ -12,6 +12,7 @@ use super::keys::KeyQueries;
 use super::lamport::LamportClock;
 use super::members::MemberList;
 use super::memory::{Memory, Record};
+use super::no_answer::NoAnswer;
 use super::open_queries::OpenQueries;
 use super::query_clock::{Leveller, levelling_ping};
 use super::responses::{OpenQuery, PING_QUERY};
@@ -39,7 +40,7 @@ pub(super) struct Queries {
     /// number of slots.
     seen: Vec<(u64, Vec<u32>)>,
     /// The queries that an event handler or a client may still answer.
-    open: OpenQueries,
+    pub open: OpenQueries,
     leveller: Leveller,
     /// The start of this node. It cannot know whether its last run has handled an earlier query.
     started: Time,
@@ -116,7 +117,7 @@ impl Queries {
                 self.deliver(cx, members, query, open);
             }
         } else if let Some(open) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
-            open.report(cx, members, FLAG_FINISHED);
+            open.report(cx, members, FLAG_FINISHED, NoAnswer::Silent);
         }
         is_new && !is_direct
     }
@@ -295,11 +296,6 @@ impl Queries {
         self.open.respond(cx, members, key, payload)
     }
 
-    /// Tells the asker that the handlers have finished, unless the query was answered.
-    pub fn finish(&mut self, cx: &mut Context, members: &MemberList, key: QueryKey) {
-        self.open.finish(cx, members, key);
-    }
-
     /// Closes a query whose time is over.
     pub fn close(&mut self, key: QueryKey) {
         self.open.close(key);
@@ -316,7 +312,7 @@ impl Queries {
     ) {
         match self.keys.respond(cx, members, id, result, remark) {
             Some(answer) => self.open.note_answer(cx, id.0, &answer),
-            None => self.open.finish(cx, members, id.0),
+            None => self.open.decline(cx, members, id.0, NoAnswer::Silent, true),
         }
     }
 

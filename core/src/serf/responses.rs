@@ -10,6 +10,7 @@ use super::Ask;
 use super::broadcasts::{user_message, verbatim};
 use super::context::Context;
 use super::members::{MemberEntry, MemberList};
+use super::no_answer::NoAnswer;
 use super::types::{MemberStatus, QueryKey};
 use crate::addr::RawAddr;
 use crate::wire::retry::FLAG_STATUS;
@@ -77,12 +78,12 @@ impl OpenQuery {
         }
     }
 
-    /// Sends a response with these flags and no payload, if the node that asks understands a status.
-    pub fn report(&self, cx: &mut Context, members: &MemberList, flags: u32) {
+    /// Sends a response with these flags and the reason, if the node that asks understands a status.
+    pub fn report(&self, cx: &mut Context, members: &MemberList, flags: u32, reason: NoAnswer) {
         if self.takes_status
-            && let Err(reason) = self.send(cx, members, flags, &[])
+            && let Err(error) = self.send(cx, members, flags, &reason.encode())
         {
-            debug!(target: "serf", "failed to send the status of a query: {reason}");
+            debug!(target: "serf", "failed to send the status of a query: {error}");
         }
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use crate::queue::{self, Offered};
 use fyrd_core::endpoint::{PingError, PingId, PingReport};
 use fyrd_core::node::CommandId;
-use fyrd_core::serf::{Answer, QueryKey, QueryUpdate, QueryUpdateKind};
+use fyrd_core::serf::{Answer, QueryKey, QueryStatus, QueryUpdate, QueryUpdateKind};
 
 /// The maximum number of commands that wait for their answer. A join may take minutes, and each caller waits for its
 /// own.
@@ -20,10 +20,29 @@ const QUERY_ANSWERS_WAITING: usize = 4096;
 /// The maximum size of the answers that wait for a reader, for each query. Only answers above 64 KiB can reach it.
 const QUERY_ANSWERS_BYTES: usize = 256 << 20;
 
-/// The acknowledgements and answers to a query. The queue ends when the query is over.
-pub type QueryAnswers = queue::Receiver<QueryUpdateKind>;
+/// The replies to a query. The queue ends when the query is over.
+pub type QueryAnswers = queue::Receiver<QueryReply>;
 
-pub(super) type Asker = queue::Sender<QueryUpdateKind>;
+/// What a member has sent in reply to a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum QueryReply {
+    /// The member has received the query.
+    Ack {
+        /// The name of the member.
+        from: String,
+    },
+    /// The member has answered.
+    Response {
+        /// The name of the member.
+        from: String,
+        /// The answer.
+        payload: Vec<u8>,
+    },
+    /// The member tells why it has not answered.
+    Status(QueryStatus),
+}
+
+pub(super) type Asker = queue::Sender<QueryReply>;
 
 pub(super) type Pinger = oneshot::Sender<Result<PingReport, PingError>>;
 
@@ -31,8 +50,10 @@ pub(super) type Pinger = oneshot::Sender<Result<PingReport, PingError>>;
 pub(super) fn answers() -> (Asker, QueryAnswers) {
     queue::weighed(QUERY_ANSWERS_BYTES, |answer| {
         let bytes = match answer {
-            QueryUpdateKind::Response { payload, .. } => payload.len(),
-            QueryUpdateKind::Ack { .. } | QueryUpdateKind::Done => 0,
+            QueryReply::Response { payload, .. } => payload.len(),
+            QueryReply::Ack { .. } => 0,
+            // A member sends few of them, and they must not take the place of answers.
+            QueryReply::Status(_) => return size_of::<QueryReply>(),
         };
         bytes.max(QUERY_ANSWERS_BYTES / QUERY_ANSWERS_WAITING)
     })
@@ -92,12 +113,18 @@ impl Callers {
     /// Passes on an acknowledgement or an answer to a query.
     pub fn update(&mut self, update: QueryUpdate) {
         let key = (update.ltime, update.id);
-        let Some(asker) = self.queries.get(&key) else {
-            return;
-        };
-        // The end of a query closes the queue. So it needs no room, and the queue may be full.
-        let over = update.kind == QueryUpdateKind::Done;
-        if over || asker.offer(update.kind) == Offered::Closed {
+        match update.kind {
+            QueryUpdateKind::Ack { from } => self.reply(key, QueryReply::Ack { from }),
+            QueryUpdateKind::Response { from, payload } => {
+                self.reply(key, QueryReply::Response { from, payload })
+            }
+            // The end of a query closes the queue. So it needs no room, and the queue may be full.
+            QueryUpdateKind::Done => drop(self.queries.remove(&key)),
+        }
+    }
+
+    pub fn reply(&mut self, key: QueryKey, reply: QueryReply) {
+        if self.queries.get(&key).map(|asker| asker.offer(reply)) == Some(Offered::Closed) {
             self.queries.remove(&key);
         }
     }
@@ -143,7 +170,7 @@ mod tests {
         callers.update(ack(KEY));
         callers.update(update(KEY, QueryUpdateKind::Done));
         callers.update(ack(KEY));
-        assert_eq!(answers.try_recv(), Ok(ack(KEY).kind));
+        assert_eq!(answers.try_recv(), Ok(QueryReply::Ack { from: "a".into() }));
         assert_eq!(answers.try_recv(), Err(TryRecvError::Disconnected));
         assert!(callers.queries.is_empty());
     }

@@ -22,7 +22,7 @@ use crate::queue;
 use fyrd_core::endpoint::{PingError, PingReport, PingTarget};
 use fyrd_core::node::Input;
 use fyrd_core::serf::measures::SerfMeasures;
-use fyrd_core::serf::{Answer, Command, Event, QueryKey, QueryParams, host_keys};
+use fyrd_core::serf::{Answer, Command, Event, NoAnswer, QueryKey, QueryParams, host_keys};
 use fyrd_core::swim::measures::SwimMeasures;
 
 /// The maximum number of requests that wait for the driver. If the queue is full, callers wait.
@@ -58,7 +58,7 @@ pub(super) struct WaitingEvent {
 pub(super) enum Request {
     Command(Command, oneshot::Sender<Answer>),
     Query(Command, oneshot::Sender<Answer>, Asker),
-    FinishQuery(QueryKey),
+    DeclineQuery(QueryKey, NoAnswer, bool),
     Read(Box<dyn FnOnce(&Node) + Send>),
     Subscribe(queue::Sender<Arc<Event>>),
     SubscribeLookUps(mpsc::Sender<Vec<Arc<str>>>),
@@ -169,9 +169,14 @@ impl Handle {
         self.start_query(Command::Ask { member, payload }).await
     }
 
-    /// Reports that nothing on this host will answer a query any more, so that its asker stops repeating it.
-    pub async fn finish_query(&self, query: QueryKey) -> Result<(), Stopped> {
-        self.send(Request::FinishQuery(query)).await
+    /// Tells the asker of a query why this host has not answered. If the reason `is_final`, it stops repeating the query.
+    pub async fn decline_query(
+        &self,
+        query: QueryKey,
+        reason: NoAnswer,
+        is_final: bool,
+    ) -> Result<(), Stopped> {
+        self.send(Request::DeclineQuery(query, reason, is_final)).await
     }
 
     async fn start_query(&self, query: Command) -> Result<QueryAnswers, CommandError> {

@@ -55,7 +55,7 @@ use fyrd_core::rotation;
 use fyrd_core::serf::{Answer, Command, Event};
 use sockets::UDP_RECEIVE_BUFFER;
 
-pub use callers::QueryAnswers;
+pub use callers::{QueryAnswers, QueryReply};
 pub use config::{DriverConfig, Patience};
 pub use fyrd_core::node::Node;
 pub use gate::STREAMS_MAX;
@@ -437,8 +437,8 @@ impl Driver {
         match request {
             Request::Command(command, answer) => self.command(command, answer, None),
             Request::Query(query, answer, asker) => self.command(query, answer, Some(asker)),
-            Request::FinishQuery(query) => {
-                self.endpoint.finish_query(clock::now(), query);
+            Request::DeclineQuery(query, reason, is_final) => {
+                self.endpoint.decline_query(clock::now(), query, reason, is_final);
                 self.flush();
             }
             Request::Read(look) => look(self.endpoint.node()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tracing::{error, warn};
 
 use super::ledger::count;
-use super::{Driver, Ended, OwnAddress};
+use super::{Driver, Ended, OwnAddress, QueryReply};
 use crate::{clock, go, queue};
 use fyrd_core::endpoint::{Link, LinkEvent, Output, Rejection};
 use fyrd_core::envelope::{Unopened, Unreadable};
@@ -92,6 +92,7 @@ impl Driver {
             Output::CloseTunnel(id) => self.tunnels.close(id),
             Output::Rejected { from, reason } => self.note_rejection(from, &reason),
             Output::Pinged { id, report } => self.callers.end_ping(id, *report),
+            Output::QueryStatus(status) => self.callers.reply(status.query, QueryReply::Status(status)),
             Output::HostKeys(event) => self.key_subscriber.tell(super::KeyNews::Exchange(event)),
             Output::Keys(output) => self.carry_out_for_keys(output),
             Output::Node(effect) => self.perform(effect),

@@ -114,6 +114,7 @@ impl Host {
                 ..
             } => {}
             Output::Rejected { .. } => transport.counters.unreadable += 1,
+            Output::QueryStatus(status) => self.statuses.push(status),
             Output::HostKeys(event) => self.handle_host_keys(net, event),
             Output::Keys(output) => self.carry_out_for_keys(net, output),
             Output::Node(effect) => self.carry_out(net, effect),

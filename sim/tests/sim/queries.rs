@@ -6,7 +6,7 @@ use std::time::Duration;
 use fyrd_core::node::SiteSettings;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{
-    Answer, CACHED_ANSWER_BYTES_MAX, Command, PING_QUERY, QueryKey, QueryParams, QueryUpdateKind,
+    Answer, CACHED_ANSWER_BYTES_MAX, Command, NoAnswer, PING_QUERY, QueryKey, QueryParams, QueryUpdateKind,
 };
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Query, QueryResponse, SerfMessage};
@@ -286,13 +286,59 @@ fn only_members_that_match_and_may_still_answer_are_asked_again() {
         }),
     );
     world.run_for(Duration::from_millis(300));
-    hosts.iter().for_each(|&host| world.finish_query(host, key));
+    hosts
+        .iter()
+        .for_each(|&host| world.decline_query(host, key, NoAnswer::NoHandler, true));
     assert_eq!(
         (results(&mut world, hosts[0], key), retries(&mut world)),
         ((0, 0), 0)
     );
     ask_all(&mut world, hosts[0]);
     assert!((3..=30).contains(&retries(&mut world)));
+}
+
+#[test]
+fn the_asker_learns_each_reason_once_in_spite_of_loss() {
+    let (mut world, hosts) = cluster(WorldConfig::new(1), 5, 1);
+    let [asker, failed, streamed, slow, serf] = hosts[..] else {
+        unreachable!()
+    };
+    for &host in &hosts[1..] {
+        world.host_mut(host).responder = None;
+    }
+    let timeout = Some(secs(20));
+    let key = start(
+        &mut world,
+        asker,
+        Command::Query(QueryParams { timeout, ..query() }),
+    );
+    assert!(world.run_until(secs(5), |world| world.host(asker).acks(key.1).len() == 5));
+    for &host in &hosts[1..] {
+        world.net.links.cut_one_way(host, asker);
+    }
+    world.decline_query(failed, key, NoAnswer::ExitStatus(3), true);
+    world.decline_query(streamed, key, NoAnswer::NoHandler, false);
+    world.decline_query(serf, key, NoAnswer::NoOutput, true);
+    world.run_for(Duration::from_millis(300));
+    world.net.links.heal();
+    world.run_for(secs(10));
+    let told = |host| {
+        let statuses = world.host(asker).statuses.iter();
+        let own = statuses.filter(|status| status.from == world.host(host).name());
+        let mut told: Vec<_> = own.map(|status| (status.reason, status.is_final)).collect();
+        told.retain(|(reason, _)| host == slow || *reason != NoAnswer::Running);
+        told
+    };
+    assert_eq!(told(failed), [(NoAnswer::ExitStatus(3), true)]);
+    assert_eq!(told(streamed), [(NoAnswer::NoHandler, false)]);
+    assert_eq!(told(slow), [(NoAnswer::Running, false)]);
+    assert_eq!((told(serf), told(asker)), (vec![], vec![]));
+
+    // The query is still open after a reason that is not final, so a lost answer is fetched.
+    world.net.links.cut_one_way(streamed, asker);
+    let ((ltime, id), payload) = (key, b"late".to_vec());
+    world.ask(streamed, Command::Respond { ltime, id, payload });
+    assert_eq!(results(&mut world, asker, key), (5, 2));
 }
 
 #[test]

@@ -6,20 +6,27 @@ use std::time::Duration;
 use super::outbox::{Records, Reply};
 use crate::listen::Loss;
 use crate::rpc::types::{QueryRecord, QueryRecordKind, QueryRequest};
-use fyrd_core::serf::{INTERNAL_PREFIX, PING_QUERY, QueryParams, QueryUpdateKind};
-use fyrd_runtime::driver::QueryAnswers;
+use fyrd_core::serf::{INTERNAL_PREFIX, PING_QUERY, QueryParams};
+use fyrd_runtime::driver::{QueryAnswers, QueryReply};
 use fyrd_runtime::problem::Problem;
 
-/// Sends the answers to a query to the client. The last record says that the query is over.
-pub(super) async fn relay(mut answers: QueryAnswers, reply: Reply, loss: Rc<Loss>) {
+/// Sends the answers to a query to the client. The last record says that the query is over. Serf's clients do not know
+/// statuses, so only a client that `wants_reasons` gets them.
+pub(super) async fn relay(mut answers: QueryAnswers, wants_reasons: bool, reply: Reply, loss: Rc<Loss>) {
+    let is_wanted = |update: &QueryReply| wants_reasons || !matches!(update, QueryReply::Status(_));
     let mut last = false;
     while !last {
-        let update = answers.recv().await.unwrap_or(QueryUpdateKind::Done);
-        let record = |update| {
-            last |= update == QueryUpdateKind::Done;
-            record(update)
+        let update = answers.recv().await;
+        if !update.as_ref().is_none_or(is_wanted) {
+            continue;
+        }
+        last = update.is_none();
+        let next = || {
+            std::iter::from_fn(|| answers.try_recv().ok())
+                .find(is_wanted)
+                .map(Some)
         };
-        let Ok(records) = Records::gather(reply.seq, update, || answers.try_recv().ok(), record) else {
+        let Ok(records) = Records::gather(reply.seq, update, next, record) else {
             return;
         };
         let sent = reply.outbox.send(records, || answers.take_lost(), &loss).await;
@@ -49,11 +56,19 @@ pub(super) fn params(request: QueryRequest) -> Result<QueryParams, Problem> {
     })
 }
 
-fn record(update: QueryUpdateKind) -> QueryRecord {
+fn record(update: Option<QueryReply>) -> QueryRecord {
     let (kind, from, payload) = match update {
-        QueryUpdateKind::Ack { from } => (QueryRecordKind::Ack, from, Vec::new()),
-        QueryUpdateKind::Response { from, payload } => (QueryRecordKind::Response, from, payload),
-        QueryUpdateKind::Done => (QueryRecordKind::Done, String::new(), Vec::new()),
+        Some(QueryReply::Ack { from }) => (QueryRecordKind::Ack, from, Vec::new()),
+        Some(QueryReply::Response { from, payload }) => (QueryRecordKind::Response, from, payload),
+        Some(QueryReply::Status(status)) => {
+            let kind = if status.is_final {
+                QueryRecordKind::Finished
+            } else {
+                QueryRecordKind::Pending
+            };
+            (kind, status.from, status.reason.to_string().into_bytes())
+        }
+        None => (QueryRecordKind::Done, String::new(), Vec::new()),
     };
     QueryRecord {
         from,

@@ -103,6 +103,7 @@ impl Subscriptions {
         reply: &Reply,
         request: QueryRequest,
     ) -> Result<(), Problem> {
+        let wants_reasons = request.reasons;
         let params = match query::params(request) {
             Ok(params) => params,
             Err(reason) => return reply.refuse(reason).await,
@@ -115,7 +116,7 @@ impl Subscriptions {
             Err(reason) => return reply.refuse(reason).await,
         };
         reply.acknowledge(Ok(())).await?;
-        let relay = query::relay(answers, reply.clone(), self.lost_answers.clone());
+        let relay = query::relay(answers, wants_reasons, reply.clone(), self.lost_answers.clone());
         self.tasks.spawn_local(relay);
         Ok(())
     }

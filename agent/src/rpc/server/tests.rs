@@ -19,7 +19,8 @@ use crate::events::hub::Hub;
 use crate::rpc::client::Client;
 use crate::rpc::codec::encode_into;
 use crate::rpc::types::OwnKeysRequest;
-use fyrd_core::serf::{Event, MemberStatus, QueryUpdateKind, RawAddr};
+use fyrd_core::serf::{Event, MemberStatus, RawAddr};
+use fyrd_runtime::driver::QueryReply;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue;
 
@@ -193,8 +194,8 @@ impl Backend for Fake {
         let (sender, updates) = queue::bounded(8);
         let from = || "n1".to_owned();
         let payload = b"hi\n".to_vec();
-        sender.offer(QueryUpdateKind::Ack { from: from() });
-        let response = QueryUpdateKind::Response {
+        sender.offer(QueryReply::Ack { from: from() });
+        let response = QueryReply::Response {
             from: from(),
             payload,
         };

@@ -1,0 +1,241 @@
+//! Tracks which of the members that match a query have responded, and why the others have not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cli::rpc::Wait;
+use crate::go::printable::word;
+use crate::rpc::types::{CountedMembers, QueryRecord, QueryRecordKind, QueryRequest};
+use fyrd_core::re2;
+use fyrd_core::serf::NoAnswer;
+use fyrd_runtime::problem::Problem;
+
+/// The number of members that are named for each reason.
+const NAMES_SHOWN: usize = 10;
+
+#[derive(Debug, Default)]
+pub(super) struct Roll {
+    pub responded: BTreeSet<String>,
+    /// The members that matched and were alive when the query began.
+    pub live: BTreeSet<String>,
+    /// The members without a response, each with the reason.
+    missing: BTreeMap<String, String>,
+    /// Those of them that may still respond.
+    open: BTreeSet<String>,
+}
+
+impl Roll {
+    /// Fails for a malformed tag filter.
+    pub fn new(members: &CountedMembers, query: &QueryRequest) -> Result<Roll, Problem> {
+        let mut present: Vec<_> = members.all().collect();
+        present.retain(|member| member.status == "alive" || member.status == "failed");
+        let mut roll = Roll::default();
+        if !query.filter_nodes.is_empty() {
+            present.retain(|member| query.filter_nodes.contains(&member.name));
+            let mut absent = query.filter_nodes.clone();
+            absent.retain(|name| present.iter().all(|member| member.name != *name));
+            roll.missing
+                .extend(absent.into_iter().map(|name| (name, "not a member".into())));
+        }
+        for (key, pattern) in &query.filter_tags {
+            let pattern =
+                re2::compile(pattern).map_err(|error| format!("Failed to compile regex: {error}"))?;
+            present.retain(|member| pattern.is_match(member.tags.get(key).map_or("", String::as_str)));
+        }
+        for member in present {
+            let reason = if member.status == "alive" {
+                roll.live.insert(member.name.clone());
+                NoAnswer::Silent.to_string()
+            } else {
+                "member failed".to_owned()
+            };
+            roll.missing.insert(member.name.clone(), reason);
+        }
+        roll.open = roll.live.clone();
+        Ok(roll)
+    }
+
+    pub fn note(&mut self, record: &QueryRecord) {
+        let from = &record.from;
+        if matches!(
+            record.r#type,
+            QueryRecordKind::Response | QueryRecordKind::Finished
+        ) {
+            self.open.remove(from);
+        }
+        match record.r#type {
+            QueryRecordKind::Response => {
+                self.missing.remove(from);
+                self.responded.insert(from.clone());
+            }
+            QueryRecordKind::Pending | QueryRecordKind::Finished => {
+                let reason = String::from_utf8_lossy(&record.payload).into_owned();
+                self.missing.insert(from.clone(), reason);
+            }
+            QueryRecordKind::Ack | QueryRecordKind::Done => {}
+        }
+    }
+
+    /// The number of responses that `-require` asks for. A filter that matches no member must not pass.
+    fn needed(&self, required: Wait) -> usize {
+        match required {
+            Wait::Time => 0,
+            Wait::All => (self.responded.len() + self.missing.len()).max(1),
+            Wait::Some(number) => number,
+        }
+    }
+
+    pub fn meets(&self, required: Wait) -> bool {
+        self.responded.len() >= self.needed(required)
+    }
+
+    pub fn can_meet(&self, required: Wait) -> bool {
+        self.responded.len() + self.open.len() >= self.needed(required)
+    }
+
+    /// True if no further response is expected.
+    pub fn is_complete(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Call this if the query ends because it has enough responses. The other members had no time to be silent.
+    pub fn excuse_open(&mut self) {
+        let silent = NoAnswer::Silent.to_string();
+        for (name, reason) in &mut self.missing {
+            if *reason == silent && self.open.contains(name) {
+                *reason = "not awaited".to_owned();
+            }
+        }
+    }
+
+    pub fn missing(&self) -> &BTreeMap<String, String> {
+        &self.missing
+    }
+
+    /// One line for each reason, with the members that it applies to.
+    pub fn summary(&self) -> String {
+        let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (name, reason) in &self.missing {
+            groups.entry(reason).or_default().push(name);
+        }
+        let lines = groups.into_iter().map(|(reason, names)| {
+            let mut shown: Vec<_> = names
+                .iter()
+                .take(NAMES_SHOWN)
+                .map(|name| word(name).to_string())
+                .collect();
+            shown.extend(
+                (names.len() > NAMES_SHOWN).then(|| format!("and {} more", names.len() - NAMES_SHOWN)),
+            );
+            format!("No response ({reason}): {}\n", shown.join(", "))
+        });
+        lines.collect()
+    }
+
+    /// The error if the responses do not meet `-require`.
+    pub fn shortfall(&self, required: Wait) -> Option<String> {
+        let (responded, needed) = (self.responded.len(), self.needed(required));
+        (responded < needed).then(|| match responded + self.missing.len() {
+            0 => "no member matches the query".to_owned(),
+            _ => format!("got {responded} of {needed} required responses"),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rpc::types::Member;
+    use QueryRecordKind::{Finished, Pending, Response};
+
+    /// Members of these names and statuses. The first letter of the name is the role.
+    fn roll(members: &[(&str, &str)], nodes: &[&str], role: &str) -> Roll {
+        let member = |(name, status): &(&str, &str)| Member {
+            name: name.to_string(),
+            status: status.to_string(),
+            tags: [("role".to_owned(), name[..1].to_owned())].into(),
+            ..Member::default()
+        };
+        let members = CountedMembers {
+            members: members.iter().map(member).collect(),
+            inherited: Vec::new(),
+        };
+        let query = QueryRequest {
+            filter_nodes: nodes.iter().map(|name| name.to_string()).collect(),
+            filter_tags: [("role".to_owned(), role.to_owned())].into(),
+            ..QueryRequest::default()
+        };
+        Roll::new(&members, &query).unwrap()
+    }
+
+    fn note(roll: &mut Roll, kind: QueryRecordKind, from: &str, payload: &str) {
+        roll.note(&QueryRecord {
+            from: from.to_owned(),
+            payload: payload.into(),
+            r#type: kind,
+        });
+    }
+
+    #[test]
+    fn all_counts_failed_members_that_match_but_not_those_that_have_left() {
+        let members = [
+            ("w1", "alive"),
+            ("w2", "failed"),
+            ("w3", "left"),
+            ("d1", "failed"),
+        ];
+        let mut roll = roll(&members, &[], "w");
+        assert!(!roll.can_meet(Wait::All) && roll.can_meet(Wait::Some(1)));
+        note(&mut roll, Response, "w1", "");
+        assert_eq!(roll.summary(), "No response (member failed): w2\n");
+        assert_eq!(
+            roll.shortfall(Wait::All).unwrap(),
+            "got 1 of 2 required responses"
+        );
+        note(&mut roll, Response, "w2", "");
+        assert_eq!(roll.shortfall(Wait::All), None);
+    }
+
+    #[test]
+    fn a_misspelt_filter_or_node_does_not_pass() {
+        let nobody = roll(&[("w1", "alive")], &[], "x");
+        assert_eq!(
+            nobody.shortfall(Wait::All).unwrap(),
+            "no member matches the query"
+        );
+        let mut named = roll(
+            &[("w1", "alive"), ("w2", "alive"), ("d1", "alive")],
+            &["w1", "d1", "w9"],
+            "w",
+        );
+        note(&mut named, Response, "w1", "");
+        assert_eq!(named.summary(), "No response (not a member): w9\n");
+        assert!(!named.meets(Wait::All));
+    }
+
+    #[test]
+    fn only_a_final_reason_decides_the_result() {
+        let mut roll = roll(&[("a", "alive"), ("b", "alive"), ("c", "alive")], &[], "");
+        note(&mut roll, Pending, "a", "exit status 1");
+        assert!(roll.can_meet(Wait::All));
+        note(&mut roll, Finished, "b", "no handler");
+        assert!(!roll.can_meet(Wait::All) && roll.can_meet(Wait::Some(2)));
+        note(&mut roll, Response, "a", "");
+        roll.excuse_open();
+        assert_eq!(
+            roll.summary(),
+            "No response (no handler): b\nNo response (not awaited): c\n"
+        );
+    }
+
+    #[test]
+    fn a_large_cluster_gets_one_short_line_for_each_reason() {
+        let names: Vec<String> = (0..3000).map(|number| format!("w{number:04}")).collect();
+        let members: Vec<_> = names.iter().map(|name| (name.as_str(), "alive")).collect();
+        let summary = roll(&members, &[], "").summary();
+        assert!(
+            summary.starts_with("No response (silent): w0000, w0001, "),
+            "{summary}"
+        );
+        assert!(summary.ends_with(" w0009, and 2990 more\n"), "{summary}");
+    }
+}
