@@ -43,7 +43,7 @@ impl Node {
     }
 
     pub fn take_udp_visit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
-        self.take_udp_check()
+        self.poll_udp_test().map(|test| (test.to, test.plain))
     }
 
     pub fn note_passed(&mut self, now: Time, by: SocketAddr, source: SocketAddr) -> bool {

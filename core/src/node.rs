@@ -8,13 +8,12 @@
 mod address;
 mod commands;
 mod deferred;
-mod detours;
-mod effects;
 mod hold;
 mod host_keys;
 mod input;
 mod keys;
 mod leave;
+mod outgoing;
 mod own_tags;
 mod preformed;
 mod readers;
@@ -28,7 +27,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::node::commands::Wait;
-use crate::node::detours::Detours;
 use crate::node::hold::Hold;
 use crate::node::leave::Leave;
 use crate::serf::memory::{MemberRecord, Record};
@@ -66,7 +64,8 @@ pub struct Node {
     swim: Swim,
     serf: Serf,
     hold: Hold,
-    detours: Detours,
+    /// The messages that wait while the SWIM layer finds the address at which their member answers.
+    unrouted: Vec<Effect>,
     relayed_acks: relayed_acks::RelayedAcks,
     /// The time of the last input.
     now: Time,

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use super::{Endpoint, Link, Output, Rejection};
 use crate::node::Input;
+use crate::swim::Egress;
 use crate::time::Time;
 use crate::wire::guest::{put_source, split_source};
 use crate::wire::{Scratch, decode_news};
@@ -82,12 +83,11 @@ impl Endpoint {
             && let Some(guest) = self.node.relay_to_guest(self.now, port, packet.len())
         {
             self.counters.bytes_relayed += packet.len() as u64;
-            let output = self.route(guest, relayed);
-            self.outputs.push_back(output);
+            self.emit(self.transmit(Egress::Any, guest, relayed));
         }
     }
 
     pub(super) fn reject(&mut self, from: SocketAddr, reason: Rejection) {
-        self.outputs.push_back(Output::Rejected { from, reason });
+        self.emit(Output::Rejected { from, reason });
     }
 }

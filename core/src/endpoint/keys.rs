@@ -1,6 +1,6 @@
 //! Connects the [key management](crate::rotation) with the node and the keyring.
 
-use super::{Endpoint, Output};
+use super::{Endpoint, Output, Queued};
 use crate::envelope::Drawn;
 use crate::node::Effect;
 use crate::rotation::{Context, Input, Manager, Shared};
@@ -36,11 +36,14 @@ impl Endpoint {
         keys.manager.push(input);
     }
 
-    pub(super) fn poll_keys(&mut self, random: &mut dyn FnMut() -> Drawn) -> Option<Output> {
-        if self.keys.as_ref()?.manager.has_work(self.now) {
+    pub(super) fn continue_keys(&mut self, random: &mut dyn FnMut() -> Drawn) {
+        if self
+            .keys
+            .as_ref()
+            .is_some_and(|keys| keys.manager.has_work(self.now))
+        {
             self.manage(random, Manager::work);
         }
-        self.keys.as_mut()?.shared.outputs.pop_front().map(Output::Keys)
     }
 
     /// Returns the effect, unless it is for the key management.
@@ -74,6 +77,9 @@ impl Endpoint {
                 shared,
             };
             work(manager, &mut cx);
+            while let Some(output) = shared.outputs.pop_front() {
+                self.queue.push_back(Queued::Ready(Output::Keys(output)));
+            }
         }
     }
 }

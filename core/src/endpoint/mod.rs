@@ -29,11 +29,11 @@ use std::net::{IpAddr, SocketAddr};
 use fyrd_keys::Keyring;
 
 use crate::envelope::Envelope;
-use crate::node::{CommandId, Company, Effect, Input, LocalAddress, Node, StreamId};
+use crate::node::{CommandId, Company, Input, LocalAddress, Node, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::keyring::Holding;
 use crate::serf::measures::SerfMeasures;
-use crate::serf::{Command, NoAnswer, QueryKey, host_keys};
+use crate::serf::{Command, NoAnswer, Outgoing, QueryKey, host_keys};
 use crate::swim::measures::SwimMeasures;
 use crate::time::Time;
 use crate::wire::Scratch;
@@ -57,11 +57,9 @@ pub struct Endpoint {
     /// `None` if the caller changes the keyring.
     keys: Option<Box<Keys>>,
     recovery: recovery::Recovery,
-    /// Outputs that need no encryption. They leave before the node's effects.
-    outputs: Outbox<Output>,
+    /// The endpoint's own work. It leaves before that of the node.
+    queue: Outbox<Queued>,
     pings: Pings,
-    /// Messages that do not come from the node: diagnostic pings, and error replies to unreadable streams.
-    own_effects: Outbox<Effect>,
     /// Inbound streams since the last poll. Those that the node neither answers nor holds are closed.
     unanswered: Vec<StreamId>,
     /// The guest ports at which the caller listens, and the version of the node's list that they match.
@@ -72,6 +70,16 @@ pub struct Endpoint {
     counters: Counters,
     /// The time of the last input.
     now: Time,
+}
+
+/// An entry of the endpoint's queue.
+#[derive(Debug)]
+enum Queued {
+    Ready(Output),
+    /// Work in the form in which the node hands it over. Its messages need the cluster's key.
+    Plain(Outgoing),
+    /// A message that needs a recovery ticket as its key.
+    Ticketed(recovery::Ticketed),
 }
 
 impl Endpoint {
@@ -90,9 +98,8 @@ impl Endpoint {
             scratch,
             tunnels: Tunnels::new(stream_timeout),
             recovery: Default::default(),
-            outputs: Outbox::default(),
+            queue: Outbox::default(),
             pings: Pings::default(),
-            own_effects: Outbox::default(),
             unanswered: Vec::new(),
             ports: BTreeSet::new(),
             ports_version: 0,
@@ -113,7 +120,7 @@ impl Endpoint {
         self.handle_input(now, Input::Tick);
     }
 
-    /// Starts a command. Its result comes as an [`Effect::Answer`] with the same `id`.
+    /// Starts a command. Its result comes as an [`Effect::Answer`](crate::node::Effect::Answer) with the same `id`.
     pub fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {
         self.handle_input(now, Input::Command { id, command });
     }
@@ -208,7 +215,7 @@ impl Endpoint {
         self.envelope.keyring()
     }
 
-    /// Changes the keyring, as an [`Effect::Keyring`] asks. The next packet uses the changed keys.
+    /// Changes the keyring, as an [`Effect::Keyring`](crate::node::Effect::Keyring) asks. The next packet uses the changed keys.
     pub fn change_keyring<T>(&mut self, change: impl FnOnce(&mut Option<Keyring>) -> T) -> T {
         let result = change(self.envelope.keyring_mut());
         let holding = Holding::of(self.keyring());

@@ -180,7 +180,7 @@ impl Endpoint {
         let mut plain = Vec::new();
         let own = self.node.own_facts();
         StreamMessage::Ping(ping_of(&own, &ping, OWN_SEQ)).encode(&mut plain);
-        self.own_effects.push_back(Effect::Exchange {
+        self.send(Effect::Exchange {
             id: ExchangeId(OWN_EXCHANGE | id.0),
             to: ping.report.to,
             plain,
@@ -329,7 +329,7 @@ impl Endpoint {
 
     fn send_plain(&mut self, to: SocketAddr, plain: Vec<u8>) {
         let crc = false;
-        self.own_effects.push_back(Effect::Send { to, plain, crc });
+        self.send(Effect::Send { to, plain, crc });
     }
 
     /// Handles the result of the ping over TCP. Nothing of the reply is kept but its kind.

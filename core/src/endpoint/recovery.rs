@@ -11,10 +11,9 @@ use std::time::Duration;
 use fyrd_keys::{Fingerprint, Key, Keyring};
 use tracing::warn;
 
-use super::{Endpoint, Output};
+use super::{Endpoint, Output, Queued};
 use crate::envelope::{Drawn, Received};
 use crate::node::{ExchangeId, Failure, StreamId};
-use crate::outbox::Outbox;
 use crate::serf::host_keys::{Event, ticket};
 use crate::serf::keyring::MissedSwitch;
 use crate::time::Time;
@@ -46,13 +45,13 @@ pub(super) struct Recovery {
     /// The running fetch: its ticket, and the key that this is derived from.
     fetch: Option<(Key, Fingerprint)>,
     next_fetch: Time,
-    unsent: Outbox<(Route, Key, Vec<u8>)>,
 }
 
+/// A message that waits for its nonce, with the ticket that encrypts it.
 #[derive(Debug)]
-enum Route {
-    Dial(SocketAddr),
-    Reply(StreamId),
+pub(super) enum Ticketed {
+    Request(SocketAddr, Key, String),
+    Token(StreamId, Key, String),
 }
 
 impl Endpoint {
@@ -85,9 +84,10 @@ impl Endpoint {
             return;
         };
         let (ticket, primary) = (ticket(ring.primary()), ring.primary().fingerprint());
-        let name = self.node.local_name().as_bytes().to_vec();
+        let name = self.node.local_name().to_owned();
         self.recovery.fetch = Some((ticket.clone(), primary));
-        self.recovery.unsent.push_back((Route::Dial(from), ticket, name));
+        self.queue
+            .push_back(Queued::Ticketed(Ticketed::Request(from, ticket, name)));
     }
 
     pub(super) fn end_fetch(&mut self, reply: Result<Option<Received>, Failure>) {
@@ -99,8 +99,7 @@ impl Endpoint {
         if let (Some((ticket, replaces)), Ok(Some(reply))) = (self.recovery.fetch.take(), reply)
             && let Some((token, _)) = self.open_with(&Keyring::new(ticket), &reply)
         {
-            self.outputs
-                .push_back(Output::HostKeys(Event::Token { token, replaces }));
+            self.emit(Output::HostKeys(Event::Token { token, replaces }));
         }
     }
 
@@ -124,30 +123,39 @@ impl Endpoint {
             }
             false => Output::Close(stream),
         };
-        self.outputs.push_back(output);
+        self.emit(output);
         true
     }
 
     pub(super) fn answer_token_request(&mut self, stream: StreamId, token: Option<String>) {
         match (self.recovery.requests.remove(&stream), token) {
-            (Some((ticket, _)), Some(token)) => {
-                let reply = (Route::Reply(stream), ticket, token.into_bytes());
-                self.recovery.unsent.push_back(reply);
-            }
-            _ => self.outputs.push_back(Output::Close(stream)),
+            (Some((ticket, _)), Some(token)) => self
+                .queue
+                .push_back(Queued::Ticketed(Ticketed::Token(stream, ticket, token))),
+            _ => self.emit(Output::Close(stream)),
         }
     }
 
-    pub(super) fn poll_recovery(&mut self, nonce: &mut dyn FnMut() -> Drawn) -> Option<Output> {
-        let (route, ticket, plain) = self.recovery.unsent.pop_front()?;
+    pub(super) fn encrypt_with_ticket(
+        &mut self,
+        message: Ticketed,
+        nonce: &mut dyn FnMut() -> Drawn,
+    ) -> Option<Output> {
         let label = self.envelope.label();
-        let sealed = nonce()
-            .ok()
-            .and_then(|nonce| Keyring::new(ticket).seal_stream(&nonce, label, &plain).ok());
-        match (route, sealed) {
-            (Route::Reply(id), Some(bytes)) => Some(Output::Reply { id, bytes }),
-            (Route::Reply(id), None) => Some(Output::Close(id)),
-            (Route::Dial(to), Some(sealed)) => {
+        let mut seal = |ticket, text: String| {
+            Keyring::new(ticket)
+                .seal_stream(&nonce().ok()?, label, text.as_bytes())
+                .ok()
+        };
+        match message {
+            Ticketed::Token(id, ticket, token) => {
+                Some(seal(ticket, token).map_or(Output::Close(id), |bytes| Output::Reply { id, bytes }))
+            }
+            Ticketed::Request(to, ticket, name) => {
+                let Some(sealed) = seal(ticket, name) else {
+                    self.recovery.fetch = None;
+                    return None;
+                };
                 let mut bytes = Vec::new();
                 put_label(label, &mut bytes);
                 bytes.extend(sealed);
@@ -158,10 +166,6 @@ impl Endpoint {
                     expect_reply: true,
                     timeout: FETCH_TIMEOUT,
                 })
-            }
-            (Route::Dial(_), None) => {
-                self.recovery.fetch = None;
-                None
             }
         }
     }

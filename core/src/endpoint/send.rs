@@ -1,13 +1,15 @@
-//! The send path: the node's effects are encrypted, and each datagram gets its link.
+//! The send path: all work for the caller passes one queue, and messages are encrypted as they leave it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use tracing::error;
 
-use super::{Endpoint, Link, Output, frames};
+use super::{Endpoint, Link, Output, Queued, frames};
 use crate::envelope::Drawn;
 use crate::node::{Cause, Effect, Failure, Input};
+use crate::serf::Outgoing;
+use crate::swim::{Egress, PathTest};
 
 impl Endpoint {
     /// The next piece of work for the caller. Call this after each input, until it returns `None`.
@@ -27,63 +29,69 @@ impl Endpoint {
         mut filter: impl FnMut(Effect) -> Option<Effect>,
     ) -> Option<Output> {
         loop {
-            self.tunnels.follow(self.node.wanted_tunnels(), &mut self.outputs);
-            if let Some(output) = self.outputs.pop_front().or_else(|| self.poll_keys(&mut nonce)) {
-                return Some(output);
-            }
-            if let Some(output) = self.poll_recovery(&mut nonce) {
-                return Some(output);
-            }
-            if let Some(event) = self.node.poll_host_keys() {
-                return Some(Output::HostKeys(event));
-            }
-            if let Some(status) = self.node.poll_query_status() {
-                return Some(Output::QueryStatus(status));
-            }
-            let target = self.node.route_target();
-            if let Some(target) =
-                target.filter(|_| std::mem::replace(&mut self.route_target, target) != target)
-            {
-                return Some(Output::FindRoute(target));
-            }
-            // These datagrams test a certain path, so they must not take a tunnel.
-            let udp_check = self
-                .node
-                .take_udp_check()
-                .map(|(to, plain)| (Link::Gossip, to, plain));
-            let sourced = || {
-                self.node
-                    .take_sourced_ping()
-                    .map(|(ip, to, plain)| (Link::Source(ip), to, plain))
+            self.follow_state(&mut nonce);
+            let next = self.queue.pop_front();
+            let Some(next) = next.or_else(|| self.node.poll_outgoing().map(Queued::Plain)) else {
+                // Only now is it certain which streams get no reply.
+                return self.poll_unanswered();
             };
-            let test = udp_check.or_else(sourced);
-            let link = test.as_ref().map(|(link, ..)| *link);
-            let effect = test.map(|(_, to, plain)| Effect::Send {
-                to,
-                plain,
-                crc: false,
-            });
-            let effect = effect.or_else(|| self.own_effects.pop_front());
-            let Some(effect) = effect.or_else(|| self.node.poll_effect()) else {
-                return self.poll_unanswered().or_else(|| self.poll_ports()).or_else(|| {
-                    self.pings
-                        .poll()
-                        .map(|(id, report)| Output::Pinged { id, report })
-                });
+            let (effect, by) = match next {
+                Queued::Ready(output) => return Some(output),
+                Queued::Ticketed(message) => match self.encrypt_with_ticket(message, &mut nonce) {
+                    None => continue,
+                    output => return output,
+                },
+                Queued::Plain(Outgoing::HostKeys(event)) => return Some(Output::HostKeys(event)),
+                Queued::Plain(Outgoing::QueryStatus(status)) => return Some(Output::QueryStatus(status)),
+                Queued::Plain(Outgoing::Effect(effect)) => (effect, Egress::Any),
+                Queued::Plain(Outgoing::PathTest(PathTest { by, to, plain })) => (
+                    Effect::Send {
+                        to,
+                        plain,
+                        crc: false,
+                    },
+                    by,
+                ),
             };
             let effect = filter(effect).and_then(|effect| self.offer_to_keys(effect, &mut nonce));
-            if let Some(output) = effect.and_then(|effect| self.encrypt(effect, link, &mut nonce)) {
+            if let Some(output) = effect.and_then(|effect| self.encrypt(effect, by, &mut nonce)) {
                 return Some(output);
             }
         }
     }
 
-    fn encrypt(
-        &mut self,
-        effect: Effect,
-        link: Option<Link>,
-        nonce: &mut dyn FnMut() -> Drawn,
-    ) -> Option<Output> {
+    /// Queues an output that needs no encryption.
+    pub(super) fn emit(&mut self, output: Output) {
+        self.queue.push_back(Queued::Ready(output));
+    }
+
+    /// Queues a message that does not come from the node.
+    pub(super) fn send(&mut self, message: Effect) {
+        self.queue.push_back(Queued::Plain(message.into()));
+    }
+
+    /// Queues the work that follows from a change of state, such as the sockets that the node now wants.
+    fn follow_state(&mut self, random: &mut dyn FnMut() -> Drawn) {
+        let queue = &mut self.queue;
+        self.tunnels.follow(self.node.wanted_tunnels(), |output| {
+            queue.push_back(Queued::Ready(output))
+        });
+        self.follow_ports();
+        self.continue_keys(random);
+        while let Some((id, report)) = self.pings.poll() {
+            self.emit(Output::Pinged { id, report });
+        }
+        if let Some(target) = self.node.route_target()
+            && self.route_target.replace(target) != Some(target)
+        {
+            self.emit(Output::FindRoute(target));
+        }
+        if let Some(test) = self.node.poll_udp_test() {
+            self.queue.push_back(Queued::Plain(Outgoing::PathTest(test)));
+        }
+    }
+
+    fn encrypt(&mut self, effect: Effect, by: Egress, nonce: &mut dyn FnMut() -> Drawn) -> Option<Output> {
         match effect {
             Effect::Send { to, plain, crc } => Some(match self.envelope.close_datagram(nonce, &plain, crc) {
                 Ok(packet) => {
@@ -91,10 +99,7 @@ impl Endpoint {
                     let mut bytes = plain;
                     bytes.fill(0);
                     packet.clone_into(&mut bytes);
-                    match link {
-                        Some(link) => Output::Transmit { link, to, bytes },
-                        None => self.route(to, bytes),
-                    }
+                    self.transmit(by, to, bytes)
                 }
                 Err(reason) => Output::Unsent { to, reason },
             }),
@@ -132,12 +137,17 @@ impl Endpoint {
         }
     }
 
-    /// Chooses between UDP and a tunnel for an encrypted datagram.
-    pub(super) fn route(&self, to: SocketAddr, packet: Vec<u8>) -> Output {
-        let Some((id, beyond)) = self.tunnels.route(to) else {
-            return by_udp(to, packet);
+    /// Chooses the socket or tunnel for an encrypted datagram.
+    pub(super) fn transmit(&self, by: Egress, to: SocketAddr, bytes: Vec<u8>) -> Output {
+        let (link, tunnel) = match by {
+            Egress::Any => (Link::Gossip, self.tunnels.route(to)),
+            Egress::Udp => (Link::Gossip, None),
+            Egress::Source(ip) => (Link::Source(ip), None),
         };
-        match frames::encode(beyond, &packet) {
+        let Some((id, beyond)) = tunnel else {
+            return Output::Transmit { link, to, bytes };
+        };
+        match frames::encode(beyond, &bytes) {
             Some(bytes) => Output::WriteTunnel { id, bytes },
             None => Output::Unsent {
                 to,
@@ -147,25 +157,15 @@ impl Endpoint {
     }
 
     /// Tells the caller of the ports that the node has allocated or released.
-    fn poll_ports(&mut self) -> Option<Output> {
+    fn follow_ports(&mut self) {
         let version = self.node.allocations_version();
         if std::mem::replace(&mut self.ports_version, version) == version {
-            return None;
+            return;
         }
         let wanted: BTreeSet<u16> = self.node.allocated_ports().collect();
-        self.outputs
-            .extend(self.ports.difference(&wanted).copied().map(Output::Unlisten));
-        self.outputs
-            .extend(wanted.difference(&self.ports).copied().map(Output::Listen));
+        let closed = self.ports.difference(&wanted).copied().map(Output::Unlisten);
+        let opened = wanted.difference(&self.ports).copied().map(Output::Listen);
+        self.queue.extend(closed.chain(opened).map(Queued::Ready));
         self.ports = wanted;
-        self.outputs.pop_front()
-    }
-}
-
-fn by_udp(to: SocketAddr, bytes: Vec<u8>) -> Output {
-    Output::Transmit {
-        link: Link::Gossip,
-        to,
-        bytes,
     }
 }

@@ -78,7 +78,7 @@ impl Endpoint {
         if is_told_to_peer(&reason) {
             let mut plain = Vec::new();
             StreamMessage::Err(&reason.to_string()).encode(&mut plain);
-            self.own_effects.push_back(Effect::Reply { id, plain });
+            self.send(Effect::Reply { id, plain });
         }
         self.reject(from, reason);
         false

@@ -5,6 +5,7 @@ use fyrd_keys::Keyring;
 
 use super::*;
 use crate::envelope::{Drawn, Mismatch, Sealed};
+use crate::node::Effect;
 use crate::node::{Cause, GatewayLimits, NodeConfig};
 use crate::serf::{Answer, JoinTarget};
 use crate::swim::profile::Profile;

@@ -13,7 +13,6 @@ use std::time::Duration;
 use super::frames::Decoder;
 use super::{Endpoint, Link, Output, TunnelId};
 use crate::node::Input;
-use crate::outbox::Outbox;
 use crate::time::Time;
 use crate::wire::guest::{CARRIER as PREAMBLE, split_source};
 
@@ -143,7 +142,7 @@ impl Endpoint {
         }
         if let Some(port) = self.node.relay_from_guest(self.now, peer, to, bytes.len()) {
             let link = Link::GuestPort(port);
-            self.outputs.push_back(Output::Transmit { link, to, bytes });
+            self.emit(Output::Transmit { link, to, bytes });
         }
         true
     }
@@ -156,7 +155,7 @@ impl Endpoint {
         tunnel.state = State::ToGateway;
         let (gateway, is_open) = (tunnel.peer, true);
         let bytes = vec![PREAMBLE];
-        self.outputs.push_back(Output::WriteTunnel { id, bytes });
+        self.emit(Output::WriteTunnel { id, bytes });
         self.handle_input(now, Input::Carrier { gateway, is_open });
     }
 
@@ -187,7 +186,7 @@ impl Endpoint {
     /// Closes an inbound tunnel.
     pub(super) fn close_tunnel(&mut self, id: TunnelId) {
         self.note_tunnel_closed(self.now, id);
-        self.outputs.push_back(Output::CloseTunnel(id));
+        self.emit(Output::CloseTunnel(id));
     }
 }
 
@@ -207,7 +206,7 @@ impl Tunnels {
     pub fn follow(
         &mut self,
         wanted: impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone,
-        outputs: &mut Outbox<Output>,
+        mut emit: impl FnMut(Output),
     ) {
         let known = self.gateways.iter().map(|known| (known.addr, known.wanted));
         if wanted.clone().eq(known) {
@@ -222,14 +221,18 @@ impl Tunnels {
                 Some(known) => old.swap_remove(known),
                 None => {
                     let tunnel = wanted.map(|_| self.add(addr, State::Connecting));
-                    outputs.extend(tunnel.map(|id| Output::OpenTunnel { id, to: addr }));
+                    if let Some(id) = tunnel {
+                        emit(Output::OpenTunnel { id, to: addr });
+                    }
                     Gateway { addr, wanted, tunnel }
                 }
             };
             self.gateways.push(gateway);
         }
         for id in old.into_iter().filter_map(|old| old.tunnel) {
-            outputs.extend(self.remove(id).map(|_| Output::CloseTunnel(id)));
+            if self.remove(id).is_some() {
+                emit(Output::CloseTunnel(id));
+            }
         }
     }
 

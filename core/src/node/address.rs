@@ -53,11 +53,6 @@ impl Node {
         self.swim.address().route_target()
     }
 
-    /// Takes a datagram that must leave from a certain local address: the source, the destination and the message.
-    pub(crate) fn take_sourced_ping(&mut self) -> Option<(IpAddr, SocketAddr, Vec<u8>)> {
-        self.swim.address_mut().take_sourced_ping()
-    }
-
     /// Announces a new address, or the new place of a guest that has kept its port.
     pub(super) fn follow_address(&mut self, now: Time) {
         if let Some((addr, port)) = self.swim.take_home() {

@@ -2,7 +2,7 @@
 
 use super::leave::{Broadcast, Leave, Step};
 use super::{CommandId, Node};
-use crate::serf::{Answer, Command, NoAnswer, QueryKey, QueryStatus, Tags};
+use crate::serf::{Answer, Command, NoAnswer, QueryKey, Tags};
 use crate::swim::queue::Token;
 use crate::time::Time;
 
@@ -29,10 +29,6 @@ impl Node {
     pub(crate) fn decline_query(&mut self, now: Time, query: QueryKey, reason: NoAnswer, is_final: bool) {
         self.serf.decline_query(query, reason, is_final);
         self.collect(now);
-    }
-
-    pub(crate) fn poll_query_status(&mut self) -> Option<QueryStatus> {
-        self.serf.poll_query_status()
     }
 
     pub(super) fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {

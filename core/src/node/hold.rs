@@ -170,6 +170,11 @@ impl Hold {
         None
     }
 
+    /// Takes back messages that have passed before, and have waited for something else since.
+    pub fn resume(&mut self, messages: Vec<Effect>) {
+        self.free.extend(messages);
+    }
+
     /// The next output that no longer waits.
     pub fn poll_free(&mut self) -> Option<Effect> {
         self.free.pop_front()

@@ -1,7 +1,7 @@
 //! Connects the exchange of host keys with the node's caller.
 
 use super::Node;
-use crate::serf::host_keys::{Event, Exchange, Input};
+use crate::serf::host_keys::{Exchange, Input};
 use crate::time::Time;
 
 impl Node {
@@ -13,9 +13,5 @@ impl Node {
     pub(crate) fn handle_host_keys(&mut self, now: Time, input: Input) {
         self.serf.handle_host_keys(now, input);
         self.collect(now);
-    }
-
-    pub(crate) fn poll_host_keys(&mut self) -> Option<Event> {
-        self.serf.poll_host_keys()
     }
 }

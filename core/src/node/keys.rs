@@ -23,7 +23,7 @@ impl Node {
             .retain_repeats(|message| !Holding::Primary.blocks(message));
         let stays = |effect: &Effect| !may_carry_keys(effect);
         self.hold.retain(stays);
-        self.detours.retain(stays);
+        self.unrouted.retain(stays);
         self.swim.gateway_mut().drop_streams();
     }
 

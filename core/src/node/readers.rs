@@ -175,7 +175,7 @@ impl Node {
     pub fn lengths(&self) -> Vec<(&'static str, usize)> {
         let own = [
             ("effects held back", self.hold.waiting()),
-            ("messages that wait for an address", self.detours.len()),
+            ("messages that wait for an address", self.unrouted.len()),
             ("waits for broadcasts", self.waits.len()),
         ];
         own.into_iter()

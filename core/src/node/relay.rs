@@ -75,11 +75,6 @@ impl Node {
         self.swim.via().into_iter().flat_map(Via::carriers)
     }
 
-    /// Takes a datagram that must bypass the tunnel to its gateway, to find out whether UDP works again.
-    pub(crate) fn take_udp_check(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
-        self.swim.via_mut()?.take_udp_visit()
-    }
-
     /// Returns true if this guest accepts a datagram of `source` that the host `by` has relayed.
     pub(crate) fn accept_relayed(&mut self, now: Time, by: SocketAddr, source: SocketAddr) -> bool {
         let via = self.swim.via_mut();

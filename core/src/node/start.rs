@@ -6,7 +6,6 @@ use std::sync::Arc;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::detours::Detours;
 use super::hold::Hold;
 use super::{Company, Node, NodeConfig, limits};
 use crate::serf::memory::MemberRecord;
@@ -70,7 +69,7 @@ impl Node {
             swim,
             serf,
             hold,
-            detours: Detours::default(),
+            unrouted: Vec::new(),
             relayed_acks: BTreeMap::new(),
             now,
             waits: Vec::new(),

@@ -60,7 +60,7 @@ impl Vote {
                 "minority in name conflict resolution, quitting [{matching} / {responses}] ({})",
                 facts.name
             );
-            cx.effects.push_back(Effect::LostName);
+            cx.emit(Effect::LostName);
         }
     }
 }

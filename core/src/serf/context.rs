@@ -10,7 +10,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tracing::warn;
 
 use super::broadcasts::Broadcasts;
-use super::effect::{CommandId, Effect};
+use super::effect::{CommandId, Effect, Outgoing};
 use super::keyring::{Holding, MissedSwitch};
 use super::measures::SerfMeasures;
 use super::memory::Record;
@@ -37,8 +37,8 @@ pub(super) struct Context {
     pub rng: Xoshiro256PlusPlus,
     pub timers: Deadlines<Timer>,
     pub broadcasts: Broadcasts,
-    /// Effects for the driver. The SWIM layer puts its effects here, too.
-    pub effects: Outbox<Effect>,
+    /// Work for the caller. The SWIM layer puts its messages here, too.
+    pub outgoing: Outbox<Outgoing>,
     pub asks: Outbox<Ask>,
     /// User messages of this node to itself.
     pub loopback: Outbox<Vec<u8>>,
@@ -59,7 +59,7 @@ impl Context {
             rng,
             timers: Deadlines::default(),
             broadcasts: Broadcasts::default(),
-            effects: Outbox::default(),
+            outgoing: Outbox::default(),
             asks: Outbox::default(),
             loopback: Outbox::default(),
             refused: 0,
@@ -77,12 +77,17 @@ impl Context {
         self.timers.set(self.now + after, timer);
     }
 
+    /// Queues work for the caller.
+    pub fn emit(&mut self, work: impl Into<Outgoing>) {
+        self.outgoing.push_back(work.into());
+    }
+
     pub fn tell(&mut self, event: Event) {
-        self.effects.push_back(Effect::Event(Arc::new(event)));
+        self.emit(Effect::Event(Arc::new(event)));
     }
 
     pub fn answer(&mut self, id: CommandId, answer: Answer) {
-        self.effects.push_back(Effect::Answer { id, answer });
+        self.emit(Effect::Answer { id, answer });
     }
 
     /// Sends a user message by datagram, without a checksum: memberlist adds one only to gossip.
@@ -93,7 +98,7 @@ impl Context {
             return self.loopback.push_back(plain);
         }
         let crc = false;
-        self.effects.push_back(Effect::Send { to, plain, crc });
+        self.emit(Effect::Send { to, plain, crc });
     }
 
     /// Sends a user message over a stream.
@@ -123,7 +128,7 @@ impl Context {
     /// Sends a change to the store, if there is one.
     pub fn record(&mut self, record: impl FnOnce() -> Record) {
         if self.config.records {
-            self.effects.push_back(Effect::Record(record()));
+            self.emit(Effect::Record(record()));
         }
     }
 

@@ -43,7 +43,7 @@ impl Serf {
 
 impl Delegate for Serf {
     fn send(&mut self, to: SocketAddr, plain: Vec<u8>, crc: bool) {
-        self.cx.effects.push_back(Effect::Send { to, plain, crc });
+        self.cx.emit(Effect::Send { to, plain, crc });
     }
 
     fn exchange(
@@ -54,7 +54,7 @@ impl Delegate for Serf {
         expect_reply: bool,
         timeout: Duration,
     ) {
-        self.cx.effects.push_back(Effect::Exchange {
+        self.cx.emit(Effect::Exchange {
             id,
             to,
             plain,
@@ -64,7 +64,7 @@ impl Delegate for Serf {
     }
 
     fn reply(&mut self, id: StreamId, plain: Vec<u8>) {
-        self.cx.effects.push_back(Effect::Reply { id, plain });
+        self.cx.emit(Effect::Reply { id, plain });
     }
 
     fn join_ended(&mut self, now: Time, id: JoinId, contacted: usize, errors: Vec<(SocketAddr, Failure)>) {

@@ -329,7 +329,7 @@ impl Dialer {
                 info!(target: "agent", "joining: [{}] replay: {replay}", self.seeds.names().join(" "));
             }
         }
-        cx.effects.push_back(Effect::LookUp(self.seeds.names().to_vec()));
+        cx.emit(Effect::LookUp(self.seeds.names().to_vec()));
         None
     }
 
@@ -383,7 +383,7 @@ impl Dialer {
             self.seeds.look_again(cx.now, true);
         } else {
             let again = self.seeds.retry_failed(cx.now);
-            cx.effects.push_back(Effect::JoinFailed { reason, again });
+            cx.emit(Effect::JoinFailed { reason, again });
         }
         self.dial(cx, members);
     }

@@ -4,9 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::host_key_events;
 use super::keyring::{KeyBytes, KeyOp};
 use super::memory::{Commit, Record};
+use super::no_answer::QueryStatus;
 use super::types::{Answer, Event, QueryKey, QueryUpdate};
+use crate::swim::PathTest;
 use crate::swim::delegate::{ExchangeId, StreamId};
 
 /// Identifies a command until it is answered. The caller chooses the id.
@@ -16,6 +19,37 @@ pub struct CommandId(pub u64);
 /// Identifies a change of the keyring until the driver returns its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyringId(pub(super) QueryKey);
+
+/// An entry of the queue through which all work leaves a node. [`Effect`] is closed, so other kinds of work are variants
+/// of this type. The [endpoint](crate::endpoint) turns each into an output.
+#[derive(Debug)]
+pub(crate) enum Outgoing {
+    Effect(Effect),
+    PathTest(PathTest),
+    HostKeys(host_key_events::Event),
+    QueryStatus(QueryStatus),
+}
+
+impl Outgoing {
+    /// The view of a caller that drives the node without an endpoint.
+    pub fn into_effect(self) -> Option<Effect> {
+        match self {
+            Outgoing::Effect(effect) => Some(effect),
+            Outgoing::PathTest(PathTest { to, plain, .. }) => Some(Effect::Send {
+                to,
+                plain,
+                crc: false,
+            }),
+            _ => None,
+        }
+    }
+}
+
+impl From<Effect> for Outgoing {
+    fn from(effect: Effect) -> Outgoing {
+        Outgoing::Effect(effect)
+    }
+}
 
 /// Work for the driver.
 #[derive(Debug)]

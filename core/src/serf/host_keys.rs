@@ -13,16 +13,16 @@ mod schedule;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fyrd_keys::{Fingerprint, HostId, Key};
+use fyrd_keys::{HostId, Key};
 use rand::RngExt;
 
 use super::broadcasts::user_message;
 use super::context::Context;
+use super::effect::Outgoing;
 use super::keyring::Holding;
 use super::members::MemberList;
 use super::responses::{OpenQuery, wrap};
 use super::{Ask, MemberStatus, PING_QUERY, Serf};
-use crate::outbox::Outbox;
 use crate::swim::delegate::StreamId;
 use crate::swim::members::Facts;
 use crate::time::Time;
@@ -31,6 +31,8 @@ use crate::wire::retry::FLAG_STATUS;
 use crate::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Filter, Query, QueryResponse, SerfMessage};
 use answer::Answer;
 use schedule::Schedule;
+
+pub use super::host_key_events::Event;
 
 /// The number of known members that a node asks after its start, to learn whether they have its current key.
 const SPOT_CHECKS: u8 = 3;
@@ -105,48 +107,6 @@ pub enum Input {
     },
 }
 
-/// Work for the caller. An event may be dropped: the exchange repeats what is needed.
-#[derive(Debug)]
-#[non_exhaustive]
-pub enum Event {
-    /// [`Exchange::unsaved`] has changed.
-    Learned,
-    /// A member lacks statements. This repeats, with growing pauses, until an [`Input::Delivered`].
-    Due {
-        /// The member.
-        name: Arc<str>,
-        /// The key in its answer.
-        key: HostId,
-        /// The number of the last statement that it has.
-        delivered: u64,
-        /// False if it runs an older version, to which nothing may be sent.
-        takes_statements: bool,
-    },
-    /// A message from another host's [`Input::Send`]. Any member can forge it.
-    Message {
-        /// The member that claims to have sent it.
-        from: Arc<str>,
-        /// The message.
-        body: Vec<u8>,
-    },
-    /// A host that has missed a rotation asks for its recovery token. Answer with [`Input::Token`].
-    TokenWanted {
-        /// The stream of the request.
-        stream: StreamId,
-        /// The name that the host claims.
-        name: String,
-        /// The ticket that it has shown.
-        ticket: Key,
-    },
-    /// This host has fetched a recovery token. Any host with its key can have made it.
-    Token {
-        /// The token.
-        token: String,
-        /// The primary key at the time of the request.
-        replaces: Fingerprint,
-    },
-}
-
 /// The key with which a host that still has this cluster key asks for its recovery token.
 pub fn ticket(retired: &Key) -> Key {
     retired.derive(b"fyrd recovery ticket")
@@ -164,7 +124,6 @@ pub struct Exchange {
     is_announcing: bool,
     /// The members that are known not to have another key for this host.
     checked: BTreeSet<Arc<str>>,
-    events: Outbox<Event>,
 }
 
 impl Exchange {
@@ -192,7 +151,6 @@ impl Exchange {
             spot_checks: SPOT_CHECKS,
             is_announcing: false,
             checked: BTreeSet::new(),
-            events: Outbox::default(),
         }
     }
 
@@ -256,7 +214,7 @@ impl Exchange {
                 continue;
             };
             if acks >= ACKS_WITHOUT_KEY || (acks > 0 && self.peer(&name).is_none()) {
-                self.learn(&name, None);
+                self.learn(cx, &name, None);
             }
             if acks >= ACKS_WITHOUT_KEY {
                 self.schedule.remove(&name);
@@ -307,7 +265,7 @@ impl Exchange {
             // While a key is held back, the sender may be the thief whom the rotation excludes.
             (Some(Request::HostKeys(body)), Some(name)) if cx.holding == Holding::Nothing => {
                 let (from, body) = (Arc::clone(name), body.to_vec());
-                self.events.push_back(Event::Message { from, body });
+                cx.emit(Outgoing::HostKeys(Event::Message { from, body }));
             }
             (Some(Request::HostKeys(_)), _) => {}
             _ => return false,
@@ -350,7 +308,7 @@ impl Exchange {
 
     fn handle_answer(&mut self, cx: &mut Context, members: &MemberList, from: &Facts, answer: &Answer) {
         let name = &from.name;
-        let Peer { key, delivered } = self.learn(name, answer.key);
+        let Peer { key, delivered } = self.learn(cx, name, answer.key);
         if answer.asker.is_some_and(|key| key != Some(self.stored.own)) {
             send(cx, from, 0, Request::HostKeys(&[]));
             self.checked.remove(name);
@@ -365,20 +323,20 @@ impl Exchange {
         };
         self.schedule.await_delivery(cx.now, name, answer.is_current);
         if cx.holding == Holding::Nothing {
-            self.events.push_back(Event::Due {
+            cx.emit(Outgoing::HostKeys(Event::Due {
                 name: Arc::clone(name),
                 key,
                 delivered,
                 takes_statements: answer.is_current,
-            });
+            }));
         }
     }
 
-    fn learn(&mut self, name: &Arc<str>, key: Option<HostId>) -> Peer {
+    fn learn(&mut self, cx: &mut Context, name: &Arc<str>, key: Option<HostId>) -> Peer {
         self.peer(name).filter(|peer| peer.key == key).unwrap_or_else(|| {
             let peer = Peer { key, delivered: 0 };
             self.unsaved.insert(Arc::clone(name), peer);
-            self.events.push_back(Event::Learned);
+            cx.emit(Outgoing::HostKeys(Event::Learned));
             peer
         })
     }
@@ -393,7 +351,7 @@ impl Exchange {
             self.schedule.end_delivery(&name);
         }
         self.unsaved.insert(name, Peer::new(peer.key, serial));
-        self.events.push_back(Event::Learned);
+        cx.emit(Outgoing::HostKeys(Event::Learned));
     }
 }
 
@@ -424,10 +382,6 @@ impl Serf {
             // The endpoint takes tickets and tokens.
             (Input::Tickets(_) | Input::Token { .. }, _) | (_, None) => {}
         }
-    }
-
-    pub(crate) fn poll_host_keys(&mut self) -> Option<Event> {
-        self.host_keys.as_mut()?.events.pop_front()
     }
 }
 

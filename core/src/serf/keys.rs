@@ -50,7 +50,7 @@ impl KeyQueries {
                 let key = KeyBytes(Zeroizing::new(request.key.to_vec()));
                 let id = KeyringId(open.key);
                 self.0.insert(open.key, (op, open, request.claim()));
-                cx.effects.push_back(Effect::Keyring { id, op, key });
+                cx.emit(Effect::Keyring { id, op, key });
             }
             Err(error) => cx.refuse(format_args!("a key query: {error}")),
         }

@@ -31,6 +31,7 @@ pub mod dial;
 mod effect;
 mod event_order;
 mod home;
+mod host_key_events;
 pub mod host_keys;
 mod intents;
 pub mod keyring;
@@ -57,6 +58,7 @@ mod types;
 mod user_events;
 
 pub use config::NodeConfig;
+pub(crate) use effect::Outgoing;
 pub use effect::{CommandId, Effect, KeyringId};
 pub use event_order::HELD_EVENT_BYTES_MAX;
 pub use keyring::{INTERNAL_PREFIX, KeyReport};
@@ -270,8 +272,12 @@ impl Serf {
 
     /// The next effect for the driver.
     pub fn poll_effect(&mut self) -> Option<Effect> {
+        std::iter::from_fn(|| self.poll_outgoing()).find_map(Outgoing::into_effect)
+    }
+
+    pub(crate) fn poll_outgoing(&mut self) -> Option<Outgoing> {
         self.deliver_events();
-        self.cx.effects.pop_front()
+        self.cx.outgoing.pop_front()
     }
 
     /// The next request for the SWIM layer.
@@ -426,10 +432,6 @@ impl Serf {
         self.queries
             .open
             .decline(&mut self.cx, &self.members, key, reason, is_final);
-    }
-
-    pub(crate) fn poll_query_status(&mut self) -> Option<QueryStatus> {
-        self.own_queries.statuses.pop_front()
     }
 
     /// Takes the seeds that the user has named. The dialer joins them again whenever they are missing.
@@ -647,7 +649,7 @@ impl Serf {
             ("query broadcasts", broadcasts.queries.len()),
             ("event broadcasts", broadcasts.events.len()),
             ("serf timers", self.cx.timers.len()),
-            ("effects", self.cx.effects.len()),
+            ("effects", self.cx.outgoing.len()),
             ("wishes to swim", self.cx.asks.len()),
         ];
         let parts = self.members.lengths().into_iter().chain(self.events.lengths());

@@ -1,7 +1,7 @@
 //! The queries of this node: sends them to the cluster and collects the answers
 //! (docs/protocol.md#b9-queries).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tracing::debug;
 use super::broadcasts::user_message;
 use super::conflict::Vote;
 use super::context::Context;
-use super::effect::{CommandId, Effect};
+use super::effect::{CommandId, Effect, Outgoing};
 use super::keyring::{INTERNAL_PREFIX, KeyOp, KeyReport};
 use super::members::MemberList;
 use super::no_answer::{NoAnswer, QueryStatus};
@@ -66,8 +66,6 @@ struct OwnQuery {
 pub(super) struct OwnQueries {
     running: BTreeMap<QueryKey, OwnQuery>,
     budget: Budget,
-    /// The statuses that the caller has not taken yet.
-    pub statuses: VecDeque<QueryStatus>,
 }
 
 impl OwnQueries {
@@ -194,11 +192,12 @@ impl OwnQueries {
             report.nodes += usize::from(is_answer && is_newcomer);
         }
         let is_last_answer = is_answer && query.count_answer(cx, key, from, payload);
-        let status = members.find(from).and_then(|_| query.note_status(key, response));
+        if let Some(status) = members.find(from).and_then(|_| query.note_status(key, response)) {
+            cx.emit(Outgoing::QueryStatus(status));
+        }
         if is_last_answer || query.is_over() {
             self.end(cx, key);
         }
-        self.statuses.extend(status);
     }
 
     /// The running query that a response belongs to. Serf and older releases respond under the ID of a retry.
@@ -238,8 +237,6 @@ impl OwnQueries {
 
     /// Ends a query because its time is up, or because all members have answered.
     pub fn end(&mut self, cx: &mut Context, key: QueryKey) {
-        // A caller that drives a node without an endpoint never takes them.
-        self.statuses.retain(|status| status.query != key);
         match self.running.remove(&key).map(|query| query.asker) {
             Some(Asker::User | Asker::Rotation) => update(cx, key, QueryUpdateKind::Done),
             Some(Asker::Vote(vote)) => vote.end(cx),
@@ -374,8 +371,7 @@ fn addressed(
 }
 
 fn update(cx: &mut Context, (ltime, id): QueryKey, kind: QueryUpdateKind) {
-    cx.effects
-        .push_back(Effect::QueryUpdate(QueryUpdate { ltime, id, kind }));
+    cx.emit(Effect::QueryUpdate(QueryUpdate { ltime, id, kind }));
 }
 
 /// The default time to collect answers. It grows with the cluster, as the time for gossip does.

@@ -43,13 +43,14 @@ pub mod sites;
 mod suspects;
 mod timers;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use tracing::warn;
 
+use crate::outbox::Outbox;
 use crate::repeats::Repeats;
 use crate::swim::delegate::Delegate;
 use crate::swim::detect::slowness::Slowness;
@@ -101,6 +102,25 @@ struct Troubles {
     repeats: Repeats<Trouble>,
 }
 
+/// A datagram that tests one path to a member. It shows no clock, so it does not wait for the disk.
+#[derive(Debug)]
+pub(crate) struct PathTest {
+    pub by: Egress,
+    pub to: SocketAddr,
+    pub plain: Vec<u8>,
+}
+
+/// How a datagram leaves this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Egress {
+    /// Through a tunnel if one leads to the destination, otherwise by UDP.
+    Any,
+    /// By UDP from the gossip socket.
+    Udp,
+    /// By UDP from this local address.
+    Source(IpAddr),
+}
+
 /// The state that all parts of the SWIM layer use. Each part gets it as a [`Context`].
 #[derive(Debug)]
 pub struct Shared {
@@ -111,6 +131,7 @@ pub struct Shared {
     slowness: Slowness,
     troubles: Troubles,
     measures: SwimMeasures,
+    pub(crate) path_tests: Outbox<PathTest>,
 }
 
 impl Shared {
@@ -124,6 +145,7 @@ impl Shared {
             slowness: Slowness::default(),
             troubles: Troubles::default(),
             measures: SwimMeasures::default(),
+            path_tests: Outbox::default(),
         }
     }
 
@@ -138,6 +160,7 @@ impl Shared {
             slowness: &mut self.slowness,
             troubles: &mut self.troubles,
             measures: &mut self.measures,
+            path_tests: &mut self.path_tests,
             above,
         }
     }
@@ -188,6 +211,7 @@ pub struct Context<'a> {
     slowness: &'a mut Slowness,
     troubles: &'a mut Troubles,
     measures: &'a mut SwimMeasures,
+    path_tests: &'a mut Outbox<PathTest>,
     /// The layer above SWIM. Packets are sent through it.
     above: &'a mut dyn Delegate,
 }
@@ -259,6 +283,11 @@ impl Context<'_> {
         );
         let id = self.questions.dial(exchange);
         self.above.exchange(id, to, plain, expect_reply, timeout);
+    }
+
+    /// Sends a datagram to exactly this address, even if its member answers at another one.
+    fn test_path(&mut self, by: Egress, to: SocketAddr, plain: Vec<u8>) {
+        self.path_tests.push_back(PathTest { by, to, plain });
     }
 
     /// Sends a datagram of gossip to a member, with a checksum if the member understands it.

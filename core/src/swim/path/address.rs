@@ -44,7 +44,7 @@ use crate::swim::exchange::joins::JoinMode;
 use crate::swim::members::Members;
 use crate::time::Time;
 use candidates::Candidates;
-use check::{Check, SourcedPings};
+use check::Check;
 use holds::Holds;
 use retest::Retest;
 use survey::Survey;
@@ -80,7 +80,6 @@ pub struct Address {
     next: Option<Home>,
     /// When to fetch the updates that members have sent to the address that this node has left.
     catch_up: Option<Time>,
-    sourced_pings: SourcedPings,
     /// The time for which the timer is set.
     wake: Option<Time>,
 }
@@ -246,11 +245,6 @@ impl Address {
     /// See [`Candidates::choose_socket`].
     pub fn choose_socket(&mut self, now: Time, list: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
         self.candidates.choose_socket(now, list, bound)
-    }
-
-    /// Takes a datagram that must leave from a certain local address.
-    pub fn take_sourced_ping(&mut self) -> Option<(IpAddr, SocketAddr, Vec<u8>)> {
-        self.sourced_pings.pop_front()
     }
 
     /// Returns true if this node acts when its address fails.

@@ -18,10 +18,9 @@ use std::sync::Arc;
 use rand::RngExt;
 use tracing::info;
 
-use crate::outbox::Outbox;
 use crate::swim::members::near::near_address;
 use crate::swim::members::{Facts, Members};
-use crate::swim::{Context, encoded};
+use crate::swim::{Context, Egress, encoded};
 use crate::wire::message::Ping;
 use crate::wire::near::has_own_tag;
 use route::{Finding, Route};
@@ -45,8 +44,6 @@ pub struct Nearby {
     /// The live members that have taken the address of a member with a route. If such a member goes, the other
     /// one may need its route again.
     successors: BTreeMap<SocketAddr, Arc<str>>,
-    /// Pings that must go to exactly these addresses.
-    pings: Outbox<(SocketAddr, Vec<u8>)>,
     /// True if messages that wait for a route may have one.
     has_decided: bool,
     /// True if the log has said that gossip takes an address inside the site.
@@ -195,7 +192,7 @@ impl Nearby {
         let Some((name, pings)) = self.change(announced, ask) else {
             return;
         };
-        self.pings.extend(pings.map(|(to, seq_no)| {
+        for (to, seq_no) in pings {
             // Without an address, the ack comes back to where this host speaks from. The sender's name makes the
             // ping longer than the ack, which a member needs to answer an unknown address.
             let ping = Ping {
@@ -204,8 +201,8 @@ impl Nearby {
                 source_node: &cx.config.facts.name,
                 ..Ping::default()
             };
-            (to, encoded(|out| ping.encode(out)))
-        }));
+            cx.test_path(Egress::Any, to, encoded(|out| ping.encode(out)));
+        }
     }
 
     /// Notes that the member with this address has answered to its name.
@@ -253,11 +250,6 @@ impl Nearby {
     /// Returns true if a message that had to wait may have a route since the last call.
     pub fn take_decided(&mut self) -> bool {
         std::mem::take(&mut self.has_decided)
-    }
-
-    /// The next ping, and the address to which it goes without [`Nearby::route`].
-    pub fn take_ping(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
-        self.pings.pop_front()
     }
 
     /// The announced address of the member that has sent a datagram from this address.
@@ -309,9 +301,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::swim::Swim;
     use crate::swim::gossip::queue::Token;
     use crate::swim::testing::{Lab, alive, start};
+    use crate::swim::{PathTest, Swim};
     use crate::time::Time;
     use crate::wire::message::{Ack, Message};
     use crate::wire::{INSIDE, encode_tags};
@@ -330,8 +322,8 @@ mod tests {
         swim.path
             .nearby
             .tick(&mut lab.at(*now), &mut swim.detector.membership.roster.members);
-        let pings: Vec<_> = std::iter::from_fn(|| swim.nearby_mut().take_ping()).collect();
-        for (_, plain) in pings.iter().filter(|(to, _)| answers && *to == inside) {
+        let pings: Vec<_> = std::iter::from_fn(|| lab.shared.path_tests.pop_front()).collect();
+        for PathTest { plain, .. } in pings.iter().filter(|test| answers && test.to == inside) {
             let Ok(Message::Ping(Ping { seq_no, .. })) = Message::decode(plain) else {
                 panic!("no ping: {plain:?}");
             };

@@ -6,18 +6,17 @@
 //!   weaker evidence, because a stateful firewall lets answers in.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::RngExt;
 
 use super::candidates::Candidates;
 use super::survey::{GATEWAYS_MAX, Survey};
-use crate::outbox::Outbox;
 use crate::swim::path::client::Home;
 use crate::swim::path::dial_back::{self, DIAL_TIMEOUT};
 use crate::swim::questions::{Exchange, Purpose};
-use crate::swim::{Context, encoded};
+use crate::swim::{Context, Egress, encoded};
 use crate::time::Time;
 use crate::wire::ext::DialBack;
 use crate::wire::message::{Ping, StreamMessage};
@@ -28,9 +27,6 @@ const ANSWER_TIME: Duration = Duration::from_secs(2);
 /// The pings for the echo of one address, and the pause between them.
 const PINGS: u32 = 3;
 const PING_PAUSE: Duration = Duration::from_millis(400);
-
-/// Datagrams that must leave from a certain local address: the source, the destination and the message.
-pub type SourcedPings = Outbox<(IpAddr, SocketAddr, Vec<u8>)>;
 
 /// What speaks for an address, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,7 +125,7 @@ impl Check {
     }
 
     /// Sends the pings that are due.
-    pub fn tick(&mut self, cx: &mut Context<'_>, candidates: &Candidates, sourced: &mut SourcedPings) {
+    pub fn tick(&mut self, cx: &mut Context<'_>, candidates: &Candidates) {
         if self.next_ping.take_if(|next| *next <= cx.now).is_none() || self.pings == PINGS {
             return;
         }
@@ -154,7 +150,7 @@ impl Check {
                 // from the fallback.
                 let is_retest = subject.standard == Standard::All;
                 if is_retest || candidates.is_off_route(addr.ip()) {
-                    sourced.push_back((addr.ip(), to, plain.clone()));
+                    cx.test_path(Egress::Source(addr.ip()), to, plain.clone());
                 }
                 if !is_retest {
                     cx.above.send(to, plain.clone(), false);

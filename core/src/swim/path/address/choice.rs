@@ -326,7 +326,7 @@ impl Address {
             return;
         };
         if !check.is_over() {
-            check.tick(cx, &self.candidates, &mut self.sourced_pings);
+            check.tick(cx, &self.candidates);
         }
         let earliest = match goal {
             Goal::Repair if !is_urgent => (last_sign + GRACE).max(check.begun + last_chance),
