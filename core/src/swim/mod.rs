@@ -43,6 +43,7 @@ pub mod sites;
 mod suspects;
 mod timers;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -131,6 +132,8 @@ pub struct Shared {
     slowness: Slowness,
     troubles: Troubles,
     measures: SwimMeasures,
+    /// The number of push/pulls that this node has started.
+    syncs: BTreeMap<SyncReason, u64>,
     pub(crate) path_tests: Outbox<PathTest>,
 }
 
@@ -145,6 +148,7 @@ impl Shared {
             slowness: Slowness::default(),
             troubles: Troubles::default(),
             measures: SwimMeasures::default(),
+            syncs: BTreeMap::new(),
             path_tests: Outbox::default(),
         }
     }
@@ -160,6 +164,7 @@ impl Shared {
             slowness: &mut self.slowness,
             troubles: &mut self.troubles,
             measures: &mut self.measures,
+            syncs: &mut self.syncs,
             path_tests: &mut self.path_tests,
             above,
         }
@@ -211,6 +216,7 @@ pub struct Context<'a> {
     slowness: &'a mut Slowness,
     troubles: &'a mut Troubles,
     measures: &'a mut SwimMeasures,
+    syncs: &'a mut BTreeMap<SyncReason, u64>,
     path_tests: &'a mut Outbox<PathTest>,
     /// The layer above SWIM. Packets are sent through it.
     above: &'a mut dyn Delegate,
@@ -294,6 +300,33 @@ impl Context<'_> {
     fn send(&mut self, to: &Facts, plain: Vec<u8>) {
         self.above.send(to.socket(), plain, to.takes_crc());
     }
+}
+
+/// Why this node starts a push/pull outside a join.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SyncReason {
+    /// The push/pull interval has passed.
+    Interval,
+    /// The digest in an ack differs from this node's.
+    Digest,
+    /// User events are missing, or may be.
+    MissingEvents,
+    /// Updates that were spreading during this node's join may have missed it.
+    AfterJoin,
+    /// One target of a join lacks the members of another.
+    PartialJoin,
+    /// A member that failed during a partition has answered.
+    AfterPartition,
+    /// No gossip was exchanged since the last tunnel closed.
+    TunnelOpened,
+    /// This guest has lost its gateway, and knows no other.
+    NoGateway,
+    /// This node has changed its address.
+    Moved,
+    /// A member does not list this node as alive.
+    NotListed,
+    /// Members reach this node again.
+    Reachable,
 }
 
 /// A kind of trouble that a peer can cause again and again.

@@ -6,12 +6,12 @@ use tracing::{debug, error};
 
 use super::Detector;
 use crate::swim::delegate::StreamId;
-use crate::swim::exchange::full_list;
-use crate::swim::exchange::{push_pull, ranges};
+use crate::swim::exchange::scheduler::{Peer, sync};
+use crate::swim::exchange::{full_list, push_pull, ranges};
 use crate::swim::failure::Failure;
 use crate::swim::probe::answers;
 use crate::swim::questions::{Answer, Exchange, Purpose};
-use crate::swim::{Context, Trouble};
+use crate::swim::{Context, SyncReason, Trouble};
 use crate::wire::message::{Ack, Message, StreamMessage};
 use crate::wire::ranges::Ranges;
 
@@ -91,7 +91,7 @@ impl Detector {
             Some(Purpose::AfterCut) => {
                 let members = &membership.roster.members;
                 if let Some(facts) = membership.after_cut.answered(cx, members, ack.seq_no) {
-                    push_pull::start(cx, members, &facts);
+                    sync(cx, members, SyncReason::AfterPartition, Peer::Member(&facts));
                 }
             }
             Some(Purpose::Call) => self.calls.handle_ack(cx, &membership.roster.members, ack),
@@ -200,7 +200,8 @@ impl Detector {
                     self.membership.answered_at(cx, to);
                     // Another target's members were not broadcast, and this target may be in another cluster.
                     if is_partial {
-                        push_pull::start(cx, self.members(), &full_list::stand_in(cx, to));
+                        let peer = full_list::stand_in(cx, to);
+                        sync(cx, self.members(), SyncReason::PartialJoin, Peer::Member(&peer));
                     }
                 }
                 self.joins

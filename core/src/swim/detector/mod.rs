@@ -4,7 +4,6 @@
 //! It knows members by their announced addresses only. How a packet gets there is the job of the path layer, which
 //! passes all inputs on to the detector. The detector does not import it.
 
-mod gaps;
 mod inputs;
 mod moves;
 mod timeouts;
@@ -14,6 +13,7 @@ use std::sync::Arc;
 
 use tracing::warn;
 
+use super::exchange::gaps::Gaps;
 use super::exchange::joins::{JoinMode, Joins};
 use super::exchange::push_pull::StateAnswers;
 use super::gossip::queue::Token;
@@ -26,7 +26,6 @@ use super::reach::own_move::Calls;
 use super::roster::Roster;
 use super::{Context, encoded};
 use crate::wire::message::StreamMessage;
-use gaps::Gaps;
 use timeouts::{spread_first_turns, start_timers};
 
 /// Decides which members are alive.

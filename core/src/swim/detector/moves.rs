@@ -8,8 +8,6 @@ use std::sync::Arc;
 use super::Detector;
 use crate::addr::RawAddr;
 use crate::swim::Context;
-use crate::swim::exchange::full_list;
-use crate::swim::exchange::push_pull;
 use crate::swim::members::{Facts, State, may_accuse};
 use crate::wire::message::PushPull;
 
@@ -90,24 +88,6 @@ impl Detector {
             self.calls.revive(cx, &roster.members, peer, &listed);
         }
         self.calls.end_dial(cx, &roster.members);
-    }
-
-    /// Starts a push/pull with the peer at this address, which need not be the one that it announces, or else with a random
-    /// live member. A node that has not joined yet leaves that to its join, which may have to ignore older events.
-    pub fn exchange_with(&mut self, cx: &mut Context<'_>, peer: Option<SocketAddr>) {
-        let (members, sought) = (self.members(), cx.above.sought());
-        let Some(peer) = peer.filter(|_| members.has_others() || !sought.is_empty()) else {
-            return self.exchange_states(cx, false);
-        };
-        let is_peer = |facts: &&Arc<Facts>| facts.socket() == peer && !cx.is_me(&facts.name);
-        let known = members
-            .iter()
-            .map(|record| &record.facts)
-            .chain(&sought)
-            .find(is_peer)
-            .cloned();
-        let facts = known.unwrap_or_else(|| full_list::stand_in(cx, peer));
-        push_pull::start(cx, members, &facts);
     }
 
     /// Returns true if this list names another member that this node knows. A peer that no member reaches sends an empty

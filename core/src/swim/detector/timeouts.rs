@@ -6,13 +6,13 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::Detector;
-use crate::swim::Context;
-use crate::swim::exchange::push_pull;
+use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::formulas::push_pull_interval;
-use crate::swim::members::{Members, State};
+use crate::swim::members::{Members, Record, State};
 use crate::swim::probe::answers;
 use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
+use crate::swim::{Context, SyncReason};
 
 /// A pause of this process may have delayed an ack if it is longer than the direct ping's time divided by
 /// this number.
@@ -39,7 +39,7 @@ impl Detector {
                 roster.sender.send_wave(cx, &mut roster.members, &roster.relays);
             }
             Timer::PushPull => self.tick_push_pull(cx),
-            Timer::AfterJoin => self.exchange_states(cx, false),
+            Timer::AfterJoin => sync(cx, self.members(), SyncReason::AfterJoin, Peer::Any),
             Timer::Gap => {
                 let roster = &mut membership.roster;
                 self.gaps.handle_timeout(cx, &roster.members, &mut roster.repair);
@@ -83,19 +83,11 @@ impl Detector {
         let interval = push_pull_interval(cx.config.profile.push_pull_interval, roster.members.len());
         cx.timers.set(cx.now + interval, Timer::PushPull);
         if !roster.repair.spares_push_pull(cx) {
-            let is_at_site = roster.sender.crossing.is_on() && roster.repair.stays_at_site();
-            self.exchange_states(cx, is_at_site);
-        }
-    }
-
-    /// Starts a push/pull with a random member. With `is_at_site`, members of other sites are left out.
-    pub fn exchange_states(&mut self, cx: &mut Context<'_>, is_at_site: bool) {
-        let roster = &self.membership.roster;
-        let (members, me) = (&roster.members, roster.members.me());
-        let fits = |id| id != me && !(is_at_site && roster.sender.crossing.is_abroad(id));
-        let peers = members.pick(cx.rng, 1, |id, record| record.state == State::Alive && fits(id));
-        if let Some(peer) = peers.first() {
-            push_pull::start(cx, members, peer);
+            let crossing = &roster.sender.crossing;
+            let is_at_site = crossing.is_on() && roster.repair.stays_at_site();
+            let fits =
+                |id, record: &Record| record.state == State::Alive && !(is_at_site && crossing.is_abroad(id));
+            sync(cx, &roster.members, SyncReason::Interval, Peer::Among(&fits));
         }
     }
 

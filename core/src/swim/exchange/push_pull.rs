@@ -1,12 +1,11 @@
 //! Push/pulls: two nodes exchange all that they know (docs/protocol.md#a13-merging-a-pushpull).
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{debug, error, warn};
+use tracing::{error, warn};
 
-use super::full_list::{self, encode_state};
+use super::full_list::encode_state;
 use super::ranges::{self, RANGES_FROM};
 use crate::addr::RawAddr;
 use crate::names::IdSet;
@@ -14,7 +13,6 @@ use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::version::{self, Speaker};
 use crate::swim::members::{Facts, Members, State};
 use crate::swim::membership::Membership;
-use crate::swim::questions::Exchange;
 use crate::swim::timers::Timer;
 use crate::swim::{Context, Trouble};
 use crate::time::Time;
@@ -92,17 +90,6 @@ impl StateAnswers {
         self.last
             .take_if(|last| are_few || cx.now.since(last.made) >= good_for);
     }
-}
-
-/// Starts a push/pull with a member. The answer comes to [`merge_reply`].
-pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
-    debug!(target: "memberlist", "Initiating push/pull sync with: {} {}", peer.name, peer.socket());
-    if !ranges::are_worthwhile(cx, members) {
-        return full_list::start(cx, members, peer);
-    }
-    let plain = ranges::anonymous_ping(cx.questions.next());
-    let exchange = Exchange::Offer(Arc::clone(peer));
-    cx.dial(exchange, peer.socket(), plain, cx.config.profile.tcp_timeout);
 }
 
 /// Returns true if the answer to a push/pull lists this node as alive or suspect. If not, the peer took this

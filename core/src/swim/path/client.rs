@@ -25,11 +25,11 @@ use super::allocation::{Allocation, Identity};
 use crate::addr::RawAddr;
 use crate::hash::stable_hash;
 use crate::swim::delegate::{ExchangeId, StreamId};
-use crate::swim::exchange::push_pull;
+use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Members, Record, State};
 use crate::swim::questions::{Exchange, Questions};
 use crate::swim::timers::Timer;
-use crate::swim::{Context, encoded};
+use crate::swim::{Context, SyncReason, encoded};
 use crate::time::Time;
 use crate::wire::ext::{GuestMessage, Parcel};
 use crate::wire::message::StreamMessage;
@@ -432,9 +432,12 @@ impl Via {
             self.spare = Some(Allocation::new(cx, gateway));
             self.refresh_spare(cx);
         } else if is_lost {
-            let me = members.me();
-            let peers = members.pick(cx.rng, 1, |id, record| id != me && may_live(record));
-            peers.iter().for_each(|peer| push_pull::start(cx, members, peer));
+            sync(
+                cx,
+                members,
+                SyncReason::NoGateway,
+                Peer::Among(&|_, record| may_live(record)),
+            );
         }
     }
 

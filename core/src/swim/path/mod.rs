@@ -24,8 +24,9 @@ mod tunnel;
 
 use std::net::SocketAddr;
 
-use super::Context;
 use super::detector::Detector;
+use super::exchange::scheduler::{Peer, sync};
+use super::{Context, SyncReason};
 use address::Address;
 use local::Nearby;
 use server::Gateway;
@@ -65,8 +66,7 @@ impl Path {
             via.note_carrier(cx, gateway, is_open);
         }
         if is_open && !self.address.is_missing() {
-            // Without UDP, no gossip was exchanged since the last tunnel closed.
-            detector.exchange_states(cx, false);
+            sync(cx, detector.members(), SyncReason::TunnelOpened, Peer::Any);
         }
     }
 

@@ -23,10 +23,10 @@ use super::membership::Membership;
 use super::questions::{Answer, Purpose};
 use super::roster::Roster;
 use super::timers::Timer;
-use crate::swim::exchange::push_pull;
+use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::probe::turns::Turns;
 use crate::swim::suspects::suspicion::Asked;
-use crate::swim::{Context, Trouble};
+use crate::swim::{Context, SyncReason, Trouble};
 use crate::time::Time;
 use crate::wire::message::{Ack, Suspect};
 
@@ -437,7 +437,12 @@ impl Prober {
             // That is why this node also starts a push/pull when it may have missed events.
             if differs || (ack.is_from_fyrd() && cx.above.is_exchange_due()) {
                 debug!(target: "memberlist", "The state of {} differs from this node's", probe.facts.name);
-                push_pull::start(cx, &roster.members, &probe.facts);
+                let reason = if differs {
+                    SyncReason::Digest
+                } else {
+                    SyncReason::MissingEvents
+                };
+                sync(cx, &roster.members, reason, Peer::Member(&probe.facts));
             }
         }
         cx.troubles.repeats.over(Trouble::Datagrams, &probe.facts.name);

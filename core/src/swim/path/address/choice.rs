@@ -11,12 +11,13 @@ use super::survey::Survey;
 use super::transition::{Reason, incarnation};
 use super::watch::Witnesses;
 use super::{Address, Goal, Obstacle, Role, State};
-use crate::swim::Context;
 use crate::swim::detector::Detector;
 use crate::swim::exchange::joins::{JoinMode, port_timeout};
+use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Record, State as MemberState};
 use crate::swim::path::client::{Home, Via};
 use crate::swim::timers::Timer;
+use crate::swim::{Context, SyncReason};
 use crate::time::Time;
 use crate::wire::{GUEST, has_tag};
 
@@ -78,7 +79,8 @@ impl Address {
         }
         self.watch.restart(cx, incarnation(detector));
         if was_member && self.has_met {
-            detector.exchange_with(cx, self.watch.fresh_contact(cx));
+            let peer = self.watch.fresh_contact(cx);
+            sync(cx, detector.members(), SyncReason::Moved, peer.into());
         }
         detector.release_joins(cx, self.join_mode());
     }
@@ -91,7 +93,8 @@ impl Address {
                 self.catch_up = None;
                 // A random member may be the gateway that has failed, or one of its guests.
                 let gateway = self.relay().and_then(Via::gateway);
-                detector.exchange_with(cx, gateway.or(self.watch.fresh_contact(cx)));
+                let peer = gateway.or(self.watch.fresh_contact(cx));
+                sync(cx, detector.members(), SyncReason::Moved, peer.into());
             }
             None => {}
         }
@@ -246,7 +249,12 @@ impl Address {
         }
         if is_news && self.watch.misses() == 1 && !is_merged && !is_port_lost && !self.is_unreachable() {
             // After a partition, a refutation is all that is needed.
-            detector.exchange_with(cx, Some(survey.peer));
+            sync(
+                cx,
+                detector.members(),
+                SyncReason::NotListed,
+                Peer::At(survey.peer),
+            );
         }
         if let Some(via) = self.via.as_mut().filter(|via| !via.is_waiting()) {
             via.offer(cx, &survey.gateways);

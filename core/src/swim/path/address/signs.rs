@@ -11,10 +11,11 @@ use super::survey::Survey;
 use super::transition::{Reason, incarnation};
 use super::watch::Witnesses;
 use super::{Address, Goal, LocalAddress, Role, State};
-use crate::swim::Context;
 use crate::swim::delegate::Contact;
 use crate::swim::detector::Detector;
+use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Facts, State as MemberState};
+use crate::swim::{Context, SyncReason};
 use crate::wire::ext::DialBack;
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{INSIDE, has_tag};
@@ -319,7 +320,7 @@ impl Address {
             }
         } else if is_first {
             if !is_merged && self.state == State::Direct && survey.misses_me() {
-                detector.exchange_with(cx, Some(peer));
+                sync(cx, detector.members(), SyncReason::NotListed, Peer::At(peer));
             }
             self.plan_first(cx, detector, survey);
         } else {

@@ -6,9 +6,10 @@ use tracing::{debug, info};
 
 use super::watch::interval;
 use super::{Address, Obstacle, State};
-use crate::swim::Context;
 use crate::swim::detector::Detector;
+use crate::swim::exchange::scheduler::sync;
 use crate::swim::path::client::Home;
+use crate::swim::{Context, SyncReason};
 
 /// The time that the search for another address gets before the log reports an unreachable host.
 const SEARCH_TIME: Duration = Duration::from_secs(8);
@@ -94,7 +95,8 @@ impl Address {
             self.cancel_check(cx);
             self.via.take_if(|via| via.is_waiting());
             detector.membership.rejoin(cx);
-            detector.exchange_with(cx, self.watch.fresh_contact(cx));
+            let peer = self.watch.fresh_contact(cx);
+            sync(cx, detector.members(), SyncReason::Reachable, peer.into());
         }
         self.watch.restart(cx, incarnation(detector));
     }

@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 
 use rand::RngExt;
 
-use crate::swim::Context;
-use crate::swim::exchange::push_pull;
+use super::scheduler::{Peer, sync};
 use crate::swim::gossip::repair::Repair;
-use crate::swim::members::{Members, State};
+use crate::swim::members::Members;
 use crate::swim::timers::Timer;
+use crate::swim::{Context, SyncReason};
 
 /// Schedules the push/pulls for the first gap.
 #[derive(Debug, Default)]
@@ -56,15 +56,8 @@ impl Gaps {
             let witness = members
                 .iter()
                 .find(|record| Some(record.facts.socket()) == witness);
-            let me = members.me();
-            let peer = witness.map(|record| record.facts.clone()).or_else(|| {
-                let mut peers =
-                    members.pick(cx.rng, 1, |id, record| id != me && record.state == State::Alive);
-                peers.pop()
-            });
-            if let Some(peer) = peer {
-                push_pull::start(cx, members, &peer);
-            }
+            let peer = witness.map_or(Peer::Any, |record| Peer::Member(&record.facts));
+            sync(cx, members, SyncReason::MissingEvents, peer);
             repair.note_exchange(cx, members.len());
             self.attempts += 1;
         }

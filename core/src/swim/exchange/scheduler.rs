@@ -1,0 +1,70 @@
+//! Starts every push/pull outside a join: chooses its peer, and counts it by its reason.
+//!
+//! Only digests and gaps obey the rate limit of [`Repair`](crate::swim::gossip::repair::Repair), because they can repeat
+//! without end. The other reasons are single events, and a move has a deadline.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tracing::debug;
+
+use super::{full_list, ranges};
+use crate::swim::members::{Facts, Members, NodeId, Record, State};
+use crate::swim::questions::Exchange;
+use crate::swim::{Context, SyncReason};
+
+/// The other side of a push/pull.
+#[derive(Clone, Copy)]
+pub enum Peer<'a> {
+    Member(&'a Arc<Facts>),
+    /// The node at this address, which need not be the one that it announces. A node that has not joined yet leaves
+    /// the push/pull to its join, which may have to ignore older events.
+    At(SocketAddr),
+    /// A random live member.
+    Any,
+    /// A random member for which the function returns true.
+    Among(&'a dyn Fn(NodeId, &Record) -> bool),
+}
+
+impl From<Option<SocketAddr>> for Peer<'_> {
+    fn from(addr: Option<SocketAddr>) -> Self {
+        addr.map_or(Peer::Any, Peer::At)
+    }
+}
+
+/// Starts a push/pull, unless there is no such peer. The answer comes to
+/// [`merge_reply`](super::push_pull::merge_reply).
+pub fn sync(cx: &mut Context<'_>, members: &Members, reason: SyncReason, peer: Peer<'_>) {
+    let Some(peer) = choose(cx, members, peer) else {
+        return;
+    };
+    let (to, count) = (peer.socket(), cx.syncs.entry(reason).or_default());
+    *count += 1;
+    debug!(target: "memberlist", "Initiating push/pull sync with: {} {to} (reason: {reason:?}, count: {count})", peer.name);
+    if !ranges::are_worthwhile(cx, members) {
+        return full_list::start(cx, members, &peer);
+    }
+    let plain = ranges::anonymous_ping(cx.questions.next());
+    cx.dial(Exchange::Offer(peer), to, plain, cx.config.profile.tcp_timeout);
+}
+
+fn choose(cx: &mut Context<'_>, members: &Members, peer: Peer<'_>) -> Option<Arc<Facts>> {
+    match peer {
+        Peer::Member(facts) => Some(Arc::clone(facts)),
+        Peer::At(addr) if members.has_others() || !cx.above.sought().is_empty() => {
+            let sought = cx.above.sought();
+            let mut known = members.iter().map(|record| &record.facts).chain(&sought);
+            let facts = known.find(|facts| facts.socket() == addr && !cx.is_me(&facts.name));
+            Some(facts.cloned().unwrap_or_else(|| full_list::stand_in(cx, addr)))
+        }
+        Peer::At(_) | Peer::Any => choose(
+            cx,
+            members,
+            Peer::Among(&|_, record| record.state == State::Alive),
+        ),
+        Peer::Among(fits) => {
+            let is_peer = |id, record: &Record| id != members.me() && fits(id, record);
+            members.pick(cx.rng, 1, is_peer).pop()
+        }
+    }
+}
