@@ -157,7 +157,10 @@ impl SeedWatch {
     /// Call this after a failed try to join. Returns the pause before the next try, or `None` if no more
     /// tries are allowed.
     pub fn retry_failed(&mut self, now: Time) -> Option<Duration> {
-        let retry = self.retry.as_mut()?;
+        // A try can outlast its seeds, if they are replaced meanwhile. Its failure must not end the node.
+        let Some(retry) = &mut self.retry else {
+            return Some(self.interval);
+        };
         retry.failures += 1;
         retry.found_itself = false;
         if retry.join.max.is_some_and(|max| retry.failures > max) {
@@ -278,5 +281,15 @@ mod tests {
         let mut none = SeedWatch::new(INTERVAL, 1);
         none.begin(Time::ZERO, Seeds::default());
         assert_eq!(none.poll(Time::ZERO + INTERVAL * 2), SeedStep::Wait(None));
+    }
+
+    #[test]
+    fn a_try_that_outlasts_its_seeds_is_not_the_last_one() {
+        let mut watch = SeedWatch::new(Duration::from_secs(30), 1);
+        watch.begin(Time::ZERO, retry(Some(0)));
+        assert_eq!(watch.poll(Time::ZERO), SeedStep::RetryJoin);
+        watch.begin(Time::ZERO, Seeds::default());
+        assert!(watch.retry_failed(Time::ZERO).is_some());
+        assert_eq!(watch.poll(Time::ZERO), SeedStep::Wait(None));
     }
 }
