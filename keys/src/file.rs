@@ -52,6 +52,23 @@ pub fn parse(content: &[u8], path: &Path) -> Result<Keyring, KeyringFileError> {
     Ok(ring)
 }
 
+/// Describes the first invalid key in a keyring file that [`load`] refuses; see [`Key::describe_invalid`].
+#[doc(hidden)]
+pub fn describe_invalid(path: &Path) -> Option<String> {
+    let content = read(path).ok().filter(|content| parse(content, path).is_err())?;
+    let text = Text::decode(&content);
+    let rest = without_comments(text.as_str());
+    let keys = match rest.trim_start().chars().next()? {
+        _ if rest.contains('#') => vec![rest.as_str()],
+        // Every other part between quotes is a string.
+        '[' => rest.split('"').skip(1).step_by(2).collect(),
+        _ if rest.contains(['[', '{']) => return None,
+        _ => text.entries(),
+    };
+    let invalid = keys.into_iter().find(|key| Key::parse(key).is_err());
+    invalid.map(Key::describe_invalid)
+}
+
 /// The keys of a text with one key on each line, or `None` if the text has another form.
 fn bare_keys(text: &Text, path: &Path) -> Result<Option<Vec<Key>>, KeyringFileError> {
     let entries: Vec<Result<Key, KeyError>> = text.entries().into_iter().map(Key::parse).collect();
@@ -616,5 +633,23 @@ mod tests {
         save(&link, &Keyring::new(K1.parse().unwrap())).unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().file_type().is_symlink());
         assert!(load(&path).is_ok());
+    }
+
+    #[test]
+    fn only_an_invalid_key_is_described() {
+        for (content, expected) in [
+            (
+                format!("# new\n[\"{K1}\", \"AAAA\"]"),
+                Some("found 3 bytes in base64"),
+            ),
+            (format!("{K1}\nAAAA\n"), Some("found 3 bytes in base64")),
+            (format!("[\"{K1}\"]"), None),
+            (format!("[\"{K1}\",]"), None),
+            (format!("// new\n[\"{K1}\"]"), None),
+            (format!("{{\"keys\": [\"{K1}\"]}}"), None),
+        ] {
+            let (_dir, path) = file_with(&content);
+            assert_eq!(describe_invalid(&path).as_deref(), expected, "{content}");
+        }
     }
 }

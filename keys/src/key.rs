@@ -41,6 +41,37 @@ impl Key {
         Self::from_bytes(Cipher::ChaCha20Poly1305, &bytes)
     }
 
+    /// Describes a string that [`Key::parse`] refuses: its size, and the likely cause. Never quotes the string.
+    #[doc(hidden)]
+    pub fn describe_invalid(text: &str) -> String {
+        let text = text
+            .strip_prefix(CHACHA_PREFIX)
+            .map_or(text, |rest| rest.trim_start_matches(':'));
+        let (length, digits) = (text.chars().count(), text.trim_start_matches("0x"));
+        let is_key = |bytes: &[u8]| str::from_utf8(bytes).is_ok_and(|text| Key::parse(text.trim()).is_ok());
+        match decode_base64(text, 0) {
+            _ if text.contains('#') && !text.starts_with('#') => {
+                "a comment follows the key; move it to a line of its own".to_owned()
+            }
+            _ if [32, 48, 64].contains(&digits.len())
+                && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
+            {
+                format!(
+                    "found {} hex digits; convert them with 'xxd -r -p | base64'",
+                    digits.len()
+                )
+            }
+            Ok(bytes) if is_key(&bytes) => {
+                format!(
+                    "found {} bytes, a key that was base64-encoded twice; decode it with 'base64 -d'",
+                    bytes.len()
+                )
+            }
+            Ok(bytes) => format!("found {} bytes in base64", bytes.len()),
+            Err(_) => format!("found {length} characters that are not valid base64"),
+        }
+    }
+
     /// Creates a key of these bytes. Their number must be the key length of the cipher.
     pub fn from_bytes(cipher: Cipher, bytes: &[u8]) -> Result<Self, KeyError> {
         let mut key = Box::new(Zeroizing::new([0; MAX_KEY_LEN]));
@@ -515,6 +546,28 @@ mod tests {
         fn no_text_makes_the_parser_panic(text: String) {
             let _ = Key::parse(&text);
             let _ = Key::from_wire(text.as_bytes());
+        }
+    }
+
+    #[test]
+    fn an_invalid_key_is_described_without_being_quoted() {
+        for (text, expected) in [
+            (format!("{K1} # production"), "a comment follows"),
+            ("0a".repeat(32), "found 64 hex digits"),
+            (format!("0x{}", "0A".repeat(16)), "found 32 hex digits"),
+            (
+                BASE64.encode(K1),
+                "found 44 bytes, a key that was base64-encoded twice",
+            ),
+            (BASE64.encode(format!("{K1}\n")), "found 45 bytes, a key that"),
+            (K1[..28].to_owned(), "found 21 bytes in base64"),
+            (format!("chacha20poly1305:{K2}"), "found 16 bytes in base64"),
+            (K1[..41].to_owned(), "found 41 characters"),
+        ] {
+            assert!(Key::parse(&text).is_err(), "{text}");
+            let described = Key::describe_invalid(&text);
+            assert!(described.starts_with(expected), "{text}: {described}");
+            assert!(!described.contains(&text[..6]), "{described}");
         }
     }
 }

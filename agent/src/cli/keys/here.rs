@@ -109,7 +109,12 @@ fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
         return Ok(Zeroizing::new(text.as_str().to_owned()));
     }
     match text.entries().as_slice() {
-        [key] => Ok(Key::parse(key)?.to_text()),
+        [key] => Key::parse(key).map(|key| key.to_text()).map_err(|error| {
+            Problem::from(error).about(format!(
+                "invalid key on standard input ({})",
+                Key::describe_invalid(key)
+            ))
+        }),
         [] => Err(
             "standard input is empty; run 'fyrd keys install -here <FILE' with the same key on all hosts"
                 .into(),
