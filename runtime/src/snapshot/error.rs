@@ -137,6 +137,8 @@ pub(super) enum Trouble {
          elsewhere"
     )]
     NoSnapshot,
+    #[error("it is a single mounted file, but a snapshot is a directory; mount a directory instead")]
+    MountedFile,
     #[error(transparent)]
     Open(#[from] OpenError),
 }

@@ -61,7 +61,8 @@ pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenE
             match swapped {
                 Ok(kept) => prepared.kept = Some(kept),
                 Err(trouble) => {
-                    prepared.folder = Err(trouble);
+                    let is_mounted = matches!(&trouble, Trouble::Io(error) if is_mount_point(path, error));
+                    prepared.folder = Err(if is_mounted { Trouble::MountedFile } else { trouble });
                     return Ok(prepared);
                 }
             }
@@ -76,6 +77,15 @@ pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenE
 fn is_unwritable(error: &io::Error) -> bool {
     use ErrorKind::*;
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
+}
+
+/// True if the error from replacing a file shows that the file is a mount point.
+fn is_mount_point(file: &Path, error: &io::Error) -> bool {
+    match error.kind() {
+        ErrorKind::ResourceBusy => cfg!(unix),
+        ErrorKind::ReadOnlyFilesystem => fs::File::options().append(true).open(file).is_ok(),
+        _ => false,
+    }
 }
 
 /// Finishes an import that a crash has interrupted between its two renames.
