@@ -18,7 +18,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} members of {{ $labels.job }} have failed"
+          # The names are not labels, so that a large outage is still one alert.
+          summary: >-
+            {{ $value }} members of {{ $labels.job }} have failed
+            {{- range $i, $row := printf "topk(8, count by (member) (fyrd_member_failed{job=%q}))" $labels.job | query | sortByLabel "member" }}
+            {{- if $i }},{{ else }}, including{{ end }} {{ $row.Labels.member }}{{ end }}
           description: "`fyrd members -status=failed` lists them. If a host will not return, remove it with `fyrd force-leave NAME`."
       # An isolated site reports all other sites as silent, if Prometheus can reach it.
       - alert: FyrdSiteSilent

@@ -195,19 +195,31 @@ fn shown() -> BTreeMap<String, Metric> {
         .arg("-tag=dc=there")
         .join(&agent)
         .start();
-    all_alive(&[&agent, &distant]);
+    let mut dead = Plan::new(Kind::Fyrd, "dead")
+        .key(Some(KEY_32))
+        .join(&agent)
+        .start();
+    all_alive(&[&agent, &distant, &dead]);
+    dead.kill();
     let stranger = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     stranger
         .send_to(b"no packet", agent.address())
         .expect("it is sent");
-    let text = eventually("the stranger and the other site are shown", PATIENCE, || {
-        let text = http(port.number(), "/metrics")?;
-        let shows = |name: &str| text.contains(&format!("\n{name}{{"));
-        match shows("fyrd_rejected_sender") && shows("fyrd_site_rtt_seconds") {
-            true => Ok(text),
-            false => Err(text),
-        }
-    });
+    let text = eventually(
+        "the stranger, the failure and the other site are shown",
+        PATIENCE,
+        || {
+            let text = http(port.number(), "/metrics")?;
+            let shows = |name: &str| text.contains(&format!("\n{name}{{"));
+            match shows("fyrd_rejected_sender")
+                && shows("fyrd_member_failed")
+                && shows("fyrd_site_rtt_seconds")
+            {
+                true => Ok(text),
+                false => Err(text),
+            }
+        },
+    );
     let guest_port = Port::reserve();
     let _guest = Plan::new(Kind::Fyrd, "guest")
         .key(Some(KEY_32))

@@ -1,7 +1,7 @@
-//! The agent's metrics in the OpenMetrics format. No series describes a single other member, because every agent would
-//! have such a series for every member.
+//! The agent's metrics in the OpenMetrics format. Only a few failed members have a series of their own, because every
+//! agent exports such a series.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use super::{handlers, members};
 use crate::checks::State;
 use fyrd_core::node::Site;
 use fyrd_core::node::{Reach, Reachability};
-use fyrd_core::serf::Member;
 use fyrd_core::serf::measures::RoundTrips;
+use fyrd_core::serf::{Member, MemberStatus};
 use fyrd_core::swim::measures::Tally;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
@@ -30,16 +30,25 @@ use fyrd_runtime::snapshot;
 /// The media type of [`text`].
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
+/// The maximum number of failed members that the metrics name.
+const NAMED_FAILURES: usize = 8;
+
 /// Formats the metrics as text.
 pub(super) fn text(figures: Figures, members: &[Arc<Member>]) -> Result<String, fmt::Error> {
     let mut statuses = BTreeMap::from(["alive", "leaving", "left", "failed"].map(|status| (status, 0)));
     for member in members {
         *statuses.entry(member.status.as_str()).or_insert(0) += 1;
     }
+    // All agents name the same members, so that the cluster as a whole also has few label values.
+    let failed = members
+        .iter()
+        .filter(|member| member.status == MemberStatus::Failed);
+    let failed: BTreeSet<&Arc<str>> = failed.map(|member| &member.name).collect();
     let position = members::position(members, &figures.name);
     let mut own = Registry::with_prefix("fyrd");
     own.register_collector(Box::new(Own {
         statuses,
+        failed: failed.into_iter().take(NAMED_FAILURES).cloned().collect(),
         position,
         figures: figures.clone(),
     }));
@@ -55,6 +64,7 @@ pub(super) fn text(figures: Figures, members: &[Arc<Member>]) -> Result<String, 
 #[derive(Debug)]
 struct Own {
     statuses: BTreeMap<&'static str, i64>,
+    failed: Vec<Arc<str>>,
     position: Option<usize>,
     figures: Figures,
 }
@@ -185,6 +195,12 @@ impl Own {
             "members",
             "Members by status, including this one",
             labels.iter().map(|(labels, count)| (&labels[..], *count)),
+        )?;
+        let failed: Vec<_> = self.failed.iter().map(|name| [("member", &**name)]).collect();
+        page.gauges(
+            "member_failed",
+            "The first few failed members by name",
+            failed.iter().map(|labels| (&labels[..], 1.0)),
         )?;
         page.gauge(
             "health_score",
