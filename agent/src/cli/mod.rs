@@ -328,9 +328,18 @@ fn tell_unknown(name: &str, terminal: &mut Terminal<'_>) {
         definitions.iter().map(Command::get_name),
     );
     let about = format!("unknown command {}", go::quote(name));
-    match meant {
-        Some(meant) => correct(&about, &go::quote(meant), terminal),
-        None => terminal.hint(&about),
+    // These three are commands of Consul.
+    match (name, meant) {
+        ("maint", _) => correct(&about, "\"drain\"", terminal),
+        ("keyring", _) => correct(&about, "\"keys\"", terminal),
+        ("reload", _) if cfg!(windows) => correct(&about, "\"sc.exe control fyrd paramchange\"", terminal),
+        ("reload", _) => correct(
+            &about,
+            "\"systemctl reload fyrd\", or sending SIGHUP to the agent",
+            terminal,
+        ),
+        (_, Some(meant)) => correct(&about, &go::quote(meant), terminal),
+        (_, None) => terminal.hint(&about),
     }
 }
 
