@@ -18,6 +18,7 @@ mod look_alike;
 mod nearest;
 mod pattern;
 pub mod rpc;
+mod sandbox;
 pub mod scripts;
 mod secret;
 pub mod templates;

@@ -11,6 +11,7 @@ mod cli_kindness;
 mod crash;
 mod drain_full_disk;
 mod environment;
+mod explanations;
 mod first_hour;
 mod guests;
 mod handler_folder;
@@ -55,6 +56,7 @@ mod snapshot_trouble;
 mod stored_keyring;
 #[path = "../support/mod.rs"]
 mod support;
+mod tags_file;
 mod telemetry;
 mod templates;
 mod theft;

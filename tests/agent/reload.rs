@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::{Agent, Kind, Plan, until};
+use crate::support::{Agent, Kind, Plan, all_alive, until};
 
 const SETTINGS: &str = "conf/10.json";
 const RELOADED: &str = "Configuration reloaded";
@@ -267,13 +267,42 @@ fn a_tags_file_is_kept() {
     reload(&agent, RELOADED);
     assert_eq!(tags(&agent), "mine=x");
     assert_eq!(agent.read("tags.json"), "{\n  \"mine\": \"x\"\n}");
-    agent.write("c.json", r#"{"tags":{"a":"1"}}"#);
-    reload(&agent, REFUSED);
-    assert_eq!(
-        agent.times_said("==> Tags config not allowed while using tag files\n"),
-        1
-    );
-    assert_eq!(tags(&agent), "mine=x");
+}
+
+#[test]
+fn new_seeds_apply_only_while_the_agent_is_alone_and_never_end_it() {
+    let seeds = |seed: &str| format!(r#"{{"retry_join":["{seed}"]}}"#);
+    let mut agent = plan(Kind::Fyrd, "{}")
+        .args(["-config-dir=conf", "-retry-interval=1s", "-retry-max=1"])
+        .start();
+    let [first, second] = ["first", "second"].map(|name| Plan::new(Kind::Fyrd, name).start());
+    configure(&agent, &seeds("127.0.0.1:1"));
+    reload(&agent, "Configuration reloaded, applied: retry_join");
+    agent.says_times("error joining", 3);
+    agent.assert_running();
+    configure(&agent, &seeds(&first.address()));
+    reload(&agent, "Configuration reloaded, applied: retry_join");
+    all_alive(&[&agent, &first]);
+
+    configure(&agent, &seeds(&second.address()));
+    reload(&agent, "no reloadable setting has changed");
+    agent.says("'retry_join' has changed in the configuration, but takes effect only after a restart");
+    first.cli(&["leave"]).success();
+    agent.says("EventMemberLeave: first");
+    assert_eq!(second.members().unwrap().len(), 1);
+    reload(&agent, "Configuration reloaded, applied: retry_join");
+    until("the second seed is joined", || {
+        second.statuses().unwrap().contains_key("n1")
+    });
+}
+
+#[test]
+fn an_agent_whose_seeds_are_removed_stops_waiting_for_them() {
+    let agent = start(r#"{"retry_join":["127.0.0.1:1"]}"#);
+    assert!(agent.info().contains_key("doubts"));
+    configure(&agent, "{}");
+    reload(&agent, "Configuration reloaded, applied: retry_join");
+    assert!(!agent.info().contains_key("doubts"));
 }
 
 #[test]

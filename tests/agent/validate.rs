@@ -126,7 +126,7 @@ fn all_errors_of_all_files_are_reported_at_once() {
         "error: Invalid encryption key: ",
         "error: Encryption key not allowed while using a keyring",
         "error: keyring_file: the directory 'none' does not exist",
-        "error: Tags config not allowed while using tag files",
+        "error: tags_file: the directory 'none' does not exist",
         "error: snapshot_path: the directory 'none' does not exist",
         "member-joined",
         "    A handler is SCRIPT, or FILTERS=SCRIPT",

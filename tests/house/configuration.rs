@@ -54,8 +54,11 @@ RELOADED
 If any other key has changed, the agent logs a warning and keeps the old value until it restarts. If a file has an
 error, nothing is applied.
 
-A reload updates only the tags that changed in the files, so tags set with `fyrd tags` are kept. It also reopens the
-log file.
+A reload updates only the tags that changed in the files, so tags set with `fyrd tags` are kept. It also applies edits
+to the [tags file](members.md#set-tags), and reopens the log file.
+
+`retry_join` is applied only while the agent has no other live member, because new seeds could merge two clusters.
+`retry_max_attempts` does not apply to the new seeds.
 "#;
 
 #[test]

@@ -111,7 +111,6 @@ const FLAGS: &[(&[&str], Ours)] = &[
     (&["-keyring-file=@k=[]", "-encrypt=YWJj"], Same),
     (&["-tags-file=@t=[]"], Same), (&["-tags-file=@t={\"a\":1}"], Same), (&["-tags-file=@t=x"], More),
     (&["-tags-file=@t="], Same), (&["-tags-file=@t={\"a\":\"b\"}x"], More), (&["-tags-file=/"], Same),
-    (&["-tags-file=t", "-tag=a=b"], Same), (&["-tags-file=t", "-role=b"], Same),
     (&["-tags-file=@t=x", "-keyring-file=nofile"], More), (&["-keyring-file=nofile", "-protocol=6"], Same),
     (&["-rpc-addr=foo"], Same), (&["-rpc-addr=127.0.0.1:99999"], Same), (&["-rpc-addr=10.9.9.9:1"], Same),
     (&["-rpc-addr=foo.invalid:1"], Same), (&["-rpc-addr=127.0.0.1:foo"], Same), (&["-rpc-addr=::1"], Same),

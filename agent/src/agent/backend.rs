@@ -93,6 +93,9 @@ impl Backend for Agent {
         let (handlers, ignored) = self.0.handlers.definitions().await;
         let handlers = handlers.into_iter().map(|(handler, mistake)| HandlerReport {
             mistake: mistake.unwrap_or_default(),
+            last_failure: (self.0.handlers.last_failure(&handler))
+                .map(|(at, reason)| format!("{}: {reason}", stats::time_of_day(at)))
+                .unwrap_or_default(),
             on: handler.events(),
             only: handler.rule.to_string(),
             about: handler.about,

@@ -108,7 +108,7 @@ fn with(tags: &Tags, unready: &str) -> Tags {
     tags
 }
 
-/// These tags without `unready`, for files. After a restart, the checks run again.
+/// These tags without `unready`.
 pub(super) fn without_unready(tags: &Tags) -> Tags {
     let mut tags = tags.clone();
     tags.remove(UNREADY);

@@ -9,6 +9,7 @@ use tracing::info;
 
 use super::Agent;
 use super::profile_check::ProfileCheck;
+use super::service_log::ServiceLog;
 use crate::events::coalesce::MemberCoalescer;
 use crate::events::filter;
 use crate::events::handlers::{Readiness, Reserved};
@@ -37,6 +38,7 @@ pub struct EventLoop {
     /// The handler runs that the last agent has left, until they are queued.
     stored_runs: Vec<(RunId, Arc<Run>)>,
     profile_check: ProfileCheck,
+    service_log: ServiceLog,
     agent: Agent,
 }
 
@@ -52,6 +54,7 @@ impl EventLoop {
             members: MemberCoalescer::new(profile.coalesce_period, profile.quiescent_period),
             users: UserCoalescer::new(profile.user_coalesce_period, profile.user_quiescent_period),
             profile_check: ProfileCheck::default(),
+            service_log: ServiceLog::default(),
             agent,
         }
     }
@@ -108,6 +111,7 @@ impl EventLoop {
                 if *kind == MemberEventKind::Join {
                     self.profile_check.note_joined(&self.agent, members);
                 }
+                self.service_log.note(&self.agent.0.name, *kind, members);
                 self.members.handle(self.now(), *kind, members);
             }
             &Event::User { ltime, coalesce, .. } => {

@@ -23,6 +23,7 @@ mod profile_check;
 mod reload;
 mod rotation;
 mod seeds;
+mod service_log;
 pub mod service_manager;
 pub mod setup;
 mod shutdown;
@@ -32,12 +33,13 @@ mod source;
 mod startup;
 mod stats;
 mod survey;
+mod tag_layers;
 mod tags;
 pub mod telemetry;
 mod this_run;
 pub mod validate;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -53,10 +55,9 @@ use crate::events::handlers::Handlers;
 use crate::events::hub::Hub;
 use crate::rpc::server::Limits;
 use crate::secret::Secret;
-use fyrd_core::serf::{Answer, Command, QueryParams};
+use fyrd_core::serf::{Answer, Command, QueryParams, Tags};
 use fyrd_runtime::driver::{CommandError, Handle, QueryAnswers, Stopped};
 use fyrd_runtime::hosts::Hosts;
-use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::members::sites::Sites;
 use fyrd_runtime::problem::Problem;
 
@@ -108,8 +109,8 @@ struct Shared {
     silent_sites: silence::SilentSites,
     /// The fingerprint of the options in force.
     configuration: Cell<u32>,
-    /// True if the configuration takes this host out of service at each start.
-    starts_drained: Cell<bool>,
+    /// The tags of the options in force, which each start sets.
+    configured_tags: RefCell<Tags>,
 }
 
 /// The addresses at which the agent can be reached.
@@ -147,7 +148,7 @@ impl Agent {
     /// Updates the values that the agent derives from its options. Call this when the options in force have changed.
     fn note_configuration(&self, options: &config::options::Options) {
         self.0.configuration.set(config::fingerprint::of(options));
-        self.0.starts_drained.set(is_drained(&options.tags));
+        self.0.configured_tags.replace(options.tags.clone());
     }
 
     /// Leaves the cluster. Returns when the node has left.

@@ -1,7 +1,7 @@
 //! The reload at SIGHUP (docs/serf-reference.md#signals). It reads the files again and applies the options that can
 //! change at run time. For other changed options, it logs that they need a restart.
 //!
-//! A reload only changes tags that have changed in the configuration since the last load. So tags that were set by
+//! A reload only changes tags that have changed in the configuration or the tags file. So tags that were set by
 //! command stay; Serf discards them. After an error in a file, nothing changes.
 
 use std::cell::{Ref, RefCell};
@@ -9,7 +9,7 @@ use std::hash::RandomState;
 use std::path::Path;
 use std::rc::Rc;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use super::service_manager::{self, News, SERVING};
@@ -19,8 +19,7 @@ use crate::agent::config::options::{Options, read_key};
 use crate::agent::log::console::{Console, Level};
 use crate::agent::{Agent, checking, setup};
 use crate::checks;
-use crate::rpc::server::Backend;
-use fyrd_core::serf::{Tags, tags};
+use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
 use fyrd_runtime::driver::KeyStore;
 use fyrd_runtime::problem::Problem;
 
@@ -38,6 +37,8 @@ pub(super) struct Reload {
     secrets: Marks,
     protocol: u8,
     wanted: Notify,
+    /// The seeds for the node.
+    pub seeds: watch::Sender<Seeds>,
 }
 
 /// Hashes of secrets. They show whether a secret has changed, without keeping it in memory.
@@ -73,13 +74,6 @@ impl Marks {
     }
 }
 
-/// A change of tags, in the form of the `tags` command.
-#[derive(Debug, Default, PartialEq)]
-struct TagChange {
-    set: Tags,
-    delete: Vec<String>,
-}
-
 impl Reload {
     /// Creates the value from the options with which the agent starts.
     pub fn new(
@@ -97,6 +91,7 @@ impl Reload {
             in_force: RefCell::new(in_force.without_secrets()),
             protocol,
             wanted: Notify::new(),
+            seeds: watch::Sender::default(),
         }
     }
 
@@ -161,10 +156,11 @@ impl Reload {
     async fn reload(&self, agent: &Agent, console: &Console) -> Result<(), Problem> {
         console.reopen_file();
         let read = files::read_options(&self.paths, &self.flags);
-        let (mut options, sources) = read.inspect_err(|problem| {
+        let log_causes = |problem: &Problem| {
             let causes = problem.causes().iter();
             causes.for_each(|cause| warn!(target: "agent", "{cause}"));
-        })?;
+        };
+        let (mut options, sources) = read.inspect_err(log_causes)?;
         sources.remarks.iter().for_each(|remark| console.warning(remark));
         sources.can_follow(&self.sources.borrow())?;
         setup::check(&mut options, console)?;
@@ -174,10 +170,27 @@ impl Reload {
         setup::profile(&options)?;
         setup::site(&options)?;
         let checks = checks::Spec::parse_all(&options.checks)?;
-        let (change, tags) = self.tag_change(agent, &options.tags, !checks.is_empty()).await?;
+        let tags = agent
+            .0
+            .tags
+            .reload(Some(&options.tags))
+            .await
+            .inspect_err(log_causes)?;
+        self.check_room(&tags.tags, !checks.is_empty())?;
         let secrets = self.secrets.changed(&options);
-        let options = options.without_secrets();
-        let others = self.in_force().only_at_a_start(&options);
+        let mut options = options.without_secrets();
+        let stats = agent
+            .0
+            .driver
+            .read(|node| node.stats())
+            .await
+            .map_err(|e| e.to_string())?;
+        let mut others = self.in_force().only_at_a_start(&options);
+        // New seeds may belong to another cluster, which would merge with that of the live members.
+        if stats.members > 1 + stats.failed + stats.left && options.retry_join != self.in_force().retry_join {
+            options.retry_join.clone_from(&self.in_force().retry_join);
+            others.push("retry_join");
+        }
         for key in others.into_iter().chain(secrets) {
             console.warning(&format!(
                 "Warning: '{key}' has changed in the configuration, but takes effect only after a restart"
@@ -193,65 +206,57 @@ impl Reload {
         let timeout = setup::handler_timeout(&next);
         agent.0.handlers.replace(handlers, order, timeout);
         // The checks get the new tags first, because new checks run at once.
-        agent.0.checks.learn_tags(&tags);
+        agent.0.checks.learn_tags(&tags.tags);
         agent.0.checks.replace(checks);
         agent.0.checks.tell(agent);
         agent.0.templates.replace(templates, agent);
         let before = self.in_force.replace(next);
         self.sources.replace(sources);
         agent.note_configuration(&self.in_force());
-        let taken = before.changed_by_reload(&self.in_force());
+        if before.retry_join != self.in_force().retry_join {
+            self.replace_seeds(agent, &self.in_force());
+        }
+        let mut taken = before.changed_by_reload(&self.in_force());
+        taken.extend((!tags.edited.is_empty()).then_some("tags_file"));
         match taken.is_empty() {
             true => info!(target: "agent", "Configuration reloaded: no reloadable setting has changed"),
             false => info!(target: "agent", "Configuration reloaded, applied: {}", taken.join(", ")),
         }
-        if change != TagChange::default()
-            && let Err(reason) = agent.set_tags(change.set, change.delete).await
-        {
+        if let Err(reason) = agent.0.tags.apply(&agent.0.checks, tags).await {
             console.error(&format!("Failed to update tags: {reason}"));
             self.in_force.borrow_mut().tags = before.tags;
         }
         Ok(())
     }
 
-    /// The change of the node's tags, and the tags that result from it.
-    async fn tag_change(
-        &self,
-        agent: &Agent,
-        configured: &Tags,
-        has_checks: bool,
-    ) -> Result<(TagChange, Tags), Problem> {
-        if agent.0.tags.file().is_some() && !configured.is_empty() {
-            return Err(setup::TAGS_AND_TAGS_FILE.into());
-        }
-        let read = agent.0.driver.read(|node| node.tags().clone()).await;
-        let current = read.map_err(|e| e.to_string())?;
-        let change = difference(&self.in_force().tags, configured, &current);
-        let mut next = checking::without_unready(&current);
-        next.retain(|name, _| !change.delete.contains(name));
-        next.extend(change.set.clone());
+    /// Fails if the tags are too large.
+    fn check_room(&self, tags: &Tags, has_checks: bool) -> Result<(), Problem> {
+        let tags = checking::without_unready(tags);
         let room = match has_checks {
-            true => checking::check_room(&next),
-            false => tags::write(&next, self.protocol).map(drop).map_err(Problem::from),
+            true => checking::check_room(&tags),
+            false => tags::write(&tags, self.protocol).map(drop).map_err(Problem::from),
         };
-        room.map_err(|problem| problem.about("Failed to update tags"))?;
-        Ok((change, next))
+        room.map_err(|problem| problem.about("Failed to update tags"))
     }
-}
 
-/// The change of tags that leads from the configuration `old` to `new`. If a tag was removed from the configuration,
-/// but a command has changed its value, the tag stays.
-fn difference(old: &Tags, new: &Tags, current: &Tags) -> TagChange {
-    let changed = |(name, value): &(&String, &String)| old.get(*name) != Some(*value);
-    let gone =
-        |(name, value): &(&String, &String)| !new.contains_key(*name) && current.get(*name) == Some(*value);
-    TagChange {
-        set: new
-            .iter()
-            .filter(changed)
-            .map(|(name, value)| (name.clone(), value.clone()))
-            .collect(),
-        delete: old.iter().filter(gone).map(|(name, _)| name.clone()).collect(),
+    /// Makes the node join the seeds of these options instead of its old ones. The node never gives up on them, because
+    /// a reload must not end the agent.
+    fn replace_seeds(&self, agent: &Agent, options: &Options) {
+        // While a node retries, it contacts no other seeds.
+        let names = [&options.retry_join[..], &options.start_join].concat();
+        let run = &agent.0.this_run;
+        if names.is_empty() && options.discover.is_empty() && !run.remembers {
+            run.search.end();
+        }
+        let retry = Some(RetryJoin {
+            names,
+            every: options.retry_interval,
+            max: None,
+        });
+        self.seeds.send_replace(Seeds {
+            joined: Vec::new(),
+            retry,
+        });
     }
 }
 
@@ -259,13 +264,6 @@ fn difference(old: &Tags, new: &Tags, current: &Tags) -> TagChange {
 mod tests {
     use super::*;
     use crate::secret::Secret;
-
-    fn tags(text: &str) -> Tags {
-        text.split_whitespace()
-            .filter_map(|pair| pair.split_once('='))
-            .map(|(name, value)| (name.to_string(), value.to_string()))
-            .collect()
-    }
 
     #[test]
     fn a_key_of_the_command_line_is_not_reported_as_changed() {
@@ -283,35 +281,6 @@ mod tests {
         ] {
             let expected: &[&str] = if changed { &["encrypt_key"] } else { &[] };
             assert_eq!(Marks::of(in_force, flags).changed(now), expected);
-        }
-    }
-
-    #[test]
-    fn a_reload_changes_only_tags_that_differ_in_the_configuration() {
-        // The old configuration, the new one, and the current tags; the tags to set, and to delete.
-        #[rustfmt::skip]
-        let table = [
-            ("", "", "x=1", "", ""),
-            ("a=1", "a=1", "a=1 x=1", "", ""),
-            ("a=1", "a=1", "a=9", "", ""),
-            ("a=1", "a=1", "", "", ""),
-            ("a=1", "a=2", "a=1", "a=2", ""),
-            ("a=1", "a=2", "a=9", "a=2", ""),
-            ("a=1", "a=1 b=1", "a=1", "b=1", ""),
-            ("a=1 b=1", "b=1", "a=1 b=1 x=1", "", "a"),
-            ("a=1", "", "a=9", "", ""),
-            ("a=1", "b=", "a=1", "b=", "a"),
-        ];
-        for (old, new, current, set, delete) in table {
-            let expected = TagChange {
-                set: tags(set),
-                delete: delete.split_whitespace().map(str::to_string).collect(),
-            };
-            assert_eq!(
-                difference(&tags(old), &tags(new), &tags(current)),
-                expected,
-                "{old} -> {new}, now {current}"
-            );
         }
     }
 }

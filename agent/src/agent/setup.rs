@@ -16,6 +16,7 @@ use crate::agent::http_port::Exposure;
 use crate::agent::log::console::{Console, Level};
 use crate::agent::log::form::Form;
 use crate::agent::log::syslog;
+use crate::agent::tag_layers::Layers;
 use crate::agent::{mdns, orders, telemetry};
 use crate::checks;
 use crate::events::handlers::Order;
@@ -36,7 +37,6 @@ pub(super) const KEY_AND_KEY_FILE: &str = "Encryption key not allowed while usin
 pub(super) const KEY_AND_KEYRING: &str = "Encryption key not allowed while using a keyring";
 pub(super) const REPLAY_WINDOW_WITHOUT_KEY: &str =
     "replay_window requires encryption: configure a key, or remove replay_window";
-pub(super) const TAGS_AND_TAGS_FILE: &str = "Tags config not allowed while using tag files";
 
 pub(super) const REJOIN_WITHOUT_SNAPSHOT: &str = "Warning: 'RejoinAfterLeave' enabled without snapshot file";
 
@@ -64,6 +64,8 @@ pub struct Setup {
     pub snapshot: Option<PathBuf>,
     /// The path of the tags file, if there is one.
     pub tags_file: Option<String>,
+    /// The sources of the node's tags.
+    pub(super) tag_layers: Layers,
     /// The address for RPC clients, as configured.
     pub rpc_addr: String,
     /// The path of the socket for orders, if there is one.
@@ -141,7 +143,7 @@ impl Setup {
         let setup = |problem: Problem| problem.about("Failed to setup the Serf agent");
         let create = |problem: Problem| problem.about("Failed to start the Serf agent: Error creating Serf");
         let path = |text: String| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
-        let tags = starting_tags(&options).map_err(setup)?;
+        let (tags, tag_layers) = starting_tags(&options).map_err(setup)?;
         let stored = stored_keyring(&options, key.is_some()).map_err(setup)?;
         options.check().map_err(create)?;
         let key = key
@@ -205,6 +207,7 @@ impl Setup {
             advertise,
             snapshot: path(options.snapshot_path),
             tags_file: Some(options.tags_file).filter(|path| !path.is_empty()),
+            tag_layers,
             via: Some(options.via).filter(|via| !via.is_empty()),
             rpc_addr: options.rpc_addr,
             http_addr: options.http_addr,
@@ -463,23 +466,17 @@ pub(super) fn site(options: &Options) -> Result<Option<SiteSettings>, Problem> {
     Ok((!tag.is_empty()).then(|| SiteSettings::new(tag, profile.pace())))
 }
 
-/// The tags with which the node starts: from the options, or from the tags file.
-fn starting_tags(options: &Options) -> Result<Tags, Problem> {
-    if options.tags_file.is_empty() {
-        return Ok(options.tags.clone());
+/// The tags with which the node starts, and their sources.
+fn starting_tags(options: &Options) -> Result<(Tags, Layers), Problem> {
+    let (mut tags, mut layers, path) = (Tags::new(), Layers::default(), &options.tags_file);
+    if !path.is_empty()
+        && let Some(file) = files::read_tags(path)?
+    {
+        layers.apply_file(path, file, &mut tags);
+        tracing::info!(target: "agent", "Restored {} tag(s) from {path}", tags.len());
     }
-    if !options.tags.is_empty() {
-        return Err(TAGS_AND_TAGS_FILE.into());
-    }
-    let Some(mut tags) = files::read_tags(&options.tags_file)? else {
-        return Ok(Tags::new());
-    };
-    for name in reserved::take(&mut tags).keys() {
-        let (file, reason) = (&options.tags_file, reserved::refusal(name).unwrap_or_default());
-        tracing::warn!(target: "agent", "The tag '{name}' in {file} is kept in the file, but not advertised: {reason}");
-    }
-    tracing::info!(target: "agent", "Restored {} tag(s) from {}", tags.len(), options.tags_file);
-    Ok(tags)
+    layers.configure(&options.tags, &mut tags);
+    Ok((tags, layers))
 }
 
 fn stored_keyring(options: &Options, has_key: bool) -> Result<Option<Keyring>, Problem> {
@@ -636,10 +633,6 @@ mod tests {
              format!("{create}user event size limit exceeds limit of 9216 bytes")),
             (r#"{"query_size_limit":-1}"#,
              format!("{create}query_size_limit is -1, must be a number of bytes, or 0 for the default")),
-            (r#"{"tags_file":"t","tags":{"a":"b"}}"#,
-             format!("{setup}Tags config not allowed while using tag files")),
-            (r#"{"tags_file":"t","role":"b"}"#,
-             format!("{setup}Tags config not allowed while using tag files")),
             (r#"{"keyring_file":"t","encrypt_key":"YWJj"}"#,
              format!("{setup}Encryption key not allowed while using a keyring")),
             (r#"{"keyring_file":"/nonexistent/k"}"#,

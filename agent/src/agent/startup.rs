@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::LocalOptions;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tracing::{info, warn};
 
@@ -330,7 +330,9 @@ async fn join(
     {
         warn!(target: "agent", "This host has no {} tag, so it is not part of any site (-site-tag)", site.tag());
     }
-    spawn_local(name_seeds(running.agent.0.driver.clone(), seeds(setup), offline));
+    running.reload.seeds.send_replace(seeds(setup));
+    let seeds = running.reload.seeds.subscribe();
+    spawn_local(name_seeds(running.agent.0.driver.clone(), seeds, offline));
     spawn_local(Rc::clone(&running.reload).serve(running.agent.clone(), console.clone()));
     spawn_local(event_loop::report_readiness(running.agent.clone()));
     spawn_local(summarise_log(console.clone()));
@@ -513,6 +515,7 @@ fn make_agent(
             driver.clone(),
             node.name.clone(),
             setup.tags_file.clone(),
+            setup.tag_layers.clone(),
             watch.clone(),
         ),
         encrypted,
@@ -530,7 +533,7 @@ fn make_agent(
         site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
         silent_sites: Default::default(),
         configuration: Default::default(),
-        starts_drained: Default::default(),
+        configured_tags: Default::default(),
     })))
 }
 
@@ -558,13 +561,17 @@ async fn start_listeners(
     Ok((events, finish_events))
 }
 
-/// Gives the node its seeds once the host has an address.
-async fn name_seeds(driver: Handle, seeds: Seeds, offline: Option<Offline>) {
+/// Gives the node its seeds once the host has an address, and again when a reload changes them.
+async fn name_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offline: Option<Offline>) {
     if let Some(offline) = offline {
         offline.wait().await;
     }
-    // An error means that the node has ended. The agent then ends, too.
-    let _ = driver.tell(Input::Seeds(seeds)).await;
+    seeds.mark_changed();
+    while seeds.changed().await.is_ok() {
+        let latest = seeds.borrow_and_update().clone();
+        // An error means that the node has ended. The agent then ends, too.
+        let _ = driver.tell(Input::Seeds(latest)).await;
+    }
 }
 
 /// The seeds that the node continues to join after the start.

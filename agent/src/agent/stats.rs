@@ -17,6 +17,7 @@ use fyrd_core::time::Time;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{DriverCounters, Handle, OwnChange, ROTATE, SEALED_BY_ONE_KEY};
 use fyrd_runtime::members::reach;
+use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
 
 /// All groups of statistics.
@@ -160,9 +161,16 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
     if let Some(reason) = agent.tags.unsaved_drain() {
         group.add("drain_unsaved", reason.into());
     }
-    if agent.starts_drained.get() {
+    let configured = agent.configured_tags.borrow();
+    if agent.tags.file().is_some() && !configured.is_empty() {
+        let names: Vec<&str> = configured.keys().map(String::as_str).collect();
+        group.add("configured_tags", names.join(", ").into());
+    }
+    if is_drained(&configured) {
         group.add("starts_drained", "true".into());
     }
+    #[cfg(unix)]
+    group.add("uid", text(nix::unistd::geteuid()));
     group
 }
 
@@ -327,7 +335,7 @@ pub fn uptime(time: Duration) -> String {
 }
 
 /// Formats a time of day in UTC, to the second.
-fn time_of_day(at: Time) -> Text {
+pub(super) fn time_of_day(at: Time) -> Text {
     let at = DateTime::<Utc>::from(clock::time_of_day(at));
     at.to_rfc3339_opts(SecondsFormat::Secs, true).into()
 }

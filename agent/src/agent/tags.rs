@@ -3,10 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use tokio::sync::{Mutex, watch};
-use tracing::{error, warn};
+use tokio::sync::{Mutex, MutexGuard, watch};
+use tracing::{error, info, warn};
 
 use crate::agent::config::files;
+use crate::agent::tag_layers::{Layers, changed, put};
 use crate::agent::{checking, done};
 use crate::checks::Checks;
 use fyrd_core::node::Input;
@@ -33,7 +34,7 @@ pub(super) struct OwnTags {
     /// The snapshot, if there is one. It keeps a drain over a restart.
     snapshot: Option<Watch>,
     /// Locked during a change, because each change builds on the current tags.
-    change: Mutex<()>,
+    layers: Mutex<Layers>,
     /// Notifies when an operator drains this host.
     drains: watch::Sender<()>,
     /// True while a drain is being ended. During this time the drain is not stored, so a restart ends it as well. A
@@ -43,14 +44,30 @@ pub(super) struct OwnTags {
     unsaved_drain: RefCell<Option<String>>,
 }
 
+/// The tags that result from the edits in the tags file and the configuration. No other change can start while this
+/// value exists.
+pub(super) struct Reloaded<'a> {
+    locked: MutexGuard<'a, Layers>,
+    layers: Layers,
+    pub tags: Tags,
+    /// The names of the tags that were edited in the tags file.
+    pub edited: Vec<String>,
+}
+
 impl OwnTags {
-    pub fn new(driver: Handle, name: String, file: Option<String>, snapshot: Option<Watch>) -> OwnTags {
+    pub fn new(
+        driver: Handle,
+        name: String,
+        file: Option<String>,
+        layers: Layers,
+        snapshot: Option<Watch>,
+    ) -> OwnTags {
         OwnTags {
             driver,
             name,
             file,
             snapshot,
-            change: Mutex::new(()),
+            layers: Mutex::new(layers),
             drains: watch::Sender::new(()),
             drain_ends: Cell::new(false),
             unsaved_drain: RefCell::default(),
@@ -72,39 +89,93 @@ impl OwnTags {
     /// common reason for it.
     pub async fn change(&self, checks: &Checks, set: Tags, delete: &[String]) -> Result<(), Problem> {
         // Deleting an address tag changes nothing, and programs do it when they delete all tags that they see.
-        let mut changed = set.keys().chain(delete.iter().filter(|name| *name == UNREADY));
-        if let Some(reason) = changed.find_map(|name| reserved::refusal(name)) {
+        let mut names = set.keys().chain(delete.iter().filter(|name| *name == UNREADY));
+        if let Some(reason) = names.find_map(|name| reserved::refusal(name)) {
             return Err(reason.into());
         }
-        if set.contains_key(DRAIN) {
-            self.drain_ends.set(false);
-        }
-        if is_drained(&set) {
-            self.drains.send_replace(());
-        }
+        // An invalid edit must not prevent a drain, so a drain leaves edits for later.
         let is_drain_alone = set.keys().chain(delete).all(|name| name == DRAIN);
-        let _alone = self.change.lock().await;
-        let mut new = self.read().await?;
-        new.retain(|name, _| !delete.contains(name));
-        new.extend(set);
-        if !checks.is_empty() {
-            checking::check_room(&new)?;
+        if !is_drain_alone && self.file.is_some() {
+            self.apply(checks, self.reload(None).await?).await?;
         }
-        let new = checking::marked(&new, checks);
-        self.keep(&new, is_drain_alone).await?;
-        let result = done(self.driver.command(Command::SetTags(new)).await);
-        match self.read().await {
+        if set.contains_key(DRAIN) {
+            self.note_drain(&set);
+        }
+        let mut layers = self.layers.lock().await;
+        let (mut new, before) = (self.read().await?, layers.run_time.clone());
+        let mut run_time = before.clone();
+        for name in delete.iter().chain(set.keys()) {
+            put(&mut new, name, set.get(name));
+            if self.file.is_some() && reserved::refusal(name).is_none() {
+                put(&mut run_time, name, set.get(name));
+            }
+        }
+        let new = with_checks(&new, checks)?;
+        self.keep(&mut layers, run_time, &new, is_drain_alone).await?;
+        if let Err(problem) = self.publish(checks, &new).await {
             // After a timeout, the node may have the new tags. After another error, it has the old tags. The
             // stored tags must agree with the node's.
-            Ok(tags) if result.is_err() => drop(self.keep(&tags, true).await),
-            Ok(tags) => {
-                checks.learn_tags(&tags);
-                // A drain often comes before work on the host.
-                let _ = self.driver.tell(Input::GatewayEnds(is_drained(&tags))).await;
+            if let Some(old) = self.read().await.ok().filter(|tags| *tags != new) {
+                self.keep(&mut layers, before, &old, true).await?;
             }
-            Err(_) => {}
+            return Err(problem);
         }
-        result
+        for name in delete
+            .iter()
+            .filter(|name| self.file.is_some() && !new.contains_key(*name))
+        {
+            if layers.configured.contains_key(name) {
+                warn!(target: "agent", "The deleted tag '{name}' is in the configuration, and returns at the next restart");
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the tags file, and works out the tags for it and the `configured` tags. Nothing changes until
+    /// [`OwnTags::apply`].
+    pub async fn reload(&self, configured: Option<&Tags>) -> Result<Reloaded<'_>, Problem> {
+        let locked = self.layers.lock().await;
+        let (mut layers, mut tags, mut edited) = (locked.clone(), self.read().await?, Vec::new());
+        if let Some(path) = &self.file
+            && let Some(file) = on_disk(path, read_edited).await?
+        {
+            edited = layers.apply_file(path, file, &mut tags);
+        }
+        if let Some(configured) = configured {
+            layers.configure(configured, &mut tags);
+        }
+        Ok(Reloaded {
+            locked,
+            layers,
+            tags,
+            edited,
+        })
+    }
+
+    /// Makes reloaded tags the node's tags. The tags file is not written. After an error, the next reload tries again.
+    pub async fn apply(&self, checks: &Checks, mut reloaded: Reloaded<'_>) -> Result<(), Problem> {
+        let (old, path) = (self.read().await?, self.file().unwrap_or_default());
+        if reloaded.tags != old {
+            if reloaded.tags.get(DRAIN) != old.get(DRAIN) {
+                self.note_drain(&reloaded.tags);
+            }
+            let published = async { self.publish(checks, &with_checks(&reloaded.tags, checks)?).await };
+            published
+                .await
+                .map_err(|problem| match reloaded.edited.is_empty() {
+                    true => problem,
+                    false => problem.about(format!("Cannot apply the edits in {path}")),
+                })?;
+            if self.file.is_none() {
+                self.keep(&mut reloaded.layers, Tags::new(), &reloaded.tags, true)
+                    .await?;
+            }
+        }
+        if !reloaded.edited.is_empty() {
+            info!(target: "agent", "Applied the edits in {path}: {}", reloaded.edited.join(", "));
+        }
+        *reloaded.locked = reloaded.layers;
+        Ok(())
     }
 
     /// Ends the drain of this host once all checks have passed in a new run. After `patience`, the drain ends
@@ -113,8 +184,10 @@ impl OwnTags {
         let mut drains = self.drains.subscribe();
         self.drain_ends.set(true);
         {
-            let _alone = self.change.lock().await;
-            self.keep(&self.read().await?, true).await?;
+            let mut layers = self.layers.lock().await;
+            let run_time = layers.run_time.clone();
+            self.keep(&mut layers, run_time, &self.read().await?, true)
+                .await?;
         }
         tokio::select! {
             biased;
@@ -135,7 +208,7 @@ impl OwnTags {
     /// Updates the tag that lists the failing checks. Returns false if the caller must try again later. This only
     /// happens to a host that is already listed as unfit, soon after its join.
     pub async fn announce(&self, checks: &Checks) -> Result<bool, Problem> {
-        let _alone = self.change.lock().await;
+        let _alone = self.layers.lock().await;
         let me = self.name.clone();
         let read = self.driver.read(move |node| {
             let joined = node.since(&me).filter(|_| !node.is_among_fyrd());
@@ -163,28 +236,57 @@ impl OwnTags {
         tags.map_err(|stopped| stopped.to_string().into())
     }
 
-    /// Stores the tags that must outlive the agent, in the tags file and the snapshot. With `is_optional`, an error
-    /// is only noted.
-    async fn keep(&self, tags: &Tags, is_optional: bool) -> Result<(), Problem> {
-        let mut tags = tags.clone();
-        if self.drain_ends.get() {
-            tags.remove(DRAIN);
+    /// Lets a new value of the drain tag overrule a `drain -off` that waits for the checks.
+    fn note_drain(&self, tags: &Tags) {
+        self.drain_ends.set(false);
+        if is_drained(tags) {
+            self.drains.send_replace(());
         }
+    }
+
+    async fn publish(&self, checks: &Checks, tags: &Tags) -> Result<(), Problem> {
+        done(self.driver.command(Command::SetTags(tags.clone())).await)?;
+        checks.learn_tags(tags);
+        // A drain often comes before work on the host.
+        let _ = self.driver.tell(Input::GatewayEnds(is_drained(tags))).await;
+        Ok(())
+    }
+
+    /// Stores what must outlive the agent: the `run_time` tags in the tags file, and the drain of `live` in the
+    /// snapshot. With `is_optional`, an error is only noted.
+    async fn keep(
+        &self,
+        layers: &mut Layers,
+        run_time: Tags,
+        live: &Tags,
+        is_optional: bool,
+    ) -> Result<(), Problem> {
+        let lasting = |tags: &Tags| {
+            let mut tags = tags.clone();
+            tags.retain(|name, _| name != DRAIN || !self.drain_ends.get());
+            tags
+        };
         let mut unsaved = None;
-        if let Some(path) = &self.file
-            && let Err(problem) = write_file(path, checking::without_unready(&tags)).await
-        {
-            if !is_optional {
-                error!(target: "agent", "{problem}");
-                return Err(problem);
-            }
-            if drain_in_file(path).await.as_ref() != tags.get(DRAIN) {
-                warn!(target: "agent", "The drain state was not saved, so a restart will undo the change: {problem}");
-                unsaved = Some(problem.to_string());
+        if let Some(path) = &self.file {
+            let (old, new, wanted) = (layers.in_file.clone(), lasting(&run_time), lasting(&run_time));
+            match on_disk(path, move |path| update_file(path, old, &new)).await {
+                Ok(()) => layers.in_file = wanted,
+                Err(problem) if !is_optional => {
+                    error!(target: "agent", "{problem}");
+                    return Err(problem);
+                }
+                Err(problem) => {
+                    let stored = on_disk(path, files::read_tags).await.ok().flatten();
+                    if stored.unwrap_or_default().get(DRAIN) != wanted.get(DRAIN) {
+                        warn!(target: "agent", "The drain state was not saved, so a restart will undo the change: {problem}");
+                        unsaved = Some(problem.to_string());
+                    }
+                }
             }
         }
+        layers.run_time = run_time;
         if let Some(watch) = &self.snapshot {
-            let problem = checking::keep_drain(&watch.status().path, &self.name, &tags).await;
+            let problem = checking::keep_drain(&watch.status().path, &self.name, &lasting(live)).await;
             // With a tags file, a start ignores the drain in the snapshot.
             unsaved = unsaved.or(problem.filter(|_| self.file.is_none()));
         }
@@ -193,22 +295,38 @@ impl OwnTags {
     }
 }
 
-/// Writes the tags file on another thread, because a sync to disk would delay gossip. If the file already has a tag
-/// `unready`, a user has written it, and it stays.
-async fn write_file(path: &str, mut tags: Tags) -> Result<(), Problem> {
-    let path = path.to_owned();
-    let write = move || {
-        let old = files::read_tags(&path).ok().flatten();
-        tags.extend(reserved::take(&mut old.unwrap_or_default()));
-        files::write_tags(&path, &tags)
-    };
-    let written = tokio::task::spawn_blocking(write).await;
-    written.unwrap_or_else(|error| Err(format!("Failed to write tags file: {error}").into()))
+/// These tags with the current results of the checks. Fails if they leave no room for these results.
+fn with_checks(tags: &Tags, checks: &Checks) -> Result<Tags, Problem> {
+    if !checks.is_empty() {
+        checking::check_room(tags)?;
+    }
+    Ok(checking::marked(tags, checks))
 }
 
-/// The value of the tag `drain` with which the next start would begin.
-async fn drain_in_file(path: &str) -> Option<String> {
+/// Works on the tags file on another thread, because a slow disk would delay gossip.
+async fn on_disk<T: Send + 'static>(
+    path: &str,
+    work: impl FnOnce(&str) -> Result<T, Problem> + Send + 'static,
+) -> Result<T, Problem> {
     let path = path.to_owned();
-    let read = tokio::task::spawn_blocking(move || files::read_tags(&path).ok()??.remove(DRAIN));
-    read.await.ok().flatten()
+    let done = tokio::task::spawn_blocking(move || work(&path)).await;
+    done.unwrap_or_else(|error| Err(format!("Failed to access tags file: {error}").into()))
+}
+
+/// Reads the tags file of a running agent. `None` if it does not exist.
+fn read_edited(path: &str) -> Result<Option<Tags>, Problem> {
+    files::read_tags(path).map_err(|problem| {
+        let problem = problem.with_causes(files::cause_in_tags(path));
+        problem.about(format!("Fix or delete {path}"))
+    })
+}
+
+/// Writes the change from `old` to `new` to the tags file, and the drain. Edits of other tags stay in the file.
+fn update_file(path: &str, old: Tags, new: &Tags) -> Result<(), Problem> {
+    let names = changed(&old, new);
+    let mut tags = read_edited(path)?.unwrap_or(old);
+    for name in names.iter().map(String::as_str).chain([DRAIN]) {
+        put(&mut tags, name, new.get(name));
+    }
+    files::write_tags(path, &tags)
 }

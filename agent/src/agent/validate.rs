@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::seeds::{self, resolve_seed};
-use super::setup::{self, REJOIN_WITHOUT_SNAPSHOT, TAGS_AND_TAGS_FILE};
+use super::setup::{self, REJOIN_WITHOUT_SNAPSHOT};
 use crate::agent::config::files::{self, Sources};
 use crate::agent::config::options::{Entry, NO_GATEWAY, Options, TABLE, read_key};
 use crate::agent::dns_port::Naming;
@@ -84,6 +84,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
     found.warn(options.other_key(&said, flags).as_slice());
     options.merge_last(said, flags);
     found.warn(&super::config::seeds::warnings(&options));
+    found.warn(&super::config::paths::warnings(&options));
     #[cfg(windows)]
     found.warn(&super::config::permissions::warnings(paths, &options));
     let read = found.mistakes.len();
@@ -236,11 +237,7 @@ impl Findings {
         }
         if !file.is_empty() {
             has_key = true;
-            if let Some(text) = self.take(files::read_secret(file)) {
-                let parsed = read_key(&text);
-                let context = format!("Invalid encryption key in '{file}'");
-                self.take(parsed.map_err(|e| Problem::from(e).about(context)));
-            }
+            self.take(files::read_secret(file));
         }
         if !ring.is_empty() {
             if has_key {
@@ -258,9 +255,6 @@ impl Findings {
     /// Checks the files in which the agent keeps its state: tags, log, snapshot.
     fn memory(&mut self, options: &Options) {
         if !options.tags_file.is_empty() {
-            if !options.tags.is_empty() || !options.role.is_empty() {
-                self.refuse(TAGS_AND_TAGS_FILE);
-            }
             self.take(files::read_tags(&options.tags_file));
             self.refuse_all(files::cause_in_tags(&options.tags_file));
             self.warnings.extend(files::damaged_tags(&options.tags_file));
@@ -498,9 +492,10 @@ fn can_write(key: &str, path: &str) -> Result<(), Problem> {
     }
     if !is_writable(folder) && !is_writable(path) {
         return Err(format!(
-            "{key}: this user cannot write to '{}', the directory for {}",
+            "{key}: this user cannot write to '{}', the directory for {} (see {})",
             folder.display(),
-            path.display()
+            path.display(),
+            crate::sandbox::MANUAL
         )
         .into());
     }

@@ -129,7 +129,7 @@ pub(super) fn warn_if_unsaved(terminal: &mut Terminal<'_>, stats: &Stats) -> boo
     if let Some(reason) = reason {
         terminal.help(&format!(
             "Warning: this change could not be saved and will be lost when the agent restarts ({}). Fix the \
-             disk, then run the command again\n",
+             cause, then run the command again\n",
             word(reason)
         ));
     }

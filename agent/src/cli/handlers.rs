@@ -22,8 +22,8 @@ pub(super) fn define() -> Command {
         .about("List event handlers, or test one")
         .long_about(
             "List the agent's event handlers, or run one of them as a test.\n\n\
-             list\tShow each handler and its events. Also show which files in the handler directory are \
-             ignored, and why.\n\
+             list\tShow each handler, its events and its last failure. Also show which files in the handler \
+             directory are ignored, and why.\n\
              run\tRun one handler now, with a sample event built from the current member list. User events \
              and queries take an optional payload. The handler runs as the current user, not under the \
              agent, and the command exits with the handler's exit code.",
@@ -98,6 +98,7 @@ struct Shown<'a> {
     about: &'a str,
     ignored: &'a str,
     mistake: &'a str,
+    last_failure: &'a str,
 }
 
 impl Shown<'_> {
@@ -110,6 +111,7 @@ impl Shown<'_> {
             about: &report.about,
             ignored: &report.ignored,
             mistake: &report.mistake,
+            last_failure: &report.last_failure,
         }
     }
 }
@@ -130,6 +132,10 @@ fn text(handlers: &[HandlerReport]) -> String {
     let mut text = table::columns(&rows);
     for handler in running.iter().filter(|handler| !handler.mistake.is_empty()) {
         text += &format!("\nmistake: {}", go::printable::lines(&handler.mistake));
+    }
+    for handler in running.iter().filter(|handler| !handler.last_failure.is_empty()) {
+        let line = format!("last failure: {}: {}", handler.name, handler.last_failure);
+        text += &format!("\n{}", go::printable::word(&line));
     }
     for handler in ignored {
         text += &format!(
@@ -175,6 +181,10 @@ async fn try_out(
         .stats()
         .await
         .map_err(rpc::failed("Error querying agent"))?;
+    #[cfg(unix)]
+    if let Some(note) = stats.get("fyrd").and_then(|group| other_user(group.get("uid")?)) {
+        terminal.help(&note);
+    }
     let own_name = stats
         .get("agent")
         .and_then(|agent| agent.get("name"))
@@ -208,6 +218,25 @@ async fn try_out(
     };
     let variables = environment::variables(&event, &own_name, &tags);
     execute(&handler.command, variables, &environment::input(&event))
+}
+
+/// A note if this process and the agent run as different users. `uid` is the agent's.
+#[cfg(unix)]
+fn other_user(uid: &str) -> Option<String> {
+    use nix::unistd::{Uid, User, geteuid};
+    let agent = Some(Uid::from_raw(uid.parse().ok()?)).filter(|uid| *uid != geteuid())?;
+    let name = |uid| {
+        User::from_uid(uid)
+            .ok()
+            .flatten()
+            .map_or(format!("user {uid}"), |user| user.name)
+    };
+    Some(format!(
+        "Note: this test runs as {}, but the agent runs handlers as {}, possibly in a sandbox (see {})\n",
+        name(geteuid()),
+        name(agent),
+        crate::sandbox::MANUAL
+    ))
 }
 
 const KINDS: [MemberEventKind; 5] = [

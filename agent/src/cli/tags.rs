@@ -13,7 +13,8 @@ pub(super) fn define() -> Command {
         .long_about(
             "Change the tags of the running agent and broadcast them to the cluster. Deletions are applied \
              first.\n\n\
-             Changes are lost when the agent restarts, unless it runs with -tags-file.",
+             Changes are lost when the agent restarts, unless it runs with -tags-file. A configured tag \
+             that you delete always returns at the restart.",
         )
         .after_help("fyrd tags -set role=web -set version=1.4.2 -delete canary")
         .override_usage("tags [options] ...\ntags [-set key=value]... [-delete key]...")
@@ -39,13 +40,29 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let set = rpc::key_values(&set)?;
         let is_about_drain = set.keys().chain(&delete).any(|name| name == DRAIN);
+        let gone: Vec<String> = delete
+            .iter()
+            .filter(|name| !set.contains_key(*name))
+            .cloned()
+            .collect();
         client
             .tags(set, delete)
             .await
             .map_err(rpc::failed("Error setting tags"))?;
         terminal.line("Successfully updated agent tags");
-        if is_about_drain && let Ok(stats) = client.stats().await {
-            drain::warn_if_unsaved(terminal, &stats);
+        if (is_about_drain || !gone.is_empty())
+            && let Ok(stats) = client.stats().await
+        {
+            if is_about_drain {
+                drain::warn_if_unsaved(terminal, &stats);
+            }
+            let configured = stats.get("fyrd").and_then(|group| group.get("configured_tags"));
+            let configured = configured.into_iter().flat_map(|names| names.split(", "));
+            for name in configured.filter(|name| gone.iter().any(|gone| gone == name)) {
+                terminal.help(&format!(
+                    "Warning: the tag '{name}' is in the configuration, and returns when the agent restarts\n"
+                ));
+            }
         }
         Ok(())
     })

@@ -147,6 +147,7 @@ struct Handler {
     dropped: Cell<u64>,
     unsent: Cell<u64>,
     failing_since: Cell<Option<Time>>,
+    last_failure: RefCell<Option<(Time, String)>>,
     drops_told: Pace,
     /// Recent events that another host handles.
     left_to_others: LeftToOthers,
@@ -439,6 +440,14 @@ impl Handlers {
         (looked.await.unwrap_or_default(), ignored)
     }
 
+    /// The time and the reason of the last failed run of a handler.
+    pub fn last_failure(&self, spec: &HandlerSpec) -> Option<(Time, String)> {
+        let active = self.active.borrow();
+        let same = active.iter().filter(|handler| handler.spec == *spec);
+        same.filter_map(|handler| handler.last_failure.borrow().clone())
+            .max()
+    }
+
     /// The scripts by filter, for RPC clients (docs/serf-reference.md#commands).
     pub fn scripts(&self) -> BTreeMap<String, String> {
         let mut scripts = BTreeMap::new();
@@ -507,6 +516,7 @@ impl Handler {
             dropped: Cell::default(),
             unsent: Cell::default(),
             failing_since: Cell::default(),
+            last_failure: RefCell::default(),
             drops_told: Pace::new(DROP_LOG_INTERVAL),
             left_to_others: LeftToOthers::default(),
         }
@@ -648,6 +658,8 @@ impl Handler {
                 self.failing_since.set(Some(since));
                 let said = outcome.last_words();
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
+                self.last_failure
+                    .replace(Some((clock::now(), format!("{failure}{said}"))));
                 match *failure {
                     Failure::Status(status) | Failure::NotRunnable { status, .. } => {
                         NoAnswer::ExitStatus(status)

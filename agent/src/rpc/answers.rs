@@ -229,6 +229,8 @@ pub struct HandlerReport {
     pub command: String,
     /// The reason why the agent ignores the file, with the cure. Empty for a handler that runs.
     pub ignored: String,
+    /// The time and the reason of the last failed run; empty if none has failed since the agent started.
+    pub last_failure: String,
     /// The reason why the handler fails or never runs; empty if no mistake is known.
     pub mistake: String,
     /// The name of the handler's file, or its command line.

@@ -125,7 +125,12 @@ impl Outcome {
         if said.is_empty() {
             return said;
         }
-        format!(", output: {}", said.trim_end())
+        // With this status, the program itself is not executable.
+        let hint = match self.result {
+            Err(Failure::Status(126) | Failure::NotRunnable { .. }) => String::new(),
+            _ => crate::sandbox::hint(&text(&[&self.start[..], &self.output].concat())),
+        };
+        format!(", output: {}{hint}", said.trim_end())
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use fyrd_keys::replace::{self, Access, ReplaceError, Staged};
 
-use crate::go;
+use crate::{go, sandbox};
 use fyrd_runtime::problem::Problem;
 
 /// Writes `text` to a new file beside `path`. If `path` already has this content, the function only sets the mode and
@@ -118,7 +118,13 @@ fn described(error: ReplaceError) -> Problem {
 }
 
 fn failed(action: &str, path: &Path, error: &io::Error) -> Problem {
-    format!("cannot {action} {}: {}", path.display(), go::os_error(error)).into()
+    let reason = go::os_error(error);
+    format!(
+        "cannot {action} {}: {reason}{}",
+        path.display(),
+        sandbox::hint(&reason)
+    )
+    .into()
 }
 
 #[cfg(all(test, unix))]

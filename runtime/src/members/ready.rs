@@ -69,6 +69,11 @@ impl Search {
         }
     }
 
+    /// Ends the search, because there are no members to join any more.
+    pub fn end(&self) {
+        self.met.store(true, Relaxed);
+    }
+
     /// True if there are members to join and none of them has answered yet.
     pub fn is_open(&self, stats: &Stats) -> bool {
         // Gossip can name some members before a member has sent its whole list. Members that had failed or left in the

@@ -15,8 +15,8 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::agent::config::mistake::{Source, look_alike_in};
-use crate::agent::config::options::{KEY_OPTIONS, Options};
-use crate::agent::config::{decode, seeds};
+use crate::agent::config::options::{KEY_OPTIONS, Options, read_key};
+use crate::agent::config::{decode, paths, seeds};
 use crate::definition::quoted;
 use crate::events::folder::is_leftover;
 use crate::go;
@@ -198,6 +198,7 @@ pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, Sourc
     sources.has_variables = environment != Options::default();
     options.merge_last(environment, flags);
     sources.remarks.extend(seeds::warnings(&options));
+    sources.remarks.extend(paths::warnings(&options));
     sources.void_keys.extend(misnamed_key_variables());
     if options.has_key() {
         sources.void_keys.clear();
@@ -345,12 +346,17 @@ pub fn read_secret(path: &str) -> Result<Secret, Problem> {
     if !is_list && !holds_several {
         // A key may be split over several lines.
         let key = Secret::new(entries.concat());
-        return match key.is_empty() {
-            true => Err(format!("Encryption key file '{path}' is empty; it must contain {RIGHT}").into()),
-            false => Ok(key),
+        if key.is_empty() {
+            return Err(format!("Encryption key file '{path}' is empty; it must contain {RIGHT}").into());
+        }
+        let invalid = |error| {
+            let found = Key::describe_invalid(key.expose());
+            Problem::from(error).about(format!("Invalid encryption key in '{path}' ({found})"))
         };
+        return read_key(&key).map_err(invalid).map(|_| key);
     }
-    let ring = fyrd_keys::file::parse(text.as_str().as_bytes(), Path::new(path))?;
+    let ring = fyrd_keys::file::parse(text.as_str().as_bytes(), Path::new(path))
+        .map_err(|error| Problem::from(error).with_causes(invalid_key_in(path)))?;
     match ring.len() {
         1 => Ok(Secret::new(std::mem::take(&mut *ring.primary().to_text()))),
         several => Err(format!(
@@ -382,7 +388,11 @@ fn read_alone(path: &str, what: &str, right: &str) -> Result<Text, Problem> {
     let text = Text::decode(&content);
     let start = what[..1].to_uppercase() + &what[1..];
     if text.damage().is_some() {
-        return Err(format!("{start} file '{path}' is not a text file; it must contain {right}").into());
+        let size = content.len();
+        return Err(format!(
+            "{start} file '{path}' is not a text file ({size} bytes); it must contain {right}"
+        )
+        .into());
     }
     if text.as_str().trim().is_empty() {
         return Err(format!("{start} file '{path}' is empty; it must contain {right}").into());
@@ -450,12 +460,15 @@ pub fn cause_in_tags(path: &str) -> Option<String> {
     }
 }
 
-/// Advice about a keyring file that cannot be opened, if there is any.
+/// Advice about a keyring file that cannot be loaded, if there is any.
 pub fn cause_in_keyring(path: &str) -> Option<String> {
     if path.is_empty() {
         return None;
     }
-    match fs::File::open(path).err()?.kind() {
+    let Err(error) = fs::File::open(path) else {
+        return invalid_key_in(path);
+    };
+    match error.kind() {
         io::ErrorKind::NotFound => Some(format!(
             "Create the keyring file {path} on the first host of the cluster, and copy it to the others. Its \
              content is [\"KEY\"], where KEY comes from 'fyrd keygen'."
@@ -470,6 +483,12 @@ pub fn cause_in_keyring(path: &str) -> Option<String> {
         )),
         _ => None,
     }
+}
+
+fn invalid_key_in(path: &str) -> Option<String> {
+    // A pipe cannot be read twice.
+    let file = Some(Path::new(path)).filter(|file| file.is_file())?;
+    fyrd_keys::file::describe_invalid(file).map(|found| format!("Invalid key in '{path}': {found}"))
 }
 
 /// A warning if a tags file has a legacy encoding.
@@ -510,9 +529,10 @@ fn decode_tags(text: &Text) -> Result<Tags, Problem> {
 /// damaged text, because the file has the only complete copy.
 pub fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
     let failed = |error: &io::Error| {
+        let reason = go::open_error(path, error);
         Problem::from(format!(
-            "Failed to write tags file: {}",
-            go::open_error(path, error)
+            "Failed to write tags file: {reason}{}",
+            crate::sandbox::hint(&reason)
         ))
     };
     let is_damaged = |text: &str| text.contains(char::REPLACEMENT_CHARACTER);
@@ -543,6 +563,7 @@ mod tests {
 
     #[test]
     fn a_key_file_must_contain_one_key() {
+        const KEY: &str = "8PHy8/T19vf4+fr7/P3+/w==";
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
         let name = path.to_str().unwrap();
@@ -553,16 +574,23 @@ mod tests {
                 .ends_with("no such file or directory")
         );
         for (content, key) in [
-            (&b"AAAA\n"[..], Some("AAAA")),
-            (b" \n", None),
-            (b"", None),
-            (b"\xff", None),
-            (b"\"\"", None),
-            (b"# of production\n\"AAAA\"\n", Some("AAAA")),
-            (b"AA\nAA", Some("AAAA")),
-            (b"\xff\xfeA\0A\0\r\0\n\0", Some("AA")),
+            (format!("{KEY}\n").into_bytes(), Some(KEY)),
+            (b" \n".to_vec(), None),
+            (b"".to_vec(), None),
+            (b"\xff".to_vec(), None),
+            (b"\"\"".to_vec(), None),
+            (b"AAAA".to_vec(), None),
+            (format!("# of production\n\"{KEY}\"\n").into_bytes(), Some(KEY)),
+            (format!("{}\n{}", &KEY[..2], &KEY[2..]).into_bytes(), Some(KEY)),
+            (
+                format!("\u{feff}{KEY}\r\n")
+                    .encode_utf16()
+                    .flat_map(u16::to_le_bytes)
+                    .collect(),
+                Some(KEY),
+            ),
         ] {
-            fs::write(&path, content).unwrap();
+            fs::write(&path, &content).unwrap();
             let read = read_secret(name);
             assert_eq!(read.as_ref().ok().map(Secret::expose), key, "{content:?}");
             assert!(read.err().is_none_or(|error| error.to_string().contains(name)));

@@ -6,6 +6,7 @@ pub(super) mod fingerprint;
 pub mod groups;
 pub mod mistake;
 pub mod options;
+pub mod paths;
 #[cfg(windows)]
 pub mod permissions;
 pub mod schema;

@@ -252,8 +252,9 @@ options! {
         them answers. Use exec=COMMAND to join the addresses that a command prints."
         { flag: "join", value: "<address>" }
     List retry_join: "Like -join, but keep retrying until a member answers. Each attempt resolves names and
-        runs exec=COMMAND again. Can be repeated."
-        { flag: "retry-join", value: "<address>" }
+        runs exec=COMMAND again. Can be repeated. A reload applies changes only while the agent has no other
+        live member."
+        { flag: "retry-join", value: "<address>", reloads: true }
     Time reconnect_interval: "Interval between attempts to reconnect to a failed member."
         { default: Profile("30s") }
     Time reconnect_timeout: "How long a failed member stays in the member list."
@@ -328,8 +329,8 @@ options! {
         returned." {}
     Tags tags: "Set a tag on this node, such as role=web. Tags are visible to all members. Can be repeated."
         { flag: "tag", value: "<key>=<value>", reloads: true }
-    Text tags_file: "JSON file that stores this node's tags. The agent updates it when tags change. Cannot
-        be used with -tag."
+    Text tags_file: "JSON file in which the agent keeps the tags that are set at run time. They override
+        configured tags. A reload applies edits to the file."
         { flag: "tags-file", value: "<path>" }
     Switch enable_syslog: "Also write the log to syslog."
         { flag: "syslog" }
@@ -965,6 +966,7 @@ mod tests {
             "handler_order",
             "templates",
             "checks",
+            "retry_join",
             "log_level",
             "role",
             "tags",

@@ -37,6 +37,9 @@ const LOG_LINES: u32 = 20;
 /// their lines.
 const LOG_DETAIL_LINES: u32 = 500;
 
+/// The `name` for lines at the level INFO that are rate-limited like warnings.
+pub const LIMITED: &str = "limited";
+
 /// The number of recent lines, of all levels, that a new monitor gets.
 pub const BACKLOG_LINES: usize = 512;
 
@@ -446,7 +449,9 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 /// True for lines about events in the cluster. Many people read the log only for these lines, and there are as many of
 /// them as events.
 fn is_news(metadata: &Metadata<'_>) -> bool {
-    *metadata.level() == tracing::Level::INFO && matches!(metadata.target(), "agent" | "serf")
+    *metadata.level() == tracing::Level::INFO
+        && matches!(metadata.target(), "agent" | "serf")
+        && metadata.name() != LIMITED
 }
 
 /// Limits the number of lines from each place in the code. Other members can cause such lines, and must be able neither
@@ -525,6 +530,7 @@ impl Limiter {
 fn lines_of(metadata: &Metadata<'_>) -> u32 {
     match *metadata.level() {
         tracing::Level::ERROR | tracing::Level::WARN => LOG_LINES,
+        _ if metadata.name() == LIMITED => LOG_LINES,
         _ => LOG_DETAIL_LINES,
     }
 }
@@ -789,5 +795,19 @@ mod tests {
             Level::parse("foo"),
             Err("Invalid log level: FOO. Valid log levels are: [TRACE DEBUG INFO WARN ERR]".into())
         );
+    }
+
+    #[test]
+    fn news_that_is_marked_as_limited_is_limited_like_warnings() {
+        let console = Console::new(Box::new(io::sink()));
+        let layer = LogLayer {
+            console: console.clone(),
+        };
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            for number in 0..100 {
+                tracing::info!(name: LIMITED, target: "agent", "Member {number} is out of service");
+            }
+        });
+        assert_eq!(console.backlog().len(), LOG_LINES as usize);
     }
 }

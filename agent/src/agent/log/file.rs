@@ -12,7 +12,7 @@ use tracing::warn;
 use crate::agent::log::form::Form;
 use crate::agent::log::line::{self, LogLine, Sink};
 use crate::agent::log::printer::Printer;
-use crate::go;
+use crate::{go, sandbox};
 use fyrd_runtime::problem::Problem;
 
 /// Requests that the log file is reopened before the next line.
@@ -28,7 +28,10 @@ impl Reopen {
 
 /// Opens the file, and returns an output that appends to it.
 pub fn open(path: &str, form: Form) -> Result<(Sink, Reopen), Problem> {
-    let failed = |error: &io::Error| format!("Error opening log file: {}", go::open_error(path, error));
+    let failed = |error: &io::Error| {
+        let reason = go::open_error(path, error);
+        format!("Error opening log file: {reason}{}", sandbox::hint(&reason))
+    };
     let mut out = Printer::new(append_to(Path::new(path)).map_err(|error| failed(&error))?);
     let (reopen, path) = (Reopen::default(), PathBuf::from(path));
     let asked = reopen.clone();

@@ -1,0 +1,80 @@
+//! Recognises paths with control characters. In JSON, `"C:\temp"` is valid, and contains a tab.
+
+use super::options::{Kind, Options, TABLE};
+use crate::go;
+
+/// A warning for each option that has such a path.
+pub fn warnings(options: &Options) -> Vec<String> {
+    let mut options = options.clone();
+    let found = TABLE.iter().filter_map(|entry| match entry.kind {
+        Kind::Text(place) if entry.value == "<path>" || entry.key.ends_with("profile") => {
+            let path = Some(place(&mut options)).filter(|path| path.contains(char::is_control))?;
+            Some(format!("{}, {},", entry.key, go::quote(path)))
+        }
+        // A command may contain a password, so it is not shown.
+        Kind::Definitions(place) => place(&mut options)
+            .iter()
+            .any(|text| has_escape_after_drive(text))
+            .then(|| entry.key.to_owned()),
+        _ => None,
+    });
+    let warning = |place| {
+        format!(
+            r#"Warning: a path in {place} contains a control character; in JSON, write "C:\\temp" or "C:/temp""#
+        )
+    };
+    found.map(warning).collect()
+}
+
+/// Only a drive letter marks a path here, because scripts may contain tabs and line breaks.
+fn has_escape_after_drive(definition: &str) -> bool {
+    let json = match definition.starts_with('{') {
+        true => definition.to_owned(),
+        false => serde_json::Value::from(definition).to_string(),
+    };
+    json.as_bytes().windows(6).any(|window| {
+        matches!(window, [before, b'A'..=b'Z', b':', b'\\', b'b' | b'f' | b'n' | b'r' | b't', b'a'..=b'z']
+            if !before.is_ascii_alphanumeric())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::decode::decode;
+    use super::*;
+
+    #[test]
+    fn a_single_backslash_in_a_path_gets_a_warning() {
+        for (json, place) in [
+            (r#"{"log_file": "C:\temp"}"#, Some(r#"log_file, "C:\temp","#)),
+            (
+                r#"{"snapshot_path": "state\new"}"#,
+                Some(r#"snapshot_path, "state\new","#),
+            ),
+            (
+                r#"{"event_handlers": ["user=D:\bin\run.bat"]}"#,
+                Some("event_handlers"),
+            ),
+            (
+                r#"{"checks": [{"name": "a", "command": "C:\tools\test"}]}"#,
+                Some("checks"),
+            ),
+            (
+                r#"{"log_file": "C:\\temp", "event_handlers": ["C:\\bin\\run.bat"]}"#,
+                None,
+            ),
+            (
+                r#"{"checks": [{"name": "a", "command": "C:\\tools\\test"}]}"#,
+                None,
+            ),
+            (
+                r#"{"event_handlers": ["echo ERROR:\necho\tb"], "tags": {"a": "\t"}}"#,
+                None,
+            ),
+        ] {
+            let found = warnings(&decode(json.as_bytes()).unwrap());
+            assert_eq!(found.len(), usize::from(place.is_some()), "{json}: {found:?}");
+            assert!(place.is_none_or(|place| found[0].contains(place)), "{found:?}");
+        }
+    }
+}
