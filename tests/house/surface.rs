@@ -2,8 +2,8 @@
 //!
 //! `tests/house/surface.txt` lists the released items, and the test looks for each of them in the source. It also
 //! refuses additions that break a program: a variant of an exhaustive enum, a field of a struct whose fields are all
-//! public, and a trait method without a default. At a release, replace the list with all items outside of
-//! `#[doc(hidden)]` modules, and keep the lines of released items that have been hidden since:
+//! public, and a trait method without a default. A new `#[doc(hidden)]` item is never listed, and a listed item stays listed
+//! when it is hidden later. At a release, replace the list with the output of this command:
 //!
 //! ```text
 //! FYRD_SURFACE=/tmp/all.txt cargo test --test house surface
@@ -17,8 +17,8 @@ use std::path::Path;
 
 use regex::Regex;
 use syn::{
-    Attribute, Fields, FnArg, GenericArgument, ImplItem, Item, PathArguments, ReturnType, TraitItem, Type,
-    UseTree, Visibility,
+    Attribute, Field, Fields, FnArg, GenericArgument, ImplItem, Item, PathArguments, ReturnType, TraitItem,
+    Type, UseTree, Visibility,
 };
 
 use crate::sources::{Place, file_of, is_for_tests};
@@ -45,23 +45,20 @@ const REQUIRED: &str = " [required]";
 #[test]
 fn no_released_item_of_the_libraries_is_removed_or_renamed() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut libraries = LIBRARIES.map(|(name, root)| Library::read(name, &top.join(root)));
-    let runtime = Library::read(RUNTIME.0, &top.join(RUNTIME.1));
-    libraries[0].modules.extend(runtime.modules);
     let surface = |scope| -> BTreeSet<String> {
-        libraries
-            .iter()
-            .flat_map(|library| library.surface(scope))
-            .collect()
+        let mut libraries = LIBRARIES.map(|(name, root)| Library::read(name, &top.join(root), scope));
+        let runtime = Library::read(RUNTIME.0, &top.join(RUNTIME.1), scope);
+        libraries[0].modules.extend(runtime.modules);
+        libraries.iter().flat_map(Library::surface).collect()
     };
-    if let Some(path) = std::env::var_os("FYRD_SURFACE") {
-        let all: Vec<String> = surface(Scope::Documented).into_iter().collect();
-        std::fs::write(path, all.join("\n") + "\n").expect("FYRD_SURFACE names a file that can be written");
-    }
     let found = surface(Scope::All);
     let listed = include_str!("surface.txt");
     let listed: Vec<&str> = listed.lines().filter(|line| !line.starts_with('#')).collect();
     assert!(listed.len() > 300, "only {} items are listed", listed.len());
+    if let Some(path) = std::env::var_os("FYRD_SURFACE") {
+        let all = next_list(&listed, &found, &surface(Scope::Documented));
+        std::fs::write(path, all.join("\n") + "\n").expect("FYRD_SURFACE names a file that can be written");
+    }
     // A required method may gain a default.
     let missing = listed
         .iter()
@@ -81,6 +78,13 @@ fn no_released_item_of_the_libraries_is_removed_or_renamed() {
          Use a new type with #[non_exhaustive], or a method with a default:\n{}",
         added.join("\n")
     );
+}
+
+/// The list for the next release: the items that are documented, and those that were released.
+fn next_list(listed: &[&str], found: &BTreeSet<String>, documented: &BTreeSet<String>) -> Vec<String> {
+    let listed: BTreeSet<&str> = listed.iter().copied().collect();
+    let is_promised = |line: &&String| documented.contains(*line) || listed.contains(line.as_str());
+    found.iter().filter(is_promised).cloned().collect()
 }
 
 /// The new variants and fields of exhaustive items that are listed, and the new required methods of listed traits.
@@ -156,11 +160,42 @@ fn hidden_modules_are_searched_but_not_listed() {
     assert!(surface_of(text, Scope::All).contains("lib::a::f()"));
 }
 
+#[test]
+fn hidden_items_are_listed_only_if_they_were_released() {
+    let text = "
+        #[doc(hidden)] pub fn released() {}
+        #[doc(hidden)] pub fn new() {}
+        mod a { #[doc(hidden)] pub struct Inner; impl Inner { pub fn f() {} } pub fn g() {} }
+        pub use a::Inner;
+        #[doc(hidden)] pub use a::g;
+        pub struct S { #[doc(hidden)] pub a: u8, b: u8 }
+        impl S { pub fn shown() {} #[doc(hidden)] pub fn h() {} #[doc(hidden)] pub const C: u8 = 1; }
+        #[doc(hidden)] impl S { pub fn i() {} }
+        #[non_exhaustive] pub enum Open { #[doc(hidden)] A }
+        pub enum Closed { #[doc(hidden)] A }
+    ";
+    let (found, documented) = (surface_of(text, Scope::All), surface_of(text, Scope::Documented));
+    assert_eq!(
+        next_list(&["lib::released()"], &found, &documented),
+        [
+            "lib::Closed",
+            "lib::Closed [exhaustive]",
+            // A `match` has to name this variant, hidden or not.
+            "lib::Closed::A",
+            "lib::Closed::A [exhaustive]",
+            "lib::Open",
+            "lib::S",
+            "lib::S::shown()",
+            "lib::released()"
+        ]
+    );
+}
+
 fn surface_of(text: &str, scope: Scope) -> BTreeSet<String> {
-    let mut library = Library::new("lib");
+    let mut library = Library::new("lib", scope);
     let items = syn::parse_file(text).expect("Rust").items;
     library.add_items(vec!["lib".to_owned()], items, Path::new(""), Path::new(""));
-    library.surface(scope)
+    library.surface()
 }
 
 #[test]
@@ -199,11 +234,17 @@ fn items_are_found_by_each_of_their_public_paths() {
     assert_eq!(surface_of(text, Scope::All), expected);
 }
 
-/// Whether `#[doc(hidden)]` modules count.
+/// Whether `#[doc(hidden)]` items count.
 #[derive(Clone, Copy, PartialEq)]
 enum Scope {
     All,
     Documented,
+}
+
+impl Scope {
+    fn shows(self, attributes: &[Attribute]) -> bool {
+        self == Scope::All || !is_hidden(attributes)
+    }
 }
 
 /// What a module declares and shows.
@@ -211,9 +252,7 @@ enum Scope {
 struct Module {
     /// The modules below, and whether they are public.
     modules: BTreeMap<String, bool>,
-    /// Those of them that are `#[doc(hidden)]`.
-    hidden: BTreeSet<String>,
-    /// Public items by name, each with its lines: what follows its path.
+    /// Public items by name, each with its lines: what follows its path. An item outside the scope has none.
     items: BTreeMap<String, Vec<String>>,
     /// What `use` brings: its name here (`*` for all), its path, and whether others see it.
     uses: Vec<(String, Vec<String>, bool)>,
@@ -223,6 +262,7 @@ struct Module {
 
 struct Library {
     name: String,
+    scope: Scope,
     modules: BTreeMap<Place, Module>,
 }
 
@@ -233,15 +273,16 @@ enum Named {
 }
 
 impl Library {
-    fn new(name: &str) -> Library {
+    fn new(name: &str, scope: Scope) -> Library {
         Library {
             name: name.to_owned(),
+            scope,
             modules: BTreeMap::new(),
         }
     }
 
-    fn read(name: &str, root: &Path) -> Library {
-        let mut library = Library::new(name);
+    fn read(name: &str, root: &Path, scope: Scope) -> Library {
+        let mut library = Library::new(name, scope);
         library.add_file(vec![name.to_owned()], root, root);
         library
     }
@@ -260,10 +301,8 @@ impl Library {
                 Item::Mod(inner) if !is_for_tests(&inner.attrs) => {
                     let name = inner.ident.to_string();
                     let below = inside(&place, &name);
-                    if is_hidden(&inner.attrs) {
-                        module.hidden.insert(name.clone());
-                    }
-                    module.modules.insert(name, is_public(&inner.vis));
+                    let is_shown = is_public(&inner.vis) && self.scope.shows(&inner.attrs);
+                    module.modules.insert(name, is_shown);
                     match inner.content {
                         Some((_, items)) => self.add_items(below, items, path, root),
                         None => {
@@ -275,29 +314,25 @@ impl Library {
                         }
                     }
                 }
-                Item::Use(item) => module.add_use(&item.tree, &[], is_public(&item.vis)),
-                item => module.add_item(&item),
+                Item::Use(item) => {
+                    let is_shown = is_public(&item.vis) && self.scope.shows(&item.attrs);
+                    module.add_use(&item.tree, &[], is_shown);
+                }
+                item => module.add_item(&item, self.scope),
             }
         }
         self.modules.insert(place, module);
     }
 
     /// Every public item by each of its paths.
-    fn surface(&self, scope: Scope) -> BTreeSet<String> {
+    fn surface(&self) -> BTreeSet<String> {
         let mut lines = BTreeSet::new();
         let root = vec![self.name.clone()];
-        self.show_module(&self.name, &root, scope, 0, &mut lines);
+        self.show_module(&self.name, &root, 0, &mut lines);
         lines
     }
 
-    fn show_module(
-        &self,
-        shown_as: &str,
-        place: &Place,
-        scope: Scope,
-        depth: usize,
-        lines: &mut BTreeSet<String>,
-    ) {
+    fn show_module(&self, shown_as: &str, place: &Place, depth: usize, lines: &mut BTreeSet<String>) {
         let Some(module) = self.modules.get(place).filter(|_| depth < DEPTH_MAX) else {
             return;
         };
@@ -305,11 +340,8 @@ impl Library {
             self.show_item(&format!("{shown_as}::{name}"), place, name, lines);
         }
         for (name, _) in module.modules.iter().filter(|(_, public)| **public) {
-            if scope == Scope::Documented && module.hidden.contains(name) {
-                continue;
-            }
             let below = inside(place, name);
-            self.show_module(&format!("{shown_as}::{name}"), &below, scope, depth + 1, lines);
+            self.show_module(&format!("{shown_as}::{name}"), &below, depth + 1, lines);
         }
         for (name, path, _) in module.uses.iter().filter(|(_, _, public)| *public) {
             let shown_as = match name.as_str() {
@@ -317,7 +349,7 @@ impl Library {
                 name => format!("{shown_as}::{name}"),
             };
             match self.resolve(place, path, 0) {
-                Some(Named::Module(place)) => self.show_module(&shown_as, &place, scope, depth + 1, lines),
+                Some(Named::Module(place)) => self.show_module(&shown_as, &place, depth + 1, lines),
                 Some(Named::Item(place, name)) => self.show_item(&shown_as, &place, &name, lines),
                 // Of another crate.
                 None => drop(lines.insert(shown_as)),
@@ -327,6 +359,9 @@ impl Library {
 
     fn show_item(&self, shown_as: &str, place: &Place, name: &str, lines: &mut BTreeSet<String>) {
         let own = self.modules[place].items[name].iter().cloned();
+        if own.len() == 0 {
+            return;
+        }
         let is_this = |from: &Place, of: &String| {
             let named = || self.resolve(from, std::slice::from_ref(of), 0);
             of == name && matches!(named(), Some(Named::Item(at, _)) if at == *place)
@@ -401,16 +436,24 @@ impl Module {
         }
     }
 
-    fn add_item(&mut self, item: &Item) {
-        let (name, lines) = match item {
+    fn add_item(&mut self, item: &Item, scope: Scope) {
+        let (name, attributes, lines) = match item {
             Item::Struct(item) if is_public(&item.vis) => {
-                let public = fields(&item.fields, is_public);
-                let is_closed = public.len() == item.fields.len() && is_exhaustive(&item.attrs);
-                (&item.ident, [head("", is_closed), public].concat())
+                let is_closed =
+                    item.fields.iter().all(|field| is_public(&field.vis)) && is_exhaustive(&item.attrs);
+                let public = fields(&item.fields, |field| {
+                    is_public(&field.vis) && (is_closed || scope.shows(&field.attrs))
+                });
+                (&item.ident, &item.attrs, [head("", is_closed), public].concat())
             }
             Item::Enum(item) if is_public(&item.vis) => {
-                let mut lines = head("", is_exhaustive(&item.attrs));
-                for variant in &item.variants {
+                let is_closed = is_exhaustive(&item.attrs);
+                let mut lines = head("", is_closed);
+                for variant in item
+                    .variants
+                    .iter()
+                    .filter(|variant| is_closed || scope.shows(&variant.attrs))
+                {
                     lines.extend(head(
                         &format!("::{}", variant.ident),
                         is_exhaustive(&variant.attrs),
@@ -418,35 +461,41 @@ impl Module {
                     let inner = fields(&variant.fields, |_| true);
                     lines.extend(inner.iter().map(|field| format!("::{}{field}", variant.ident)));
                 }
-                (&item.ident, lines)
+                (&item.ident, &item.attrs, lines)
             }
             Item::Trait(item) if is_public(&item.vis) => {
                 let mut lines = vec![String::new()];
                 for item in &item.items {
                     let TraitItem::Fn(method) = item else { continue };
-                    lines.push(format!("::{}{}", method.sig.ident, signature(&method.sig)));
+                    if method.default.is_none() || scope.shows(&method.attrs) {
+                        lines.push(format!("::{}{}", method.sig.ident, signature(&method.sig)));
+                    }
                     if method.default.is_none() {
                         lines.push(format!("::{}{REQUIRED}", method.sig.ident));
                     }
                 }
-                (&item.ident, lines)
+                (&item.ident, &item.attrs, lines)
             }
-            Item::Type(item) if is_public(&item.vis) => {
-                (&item.ident, vec![format!(" = {}", written(&item.ty))])
-            }
+            Item::Type(item) if is_public(&item.vis) => (
+                &item.ident,
+                &item.attrs,
+                vec![format!(" = {}", written(&item.ty))],
+            ),
             Item::Const(item) if is_public(&item.vis) => {
-                (&item.ident, vec![format!(": {}", written(&item.ty))])
+                (&item.ident, &item.attrs, vec![format!(": {}", written(&item.ty))])
             }
-            Item::Fn(item) if is_public(&item.vis) => (&item.sig.ident, vec![signature(&item.sig)]),
-            Item::Impl(item) if item.trait_.is_none() => {
+            Item::Fn(item) if is_public(&item.vis) => {
+                (&item.sig.ident, &item.attrs, vec![signature(&item.sig)])
+            }
+            Item::Impl(item) if item.trait_.is_none() && scope.shows(&item.attrs) => {
                 let of = last_name(&item.self_ty);
                 for item in &item.items {
                     match item {
-                        ImplItem::Fn(method) if is_public(&method.vis) => {
+                        ImplItem::Fn(method) if is_public(&method.vis) && scope.shows(&method.attrs) => {
                             let line = format!("{}{}", method.sig.ident, signature(&method.sig));
                             self.methods.push((of.clone(), line));
                         }
-                        ImplItem::Const(item) if is_public(&item.vis) => {
+                        ImplItem::Const(item) if is_public(&item.vis) && scope.shows(&item.attrs) => {
                             let line = format!("{}: {}", item.ident, written(&item.ty));
                             self.methods.push((of.clone(), line));
                         }
@@ -455,14 +504,19 @@ impl Module {
                 }
                 return;
             }
-            Item::Macro(call) => return self.add_words(&call.mac.tokens.to_string()),
+            Item::Macro(call) => return self.add_words(&call.mac.tokens.to_string(), scope),
             _ => return,
+        };
+        let lines = if scope.shows(attributes) {
+            lines
+        } else {
+            Vec::new()
         };
         self.items.insert(name.to_string(), lines);
     }
 
     /// The structs among the words of a macro, which syn does not take apart.
-    fn add_words(&mut self, words: &str) {
+    fn add_words(&mut self, words: &str, scope: Scope) {
         let field = Regex::new(r"\bpub (?:r#)?(\w+) ?:").expect("a pattern");
         let parts: Vec<&str> = words.split("pub struct ").collect();
         for (before, declared) in parts.iter().zip(&parts[1..]) {
@@ -476,6 +530,9 @@ impl Module {
                 .map(|field| format!(".{}", &field[1]));
             let mut lines = head("", !attributes.contains("[non_exhaustive]"));
             lines.extend(fields);
+            if scope == Scope::Documented && attributes.replace(' ', "").contains("[doc(hidden)]") {
+                lines.clear();
+            }
             self.items.insert(name, lines);
         }
     }
@@ -509,11 +566,8 @@ fn is_public(visibility: &Visibility) -> bool {
     matches!(visibility, Visibility::Public(_))
 }
 
-fn fields(fields: &Fields, is_shown: impl Fn(&Visibility) -> bool) -> Vec<String> {
-    let shown = fields
-        .iter()
-        .enumerate()
-        .filter(|(_, field)| is_shown(&field.vis));
+fn fields(fields: &Fields, is_shown: impl Fn(&Field) -> bool) -> Vec<String> {
+    let shown = fields.iter().enumerate().filter(|(_, field)| is_shown(field));
     shown
         .map(|(index, field)| {
             let name = field
