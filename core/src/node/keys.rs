@@ -81,7 +81,7 @@ impl Node {
     #[doc(hidden)]
     pub fn has_lost_cluster(&self) -> bool {
         let stats = self.stats();
-        let missing = stats.failed + self.serf.unmet_members();
+        let missing = stats.failed + self.serf.missing();
         stats.isolated || stats.members.saturating_sub(stats.failed + stats.left) <= missing.max(1)
     }
 

@@ -31,6 +31,11 @@ impl Serf {
         self.members.inherited()
     }
 
+    /// The number of members of the last run that have not been met.
+    pub(crate) fn missing(&self) -> usize {
+        self.members.missing().count()
+    }
+
     pub(crate) fn presumed_gone(&self) -> Vec<Arc<Member>> {
         self.members.presumed_gone()
     }

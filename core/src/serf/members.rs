@@ -8,6 +8,7 @@
 mod inherited;
 mod lost;
 mod restart;
+mod unlisted;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -79,6 +80,12 @@ impl MemberEntry {
             protocol: [vsn[0], vsn[1], vsn[2]],
             delegate: [vsn[3], vsn[4], vsn[5]],
         }
+    }
+
+    /// The snapshot of a member with these facts and this status.
+    fn shown_as(facts: &Arc<Facts>, status: MemberStatus) -> Arc<Member> {
+        let met = MemberEntry::met(facts).snapshot();
+        Arc::new(Member { status, ..met })
     }
 
     pub fn is_gone(&self) -> bool {
@@ -245,10 +252,7 @@ impl MemberList {
     pub fn snapshots(&self) -> Vec<Arc<Member>> {
         let shown = self.table.iter().map(|(id, entry)| {
             let known = self.unannounced.get(&id).unwrap_or(entry);
-            Arc::new(Member {
-                status: known.status,
-                ..entry.snapshot()
-            })
+            MemberEntry::shown_as(&entry.facts, known.status)
         });
         let mut members: Vec<_> = shown.collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -270,15 +274,9 @@ impl MemberList {
             .map(|(entry, since)| (&entry.facts, since))
     }
 
-    /// The reaped members that are still dialled.
-    pub fn lost(&self) -> impl Iterator<Item = &MemberRecord> {
-        self.lost.records()
-    }
-
     /// Returns true if this member has failed, or was reaped and is still dialled.
     pub fn is_failed_or_lost(&self, name: &str) -> bool {
-        self.status_of(name) == Some(MemberStatus::Failed)
-            || self.lost().any(|lost| *lost.facts.name == *name)
+        self.status_of(name) == Some(MemberStatus::Failed) || self.lost.get(name).is_some()
     }
 
     /// Returns true if this member of the last run was met at a new address, and a member that is still missing may
@@ -288,17 +286,7 @@ impl MemberList {
             return false;
         };
         let old = record.facts.socket();
-        old != entry.facts.socket()
-            && self.at(old).is_none()
-            && self.absent.keys().any(|name| self.table.find(name).is_none())
-    }
-
-    /// The failed and lost members, and the members of the last run that have not been met.
-    pub fn sought(&self) -> impl Iterator<Item = &Arc<Facts>> {
-        let absent = self.absent.values().map(|record| &record.facts);
-        let unmet = absent.filter(|facts| self.table.find(&facts.name).is_none());
-        let lost = self.lost().map(|record| &record.facts);
-        unmet.chain(lost).chain(self.failed().map(|(facts, _)| facts))
+        old != entry.facts.socket() && self.at(old).is_none() && self.missing().next().is_some()
     }
 
     /// The member at an address. Members that have left do not count: a node there may come back without an
@@ -402,7 +390,7 @@ impl MemberList {
                 status_ltime: ltime,
                 came,
             };
-            self.lost.forget(cx, &facts.name);
+            self.lost.forget(&facts.name);
             self.inherited.take(&facts.name);
             self.make_room(cx);
             self.table.insert(entry)
@@ -578,9 +566,8 @@ impl MemberList {
     pub fn keep_early_intent(&mut self, cx: &mut Context, name: &str, ltime: u64, leaves: bool) -> bool {
         // The intent may change the presumed status of an absent member.
         self.inherited.changes += u64::from(self.was_alive(name));
-        if leaves {
-            self.lost.note_leave(cx, name, ltime);
-            self.inherited.note_leave(cx, name, ltime);
+        if leaves && (self.lost.note_leave(name, ltime) | self.inherited.note_leave(name, ltime)) {
+            self.record_unlisted(cx, [name]);
         }
         let intent = EarlyIntent {
             ltime,
@@ -641,7 +628,7 @@ impl MemberList {
         let mut failures: Vec<Time> = self.failed().map(|(_, since)| since).collect();
         failures.sort_unstable();
         let here = self.here();
-        self.lost.review(cx, here);
+        let mut changed = self.lost.review(here);
         for (since, id) in expired {
             let failed = self
                 .table
@@ -650,10 +637,11 @@ impl MemberList {
                 .cloned();
             self.erase(cx, id, false);
             if let Some(member) = failed {
-                self.lost.offer(cx, &member, since, &failures, here);
+                changed.extend(self.lost.offer(cx, &member, since, &failures, here));
             }
         }
-        self.inherited.reap(cx);
+        changed.extend(self.inherited.reap(cx));
+        self.record_unlisted(cx, changed);
         self.early_intents
             .retain(|_, intent| now.since(intent.heard) <= intents_last);
     }

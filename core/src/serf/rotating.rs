@@ -40,14 +40,6 @@ impl Serf {
         self.members.recently_left(now)
     }
 
-    /// The number of members of the last run that are not listed yet.
-    pub(crate) fn unmet_members(&self) -> usize {
-        let absent = self.members.absent();
-        absent
-            .filter(|record| self.members.find(&record.facts.name).is_none())
-            .count()
-    }
-
     pub(crate) fn key_claim(&self, id: KeyringId) -> Option<Claim> {
         self.queries.keys.claim(id)
     }

@@ -778,3 +778,44 @@ fn a_question_to_one_member_goes_to_that_member_alone() {
             .all(|effect| matches!(effect, Effect::Record(_)))
     );
 }
+
+#[test]
+fn a_failure_is_stored_when_its_member_is_no_longer_kept_as_lost() {
+    let mut lost = member("n2", MemberStatus::Failed);
+    let meta = tags::write(&Tags::from([("fyrd-lost".to_owned(), "1".to_owned())]), 5).unwrap();
+    Arc::make_mut(&mut lost.facts).meta = meta.into();
+    let mut serf = restarted(&Memory {
+        members: vec![lost],
+        ..Memory::default()
+    });
+    let mut state = encoded(SerfMessage::PushPull(PushPullState::default()));
+    let failure = crate::wire::WireFailure {
+        name: "n2",
+        addr: &[10, 0, 0, 2],
+        port: 7946,
+        meta: &[],
+        age: 1,
+        ltime: 11,
+        is_cleared: false,
+        is_pruned: false,
+    };
+    crate::wire::add_failures(vec![failure], &mut state);
+    let now = NOW + Duration::from_secs(5);
+    serf.member_joined(now, &facts("me"), true);
+    serf.merge_state(now, &state, false);
+    assert_eq!(
+        (serf.members.lost().count(), serf.inherited_failures().len()),
+        (1, 1)
+    );
+
+    serf.members.reap(&mut serf.cx);
+    assert_eq!(serf.members.lost().count(), 0);
+    let Some(Record::Member(stored)) = records(&mut serf).pop() else {
+        panic!("the store has forgotten the failure");
+    };
+    let next_run = restarted(&Memory {
+        members: vec![stored],
+        ..Memory::default()
+    });
+    assert_eq!(next_run.inherited_failures().len(), 1);
+}

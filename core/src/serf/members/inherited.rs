@@ -18,7 +18,7 @@ use super::{MemberEntry, MemberList, with_tag};
 use crate::addr::RawAddr;
 use crate::bounds::MAX_MEMBERS;
 use crate::serf::context::Context;
-use crate::serf::memory::{MemberRecord, Record};
+use crate::serf::memory::MemberRecord;
 use crate::serf::tags;
 use crate::serf::types::{Member, MemberStatus};
 use crate::swim::members::Facts;
@@ -83,19 +83,6 @@ impl Failure {
         let (new, old) = ((self.ltime, self.fate), (known.ltime, known.fate));
         new > old || (new == old && known.since.since(self.since) > Duration::from_secs(60))
     }
-
-    fn record(&self) -> Record {
-        if self.is_cleared() {
-            return Record::ForgetMember(Arc::clone(&self.facts.name));
-        }
-        Record::Member(MemberRecord {
-            facts: Arc::new(with_tag(&self.facts, INHERITED, String::new())),
-            incarnation: 0,
-            status: MemberStatus::Failed,
-            status_ltime: self.ltime,
-            since: self.since,
-        })
-    }
 }
 
 impl Inherited {
@@ -129,14 +116,15 @@ impl Inherited {
         (!failure.is_cleared()).then_some(failure.since)
     }
 
-    /// Call this for a leave intent about a name that is not listed.
-    pub fn note_leave(&mut self, cx: &mut Context, name: &str, ltime: u64) {
+    /// Call this for a leave intent about a name that is not listed. Returns true if it clears a failure.
+    pub fn note_leave(&mut self, name: &str, ltime: u64) -> bool {
         let known = self.failures.get_mut(name);
-        if let Some(failure) = known.filter(|known| !known.is_cleared() && ltime >= known.ltime) {
-            (failure.ltime, failure.fate) = (ltime, Fate::Cleared);
-            self.changes += 1;
-            cx.record(|| failure.record());
-        }
+        let Some(failure) = known.filter(|known| !known.is_cleared() && ltime >= known.ltime) else {
+            return false;
+        };
+        (failure.ltime, failure.fate) = (ltime, Fate::Cleared);
+        self.changes += 1;
+        true
     }
 
     /// Call this for a member that an operator has pruned from the list.
@@ -152,15 +140,16 @@ impl Inherited {
         }
     }
 
-    pub fn reap(&mut self, cx: &mut Context) {
+    /// Drops the failures and tombstones that have expired. Returns the names of the failures.
+    pub fn reap(&mut self, cx: &Context) -> Vec<Arc<str>> {
         let (now, timeout) = (cx.now, cx.config.profile.serf.reconnect_timeout);
-        let is_expired = |_: &Arc<str>, failure: &mut Failure| now.since(failure.since) > timeout;
-        for (name, failure) in self.failures.extract_if(.., is_expired) {
-            self.changes += 1;
-            if !failure.is_cleared() {
-                cx.record(|| Record::ForgetMember(name));
-            }
-        }
+        let expired = self
+            .failures
+            .extract_if(.., |_, failure| now.since(failure.since) > timeout);
+        let open = expired
+            .inspect(|_| self.changes += 1)
+            .filter(|(_, failure)| !failure.is_cleared());
+        open.map(|(name, _)| name).collect()
     }
 
     pub fn len(&self) -> usize {
@@ -178,8 +167,20 @@ impl Inherited {
         self.failures.values().filter(|failure| !failure.is_cleared())
     }
 
-    pub fn record_all(&self, cx: &mut Context) {
-        self.open().for_each(|failure| cx.record(|| failure.record()));
+    pub fn open_names(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.open().map(|failure| &failure.facts.name)
+    }
+
+    /// The record for the store, if a failure of this member counts.
+    pub fn record(&self, name: &str) -> Option<MemberRecord> {
+        let failure = self.failures.get(name).filter(|failure| !failure.is_cleared())?;
+        Some(MemberRecord {
+            facts: Arc::new(with_tag(&failure.facts, INHERITED, String::new())),
+            incarnation: 0,
+            status: MemberStatus::Failed,
+            status_ltime: failure.ltime,
+            since: failure.since,
+        })
     }
 }
 
@@ -187,11 +188,10 @@ impl MemberList {
     /// The failed members that are not listed, sorted by name, each with the time of its failure.
     pub fn inherited(&self) -> Vec<(Arc<Member>, Time)> {
         let member = |failure: &Failure| {
-            let entry = MemberEntry {
-                status: MemberStatus::Failed,
-                ..MemberEntry::met(&failure.facts)
-            };
-            (Arc::new(entry.snapshot()), failure.since)
+            (
+                MemberEntry::shown_as(&failure.facts, MemberStatus::Failed),
+                failure.since,
+            )
         };
         self.inherited.open().map(member).collect()
     }
@@ -301,11 +301,8 @@ impl MemberList {
         if cx.is_me(&name) || !known.map_or(has_room, |known| failure.replaces(known)) {
             return;
         }
-        // The store keeps its record of a member that this node has known itself, and still dials.
-        if !self.absent.contains_key(&name) && !self.is_failed_or_lost(&name) {
-            cx.record(|| failure.record());
-        }
-        self.inherited.failures.insert(name, failure);
+        self.inherited.failures.insert(Arc::clone(&name), failure);
         self.inherited.changes += 1;
+        self.record_unlisted(cx, [name]);
     }
 }

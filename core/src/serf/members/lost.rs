@@ -17,7 +17,7 @@ use tracing::info;
 use super::{MemberEntry, with_tag};
 use crate::hash::stable_hash;
 use crate::serf::context::Context;
-use crate::serf::memory::{MemberRecord, Record};
+use crate::serf::memory::MemberRecord;
 use crate::serf::tags;
 use crate::serf::types::MemberStatus;
 use crate::time::Time;
@@ -59,15 +59,15 @@ impl Lost {
     }
 
     /// Call this for each failed member that was just reaped, oldest first. `failures` are the sorted times of all
-    /// failures in the list, and `here` is the number of live members.
+    /// failures in the list, and `here` is the number of live members. Returns the names that were added or dropped.
     pub fn offer(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         member: &MemberEntry,
         since: Time,
         failures: &[Time],
         here: usize,
-    ) {
+    ) -> Vec<Arc<str>> {
         let together = failures.partition_point(|at| *at <= since + TOGETHER)
             - failures.partition_point(|at| *at < since);
         // The first failures of the same loss have been reaped already.
@@ -77,7 +77,7 @@ impl Lost {
             .filter(|kept| kept.record.since + TOGETHER >= since);
         let size = earlier.map(|kept| kept.size).fold(here + together, usize::max);
         if !is_half(here, size) {
-            return;
+            return Vec::new();
         }
         if self.0.is_empty() {
             info!(
@@ -93,16 +93,14 @@ impl Lost {
             status_ltime: member.status_ltime,
             since,
         };
-        cx.record(|| Record::Member(record.clone()));
-        self.0
-            .insert(Arc::clone(&member.facts.name), Kept { record, size });
-        if self.0.len() > LOST_MAX {
-            self.evict(cx);
-        }
+        let name = Arc::clone(&member.facts.name);
+        self.0.insert(Arc::clone(&name), Kept { record, size });
+        self.evict(cx).into_iter().chain([name]).collect()
     }
 
-    /// Drops a member of the oldest loss. Each host chooses differently, so that a side keeps many addresses.
-    fn evict(&mut self, cx: &mut Context) {
+    /// Drops a member of the oldest loss if there are too many. Each host chooses differently, so that a side keeps many
+    /// addresses.
+    fn evict(&mut self, cx: &Context) -> Option<Arc<str>> {
         let rank = |(name, kept): &(&Arc<str>, &Kept)| {
             let period = kept.record.since.since(Time::ZERO).as_secs() / TOGETHER.as_secs();
             (
@@ -110,35 +108,31 @@ impl Lost {
                 stable_hash([cx.facts.name.as_bytes(), name.as_bytes()]),
             )
         };
-        if let Some(name) = self.0.iter().max_by_key(rank).map(|(name, _)| Arc::clone(name)) {
-            self.forget(cx, &name);
-        }
-    }
-
-    /// Drops the members whose loss is over, now that `here` members are alive.
-    pub fn review(&mut self, cx: &mut Context, here: usize) {
-        let over = self.0.iter().filter(|(_, kept)| !is_half(here, kept.size));
-        for name in over.map(|(name, _)| Arc::clone(name)).collect::<Vec<_>>() {
-            self.forget(cx, &name);
-        }
-    }
-
-    /// Call this for a leave intent about a name that is not listed.
-    pub fn note_leave(&mut self, cx: &mut Context, name: &str, ltime: u64) {
-        if self
+        let (name, _) = self
             .0
-            .get(name)
-            .is_some_and(|kept| ltime > kept.record.status_ltime)
-        {
-            self.forget(cx, name);
-        }
+            .iter()
+            .max_by_key(rank)
+            .filter(|_| self.0.len() > LOST_MAX)?;
+        self.0.remove_entry(&Arc::clone(name)).map(|(name, _)| name)
     }
 
-    /// Drops a member, including its record.
-    pub fn forget(&mut self, cx: &mut Context, name: &str) {
-        if let Some((name, _)) = self.0.remove_entry(name) {
-            cx.record(|| Record::ForgetMember(name));
-        }
+    /// Drops the members whose loss is over, now that `here` members are alive. Returns their names.
+    pub fn review(&mut self, here: usize) -> Vec<Arc<str>> {
+        let over = self.0.extract_if(.., |_, kept| !is_half(here, kept.size));
+        over.map(|(name, _)| name).collect()
+    }
+
+    /// Call this for a leave intent about a name that is not listed. Returns true if it drops a member.
+    pub fn note_leave(&mut self, name: &str, ltime: u64) -> bool {
+        self.get(name).is_some_and(|record| ltime > record.status_ltime) && self.0.remove(name).is_some()
+    }
+
+    pub fn forget(&mut self, name: &str) {
+        self.0.remove(name);
+    }
+
+    pub fn get(&self, name: &str) -> Option<&MemberRecord> {
+        self.0.get(name).map(|kept| &kept.record)
     }
 
     pub fn records(&self) -> impl Iterator<Item = &MemberRecord> {

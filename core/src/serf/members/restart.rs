@@ -11,7 +11,7 @@ use super::{MemberEntry, MemberId, MemberList};
 use crate::bounds::MAX_MEMBERS;
 use crate::serf::Ask;
 use crate::serf::context::Context;
-use crate::serf::memory::{MemberRecord, Record};
+use crate::serf::memory::MemberRecord;
 use crate::serf::types::{Member, MemberEventKind, MemberStatus};
 use crate::swim::members::{self, Facts, State};
 use crate::time::Time;
@@ -45,7 +45,7 @@ impl MemberList {
         }
     }
 
-    /// The members that were alive in the last run and have not been met yet.
+    /// The members that were alive in the last run, met or not, until those that were not met are listed as gone.
     pub fn absent(&self) -> impl Iterator<Item = &MemberRecord> {
         self.absent.values()
     }
@@ -60,9 +60,8 @@ impl MemberList {
     /// Lost members follow with incarnation 0, which no peer lists. So their ranges always differ, and bring the news
     /// of a `force-leave`.
     pub fn unmet(&self) -> impl Iterator<Item = (members::Record, u64)> {
-        let absent = self.absent().map(|record| (record, record.incarnation));
-        let all = absent.chain(self.lost().map(|record| (record, 0)));
-        let unmet = all.filter(|(record, _)| self.table.find(&record.facts.name).is_none());
+        let missing = self.missing().map(|record| (record, record.incarnation));
+        let unmet = missing.chain(self.lost().map(|record| (record, 0)));
         unmet.map(|(record, incarnation)| {
             let listed = members::Record {
                 facts: Arc::clone(&record.facts),
@@ -108,16 +107,10 @@ impl MemberList {
 
     /// The absent members that are neither listed nor inherited, as [`MemberList::list_absent`] would list them now.
     pub fn presumed_gone(&self) -> Vec<Arc<Member>> {
-        let is_known = |name: &str| self.table.find(name).is_some() || self.inherited.is_open(name);
-        let member = |record: &MemberRecord| {
-            let entry = MemberEntry {
-                status: self.presumed_status(record).0,
-                ..MemberEntry::met(&record.facts)
-            };
-            Arc::new(entry.snapshot())
-        };
-        self.absent()
-            .filter(|record| !is_known(&record.facts.name))
+        let member =
+            |record: &MemberRecord| MemberEntry::shown_as(&record.facts, self.presumed_status(record).0);
+        self.missing()
+            .filter(|record| !self.inherited.is_open(&record.facts.name))
             .map(member)
             .collect()
     }
@@ -153,19 +146,5 @@ impl MemberList {
         });
         self.gone_since.insert(id, since);
         id
-    }
-
-    /// Records all members again for a store that starts empty. Absent members are included, because the next
-    /// run has to look for them as well.
-    pub fn record_all(&self, cx: &mut Context) {
-        for (id, _) in self.table.iter() {
-            self.record(cx, id);
-        }
-        self.inherited.record_all(cx);
-        for record in self.absent.values().chain(self.lost()) {
-            if self.table.find(&record.facts.name).is_none() {
-                cx.record(|| Record::Member(record.clone()));
-            }
-        }
     }
 }
