@@ -120,4 +120,5 @@ pub mod serf;
 mod slots;
 pub mod swim;
 pub mod time;
+mod timers;
 pub mod wire;

@@ -113,7 +113,7 @@ impl Endpoint {
 
     /// Handles the timers that are due. Call this at [`Endpoint::next_deadline`]; an earlier call does no harm.
     pub fn handle_timeout(&mut self, now: Time) {
-        while let Some(id) = self.tunnels.expired(now) {
+        while let Some(id) = self.tunnels.deadlines.pop_due(now) {
             self.close_tunnel(id);
         }
         self.continue_pings(now);
@@ -198,7 +198,7 @@ impl Endpoint {
     pub fn next_deadline(&self) -> Option<Time> {
         let deadlines = [
             self.node.next_deadline(),
-            self.tunnels.next_deadline(),
+            self.tunnels.deadlines.next(),
             self.pings.next_deadline(),
             self.keys.as_deref().and_then(Keys::next_deadline),
         ];

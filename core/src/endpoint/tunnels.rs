@@ -6,7 +6,7 @@
 //! Anyone can connect to a gateway. So the first datagram must arrive immediately and be encrypted with a cluster key,
 //! and the peer must have become a guest within the timeout of a stream.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use super::frames::Decoder;
 use super::{Endpoint, Link, Output, TunnelId};
 use crate::node::Input;
 use crate::time::Time;
+use crate::timers::Timers;
 use crate::wire::guest::{CARRIER as PREAMBLE, split_source};
 
 /// The least time for the first datagram of a tunnel. It covers one retransmission.
@@ -31,8 +32,8 @@ pub(super) struct Tunnels {
     gateways: Vec<Gateway>,
     /// The inbound tunnels that have shown a key, by the address of their peer.
     guests: BTreeMap<SocketAddr, TunnelId>,
-    /// The deadline of each inbound tunnel.
-    deadlines: BTreeSet<(Time, TunnelId)>,
+    /// When each inbound tunnel is closed unless its peer makes progress.
+    pub deadlines: Timers<TunnelId>,
     stream_timeout: Duration,
 }
 
@@ -41,8 +42,6 @@ struct Tunnel {
     peer: SocketAddr,
     state: State,
     frames: Decoder,
-    /// When an inbound tunnel is closed unless its peer makes progress.
-    deadline: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +75,7 @@ impl Endpoint {
         let id = self.tunnels.add(from, State::Accepted(now));
         let timeout = self.tunnels.stream_timeout;
         let first_datagram = (timeout / 10).max(FIRST_DATAGRAM).min(timeout);
-        self.tunnels.set_deadline(id, now + first_datagram);
+        self.tunnels.deadlines.set(now + first_datagram, id);
         id
     }
 
@@ -114,10 +113,12 @@ impl Endpoint {
         match state {
             _ if is_guest => {
                 self.tunnels.set_state(id, State::FromGuest);
-                self.tunnels.set_deadline(id, self.now + IDLE_TIMEOUT);
+                self.tunnels.deadlines.set(self.now + IDLE_TIMEOUT, id);
             }
             State::Applicant(since) if has_key => {
-                self.tunnels.set_deadline(id, since + self.tunnels.stream_timeout);
+                self.tunnels
+                    .deadlines
+                    .set(since + self.tunnels.stream_timeout, id);
             }
             // The peer is a stranger, or its allocation has moved to another address.
             _ => self.close_tunnel(id),
@@ -197,7 +198,7 @@ impl Tunnels {
             last_id: 0,
             gateways: Vec::new(),
             guests: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
+            deadlines: Timers::default(),
             stream_timeout,
         }
     }
@@ -262,16 +263,6 @@ impl Tunnels {
         Some((id, Some(to)))
     }
 
-    pub fn next_deadline(&self) -> Option<Time> {
-        self.deadlines.first().map(|(at, _)| *at)
-    }
-
-    /// A tunnel whose deadline has passed.
-    pub fn expired(&self, now: Time) -> Option<TunnelId> {
-        let (at, id) = self.deadlines.first()?;
-        (*at <= now).then_some(*id)
-    }
-
     fn add(&mut self, peer: SocketAddr, state: State) -> TunnelId {
         self.last_id += 1;
         let id = TunnelId(self.last_id);
@@ -279,33 +270,19 @@ impl Tunnels {
             peer,
             state,
             frames: Decoder::default(),
-            deadline: None,
         };
         self.all.insert(id, tunnel);
         id
     }
 
     fn remove(&mut self, id: TunnelId) -> Option<Tunnel> {
-        let tunnel = self.all.remove(&id)?;
-        if let Some(at) = tunnel.deadline {
-            self.deadlines.remove(&(at, id));
-        }
-        Some(tunnel)
+        self.deadlines.stop(id);
+        self.all.remove(&id)
     }
 
     fn set_state(&mut self, id: TunnelId, state: State) {
         if let Some(tunnel) = self.all.get_mut(&id) {
             tunnel.state = state;
         }
-    }
-
-    fn set_deadline(&mut self, id: TunnelId, at: Time) {
-        let Some(tunnel) = self.all.get_mut(&id) else {
-            return;
-        };
-        if let Some(old) = tunnel.deadline.replace(at) {
-            self.deadlines.remove(&(old, id));
-        }
-        self.deadlines.insert((at, id));
     }
 }

@@ -16,10 +16,10 @@ use super::measures::SerfMeasures;
 use super::memory::Record;
 use super::types::{Answer, Event};
 use super::{Ask, NodeConfig, Timer};
-use crate::deadline::Deadlines;
 use crate::outbox::Outbox;
 use crate::swim::members::Facts;
 use crate::time::Time;
+use crate::timers::Timers;
 
 /// The shared state of the Serf layer. Each part gets it together with the input that the part handles.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(super) struct Context {
     /// Cleared by the next change of the keyring.
     pub missed_switch: Option<MissedSwitch>,
     pub rng: Xoshiro256PlusPlus,
-    pub timers: Deadlines<Timer>,
+    pub timers: Timers<Timer>,
     pub broadcasts: Broadcasts,
     /// Work for the caller. The SWIM layer puts its messages here, too.
     pub outgoing: Outbox<Outgoing>,
@@ -57,7 +57,7 @@ impl Context {
             holding: Holding::Nothing,
             missed_switch: None,
             rng,
-            timers: Deadlines::default(),
+            timers: Timers::default(),
             broadcasts: Broadcasts::default(),
             outgoing: Outbox::default(),
             asks: Outbox::default(),

@@ -61,8 +61,6 @@ pub(super) struct Dialer {
     /// The joins that the SWIM layer is carrying out.
     joins: BTreeMap<JoinId, Purpose>,
     last_join: u64,
-    /// The time for which the dialer's timer is set.
-    wake: Option<Time>,
     /// The time of the last warning that no member of the last run answers.
     reported: Option<Time>,
     /// True if this node is one of its own seeds, as the first node of a cluster is.
@@ -83,7 +81,6 @@ impl Dialer {
             refusals: Refusals::default(),
             joins: BTreeMap::new(),
             last_join: 0,
-            wake: None,
             reported: None,
             is_seed: false,
         }
@@ -225,12 +222,6 @@ impl Dialer {
         self.dial(cx, members);
     }
 
-    /// Continues when the dialer's timer has fired.
-    pub fn handle_timer(&mut self, cx: &mut Context, members: &MemberList) {
-        self.wake = self.wake.filter(|wake| *wake > cx.now);
-        self.dial(cx, members);
-    }
-
     /// Selects some failed members to be joined next. Called once in each reconnect interval.
     pub fn reconnect(&mut self, cx: &mut Context, members: &MemberList) {
         self.refusals
@@ -253,7 +244,7 @@ impl Dialer {
     /// Call this when members have joined, left or failed.
     pub fn note_company(&mut self, cx: &mut Context, members: &MemberList) {
         if self.targets.company(cx.now, members.has_company()) {
-            self.wake(cx, cx.now);
+            cx.timers.set_earliest(cx.now, Timer::Dial);
         }
     }
 
@@ -279,7 +270,7 @@ impl Dialer {
     }
 
     /// Starts all joins that are due, and sets the timer for the next step.
-    fn dial(&mut self, cx: &mut Context, members: &MemberList) {
+    pub fn dial(&mut self, cx: &mut Context, members: &MemberList) {
         if cx.is_leaving {
             self.targets.clear();
             self.seeds.clear();
@@ -306,14 +297,7 @@ impl Dialer {
             }
         };
         if let Some(next) = [next_look, next_dial].into_iter().flatten().min() {
-            self.wake(cx, next);
-        }
-    }
-
-    fn wake(&mut self, cx: &mut Context, at: Time) {
-        if self.wake.is_none_or(|wake| at < wake) {
-            self.wake = Some(at);
-            cx.timers.set(at, Timer::Dial);
+            cx.timers.set_earliest(next, Timer::Dial);
         }
     }
 

@@ -254,7 +254,7 @@ impl Serf {
                 }
                 Timer::Gap => self.events.handle_timeout(cx, members.len()),
                 Timer::Settled => self.events.fade_settled(cx),
-                Timer::Dial => self.dialer.handle_timer(cx, members),
+                Timer::Dial => self.dialer.dial(cx, members),
                 Timer::Absent => members.list_absent(cx),
                 Timer::OwnQuery(key) => self.own_queries.end(cx, key),
                 Timer::Retry(key) => self.own_queries.retry(cx, members, &self.queries, key),

@@ -15,6 +15,7 @@ use super::no_answer::NoAnswer;
 use super::responses::OpenQuery;
 use super::types::QueryKey;
 use crate::time::Time;
+use crate::timers::Backoff;
 use crate::wire::FLAG_ACK;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING};
 
@@ -42,7 +43,7 @@ struct Entry {
     /// The reason that each status carries.
     reason: NoAnswer,
     /// Limits the repetitions of an answer by stream: those sent directly, and those sent through a relay.
-    streams: [Backoff; 2],
+    streams: [Resends; 2],
 }
 
 enum Progress {
@@ -64,20 +65,19 @@ impl std::fmt::Debug for Progress {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Backoff {
+struct Resends {
     sends: u32,
     not_before: Time,
 }
 
-impl Backoff {
+impl Resends {
     /// Returns true, and counts a send, if the pause since the last send is over.
     fn allows(&mut self, cx: &Context) -> bool {
         if cx.now < self.not_before {
             return false;
         }
         let first = cx.config.profile.tcp_timeout / STREAM_PAUSES_PER_TIMEOUT;
-        let pause = first.saturating_mul(2u32.saturating_pow(self.sends));
-        self.not_before = cx.now + pause.min(QUERY_TIMEOUT_MAX);
+        self.not_before = cx.now + Backoff::new(first, QUERY_TIMEOUT_MAX).pause(self.sends);
         self.sends += 1;
         true
     }
@@ -104,7 +104,7 @@ impl OpenQueries {
             ));
         }
         cx.wait(timeout.min(QUERY_TIMEOUT_MAX), Timer::OpenQuery(query.key));
-        let backoff = Backoff {
+        let backoff = Resends {
             sends: 0,
             not_before: cx.now,
         };

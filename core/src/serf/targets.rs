@@ -19,6 +19,7 @@ use rand::{RngExt, SeedableRng};
 use crate::swim::delegate::Contact;
 use crate::swim::members::Facts;
 use crate::time::Time;
+use crate::timers::Backoff;
 
 /// The number of failed members that wait for a turn or are being dialled. Each dial may last until the
 /// deadline of its stream.
@@ -50,25 +51,16 @@ const COMPANY_SPACING: Duration = Duration::from_secs(1);
 
 /// The pauses before a peer of the last run is dialled again. With the limit of half a minute, the first peer
 /// that comes back is found soon.
-const PEER_BACKOFF: Backoff = Backoff {
-    first: Duration::from_secs(1),
-    longest: Duration::from_secs(30),
-};
+const PEER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The pauses between dials of nodes that ping this node. These nodes go on pinging, so a node that is alone
 /// joins one of them soon.
-const PINGER_BACKOFF: Backoff = Backoff {
-    first: Duration::from_secs(1),
-    longest: Duration::from_secs(8),
-};
+const PINGER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 
 /// The pauses before a discovered address that no member has is joined again. Discovery finds the address
 /// each minute, and only then is it dialled. With any jitter, the first pause ends before the next minute
 /// does.
-const DISCOVERED_BACKOFF: Backoff = Backoff {
-    first: Duration::from_secs(45),
-    longest: Duration::from_secs(64 * 60),
-};
+const DISCOVERED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(45), Duration::from_secs(64 * 60));
 
 /// The first and the longest pause before a seed is dialled again, in reconnect intervals.
 const SEED_PAUSES: (u32, u32) = (2, 16);
@@ -238,21 +230,6 @@ struct Pinger {
     next: Time,
 }
 
-/// Pauses that double with each failure in a row.
-#[derive(Clone, Copy, Debug)]
-struct Backoff {
-    first: Duration,
-    longest: Duration,
-}
-
-impl Backoff {
-    /// The pause after this number of failures, before jitter.
-    fn pause(self, failures: u32) -> Duration {
-        let doublings = failures.saturating_sub(1).min(16);
-        self.first.saturating_mul(1 << doublings).min(self.longest)
-    }
-}
-
 impl Targets {
     /// Starts without targets, for a node that is alone. `reconnect_interval` comes from the profile.
     pub fn new(reconnect_interval: Duration, seed: u64) -> Targets {
@@ -268,10 +245,7 @@ impl Targets {
             alone: true,
             untried: 0,
             reached: 0,
-            seed_backoff: Backoff {
-                first: reconnect_interval * first,
-                longest: reconnect_interval * longest,
-            },
+            seed_backoff: Backoff::new(reconnect_interval * first, reconnect_interval * longest),
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         }
     }
@@ -454,7 +428,7 @@ impl Targets {
                 };
                 self.untried -= usize::from(!std::mem::replace(&mut target.dialled, true));
                 target.failures += 1;
-                let pause = PEER_BACKOFF.pause(target.failures);
+                let pause = PEER_BACKOFF.pause(target.failures.saturating_sub(1));
                 let due = now + round + self.jittered(pause);
                 self.wait(who, due);
             }
@@ -463,7 +437,7 @@ impl Targets {
                 self.targets.remove(&TargetId::Failed(Arc::clone(&member.name)));
             }
             Dial::Pinger(_) => {
-                let pause = PINGER_BACKOFF.pause(self.pinger.failures + 1);
+                let pause = PINGER_BACKOFF.pause(self.pinger.failures);
                 self.pinger = Pinger {
                     dialling: false,
                     failures: self.pinger.failures + 1,
@@ -567,7 +541,8 @@ impl Targets {
         let jitter = self.jitter();
         if let Some(target) = self.targets.get_mut(who) {
             target.failures += 1;
-            target.state = TargetState::Resting(now + backoff.pause(target.failures).mul_f64(jitter));
+            target.state =
+                TargetState::Resting(now + backoff.pause(target.failures.saturating_sub(1)).mul_f64(jitter));
         }
     }
 

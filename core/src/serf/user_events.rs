@@ -111,8 +111,6 @@ pub(super) struct UserEvents {
     pub order: EventOrder,
     /// True if [`UserEvents::deliver`] may have work.
     has_changed: bool,
-    /// True while the timeout for held events is set.
-    has_timeout: bool,
     /// True if the agent has left and is about to end. No event handler runs then, so the next run handles
     /// the events.
     has_ended: bool,
@@ -146,7 +144,6 @@ impl UserEvents {
             missed: 0,
             order: EventOrder::new(1, marks.event > 0),
             has_changed: false,
-            has_timeout: false,
             has_ended: false,
         };
         let mut seen: Vec<&SeenEvent> = memory.events.iter().collect();
@@ -325,10 +322,9 @@ impl UserEvents {
                 break;
             }
         }
-        if let Some(since) = self.order.waits_since().filter(|_| !self.has_timeout) {
-            self.has_timeout = true;
+        if let Some(since) = self.order.waits_since() {
             cx.timers
-                .set(since + cx.config.profile.gap_timeout(members), Timer::Gap);
+                .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
         }
     }
 
@@ -360,7 +356,6 @@ impl UserEvents {
     /// Stops waiting for the gaps before the events that have been held for the whole timeout.
     pub fn handle_timeout(&mut self, cx: &Context, members: usize) {
         let timeout = cx.config.profile.gap_timeout(members);
-        self.has_timeout = false;
         self.has_changed = true;
         if self
             .order

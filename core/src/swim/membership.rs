@@ -473,12 +473,13 @@ impl Membership {
 
     /// Declares a suspect failed if its time is over. Called when the timer of the suspicion fires.
     pub fn end_suspicion(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        // The timer may be outdated: a confirmation has set an earlier deadline, or a refutation has ended
-        // the suspicion.
-        let suspicion = self.suspects.get(id);
-        let Some(suspicion) = suspicion.filter(|suspicion| suspicion.deadline() <= cx.now) else {
+        let Some(suspicion) = self.suspects.get(id) else {
             return;
         };
+        // A sign of life takes back the shorter timeout within a site.
+        if cx.now < suspicion.deadline() {
+            return cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
+        }
         let patience_ends = suspicion.deadline() + suspicion.patience();
         let interval = self.roster.sites.pace(cx.config).interval;
         let is_refused = suspicion.evidence.is_first_hand() && self.suspects.is_refused_by_several();

@@ -1,11 +1,8 @@
-//! The timers of the SWIM layer. Loops can rest while they have nothing to do.
+//! The timers of the SWIM layer.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use super::members::NodeId;
-use crate::deadline::Deadlines;
-use crate::time::Time;
 
 /// The action of the SWIM layer when a timer fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,51 +59,4 @@ pub enum Timer {
     Nearby(SocketAddr),
 }
 
-/// The timers that are set, and the loops that rest.
-#[derive(Debug, Default)]
-pub struct Timers {
-    deadlines: Deadlines<Timer>,
-    /// The resting loops. Each has the time of its next turn, and its interval.
-    pub(super) resting: Vec<(Timer, Time, Duration)>,
-}
-
-impl Timers {
-    pub fn set(&mut self, at: Time, timer: Timer) {
-        self.deadlines.set(at, timer);
-    }
-
-    /// Cancels all timers for which `is_outdated` returns true.
-    pub fn cancel(&mut self, is_outdated: impl Fn(&Timer) -> bool) {
-        self.resting.retain(|(timer, ..)| !is_outdated(timer));
-        self.deadlines.cancel(is_outdated);
-    }
-
-    /// The time of the earliest timer.
-    pub fn next(&self) -> Option<Time> {
-        self.deadlines.next()
-    }
-
-    /// Removes the earliest timer that is due, and returns it.
-    pub fn pop_due(&mut self, now: Time) -> Option<Timer> {
-        self.deadlines.pop_due(now)
-    }
-
-    pub fn len(&self) -> usize {
-        self.deadlines.len()
-    }
-
-    /// Lets a loop rest whose next turn would be at `next`. The process is not woken for it until
-    /// [`Timers::wake`].
-    pub fn rest(&mut self, timer: Timer, next: Time, interval: Duration) {
-        self.resting.push((timer, next, interval));
-    }
-
-    /// Resumes the resting loops for which `which` returns true, at the times that they would have kept.
-    pub fn wake(&mut self, now: Time, which: impl Fn(Timer) -> bool) {
-        for (timer, due, interval) in self.resting.extract_if(.., |(timer, ..)| which(*timer)) {
-            let missed = now.since(due).as_nanos().div_ceil(interval.as_nanos());
-            let missed = u32::try_from(missed).unwrap_or(u32::MAX);
-            self.deadlines.set(due + interval.saturating_mul(missed), timer);
-        }
-    }
-}
+pub(super) type Timers = crate::timers::Timers<Timer>;

@@ -76,7 +76,7 @@ fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
         "exchanges" if node.via().is_some() => 32 + names + 2 * STREAMS_PER_GUEST,
         "exchanges" => 32 + names,
         "streams to guests" => STREAMS_PER_GUEST * node.guest_ports().count(),
-        // Timers are not cancelled, so the timers of some ended probes, relays and suspicions are still set.
+        // The timers of some ended relays and suspicions are still set.
         "swim timers" => 64 + 16 * names + MAX_RELAYS + MAX_LOOKS,
         "serf timers" => 64 + 2 * MAX_OWN_QUERIES,
         // The number of operations that the users of this world may have under way at a time.

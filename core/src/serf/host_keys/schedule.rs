@@ -14,6 +14,7 @@ use crate::serf::QueryKey;
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
 use crate::time::Time;
+use crate::timers::Backoff;
 
 /// The pause before a request is repeated. It doubles with each further try, up to the limit.
 pub(super) const FIRST_PAUSE: Duration = Duration::from_secs(3);
@@ -148,10 +149,10 @@ impl Schedule {
         let Some(task) = self.tasks.get_mut(name) else {
             return;
         };
-        let pause = FIRST_PAUSE.saturating_mul(1 << task.tries.min(16));
+        let pause = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE).pause(task.tries);
         task.tries = task.tries.saturating_add(1);
         task.open = Some((request, false));
-        self.set_due(name, Some(now + pause.min(LONGEST_PAUSE)));
+        self.set_due(name, Some(now + pause));
         self.credit = self.credit.saturating_sub(1);
         self.last_sent = now;
     }

@@ -137,7 +137,6 @@ pub(super) fn spread_first_turns(cx: &mut Context<'_>, members: &mut Members) {
     }
     let interval = push_pull_interval(cx.config.profile.push_pull_interval, members.len());
     if !interval.is_zero() {
-        cx.timers.cancel(|timer| *timer == Timer::PushPull);
         let stagger = cx.rng.random_range(Duration::ZERO..interval);
         cx.timers.set(cx.now + stagger, Timer::PushPull);
     }

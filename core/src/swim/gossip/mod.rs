@@ -290,18 +290,11 @@ impl Sender {
         self.waves.end(cx, waiting, sent.packets, sent.is_short);
     }
 
-    /// Call this instead of [`Sender::send_wave`] if nothing may be sent when the timer fires. The next call of
-    /// [`Sender::schedule`] then plans a new wave.
-    pub fn skip_wave(&mut self) {
-        self.waves.skip();
-    }
-
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.
     pub fn hurry(&mut self, cx: &mut Context<'_>, members: &Members) {
         self.hurries = true;
         let interval = self.interval(cx, members);
         if !interval.is_zero() {
-            cx.timers.cancel(|timer| *timer == Timer::Gossip);
             cx.timers.set(cx.now + interval, Timer::Gossip);
         }
     }
@@ -725,7 +718,7 @@ mod tests {
             .membership
             .handle_alive(&mut lab.at(now), &alive("n3", 13, 2));
         swim.spread(&mut lab.at(now));
-        lab.shared.timers.cancel(|&timer| timer == Timer::Eager);
+        lab.shared.timers.stop(Timer::Eager);
         assert_eq!(lab.shared.timers.next(), Some(now + interval * 3 / 4));
         assert_eq!(lab.shared.timers.resting, []);
     }

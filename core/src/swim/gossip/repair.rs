@@ -7,6 +7,7 @@ use crate::swim::Context;
 use crate::swim::formulas::push_pull_interval;
 use crate::swim::members::Members;
 use crate::time::Time;
+use crate::timers::Backoff;
 
 /// The least pause between two push/pulls with members whose digest differs. Above 32 members it grows like
 /// the interval of push/pulls. It doubles while these exchanges do not help.
@@ -125,7 +126,7 @@ impl Repair {
     /// gap is new evidence, so its pauses start again from the least one.
     pub fn next_for_gap(&self, cx: &Context<'_>, members: usize, attempts: u32) -> Time {
         let least = push_pull_interval(cx.config.profile.repair_interval, members);
-        let pause = least.saturating_mul(2u32.saturating_pow(attempts.saturating_sub(1)));
+        let pause = Backoff::new(least, Duration::MAX).pause(attempts.saturating_sub(1));
         self.exchanged.map_or(cx.now, |exchanged| exchanged + pause)
     }
 

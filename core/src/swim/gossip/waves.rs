@@ -52,8 +52,6 @@ const LONGEST_PAUSE: u32 = 8;
 /// Decides when the next wave is sent.
 #[derive(Debug, Default)]
 pub(super) struct Waves {
-    /// The time for which the wave's timer is set.
-    waits: Option<Time>,
     /// True if waves can be sent as soon as there is news. False if the bucket is empty, or if the cluster is
     /// forming.
     flows: bool,
@@ -167,13 +165,7 @@ impl Waves {
             return;
         };
         let at = at.max(cx.now + cx.config.profile.eager_delay);
-        if self.waits.is_none_or(|waits| at < waits) {
-            if self.waits.is_some() {
-                cx.timers.cancel(|timer| *timer == Timer::Eager);
-            }
-            self.waits = Some(at);
-            cx.timers.set(at, Timer::Eager);
-        }
+        cx.timers.set_earliest(at, Timer::Eager);
     }
 
     /// The part of a message's sends that belongs to a round, or to a packet that is sent anyway. If waves
@@ -202,7 +194,6 @@ impl Waves {
     /// Called when the timer of a wave fires. Returns `None` if no wave may leave, and otherwise whether it may have
     /// messages that were sent in a wave before.
     pub fn begin(&mut self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<bool> {
-        self.skip();
         let is_due = |is_repeated| self.earliest(cx, members, &self.urgent, is_repeated) <= cx.now;
         if waiting.urgent.is_some_and(is_due) {
             return Some(cx.now >= self.urgent.repeats);
@@ -217,11 +208,6 @@ impl Waves {
             self.all.next = not_before;
         }
         (not_before <= cx.now).then_some(may_repeat)
-    }
-
-    /// Called instead of [`Waves::begin`] if nothing may be sent.
-    pub fn skip(&mut self) {
-        self.waits = None;
     }
 
     /// Delays the next wave until this time.

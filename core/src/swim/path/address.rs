@@ -80,8 +80,6 @@ pub struct Address {
     next: Option<Home>,
     /// When to fetch the updates that members have sent to the address that this node has left.
     catch_up: Option<Time>,
-    /// The time for which the timer is set.
-    wake: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,6 +15,7 @@ use crate::addr::RawAddr;
 use crate::swim::questions::{Exchange, Purpose};
 use crate::swim::{Context, Trouble, encoded};
 use crate::time::Time;
+use crate::timers::Backoff;
 use crate::wire::ext::{GuestMessage, Visit, Welcome};
 use crate::wire::message::StreamMessage;
 
@@ -164,7 +165,7 @@ impl Allocation {
     /// When to refresh again while an answer is missing. The pause doubles after the second refresh, up to `most`.
     pub fn retry(&self, pause: Duration, most: Duration) -> Time {
         let doublings = self.unanswered.saturating_sub(2).clamp(self.late, 8);
-        self.last_refresh + (pause * (1 << doublings)).min(most)
+        self.last_refresh + Backoff::new(pause, most).pause(doublings)
     }
 
     /// The connection that has to carry the datagrams to and from the gateway.

@@ -345,7 +345,7 @@ impl Via {
     }
 
     fn wait(&self, cx: &mut Context<'_>) {
-        cx.timers.cancel(|timer| *timer == Timer::Refresh);
+        cx.timers.stop(Timer::Refresh);
         let look = self.home.map(|_| self.next_look);
         let spare = self.next_refresh_to_spare().or(look);
         if let Some(next) = self.next_refresh(cx).into_iter().chain(spare).min() {

@@ -212,7 +212,7 @@ impl Path {
                 cx.timers
                     .set(cx.now + cx.config.profile.gossip_interval, Timer::Gossip);
             }
-            Timer::Eager if self.address.is_missing() => detector.membership.roster.sender.skip_wave(),
+            Timer::Eager if self.address.is_missing() => {}
             // After a failed check, the join waits for the timeout of the allocation.
             Timer::Join(id) if self.address.needs_port() => {
                 detector.joins.give_up(cx, JoinId(id));

@@ -515,13 +515,9 @@ impl Prober {
     /// Cleans up after a probe, and starts the next one if it is due.
     fn end(&mut self, cx: &mut Context<'_>, membership: &mut Membership, probe: &Probe) {
         // The timers of the probe would wake the process needlessly.
-        let of_probe = |timer: &Timer| match timer {
-            Timer::LateAck(seq_no) | Timer::ProbeTimeout(seq_no) | Timer::ProbeDeadline(seq_no) => {
-                *seq_no == probe.seq_no
-            }
-            _ => false,
-        };
-        cx.timers.cancel(of_probe);
+        for timer in [Timer::LateAck, Timer::ProbeTimeout, Timer::ProbeDeadline] {
+            cx.timers.stop(timer(probe.seq_no));
+        }
         if std::mem::take(&mut self.lane(probe.circle).is_pending) {
             self.start(cx, membership, probe.circle);
         }
@@ -718,9 +714,9 @@ mod tests {
                 .as_ref()
                 .map(|probe| (probe.sent, probe.seq_no))
                 .unwrap();
-            lab.shared
-                .timers
-                .cancel(|timer| !matches!(timer, Timer::LateAck(_) | Timer::ProbeTimeout(_)));
+            for timer in [Timer::Probe, Timer::ProbeDeadline(seq_no)] {
+                lab.shared.timers.stop(timer);
+            }
             while let Some(due) = lab.shared.timers.next().filter(|due| *due <= sent + acked) {
                 swim.handle_tick(&mut lab.at(due));
             }

@@ -52,8 +52,6 @@ pub struct AfterCut {
     begun: Time,
     /// The number of members that were asked for their whole state.
     states: usize,
-    /// The time for which the timer is set.
-    wake: Option<Time>,
 }
 
 /// A member that is pinged after the cut.
@@ -93,7 +91,6 @@ impl AfterCut {
         }
         self.round += 1;
         self.begun = cx.now;
-        self.wake = None;
         let ask = |facts| Asked {
             facts,
             seq_no: cx.questions.ask(Purpose::AfterCut),
@@ -101,22 +98,13 @@ impl AfterCut {
             answered: false,
         };
         self.asked = members.into_iter().map(ask).collect();
-        self.set_timer(cx, cx.now);
         self.tick(cx, roster, returns)
-    }
-
-    /// Sets the timer, unless it fires earlier anyway.
-    fn set_timer(&mut self, cx: &mut Context<'_>, at: Time) {
-        if self.wake.is_none_or(|wake| at < wake) {
-            self.wake = Some(at);
-            cx.timers.set(at, Timer::AfterCut);
-        }
     }
 
     /// Pings the members that are due. Called when the timer fires. Returns true if no member is left to
     /// ping.
     pub fn tick(&mut self, cx: &mut Context<'_>, roster: &mut Roster, returns: &mut Returns) -> bool {
-        if self.wake.take_if(|wake| *wake <= cx.now).is_none() {
+        if self.asked.is_empty() {
             return false;
         }
         let mut sent = 0;
@@ -144,7 +132,7 @@ impl AfterCut {
             // Members that were declared failed during this round are pinged in the next round.
             return self.begin(cx, roster, returns, self.begun, Vec::new());
         };
-        self.set_timer(cx, next);
+        cx.timers.set(next, Timer::AfterCut);
         false
     }
 
@@ -156,7 +144,7 @@ impl AfterCut {
         asked.answered = true;
         let facts = Arc::clone(&asked.facts);
         // The same packet may bring a refutation, so the member's state is checked a moment later.
-        self.set_timer(cx, cx.now + PAUSE);
+        cx.timers.set_earliest(cx.now + PAUSE, Timer::AfterCut);
         let asks_state = living(members, &facts.name).is_none() && self.states < STATES;
         self.states += usize::from(asks_state);
         asks_state.then_some(facts)

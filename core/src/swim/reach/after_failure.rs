@@ -115,7 +115,7 @@ impl Returns {
             return false;
         };
         cx.questions.close(returned.seq_no);
-        cx.timers.cancel(|timer| *timer == Timer::Return(id));
+        cx.timers.stop(Timer::Return(id));
         if let Some(record) = members.get(id) {
             cx.above.member_answered(cx.now, &record.facts);
         }
@@ -151,7 +151,7 @@ impl Returns {
     pub fn forget(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if let Some(returned) = self.0.remove(&id) {
             cx.questions.close(returned.seq_no);
-            cx.timers.cancel(|timer| *timer == Timer::Return(id));
+            cx.timers.stop(Timer::Return(id));
         }
     }
 
@@ -269,7 +269,7 @@ mod tests {
             .membership
             .handle_alive(&mut lab.at(T), &alive("b", 2, 3));
         let all = lab.shared.timers.len();
-        lab.shared.timers.cancel(|timer| *timer == Timer::Return(id));
+        lab.shared.timers.stop(Timer::Return(id));
         assert_eq!(all - lab.shared.timers.len(), 1);
     }
 

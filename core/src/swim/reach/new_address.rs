@@ -53,8 +53,6 @@ struct Dispute {
     seq_no: u32,
     pings: u32,
     answered: bool,
-    /// The time of the next step: to ping again, to end the dispute, or to forget an answer.
-    next: Time,
 }
 
 /// Finds out at which address a member is, when messages contradict each other.
@@ -121,7 +119,6 @@ impl Disputes {
             seq_no,
             pings: 0,
             answered: false,
-            next: cx.now,
         };
         // If a dispute with this id is still open, it is about a former member with the same id.
         if let Some(outdated) = self.open.insert(id, dispute) {
@@ -142,15 +139,15 @@ impl Disputes {
     /// claimed facts and their incarnation. The caller must then accept the claim, or refute it if it is
     /// about this node.
     pub fn tick(&mut self, cx: &mut Context<'_>, roster: &mut Roster, id: NodeId) -> Option<(Facts, u32)> {
-        let dispute = self.open.get_mut(&id).filter(|dispute| dispute.next <= cx.now)?;
+        let dispute = self.open.get_mut(&id)?;
         if dispute.answered || dispute.pings == PINGS {
             let dispute = self.open.remove(&id)?;
             cx.questions.close(dispute.seq_no);
             return (!dispute.answered).then_some((dispute.claimed, dispute.incarnation));
         }
         dispute.pings += 1;
-        dispute.next = cx.now + cx.config.profile.probe_timeout / PINGS;
-        cx.timers.set(dispute.next, Timer::Look(id));
+        let next = cx.now + cx.config.profile.probe_timeout / PINGS;
+        cx.timers.set(next, Timer::Look(id));
         roster.ping(cx, &dispute.asked, dispute.seq_no);
         None
     }
@@ -162,8 +159,8 @@ impl Disputes {
         };
         dispute.answered = true;
         self.has_rival |= id == members.me();
-        dispute.next = cx.now + cx.config.profile.probe_timeout * REST;
-        cx.timers.set(dispute.next, Timer::Look(id));
+        let forgotten = cx.now + cx.config.profile.probe_timeout * REST;
+        cx.timers.set(forgotten, Timer::Look(id));
         let (addr, port) = (dispute.claimed.addr, dispute.claimed.port);
         let Some(record) = members.get(id) else { return };
         let (known, state) = (Arc::clone(&record.facts), record.state);
@@ -237,10 +234,12 @@ impl Disputes {
     }
 
     /// Gives all disputes the time of one more ping, because no answer could be read during a pause of this process.
-    pub fn extend(&mut self, cx: &mut Context<'_>) {
-        for (&id, dispute) in &mut self.open {
-            dispute.next = dispute.next.max(cx.now + cx.config.profile.probe_timeout / PINGS);
-            cx.timers.set(dispute.next, Timer::Look(id));
+    pub fn extend(&self, cx: &mut Context<'_>) {
+        let next = cx.now + cx.config.profile.probe_timeout / PINGS;
+        for timer in self.open.keys().map(|id| Timer::Look(*id)) {
+            if cx.timers.get(timer) < Some(next) {
+                cx.timers.set(next, timer);
+            }
         }
     }
 

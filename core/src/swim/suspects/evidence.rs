@@ -36,6 +36,7 @@ use crate::swim::suspects::suspicion::{Asked, Evidence, Neighbours, Recheck, Sus
 use crate::swim::timers::Timer;
 use crate::swim::{Context, encoded};
 use crate::time::Time;
+use crate::timers::Backoff;
 use crate::wire::message::{Dead, Suspect};
 
 /// The average number of members that check a suspect themselves. More than two are needed, because some of
@@ -307,9 +308,8 @@ impl Suspects {
         // already.
         if is_first || evidence.due.is_none() {
             // While there are not enough witnesses, the pauses between checks grow.
-            let pause = profile
-                .evidence_pause
-                .saturating_mul(1 << (evidence.looks.min(8) / 2));
+            let pause = Backoff::new(profile.evidence_pause, profile.evidence_pause.saturating_mul(16))
+                .pause(evidence.looks / 2);
             let again = (at + pause).max(cx.now);
             evidence.due = Some(again);
             cx.timers.set(again, Timer::Evidence(id));

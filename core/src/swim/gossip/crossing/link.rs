@@ -194,7 +194,7 @@ impl RingLinks {
     }
 
     fn wait(&self, cx: &mut Context<'_>) {
-        cx.timers.cancel(|timer| *timer == Timer::Crossing);
+        cx.timers.stop(Timer::Crossing);
         if let Some(next) = self.expected.iter().map(|expected| expected.until).min() {
             cx.timers.set(next, Timer::Crossing);
         }

@@ -30,7 +30,6 @@ const LAST_CHANCE: u32 = 2;
 impl Address {
     /// Handles the timer of this state machine.
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        self.wake.take_if(|wake| *wake <= cx.now);
         if let Some((goal, survey)) = self.planned.take() {
             self.begin_test(cx, goal, survey);
         }
@@ -100,11 +99,8 @@ impl Address {
         }
     }
 
-    pub(super) fn wake_at(&mut self, cx: &mut Context<'_>, at: Time) {
-        if self.wake.is_none_or(|wake| at < wake) {
-            self.wake = Some(at.max(cx.now));
-            cx.timers.set(at.max(cx.now), Timer::Address);
-        }
+    pub(super) fn wake_at(&self, cx: &mut Context<'_>, at: Time) {
+        cx.timers.set_earliest(at.max(cx.now), Timer::Address);
     }
 
     /// Returns true if the announced address has a successor on its interface.
