@@ -122,7 +122,7 @@ impl Context {
 
     /// Returns true if this node repairs what gossip has lost. A profile with `as_serf` does not.
     pub fn repairs(&self) -> bool {
-        !self.config.profile.repair_interval.is_zero()
+        !self.config.profile.behaves_as_serf()
     }
 
     /// Sends a change to the store, if there is one.

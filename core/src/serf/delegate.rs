@@ -39,11 +39,6 @@ impl Serf {
     pub(crate) fn presumed_gone(&self) -> Vec<Arc<Member>> {
         self.members.presumed_gone()
     }
-
-    /// Without repair, the node exchanges no more than Serf does.
-    fn shares_failures(&self) -> bool {
-        !self.cx.config.profile.repair_interval.is_zero()
-    }
 }
 
 impl Delegate for Serf {
@@ -336,7 +331,7 @@ impl Delegate for Serf {
             older_events,
         }
         .add_to(&mut out);
-        if self.shares_failures() {
+        if self.cx.repairs() {
             add_failures(self.members.wire_failures(self.cx.now), &mut out);
         }
         out
@@ -387,7 +382,7 @@ impl Delegate for Serf {
         self.members.note_merge(&mut self.cx);
         self.dialer.note_company(&mut self.cx, &self.members);
         self.intents.merge(&mut self.cx, &mut self.members, &remote);
-        let failures = failures_in(state).filter(|_| self.shares_failures());
+        let failures = failures_in(state).filter(|_| self.cx.repairs());
         self.members.inherit(&mut self.cx, failures.as_deref());
         let mut failed = failures.iter().flatten();
         let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));

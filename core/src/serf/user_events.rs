@@ -271,7 +271,7 @@ impl UserEvents {
         let was_catching_up = self.order.is_catching_up;
         // A peer that is behind this node's last run, such as a new member, cannot supply the missed events.
         // Without repair, nothing would ask a second peer.
-        if clock >= self.restored || cx.config.profile.repair_interval.is_zero() {
+        if clock >= self.restored || !cx.repairs() {
             self.order.is_catching_up = false;
         }
         let held = self.order.first().filter(|_| !was_catching_up).unwrap_or(0);
@@ -332,7 +332,7 @@ impl UserEvents {
     fn first_missing(&self, cx: &Context) -> u64 {
         let clock = self.clock.time();
         // Without repair, nothing fetches the event.
-        if cx.config.profile.repair_interval.is_zero() {
+        if !cx.repairs() {
             return clock;
         }
         let accepted = self.floor.max(clock.saturating_sub(self.window));

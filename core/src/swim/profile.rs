@@ -266,6 +266,12 @@ impl Profile {
         }
     }
 
+    /// Returns true if the node exchanges only what Serf does: no digests, failures or retries. `as_serf` selects that.
+    #[doc(hidden)]
+    pub fn behaves_as_serf(&self) -> bool {
+        self.repair_interval.is_zero()
+    }
+
     /// The longest time for which a user event waits for missing earlier ones (docs/design.md#the-order-of-events). It
     /// allows three push/pulls at the rate of repair, and the time to complete the last one.
     pub fn gap_timeout(&self, members: usize) -> Duration {

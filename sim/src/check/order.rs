@@ -100,7 +100,7 @@ impl Checker for InOrder {
             let overtaker = receiver.deliveries.iter().find(is_later);
             // Deliveries since the last look may belong to either life.
             let node = host.node().filter(|_| receiver.life == sight.standing(id).life);
-            let node = node.filter(|_| sender != id && !profile.repair_interval.is_zero());
+            let node = node.filter(|_| sender != id && !profile.behaves_as_serf());
             sight.count(usize::from(node.is_some()));
             if let (Some(overtaker), Some(node)) = (overtaker, node) {
                 // A clock that jumps ahead ends the timeout early.

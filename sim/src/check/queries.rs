@@ -147,7 +147,7 @@ impl QueriesComplete {
 /// The members that owe a response to a query that begins at `start`. A member that has only just started refuses
 /// retries, because its last run may have handled the query.
 fn owed_at(sight: &Sight<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
-    let is_fyrd = |id: HostId| !sight.world.host(id).config.profile.repair_interval.is_zero();
+    let is_fyrd = |id: HostId| !sight.world.host(id).config.profile.behaves_as_serf();
     let is_old = |at: Time| start.since(at) > sight.world.config.profile.probe_timeout;
     let members = sight.citizens().filter(|&id| is_fyrd(asker) && is_fyrd(id));
     members.filter(|&id| is_old(sight.standing(id).since)).collect()

@@ -34,7 +34,7 @@ impl Gaps {
 
     /// Sets the timer if a gap has opened. Call this after each input.
     pub fn watch(&mut self, cx: &mut Context<'_>) {
-        if self.watched.is_some() || cx.config.profile.repair_interval.is_zero() {
+        if self.watched.is_some() || cx.config.profile.behaves_as_serf() {
             return;
         }
         let Some(gap) = cx.above.gap() else { return };

@@ -54,7 +54,7 @@ fn contents_of<'a>(nodes: impl Iterator<Item = &'a Record>, state: &'a [u8]) -> 
 
 /// Returns true if the profile allows digests. Without repair, a node exchanges states as Serf does.
 pub fn are_on(cx: &Context<'_>) -> bool {
-    !cx.config.profile.repair_interval.is_zero()
+    !cx.config.profile.behaves_as_serf()
 }
 
 /// Returns true if this node knows enough members for digests to save anything.

@@ -101,7 +101,7 @@ impl Repair {
             return false;
         };
         let profile = &cx.config.profile;
-        if profile.repair_interval.is_zero() {
+        if profile.behaves_as_serf() {
             return false;
         }
         if u32::from_be_bytes(*digest) == members.digest() && cx.above.agrees(above) {
@@ -146,7 +146,7 @@ impl Repair {
 
 /// The digest of all that this node knows, for an ack. It is empty if repair is off.
 pub fn own_digest(cx: &Context<'_>, members: &mut Members) -> Vec<u8> {
-    if cx.config.profile.repair_interval.is_zero() {
+    if cx.config.profile.behaves_as_serf() {
         return Vec::new();
     }
     let mut digest = members.digest().to_be_bytes().to_vec();
