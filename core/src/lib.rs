@@ -91,29 +91,42 @@
 //! The example `member` (`core/examples/member.rs`) does the same with real sockets: it joins a cluster of Fyrd or Serf
 //! agents, receives events, answers queries and changes its tags.
 //!
-//! | module | content |
+//! Start with [`endpoint`]. The other modules have the types that an endpoint takes and returns:
+//!
+//! | to | use |
 //! | --- | --- |
-//! | [`endpoint`] | the member as its sockets see it: bytes in, bytes out |
-//! | [`node`] | the member below encryption and encoding: inputs, effects, readers |
-//! | [`envelope`] | label and encryption of packets |
-//! | [`wire`] | messages to bytes and back |
-//! | [`serf`] | events, queries, tags, and the types of commands and answers |
-//! | [`swim`] | which members are alive; [`swim::profile`] has the timing |
-//! | [`msgpack`] | the encoding of values |
+//! | configure a member | [`Config`](endpoint::Config), [`NodeConfig`](node::NodeConfig), [`Profile`](swim::profile::Profile) |
+//! | pass on the time and nonces | [`Time`](time::Time), [`Drawn`](envelope::Drawn) |
+//! | move bytes | [`Output`](endpoint::Output), [`Link`](endpoint::Link), [`Framing`](endpoint::Framing) |
+//! | join, leave, and send events and queries | [`Command`](serf::Command), [`Answer`](serf::Answer) |
+//! | receive events, and store state | [`Effect`](node::Effect), [`Event`](serf::Event), [`serf::memory`] |
+//! | read members and statistics | the [`Node`](node::Node) of [`Endpoint::node`](endpoint::Endpoint::node) |
+//! | rotate keys | [`rotation`] |
+//!
+//! The layers below the endpoint are hidden from this documentation. Their released items keep working; all other hidden
+//! items may change at any time.
 
 pub mod addr;
+#[doc(hidden)]
 pub mod bounds;
 mod compat;
+#[doc(hidden)]
 pub mod deadline;
+#[doc(hidden)]
 pub mod duration;
 pub mod endpoint;
 pub mod envelope;
 mod hash;
+#[doc(hidden)]
 pub mod msgpack;
+#[doc(hidden)]
 pub mod names;
 pub mod node;
+#[doc(hidden)]
 pub mod outbox;
+#[doc(hidden)]
 pub mod re2;
+#[doc(hidden)]
 pub mod repeats;
 pub mod rotation;
 pub mod serf;
@@ -121,4 +134,5 @@ mod slots;
 pub mod swim;
 pub mod time;
 mod timers;
+#[doc(hidden)]
 pub mod wire;

@@ -27,6 +27,7 @@ mod conflict;
 mod context;
 pub mod coordinate;
 mod delegate;
+#[doc(hidden)]
 pub mod dial;
 mod effect;
 mod event_order;
@@ -36,6 +37,7 @@ pub mod host_keys;
 mod intents;
 pub mod keyring;
 mod keys;
+#[doc(hidden)]
 pub mod lamport;
 pub mod limits;
 pub mod measures;
@@ -100,6 +102,7 @@ use crate::wire::WireCoordinate;
 
 /// A request of the Serf layer to the SWIM layer. The node passes it on.
 #[derive(Debug)]
+#[doc(hidden)]
 pub enum Ask {
     /// Exchange states with all of these nodes. [`Delegate::join_ended`](crate::swim::delegate::Delegate)
     /// reports the end.
@@ -160,6 +163,7 @@ enum Timer {
 
 /// The Serf state machine. [`Node`](crate::node::Node) calls it together with the SWIM layer.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Serf {
     cx: Context,
     members: MemberList,

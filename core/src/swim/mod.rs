@@ -20,16 +20,21 @@
 //! Each part owns its state. All parts get a [`Context`]: the time, the configuration, random numbers and
 //! timers. Packets and reports leave through [`delegate::Delegate`].
 
+#[doc(hidden)]
 pub mod delegate;
 mod detect;
 mod detector;
 mod exchange;
+#[doc(hidden)]
 pub mod failure;
+#[doc(hidden)]
 pub mod formulas;
+#[doc(hidden)]
 pub mod gateway;
 mod gossip;
 mod machine;
 pub mod measures;
+#[doc(hidden)]
 pub mod members;
 mod membership;
 mod path;
@@ -39,6 +44,7 @@ mod questions;
 mod range_request;
 mod reach;
 mod roster;
+#[doc(hidden)]
 pub mod sites;
 mod suspects;
 mod timers;
@@ -66,12 +72,16 @@ use crate::swim::timers::Timers;
 use crate::time::Time;
 use crate::wire::message::Suspect;
 
+#[doc(hidden)]
 pub use gossip::{packet, queue};
+#[doc(hidden)]
 pub use machine::Swim;
+#[doc(hidden)]
 pub use members::{pool, version};
 
 /// The configuration of the SWIM layer.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct SwimConfig {
     /// The facts that this node announces.
     pub facts: Facts,
@@ -124,6 +134,7 @@ pub(crate) enum Egress {
 
 /// The state that all parts of the SWIM layer use. Each part gets it as a [`Context`].
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Shared {
     config: SwimConfig,
     rng: Xoshiro256PlusPlus,
@@ -207,6 +218,7 @@ impl Shared {
 }
 
 /// The state that the parts of the SWIM layer share while they handle one input.
+#[doc(hidden)]
 pub struct Context<'a> {
     now: Time,
     config: &'a SwimConfig,
