@@ -33,96 +33,25 @@ impl Run {
                     .unwrap_or(&usize::MAX);
                 self.world.net.links.change_all(|link| link.mtu = mtu);
             }
-            Trouble::OneWayCuts => {
-                let (from, to) = (
-                    self.rng.random_range(0..self.hosts.len()),
-                    self.rng.random_range(0..self.hosts.len()),
-                );
-                match self.rng.random_range(0..3) {
-                    0 => self.heal(),
-                    _ => {
-                        self.note(format!("{from} does not reach {to}"));
-                        self.world.net.links.cut_one_way(self.hosts[from], self.hosts[to]);
-                    }
-                }
-            }
-            Trouble::Partition => match self.rng.random_range(0..3) {
-                0 => {
-                    let (one, other) = self.hosts.split_at(self.rng.random_range(1..self.hosts.len()));
-                    self.world.net.links.partition(one, other);
-                }
-                _ => self.heal(),
-            },
-            Trouble::Stalls => {
-                let frozen = self
-                    .some_host(Power::Frozen)
-                    .filter(|_| self.rng.random_range(0..3) > 0);
-                if let Some(host) = frozen {
-                    self.world.thaw(host);
-                } else if let Some(host) = self.some_host(Power::Up) {
-                    self.world.freeze(host);
-                }
-            }
-            Trouble::ClockJumps => {
-                let by = Duration::from_millis(self.rng.random_range(100..60_000));
-                if let Some(host) = self.some_host(Power::Up) {
-                    self.note(format!("the clock of {} jumps by {by:?}", host.0));
-                    self.world.jump_clock(host, by);
-                }
-            }
-            Trouble::Crashes => {
-                let down = self.some_host(Power::Down).filter(|_| self.rng.random());
-                if let Some(host) = down {
-                    self.start(host);
-                } else if let Some(host) = self.some_host(Power::Up) {
-                    // The worst moment for a crash is just after the host has sent a message that its disk
-                    // does not have yet.
-                    if self.plan.remembers && self.is_citizen(host) && self.rng.random() {
-                        self.say(host);
-                        let pause = Duration::from_millis(self.rng.random_range(1..500));
-                        self.watch.run_for(&mut self.world, pause);
-                    }
-                    self.world.crash(host);
-                }
-            }
-            Trouble::BlockedIo => {
-                let blocked = self
-                    .hosts
-                    .iter()
-                    .copied()
-                    .find(|&id| self.world.host(id).is_blocked());
-                if let Some(host) = blocked.filter(|_| self.rng.random_range(0..3) > 0) {
-                    self.world.unblock_io(host);
-                } else if let Some(host) = self.some_host(Power::Up) {
-                    self.world.block_io(host);
-                }
-            }
+            Trouble::OneWayCuts => self.cut_one_way(),
+            Trouble::Partition => self.partition(),
+            Trouble::Stalls => self.toggle_stall(),
+            Trouble::ClockJumps => self.jump_some_clock(),
+            Trouble::Crashes => self.toggle_crash(),
+            Trouble::BlockedIo => self.toggle_blocked_io(),
             Trouble::SlowDisks => {
                 let takes = Duration::from_millis(self.rng.random_range(1..400));
                 self.trouble_disk(Disk::Slow(takes));
             }
             Trouble::HungDisks => self.trouble_disk(Disk::Hangs),
             Trouble::FullDisks => self.trouble_disk(Disk::Fails),
-            Trouble::Churn => {
-                let may_grow = self.hosts.len() < self.plan.hosts.len() && self.has_current_key();
-                if self.rng.random() && may_grow {
-                    let host = self.add_host();
-                    self.start(host);
-                } else if let Some(host) = self.some_host(Power::Up) {
-                    self.world.command(host, Command::Leave);
-                }
-            }
+            Trouble::Churn => self.add_or_remove_host(),
             Trouble::Restarts => self.restart_some_host(),
             Trouble::Blackouts if self.rng.random_range(0..4) > 0 => {}
             Trouble::Blackouts => self.restart_all_hosts(),
             Trouble::ForceLeaves => self.force_leave(),
             Trouble::GatewayOutages => self.toggle_gateway(),
-            Trouble::Roaming => {
-                let guests = self.hosts_where(|run, host| run.plan_of(host).is_guest());
-                if let Some(&guest) = guests.choose(&mut self.rng) {
-                    self.put_behind_nat(guest);
-                }
-            }
+            Trouble::Roaming => self.move_some_guest(),
             Trouble::Renumbering => self.renumber_some_host(),
             Trouble::Travel => self.travel(),
             Trouble::AddressOutages => self.toggle_outage(),
@@ -132,25 +61,118 @@ impl Run {
                 self.heal()
             }
             Trouble::GatewayLinks => self.isolate_gateway(),
-            Trouble::SiteLinks => {
-                let [one, other] = [(); 2].map(|()| self.some_site());
-                if one != other {
-                    let [one, other] =
-                        [one, other].map(|site| self.hosts_where(|run, host| run.plan_of(host).site == site));
-                    self.world.net.links.partition(&one, &other);
-                }
+            Trouble::SiteLinks => self.cut_site_link(),
+            Trouble::SiteOutages => self.isolate_site(),
+        }
+    }
+
+    fn cut_one_way(&mut self) {
+        let (from, to) = (
+            self.rng.random_range(0..self.hosts.len()),
+            self.rng.random_range(0..self.hosts.len()),
+        );
+        match self.rng.random_range(0..3) {
+            0 => self.heal(),
+            _ => {
+                self.note(format!("{from} does not reach {to}"));
+                self.world.net.links.cut_one_way(self.hosts[from], self.hosts[to]);
             }
-            Trouble::SiteOutages => {
-                let site = self.some_site();
-                let (inside, outside): (Vec<HostId>, Vec<HostId>) = self
-                    .hosts
-                    .iter()
-                    .partition(|&&host| self.plan_of(host).site == site);
-                if !outside.is_empty() {
-                    self.world.net.links.partition(&inside, &outside);
-                    self.world.net.links.set_hairpin(site, false);
-                }
+        }
+    }
+
+    fn partition(&mut self) {
+        match self.rng.random_range(0..3) {
+            0 => {
+                let (one, other) = self.hosts.split_at(self.rng.random_range(1..self.hosts.len()));
+                self.world.net.links.partition(one, other);
             }
+            _ => self.heal(),
+        }
+    }
+
+    fn toggle_stall(&mut self) {
+        let frozen = self
+            .some_host(Power::Frozen)
+            .filter(|_| self.rng.random_range(0..3) > 0);
+        if let Some(host) = frozen {
+            self.world.thaw(host);
+        } else if let Some(host) = self.some_host(Power::Up) {
+            self.world.freeze(host);
+        }
+    }
+
+    fn jump_some_clock(&mut self) {
+        let by = Duration::from_millis(self.rng.random_range(100..60_000));
+        if let Some(host) = self.some_host(Power::Up) {
+            self.note(format!("the clock of {} jumps by {by:?}", host.0));
+            self.world.jump_clock(host, by);
+        }
+    }
+
+    fn toggle_crash(&mut self) {
+        let down = self.some_host(Power::Down).filter(|_| self.rng.random());
+        if let Some(host) = down {
+            self.start(host);
+        } else if let Some(host) = self.some_host(Power::Up) {
+            // The worst moment for a crash is just after the host has sent a message that its disk
+            // does not have yet.
+            if self.plan.remembers && self.is_citizen(host) && self.rng.random() {
+                self.say(host);
+                let pause = Duration::from_millis(self.rng.random_range(1..500));
+                self.watch.run_for(&mut self.world, pause);
+            }
+            self.world.crash(host);
+        }
+    }
+
+    fn toggle_blocked_io(&mut self) {
+        let blocked = self
+            .hosts
+            .iter()
+            .copied()
+            .find(|&id| self.world.host(id).is_blocked());
+        if let Some(host) = blocked.filter(|_| self.rng.random_range(0..3) > 0) {
+            self.world.unblock_io(host);
+        } else if let Some(host) = self.some_host(Power::Up) {
+            self.world.block_io(host);
+        }
+    }
+
+    fn add_or_remove_host(&mut self) {
+        let may_grow = self.hosts.len() < self.plan.hosts.len() && self.has_current_key();
+        if self.rng.random() && may_grow {
+            let host = self.add_host();
+            self.start(host);
+        } else if let Some(host) = self.some_host(Power::Up) {
+            self.world.command(host, Command::Leave);
+        }
+    }
+
+    fn move_some_guest(&mut self) {
+        let guests = self.hosts_where(|run, host| run.plan_of(host).is_guest());
+        if let Some(&guest) = guests.choose(&mut self.rng) {
+            self.put_behind_nat(guest);
+        }
+    }
+
+    fn cut_site_link(&mut self) {
+        let [one, other] = [(); 2].map(|()| self.some_site());
+        if one != other {
+            let [one, other] =
+                [one, other].map(|site| self.hosts_where(|run, host| run.plan_of(host).site == site));
+            self.world.net.links.partition(&one, &other);
+        }
+    }
+
+    fn isolate_site(&mut self) {
+        let site = self.some_site();
+        let (inside, outside): (Vec<HostId>, Vec<HostId>) = self
+            .hosts
+            .iter()
+            .partition(|&&host| self.plan_of(host).site == site);
+        if !outside.is_empty() {
+            self.world.net.links.partition(&inside, &outside);
+            self.world.net.links.set_hairpin(site, false);
         }
     }
 
