@@ -20,12 +20,13 @@ use crate::rpc::types::{
 };
 use crate::secret::Secret;
 use fyrd_core::node::{Node, Site};
+use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{Answer, Command, KeyReport, Member, PAST_DEADLINE, QueryKey, QueryParams, Tags};
 use fyrd_core::swim::measures::Tally;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{OwnChange, OwnKey, QueryAnswers, Stopped};
+use fyrd_runtime::driver::{OwnKey, QueryAnswers, Stopped};
 use fyrd_runtime::hosts::away;
 use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::members::sites::count_ready;
@@ -221,8 +222,8 @@ impl Backend for Agent {
         }
     }
 
-    async fn change_own_keys(&self, change: OwnChange) -> Result<Vec<OwnKey>, Problem> {
-        let changed = self.0.driver.change_own_keys(change).await;
+    async fn own_keys(&self, change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
+        let changed = self.0.driver.own_keys(change).await;
         changed.map_err(|Stopped| STOPPED)?.map_err(Problem::from)
     }
 
@@ -232,7 +233,7 @@ impl Backend for Agent {
         // The dialer finds the members as well, but later. The log has the result.
         let agent = self.clone();
         spawn_local(async move { agent.join(vec![member], true).await });
-        self.change_own_keys(OwnChange::List).await
+        self.own_keys(None).await
     }
 
     async fn rotate(

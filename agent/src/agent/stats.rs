@@ -15,7 +15,7 @@ use fyrd_core::node::{Node, Reach, Reachability};
 use fyrd_core::serf::Stats;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{DriverCounters, Handle, OwnChange, ROTATE, SEALED_BY_ONE_KEY};
+use fyrd_runtime::driver::{DriverCounters, Handle, ROTATE, SEALED_BY_ONE_KEY};
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
@@ -227,7 +227,7 @@ fn refused(counters: &DriverCounters, stats: &Stats) -> Group {
 
 /// The fingerprints of the keys that the agent holds back from other members.
 async fn held_back(driver: &Handle) -> String {
-    let keys = driver.change_own_keys(OwnChange::List).await;
+    let keys = driver.own_keys(None).await;
     let held = keys.into_iter().flatten().flatten().filter(|key| key.is_held);
     let held: Vec<String> = held
         .map(|key| {

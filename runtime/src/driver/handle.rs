@@ -12,7 +12,7 @@ use tracing::debug;
 
 use super::callers::{self, Asker, Pinger, QueryAnswers};
 use super::key_news::{KEY_NEWS_WAITING, KeyNews};
-use super::keyring::{KeyRequest, KeyStore, OwnChange, OwnKeys};
+use super::keyring::{KeyRequest, KeyStore, OwnKeys};
 use super::ledger::{DriverCounters, Ledger, Traffic};
 use super::{Node, OwnAddress};
 use crate::members::probe_timing::ProbeTiming;
@@ -21,6 +21,7 @@ use crate::members::report::Report;
 use crate::queue;
 use fyrd_core::endpoint::{PingError, PingReport, PingTarget};
 use fyrd_core::node::Input;
+use fyrd_core::rotation::Change;
 use fyrd_core::serf::measures::SerfMeasures;
 use fyrd_core::serf::{Answer, Command, Event, NoAnswer, QueryKey, QueryParams, host_keys};
 use fyrd_core::swim::measures::SwimMeasures;
@@ -301,8 +302,8 @@ impl Handle {
         self.key_store.maintain(has_met).await;
     }
 
-    /// Changes or lists the keys of this agent alone.
-    pub async fn change_own_keys(&self, change: OwnChange) -> Result<OwnKeys, Stopped> {
+    /// The keys of this agent alone, after the change if there is one.
+    pub async fn own_keys(&self, change: Option<Change>) -> Result<OwnKeys, Stopped> {
         let (asker, answered) = oneshot::channel();
         self.send(Request::KeyManagement(KeyRequest::Change(change, asker)))
             .await?;

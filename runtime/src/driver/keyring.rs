@@ -18,26 +18,6 @@ use fyrd_core::rotation::{Change, Input, Job, JobId, Output, Plan, Progress, Rot
 
 pub use store::{KeyStatus, KeyStore};
 
-/// A change of the keys of this agent alone.
-#[derive(Clone, Debug)]
-pub enum OwnChange {
-    /// Installs a key, holds it back from other members, and locks the ring against their requests.
-    Install(Key),
-    /// Makes a key that is held back the primary one. The fingerprint selects it, and may be empty if there is only one
-    /// such key.
-    Use(String),
-    /// Removes all keys but the primary one.
-    RemoveOthers,
-    /// Removes the held-back key with this fingerprint.
-    Withdraw(String),
-    /// Makes this key the only one.
-    Replace(Key),
-    /// The same, unless a key is held back, or the primary key does not have this fingerprint.
-    Recover(Key, Fingerprint),
-    /// Changes nothing, for a listing.
-    List,
-}
-
 /// The agent's keys after a change, with the primary key first. On an error, the reason why nothing was changed.
 pub type OwnKeys = Result<Vec<OwnKey>, String>;
 
@@ -65,7 +45,7 @@ pub enum News {
 
 /// A message from a handle about keys.
 pub(super) enum KeyRequest {
-    Change(OwnChange, oneshot::Sender<OwnKeys>),
+    Change(Option<Change>, oneshot::Sender<OwnKeys>),
     Start(RotationId, Plan, Duration, mpsc::UnboundedSender<News>),
     SubscribeJobs(mpsc::Sender<(JobId, Job)>),
     Input(Input),
@@ -189,20 +169,14 @@ impl Driver {
         }
     }
 
-    fn change_own_keys(&mut self, change: OwnChange, asker: oneshot::Sender<OwnKeys>) {
+    fn change_own_keys(&mut self, change: Option<Change>, asker: oneshot::Sender<OwnKeys>) {
         let keys = own_keys(self.endpoint.keyring());
-        let change = match change {
-            OwnChange::List => return drop(asker.send(keys)),
-            _ if !self.keys.store.can_save() => {
-                return drop(asker.send(keys.and(Err(NO_STORAGE.to_owned()))));
-            }
-            OwnChange::Install(key) => Change::Install(key),
-            OwnChange::Use(fingerprint) => Change::Use(fingerprint),
-            OwnChange::Replace(key) => Change::Replace(key),
-            OwnChange::Recover(key, old) => Change::Recover(key, old),
-            OwnChange::RemoveOthers => Change::RemoveOthers,
-            OwnChange::Withdraw(fingerprint) => Change::Withdraw(fingerprint),
+        let Some(change) = change else {
+            return drop(asker.send(keys));
         };
+        if !self.keys.store.can_save() {
+            return drop(asker.send(keys.and(Err(NO_STORAGE.to_owned()))));
+        }
         self.keys.last_operator += 1;
         let id = self.keys.last_operator;
         self.keys.operators.insert(id, asker);

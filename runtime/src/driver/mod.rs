@@ -62,7 +62,7 @@ pub use gate::STREAMS_MAX;
 pub use handle::{CommandError, Handle, KeySummary, Stopped};
 pub use interfaces::OwnAddress;
 pub use key_news::KeyNews;
-pub use keyring::{KeyStatus, KeyStore, News, OwnChange, OwnKey, OwnKeys};
+pub use keyring::{KeyStatus, KeyStore, News, OwnKey, OwnKeys};
 pub use lead::Lead;
 pub use ledger::{DriverCounters, ROTATE, SEALED_BY_ONE_KEY, Traffic};
 pub use sockets::{BindError, HomeLink, LISTEN_BACKLOG, Sockets};

@@ -17,8 +17,9 @@ use super::lead::Leading;
 use super::list::{List, MAX_RETIRED_KEYS, is_fingerprint};
 use super::statement::{Claim, Statement};
 use super::trust::{Basis, Trust};
-use crate::driver::{Handle, KeySummary, OwnChange};
+use crate::driver::{Handle, KeySummary};
 use crate::problem::Problem;
+use fyrd_core::rotation::Change;
 use fyrd_core::rotation::{Binding, Step};
 
 /// The number of revocations in a token, the latest first. The host gets earlier ones from their senders.
@@ -197,7 +198,7 @@ fn token(hosts: &Hosts, list: &List, (to, id): (&str, &HostId), content: &str) -
 /// Takes the key from the token for this host, and encrypts with this key alone: the cluster has removed the old one, and
 /// the thief knows it. Returns the address of a member that has the key, too.
 pub async fn open(hosts: &Hosts, driver: &Handle, mail: &str) -> Result<String, Problem> {
-    open_as(hosts, driver, mail, OwnChange::Replace).await
+    open_as(hosts, driver, mail, Change::Replace).await
 }
 
 /// The same for a token that no operator has seen. It must not undo what has happened to the keys since the request.
@@ -207,17 +208,14 @@ pub(super) async fn open_fetched(
     replaces: Fingerprint,
 ) -> Result<String, Problem> {
     hosts.settled_ring().await?;
-    open_as(hosts, &hosts.driver, token, |key| {
-        OwnChange::Recover(key, replaces)
-    })
-    .await
+    open_as(hosts, &hosts.driver, token, |key| Change::Recover(key, replaces)).await
 }
 
 async fn open_as(
     hosts: &Hosts,
     driver: &Handle,
     mail: &str,
-    change: impl FnOnce(Key) -> OwnChange,
+    change: impl FnOnce(Key) -> Change,
 ) -> Result<String, Problem> {
     let letters = Letter::parse_all(mail);
     let mut problem = None;
@@ -302,7 +300,7 @@ async fn install(
     driver: &Handle,
     from: &str,
     content: Content,
-    change: impl FnOnce(Key) -> OwnChange,
+    change: impl FnOnce(Key) -> Change,
 ) -> Result<String, Problem> {
     let stored = hosts.change(|list, today| {
         for (by, revocation) in &content.revocations {
@@ -313,7 +311,7 @@ async fn install(
     });
     stored.await?;
     info!(target: "agent", "Received the new key {} from {from}", content.key.fingerprint());
-    let replaced = driver.change_own_keys(change(content.key)).await;
+    let replaced = driver.own_keys(Some(change(content.key))).await;
     replaced.map_err(|stopped| stopped.to_string())??;
     Ok(content.address)
 }

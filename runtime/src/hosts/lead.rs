@@ -11,7 +11,7 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 
 use super::{Exclusion, Hosts};
-use crate::driver::{Handle, Lead, News, OwnChange};
+use crate::driver::{Handle, Lead, News};
 use crate::problem::Problem;
 use fyrd_core::rotation::{Command, Job, Plan, Progress, RotationId};
 use fyrd_core::serf::keyring::KeyBytes;
@@ -169,7 +169,7 @@ impl Rotation {
 
 impl Leading {
     async fn new(driver: &Handle, key: Key, hosts: BTreeMap<String, HostId>) -> Result<Leading, Problem> {
-        let keys = driver.change_own_keys(OwnChange::List).await;
+        let keys = driver.own_keys(None).await;
         let keys = keys.map_err(|stopped| stopped.to_string())??;
         let replaced: Vec<String> = keys.iter().map(|key| key.fingerprint.to_string()).collect();
         Ok(Leading {

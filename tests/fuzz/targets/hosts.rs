@@ -16,7 +16,7 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::ext::Request;
 use fyrd_core::wire::{Message, Query, QueryResponse, SerfMessage};
 use fyrd_keys::{Fingerprint, HostKey, Key, Keyring, KnownHosts, file};
-use fyrd_runtime::driver::{Driver, DriverConfig, Handle, OwnChange, Sockets};
+use fyrd_runtime::driver::{Driver, DriverConfig, Handle, Sockets};
 use fyrd_runtime::hosts::{Hosts, Identity, away};
 use fyrd_runtime::members::report::host_of;
 
@@ -343,11 +343,7 @@ impl Host {
 
     /// The keys of the agent, the primary one first.
     async fn keys(&self) -> Vec<Fingerprint> {
-        let keys = self
-            .driver
-            .change_own_keys(OwnChange::List)
-            .await
-            .expect("the agent runs");
+        let keys = self.driver.own_keys(None).await.expect("the agent runs");
         keys.expect("it encrypts")
             .iter()
             .map(|key| key.fingerprint)

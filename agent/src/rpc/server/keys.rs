@@ -12,9 +12,10 @@ use crate::rpc::types::{
     HostsRequest, HostsResponse, KeyResponse, OwnKeyReport, OwnKeysRequest, OwnKeysResponse, RotateRequest,
     RotateResponse, RotateWithoutRequest, RotateWithoutResponse, SecretCounts,
 };
+use fyrd_core::rotation::Change;
 use fyrd_core::serf::KeyReport;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText, key_verdict};
-use fyrd_runtime::driver::{OwnChange, OwnKey};
+use fyrd_runtime::driver::OwnKey;
 use fyrd_runtime::hosts::is_fingerprint;
 use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::problem::Problem;
@@ -46,14 +47,14 @@ pub(super) async fn change_own(
 ) -> Result<(), Problem> {
     let change = match body.change.as_str() {
         "install" => Key::parse(&body.key)
-            .map(OwnChange::Install)
+            .map(Change::Install)
+            .map(Some)
             .map_err(Problem::from),
-        "use" if body.key.is_empty() => Ok(OwnChange::Use(String::new())),
-        "use" => fingerprint(&body.key).map(OwnChange::Use),
-        "remove" => Ok(OwnChange::RemoveOthers),
-        "withdraw" => fingerprint(&body.key).map(OwnChange::Withdraw),
-        "list" => Ok(OwnChange::List),
-        "open" => Ok(OwnChange::List),
+        "use" if body.key.is_empty() => Ok(Some(Change::Use(String::new()))),
+        "use" => fingerprint(&body.key).map(Change::Use).map(Some),
+        "remove" => Ok(Some(Change::RemoveOthers)),
+        "withdraw" => fingerprint(&body.key).map(Change::Withdraw).map(Some),
+        "list" | "open" => Ok(None),
         other => Err(format!(
             "unknown operation '{other}': must be install, open, use, remove, withdraw or list"
         )
@@ -61,7 +62,7 @@ pub(super) async fn change_own(
     };
     let changed = match change {
         Ok(_) if body.change == "open" => backend.open_key(&body.key).await,
-        Ok(change) => backend.change_own_keys(change).await,
+        Ok(change) => backend.own_keys(change).await,
         Err(problem) => Err(problem),
     };
     let keys = match changed {

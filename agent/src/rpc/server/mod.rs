@@ -38,10 +38,11 @@ use crate::rpc::types::{
     HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
     RotateResponse, RotateWithoutResponse, SiteReport,
 };
+use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{self, KeyReport, QueryKey, QueryParams, Tags};
 use fyrd_core::wire::WireCoordinate;
-use fyrd_runtime::driver::{OwnChange, OwnKey, QueryAnswers};
+use fyrd_runtime::driver::{OwnKey, QueryAnswers};
 use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
@@ -140,7 +141,7 @@ pub trait Backend: Clone + 'static {
     /// members.
     async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem>;
     /// Changes or lists the keys of this agent alone.
-    async fn change_own_keys(&self, _change: OwnChange) -> Result<Vec<OwnKey>, Problem> {
+    async fn own_keys(&self, _change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
         Err("This agent has no local keyring".into())
     }
     /// Lists the host keys, after the changes that the request asks for.
