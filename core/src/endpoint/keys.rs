@@ -2,7 +2,6 @@
 
 use super::{Endpoint, Output, Queued};
 use crate::envelope::Drawn;
-use crate::node::Effect;
 use crate::rotation::{Context, Input, Manager, Shared};
 use crate::time::Time;
 
@@ -46,24 +45,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns the effect, unless it is for the key management.
-    pub(super) fn offer_to_keys(
-        &mut self,
-        effect: Effect,
-        random: &mut dyn FnMut() -> Drawn,
-    ) -> Option<Effect> {
-        if !self
-            .keys
-            .as_ref()
-            .is_some_and(|keys| Manager::takes(&effect, &keys.shared))
-        {
-            return Some(effect);
-        }
-        self.manage(random, |manager, cx| manager.handle_effect(cx, effect));
-        None
-    }
-
-    fn manage(
+    pub(super) fn manage(
         &mut self,
         random: &mut dyn FnMut() -> Drawn,
         work: impl FnOnce(&mut Manager, &mut Context<'_>),

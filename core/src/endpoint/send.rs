@@ -43,7 +43,11 @@ impl Endpoint {
                 },
                 Queued::Plain(Outgoing::HostKeys(event)) => return Some(Output::HostKeys(event)),
                 Queued::Plain(Outgoing::QueryStatus(status)) => return Some(Output::QueryStatus(status)),
-                Queued::Plain(Outgoing::Effect(effect)) => (effect, Egress::Any),
+                Queued::Plain(Outgoing::Keys(effect)) if self.keys.is_some() => {
+                    self.manage(&mut nonce, |manager, cx| manager.handle_effect(cx, effect));
+                    continue;
+                }
+                Queued::Plain(Outgoing::Effect(effect) | Outgoing::Keys(effect)) => (effect, Egress::Any),
                 Queued::Plain(Outgoing::PathTest(PathTest { by, to, plain })) => (
                     Effect::Send {
                         to,
@@ -53,8 +57,7 @@ impl Endpoint {
                     by,
                 ),
             };
-            let effect = filter(effect).and_then(|effect| self.offer_to_keys(effect, &mut nonce));
-            if let Some(output) = effect.and_then(|effect| self.encrypt(effect, by, &mut nonce)) {
+            if let Some(output) = filter(effect).and_then(|effect| self.encrypt(effect, by, &mut nonce)) {
                 return Some(output);
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{Effect, KeyringId, Node};
 use crate::serf::keyring::{Holding, KeyringResult, MissedSwitch};
-use crate::serf::{QueryKey, QueryParams};
+use crate::serf::{Asker, QueryKey, QueryParams};
 use crate::time::Time;
 use crate::wire::rotation::Claim;
 use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
@@ -91,7 +91,7 @@ impl Node {
         member: &str,
         params: QueryParams,
     ) -> Result<QueryKey, String> {
-        let query = self.serf.ask_for_rotation(now, member, params);
+        let query = self.serf.ask_member(now, member, params, Asker::Rotation);
         self.collect(now);
         query
     }

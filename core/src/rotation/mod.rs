@@ -21,7 +21,7 @@ pub use lease::LEASE;
 pub use messages::{Binding, NOTE_MAX, Step};
 pub use types::*;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use fyrd_keys::Keyring;
@@ -29,9 +29,8 @@ use fyrd_keys::Keyring;
 use crate::envelope::Drawn;
 use crate::node::{Effect, Node};
 use crate::outbox::Outbox;
-use crate::serf::{Event, PING_QUERY, QueryKey, QueryUpdateKind};
+use crate::serf::Event;
 use crate::time::Time;
-use crate::wire::ext::Request;
 use follower::{Follower, Source};
 use leader::{Leader, Ticket};
 
@@ -54,8 +53,6 @@ pub(crate) struct Context<'a> {
 pub(crate) struct Shared {
     label: Vec<u8>,
     pub outputs: Outbox<Output>,
-    /// The running queries of leaders. Their updates are not for the caller.
-    queries: BTreeSet<QueryKey>,
     /// The follower's answers to the leader on the same node.
     own_answers: VecDeque<(u64, zeroize::Zeroizing<Vec<u8>>)>,
     last_number: u64,
@@ -139,22 +136,7 @@ impl Manager {
         self.pass_own_answers(cx);
     }
 
-    /// Returns true if [`Manager::handle_effect`] takes this effect of the node.
-    pub fn takes(effect: &Effect, shared: &Shared) -> bool {
-        match effect {
-            Effect::Keyring { .. } => true,
-            Effect::QueryUpdate(update) => shared.queries.contains(&(update.ltime, update.id)),
-            Effect::Event(event) => matches!(
-                &**event,
-                Event::Query { name, payload, .. } if name == PING_QUERY && matches!(
-                    Request::decode(payload),
-                    Some(Request::Challenge | Request::Key(_) | Request::Step(_))
-                )
-            ),
-            _ => false,
-        }
-    }
-
+    /// Handles an effect that the node has addressed to the key management.
     pub fn handle_effect(&mut self, cx: &mut Context<'_>, effect: Effect) {
         match effect {
             Effect::Keyring { id, op, key } => {
@@ -162,12 +144,8 @@ impl Manager {
                 self.follower.handle_query(cx, Source::Peer(id), op, key, claim);
             }
             Effect::QueryUpdate(update) => {
-                let query = (update.ltime, update.id);
-                if update.kind == QueryUpdateKind::Done {
-                    cx.shared.queries.remove(&query);
-                }
                 if let Some(leader) = &mut self.leader {
-                    leader.handle_update(cx, query, update.kind);
+                    leader.handle_update(cx, (update.ltime, update.id), update.kind);
                 }
             }
             Effect::Event(event) => {

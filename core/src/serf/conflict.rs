@@ -14,7 +14,7 @@ use crate::wire::{SerfMessage, WireMember};
 
 /// Counts the answers to a vote about this node's name.
 #[derive(Debug)]
-pub(super) struct Vote {
+pub(crate) struct Vote {
     /// The address of the other node with this name.
     rival: SocketAddr,
     responses: u32,
@@ -31,7 +31,7 @@ impl Vote {
         }
     }
 
-    pub fn count(&mut self, cx: &Context, payload: &[u8]) {
+    pub(super) fn count(&mut self, cx: &Context, payload: &[u8]) {
         let Ok(SerfMessage::ConflictResponse(member)) = SerfMessage::decode(payload) else {
             return;
         };
@@ -42,7 +42,7 @@ impl Vote {
     }
 
     /// Ends the vote. If this node loses its name, it has to stop.
-    pub fn end(self, cx: &mut Context) {
+    pub(super) fn end(self, cx: &mut Context) {
         let Vote {
             rival,
             responses,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tracing::{error, info, warn};
 
-use super::broadcasts::{sends, verbatim};
+use super::broadcasts::sends;
 use super::conflict::Vote;
 use super::effect::Effect;
 use super::home::Peer;
@@ -225,11 +225,6 @@ impl Delegate for Serf {
             Ok(message) => message,
             Err(error) => return self.cx.refuse(format_args!("a message: {error}")),
         };
-        if let Some(exchange) = &mut self.host_keys
-            && exchange.handle_message(&mut self.cx, &self.members, &message)
-        {
-            return;
-        }
         let misses_events = self.misses_events();
         let (cx, members) = (&mut self.cx, &mut self.members);
         match message {
@@ -243,13 +238,13 @@ impl Delegate for Serf {
             }
             SerfMessage::UserEvent(_) if misses_events => {}
             SerfMessage::UserEvent(event) => self.events.receive(cx, event, bytes),
-            SerfMessage::Query(query) => {
-                if self.queries.handle(cx, members, &query, bytes) && !cx.holding.blocks(bytes) {
-                    cx.broadcasts.queries.push(None, verbatim(bytes), None);
+            SerfMessage::Query(query) => self.handle_query(&query, bytes),
+            SerfMessage::QueryResponse(response) => {
+                let exchange = self.host_keys.as_mut();
+                if !exchange.is_some_and(|exchange| exchange.handle_response(cx, members, &response)) {
+                    self.own_queries.handle_response(cx, members, &response);
                 }
-                self.queries.level_clocks(cx);
             }
-            SerfMessage::QueryResponse(response) => self.own_queries.handle_response(cx, members, &response),
             SerfMessage::Relay(relay) => responses::pass_on(cx, members, &relay),
             SerfMessage::PushPull(_)
             | SerfMessage::ConflictResponse(_)

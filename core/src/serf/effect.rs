@@ -25,6 +25,8 @@ pub struct KeyringId(pub(super) QueryKey);
 #[derive(Debug)]
 pub(crate) enum Outgoing {
     Effect(Effect),
+    /// An effect for the [key management](crate::rotation). Without one, the caller gets it.
+    Keys(Effect),
     PathTest(PathTest),
     HostKeys(host_key_events::Event),
     QueryStatus(QueryStatus),
@@ -34,7 +36,7 @@ impl Outgoing {
     /// The view of a caller that drives the node without an endpoint.
     pub fn into_effect(self) -> Option<Effect> {
         match self {
-            Outgoing::Effect(effect) => Some(effect),
+            Outgoing::Effect(effect) | Outgoing::Keys(effect) => Some(effect),
             Outgoing::PathTest(PathTest { to, plain, .. }) => Some(Effect::Send {
                 to,
                 plain,

@@ -21,8 +21,8 @@ use super::context::Context;
 use super::effect::Outgoing;
 use super::keyring::Holding;
 use super::members::MemberList;
-use super::responses::{OpenQuery, wrap};
-use super::{Ask, MemberStatus, PING_QUERY, Serf};
+use super::responses::{OpenQuery, send_direct};
+use super::{MemberStatus, PING_QUERY, Serf};
 use crate::swim::delegate::StreamId;
 use crate::swim::members::Facts;
 use crate::time::Time;
@@ -225,55 +225,38 @@ impl Exchange {
         }
     }
 
-    /// Returns true if the message belongs to the exchange alone.
-    pub(super) fn handle_message(
+    /// Takes statements or their receipt. Without content, the sender asks this node to fetch its key again.
+    pub(super) fn handle_statements(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
-        message: &SerfMessage<'_>,
-    ) -> bool {
-        match message {
-            SerfMessage::Query(query) => self.handle_query(cx, members, query),
-            SerfMessage::QueryResponse(response) => self.handle_response(cx, members, response),
-            _ => false,
-        }
-    }
-
-    fn handle_query(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>) -> bool {
-        if query.name != PING_QUERY || query.flags & FLAG_NO_BROADCAST == 0 {
-            return false;
-        }
-        let asker = members
-            .find(query.source_node)
-            .map(|(_, entry)| &entry.facts.name);
-        let asker = asker.filter(|name| !cx.is_me(name));
-        match (Request::decode(query.payload), asker) {
-            (Some(Request::Report), Some(name)) if query.flags & FLAG_HOST_KEYS != 0 => {
-                self.answer(cx, members, query);
-                self.schedule.end_long_pause(cx, members, name);
-            }
-            // The asker repeats its request, and will be a member by then.
-            (Some(Request::Report), None) if query.flags & FLAG_HOST_KEYS != 0 => {}
-            // Older versions do not announce a new key, but ask all members after each start.
-            (Some(Request::Report), Some(name))
-                if !query.filters.is_empty() && query.flags & FLAG_STATUS == 0 =>
-            {
-                self.schedule.add(cx, members, name);
-                return false;
-            }
-            (Some(Request::HostKeys([])), Some(name)) => self.schedule.add(cx, members, name),
+        query: &Query<'_>,
+        body: &[u8],
+    ) {
+        match asker(cx, members, query) {
+            Some(name) if body.is_empty() => self.schedule.add(cx, members, name),
             // While a key is held back, the sender may be the thief whom the rotation excludes.
-            (Some(Request::HostKeys(body)), Some(name)) if cx.holding == Holding::Nothing => {
+            Some(name) if cx.holding == Holding::Nothing => {
                 let (from, body) = (Arc::clone(name), body.to_vec());
                 cx.emit(Outgoing::HostKeys(Event::Message { from, body }));
             }
-            (Some(Request::HostKeys(_)), _) => {}
-            _ => return false,
+            _ => {}
         }
-        true
     }
 
-    fn answer(&self, cx: &mut Context, members: &MemberList, query: &Query<'_>) {
+    /// Older versions do not announce a new key, but ask all members for their reports after each start.
+    pub(super) fn note_report_request(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>) {
+        let is_older = !query.filters.is_empty() && query.flags & FLAG_STATUS == 0;
+        if let Some(name) = asker(cx, members, query).filter(|_| is_older) {
+            self.schedule.add(cx, members, name);
+        }
+    }
+
+    /// Answers a request for this host's key. An unknown asker repeats it, and will be a member by then.
+    pub(super) fn answer(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>) {
+        let Some(name) = asker(cx, members, query) else {
+            return;
+        };
         let answer = Answer {
             key: Some(self.stored.own),
             is_current: true,
@@ -284,9 +267,11 @@ impl Exchange {
             // This fails only if the asker is listed at another address. It asks again.
             let _ = open.respond(cx, members, &answer.encode());
         }
+        self.schedule.end_long_pause(cx, members, name);
     }
 
-    fn handle_response(
+    /// Returns true if the response belongs to a request of the exchange.
+    pub(super) fn handle_response(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
@@ -385,8 +370,14 @@ impl Serf {
     }
 }
 
+/// The other member that has sent a request.
+fn asker<'a>(cx: &Context, members: &'a MemberList, query: &Query<'_>) -> Option<&'a Arc<str>> {
+    let (_, entry) = members.find(query.source_node)?;
+    (!cx.is_me(query.source_node)).then_some(&entry.facts.name)
+}
+
 /// Sends a request to one member, and returns its ID. It has the form of a query, because Serf and older versions of
-/// Fyrd understand that.
+/// Fyrd understand that. It is no query of this node: the schedule repeats it, and limits the rate for all members together.
 fn send(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) -> u32 {
     let id = cx.rng.random_range(0..1 << 31);
     let mut filter = Vec::new();
@@ -404,10 +395,6 @@ fn send(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) -> u32 {
         name: PING_QUERY,
         payload: &request.encode(),
     }));
-    cx.asks.push_back(Ask::Help {
-        to: Arc::clone(&to.name),
-        relay: Some(wrap((&to.addr, to.port), &to.name, &message[1..])),
-    });
-    cx.send(to.socket(), message);
+    send_direct(cx, to, message);
     id
 }

@@ -9,7 +9,7 @@ use tracing::{error, info, warn};
 use zeroize::Zeroizing;
 
 use super::context::Context;
-use super::effect::{Effect, KeyringId};
+use super::effect::{Effect, KeyringId, Outgoing};
 use super::keyring::{self, Holding, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyringResult};
 use super::members::MemberList;
 use super::responses::OpenQuery;
@@ -50,7 +50,7 @@ impl KeyQueries {
                 let key = KeyBytes(Zeroizing::new(request.key.to_vec()));
                 let id = KeyringId(open.key);
                 self.0.insert(open.key, (op, open, request.claim()));
-                cx.emit(Effect::Keyring { id, op, key });
+                cx.emit(Outgoing::Keys(Effect::Keyring { id, op, key }));
             }
             Err(error) => cx.refuse(format_args!("a key query: {error}")),
         }

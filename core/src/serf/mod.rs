@@ -12,6 +12,7 @@
 //! | `queries`, `open_queries`, `responses` | queries of others, their progress, and the answers to them |
 //! | `own_queries`, `retries` | queries of this node, and their repetition for silent members |
 //! | `no_answer` | the reasons why a member has not answered a query |
+//! | `requests` | requests to single members, and which part answers each kind |
 //! | `query_clock` | keeps the query clocks of all members close together |
 //! | `conflict` | the vote about a name that two nodes claim |
 //! | `keys`, `rotating` | changes of the keyring |
@@ -49,6 +50,7 @@ mod own_queries;
 mod queries;
 mod query_clock;
 mod refusals;
+mod requests;
 mod responses;
 mod retries;
 mod rotating;
@@ -70,6 +72,7 @@ pub use members::MAX_RECENT_INTENTS;
 pub(crate) use members::{MemberEntry, Members};
 pub use no_answer::{NoAnswer, QueryStatus};
 pub use open_queries::{CACHED_ANSWER_BYTES_MAX, PAST_DEADLINE};
+pub(crate) use own_queries::Asker;
 pub use own_queries::MAX_OWN_QUERIES;
 pub use refusals::Refusal;
 pub use responses::{PING_QUERY, STREAM_ANSWER_MAX};
@@ -91,7 +94,7 @@ use crate::serf::keyring::{HELD_BACK, Holding, KeyBytes, KeyOp, KeyringResult};
 use crate::serf::measures::SerfMeasures;
 use crate::serf::members::{MemberId, MemberList};
 use crate::serf::memory::{Marks, MemberRecord, Memory, Record};
-use crate::serf::own_queries::{Asker, OwnQueries};
+use crate::serf::own_queries::OwnQueries;
 use crate::serf::queries::Queries;
 use crate::serf::user_events::UserEvents;
 use crate::swim::delegate::{Contact, Delegate, JoinId};
@@ -358,26 +361,6 @@ impl Serf {
     /// When the encoded query is too large (Serf's text), or too many queries are under way.
     pub fn query(&mut self, now: Time, params: &QueryParams) -> Result<QueryKey, String> {
         self.start_query(now, params, Asker::User, None)
-    }
-
-    /// Asks one member by a ping with a payload, which goes straight to the member's address.
-    ///
-    /// # Errors
-    /// The same as those of [`Serf::query`], and if the member is not here.
-    pub fn ask(&mut self, now: Time, member: &str, payload: Vec<u8>) -> Result<QueryKey, String> {
-        let known = self.members.find(member).map(|(_, entry)| entry);
-        let here = known.filter(|entry| !entry.is_gone());
-        let to = here
-            .map(|entry| Arc::clone(&entry.facts))
-            .ok_or_else(|| format!("'{member}' is not a live member"))?;
-        let params = QueryParams {
-            name: PING_QUERY.to_owned(),
-            payload,
-            filter_nodes: vec![member.to_owned()],
-            request_ack: true,
-            ..QueryParams::default()
-        };
-        self.start_query(now, &params, Asker::User, Some(&to))
     }
 
     fn start_query(

@@ -8,6 +8,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tracing::debug;
 
+use super::Timer;
 use super::broadcasts::user_message;
 use super::conflict::Vote;
 use super::context::Context;
@@ -17,10 +18,9 @@ use super::members::MemberList;
 use super::no_answer::{NoAnswer, QueryStatus};
 use super::open_queries::QUERY_TIMEOUT_MAX;
 use super::queries::Queries;
-use super::responses::{PING_QUERY, wrap};
+use super::responses::{PING_QUERY, send_direct};
 use super::retries::{Budget, Expect, Retries};
 use super::types::{Answer, QueryKey, QueryParams, QueryUpdate, QueryUpdateKind};
-use super::{Ask, Timer};
 use crate::swim::members::Facts;
 use crate::wire::ext::Request;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING, FLAG_STATUS};
@@ -33,15 +33,27 @@ pub const MAX_OWN_QUERIES: usize = 1024;
 
 /// The part of the program that gets the answers to a query.
 #[derive(Debug)]
-pub(super) enum Asker {
+pub(crate) enum Asker {
     /// The user.
     User,
-    /// The leader of a key rotation. It gets the same updates as a user.
+    /// The leader of a key rotation.
     Rotation,
     /// The vote about this node's name.
     Vote(Vote),
     /// A key operation. `command` is answered when the query ends.
     Keys { command: CommandId, report: KeyReport },
+}
+
+impl Asker {
+    /// Passes an update on, if this asker takes updates.
+    fn update(&self, cx: &mut Context, (ltime, id): QueryKey, kind: QueryUpdateKind) {
+        let update = Effect::QueryUpdate(QueryUpdate { ltime, id, kind });
+        match self {
+            Asker::User => cx.emit(update),
+            Asker::Rotation => cx.emit(Outgoing::Keys(update)),
+            Asker::Vote(_) | Asker::Keys { .. } => {}
+        }
+    }
 }
 
 /// A query that still collects answers.
@@ -142,17 +154,10 @@ impl OwnQueries {
         self.running.insert(key, query_state);
         cx.wait(timeout, Timer::OwnQuery(key));
         match to {
-            Some(to) => {
-                let relay = wrap((&to.addr, to.port), &to.name, &message[1..]);
-                cx.asks.push_back(Ask::Help {
-                    to: Arc::clone(&to.name),
-                    relay: Some(relay),
-                });
-                cx.send(to.socket(), message);
-            }
+            Some(to) => send_direct(cx, to, message),
             None => {
                 queries.clock.stamp();
-                queries.handle(cx, members, &query, &message[1..]);
+                queries.handle(cx, members, &query, &message[1..], Outgoing::Effect);
                 cx.broadcasts.queries.push(None, message, None);
             }
         }
@@ -238,9 +243,9 @@ impl OwnQueries {
     /// Ends a query because its time is up, or because all members have answered.
     pub fn end(&mut self, cx: &mut Context, key: QueryKey) {
         match self.running.remove(&key).map(|query| query.asker) {
-            Some(Asker::User | Asker::Rotation) => update(cx, key, QueryUpdateKind::Done),
             Some(Asker::Vote(vote)) => vote.end(cx),
             Some(Asker::Keys { command, report }) => cx.answer(command, Answer::Keys(report)),
+            Some(asker) => asker.update(cx, key, QueryUpdateKind::Done),
             None => {}
         }
     }
@@ -265,10 +270,8 @@ impl OwnQuery {
             return;
         }
         cx.measures.acks += 1;
-        if matches!(self.asker, Asker::User | Asker::Rotation) {
-            let from = from.to_owned();
-            update(cx, key, QueryUpdateKind::Ack { from });
-        }
+        let from = from.to_owned();
+        self.asker.update(cx, key, QueryUpdateKind::Ack { from });
     }
 
     /// Counts an answer. Returns true if it completes a key operation.
@@ -282,7 +285,8 @@ impl OwnQuery {
         match &mut self.asker {
             Asker::User | Asker::Rotation => {
                 let (from, payload) = (from.to_owned(), payload.to_vec());
-                update(cx, key, QueryUpdateKind::Response { from, payload });
+                self.asker
+                    .update(cx, key, QueryUpdateKind::Response { from, payload });
             }
             Asker::Vote(vote) => vote.count(cx, payload),
             Asker::Keys { report, .. } => return report.count(from, payload),
@@ -368,10 +372,6 @@ fn addressed(
     };
     let matching = live.filter(|entry| matches(&entry.facts));
     matching.map(|entry| Arc::clone(&entry.facts.name)).collect()
-}
-
-fn update(cx: &mut Context, (ltime, id): QueryKey, kind: QueryUpdateKind) {
-    cx.emit(Effect::QueryUpdate(QueryUpdate { ltime, id, kind }));
 }
 
 /// The default time to collect answers. It grows with the cluster, as the time for gossip does.

@@ -6,7 +6,7 @@ use tracing::{debug, warn};
 
 use super::broadcasts::user_message;
 use super::context::Context;
-use super::effect::KeyringId;
+use super::effect::{Effect, KeyringId, Outgoing};
 use super::keyring::{INTERNAL_PREFIX, KeyOp, KeyringResult};
 use super::keys::KeyQueries;
 use super::lamport::LamportClock;
@@ -79,12 +79,14 @@ impl Queries {
     }
 
     /// Handles a query, which was decoded from `bytes`. Returns true if the caller has to pass the query on.
+    /// `recipient` addresses the event of a query that this layer does not answer.
     pub fn handle(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
         query: &Query<'_>,
         bytes: &[u8],
+        recipient: fn(Effect) -> Outgoing,
     ) -> bool {
         let is_direct = query.flags & FLAG_NO_BROADCAST != 0;
         let retry = (is_direct && cx.repairs()).then(|| Retry::of(bytes)).flatten();
@@ -114,7 +116,7 @@ impl Queries {
             }
         } else if is_new && self.accepts(cx, query) {
             if let Some(open) = OpenQuery::new(cx, query, key, via) {
-                self.deliver(cx, members, query, open);
+                self.deliver(cx, members, query, open, recipient);
             }
         } else if let Some(open) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
             open.report(cx, members, FLAG_FINISHED, NoAnswer::Silent);
@@ -233,7 +235,14 @@ impl Queries {
         self.filters.compile(expr, &mut Budget::default()).is_ok()
     }
 
-    fn deliver(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>, open: OpenQuery) {
+    fn deliver(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        query: &Query<'_>,
+        open: OpenQuery,
+        recipient: fn(Effect) -> Outgoing,
+    ) {
         // Serf's agents ignore the payload of a ping. Here the program around the node can answer a ping that
         // has one.
         let is_question = query.name == PING_QUERY && !query.payload.is_empty();
@@ -259,13 +268,14 @@ impl Queries {
             return Self::answer_internal(cx, members, name, query.payload, &open);
         }
         let (ltime, id) = open.key;
-        cx.tell(Event::Query {
+        let event = Event::Query {
             ltime,
             id,
             name: query.name.to_owned(),
             payload: query.payload.to_vec(),
             source: query.source_node.to_owned(),
-        });
+        };
+        cx.emit(recipient(Effect::Event(event.into())));
     }
 
     fn answer_internal(cx: &mut Context, members: &MemberList, name: &str, payload: &[u8], open: &OpenQuery) {

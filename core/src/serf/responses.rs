@@ -13,6 +13,7 @@ use super::members::{MemberEntry, MemberList};
 use super::no_answer::NoAnswer;
 use super::types::{MemberStatus, QueryKey};
 use crate::addr::RawAddr;
+use crate::swim::members::Facts;
 use crate::wire::retry::FLAG_STATUS;
 use crate::wire::{FLAG_ACK, FLAG_STREAM_ANSWERS, Query, QueryResponse, Relay, SerfMessage};
 
@@ -204,6 +205,15 @@ impl OpenQuery {
 /// Returns true if this member can pass on a message of this node.
 pub(super) fn can_relay(cx: &Context, member: &MemberEntry) -> bool {
     member.status == MemberStatus::Alive && member.facts.pmax() >= PMAX_RELAY && !cx.is_me(&member.facts.name)
+}
+
+/// Sends a user message to a member, and also through a relay if this node is known not to reach the member.
+pub(super) fn send_direct(cx: &mut Context, to: &Facts, message: Vec<u8>) {
+    cx.asks.push_back(Ask::Help {
+        to: Arc::clone(&to.name),
+        relay: Some(wrap((&to.addr, to.port), &to.name, &message[1..])),
+    });
+    cx.send(to.socket(), message);
 }
 
 /// A message in the form in which another member can pass it on to the node with this address and name.

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use super::Serf;
 use super::effect::KeyringId;
 use super::keyring::{Holding, KeyringResult, MissedSwitch};
-use super::own_queries::Asker;
-use super::types::{QueryKey, QueryParams};
+use super::types::QueryKey;
 use crate::time::Time;
 use crate::wire::rotation::Claim;
 
@@ -48,23 +47,6 @@ impl Serf {
     pub(crate) fn answer_key_query(&mut self, id: KeyringId, result: &KeyringResult, remark: &str) {
         self.queries
             .handle_keyring(&mut self.cx, &self.members, id, result, remark);
-    }
-
-    /// Sends a query to one member.
-    pub(crate) fn ask_for_rotation(
-        &mut self,
-        now: Time,
-        member: &str,
-        params: QueryParams,
-    ) -> Result<QueryKey, String> {
-        let here = self.members.find(member).filter(|(_, entry)| !entry.is_gone());
-        let (_, entry) = here.ok_or("is not alive")?;
-        let to = Arc::clone(&entry.facts);
-        let params = QueryParams {
-            filter_nodes: vec![member.to_owned()],
-            ..params
-        };
-        self.start_query(now, &params, Asker::Rotation, Some(&to))
     }
 
     /// Makes the queries to single members use a new Lamport time. A member that has restarted from a snapshot of Serf

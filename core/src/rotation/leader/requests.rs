@@ -356,10 +356,7 @@ impl Leader {
             ..QueryParams::default()
         };
         match cx.node.ask_for_rotation(cx.now, member, params) {
-            Ok(query) => {
-                cx.shared.queries.insert(query);
-                self.note_asked(cx, member, ask, Ticket::Query(query), expects);
-            }
+            Ok(query) => self.note_asked(cx, member, ask, Ticket::Query(query), expects),
             Err(reason) => self.note_doubt(cx, member, Doubt::Refused(reason)),
         }
     }

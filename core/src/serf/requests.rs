@@ -1,0 +1,73 @@
+//! Requests to single members: how one is sent, and which part of the program answers it. A [`Request`] travels as the
+//! payload of the query `_serf_ping`.
+
+use std::sync::Arc;
+
+use super::Serf;
+use super::broadcasts::verbatim;
+use super::effect::{Effect, Outgoing};
+use super::own_queries::Asker;
+use super::responses::PING_QUERY;
+use super::types::{QueryKey, QueryParams};
+use crate::time::Time;
+use crate::wire::ext::{FLAG_HOST_KEYS, Request};
+use crate::wire::{FLAG_NO_BROADCAST, Query};
+
+impl Serf {
+    /// Asks one member by a ping with a payload, which goes straight to the member's address.
+    ///
+    /// # Errors
+    /// The same as those of [`Serf::query`], and if the member is not here.
+    pub fn ask(&mut self, now: Time, member: &str, payload: Vec<u8>) -> Result<QueryKey, String> {
+        let params = QueryParams {
+            name: PING_QUERY.to_owned(),
+            payload,
+            request_ack: true,
+            ..QueryParams::default()
+        };
+        self.ask_member(now, member, params, Asker::User)
+    }
+
+    /// Sends a query straight to one member. `asker` decides how it is repeated, and who gets the answer.
+    pub(crate) fn ask_member(
+        &mut self,
+        now: Time,
+        member: &str,
+        mut params: QueryParams,
+        asker: Asker,
+    ) -> Result<QueryKey, String> {
+        let here = self.members.find(member).filter(|(_, entry)| !entry.is_gone());
+        let (_, entry) = here.ok_or_else(|| format!("'{member}' is not a live member"))?;
+        let to = Arc::clone(&entry.facts);
+        params.filter_nodes = vec![member.to_owned()];
+        self.start_query(now, &params, asker, Some(&to))
+    }
+
+    /// Handles a query of a peer, which was decoded from `bytes`.
+    pub(super) fn handle_query(&mut self, query: &Query<'_>, bytes: &[u8]) {
+        let (cx, members) = (&mut self.cx, &self.members);
+        let request = (query.name == PING_QUERY).then(|| Request::decode(query.payload));
+        let exchange = self
+            .host_keys
+            .as_mut()
+            .filter(|_| query.flags & FLAG_NO_BROADCAST != 0);
+        let recipient: fn(Effect) -> Outgoing = match (request.flatten(), exchange) {
+            (Some(Request::Challenge | Request::Key(_) | Request::Step(_)), _) => Outgoing::Keys,
+            (Some(Request::HostKeys(body)), Some(exchange)) => {
+                return exchange.handle_statements(cx, members, query, body);
+            }
+            (Some(Request::Report), Some(exchange)) if query.flags & FLAG_HOST_KEYS != 0 => {
+                return exchange.answer(cx, members, query);
+            }
+            (Some(Request::Report), Some(exchange)) => {
+                exchange.note_report_request(cx, members, query);
+                Outgoing::Effect
+            }
+            (Some(Request::Report | Request::HostKeys(_)) | None, _) => Outgoing::Effect,
+        };
+        if self.queries.handle(cx, members, query, bytes, recipient) && !cx.holding.blocks(bytes) {
+            cx.broadcasts.queries.push(None, verbatim(bytes), None);
+        }
+        self.queries.level_clocks(cx);
+    }
+}
