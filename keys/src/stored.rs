@@ -464,6 +464,28 @@ mod tests {
         assert_eq!(start_with([Some(&copy), Some(&copy)]), "key 2 twice");
     }
 
+    /// An agent of 0.1.3 with the configured key 1 has written these files, after rotations to the keys 2 and 3.
+    #[test]
+    fn key_slots_of_version_1_open() {
+        use base64::Engine;
+        let ring = "ZnlyZGtleXMBM2QxOGNhYTgBtfE6VB+PISyVzUgGbvSlJR577muvVCZ+1+t4teT6PJdVgOonOxNfe1GZbpuE/wN8\
+                     ZuLw6BNV42PJ8Uq5Ei7ovR4vUdzDZs/tRNHjvuz5lP0WtMeddwZZbIoPiXAQGK3Fh38cYKPgQU8vf/LLsjV57A==";
+        let slots = "ZnlyZGtleXMBM2QxOGNhYTgAMjc1MjExMDUBtUVtOwU5jJ8xEtmds8Zf4mgDLp4Gh9kDShr7os1CDD4a2YE6BQAS\
+                     9I6yEzzSfLD7mq9dOW0fHA94hUsPYmU1N2FjOGEBD5a0mppooQxNUArYGAQahdBwl2zXK7ezb6YTV9qy3ATj//lp\
+                     HEFNQZ6HGEbGT1OF/U+ZxGJMMBvpcSvUK40d2em5qU2X55zgpDGCDDQymk7zrqdr688RYgFQVCw=";
+        for (configured, primary) in [(1, Some(3)), (2, Some(3)), (3, Some(3)), (4, None)] {
+            let directory = tempfile::tempdir().unwrap();
+            for (name, text) in [(".keyring", ring), (".keyring-slots", slots)] {
+                let content = base64::engine::general_purpose::STANDARD.decode(text).unwrap();
+                for copy in [1, 2] {
+                    fs::write(directory.path().join(format!("{name}-{copy}")), &content).unwrap();
+                }
+            }
+            let stored = StoredKeyring::in_directory(directory.path());
+            assert_eq!(run(&stored, configured, []), primary, "{configured}");
+        }
+    }
+
     #[test]
     fn any_damage_to_one_copy_loses_nothing() {
         let whole = content(1, 2);
