@@ -56,8 +56,6 @@ pub mod packet;
 mod peers;
 pub mod replace;
 mod ring;
-#[cfg(any(windows, test))]
-mod sddl;
 #[doc(hidden)]
 pub mod stored;
 pub mod text;

@@ -11,7 +11,7 @@ mod wine;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use support::network::Routed;
+use support::network::{Network, Routed};
 use support::port::Port;
 use support::{Agent, Finished, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually};
 use wine::Wine;
@@ -363,6 +363,26 @@ fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
     support::until("both have run", || runs(&agent) == "begun done begun done ");
 }
 
+/// Under wine, all files belong to one user, as those in a Downloads directory do.
+#[test]
+#[ignore = "needs wine (tests/run)"]
+fn a_binary_and_a_configuration_that_one_user_can_change_cause_warnings() {
+    let wine = Wine::boot();
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("agent.json"), r#"{"bind": "127.0.0.1:0"}"#).unwrap();
+    let config = windows_path(directory.path());
+    let findings = wine
+        .run(&["validate", &format!("-config-dir={config}")])
+        .success();
+    for expected in [
+        &format!("{config} can be changed by S-1-5-21-"),
+        "/remove:g *S-1-5-21-",
+        "fyrd.exe to a directory that only administrators can change",
+    ] {
+        assert!(findings.contains(expected), "{findings}");
+    }
+}
+
 /// Features that Windows does not have are refused with a clear error.
 #[test]
 #[ignore = "needs wine and the real Serf (tests/run)"]
@@ -547,9 +567,11 @@ fn a_service_without_a_right_configuration_never_runs() {
 
 /// The token must not count as configuration, or the service would start at the next boot without a key.
 #[test]
-#[ignore = "needs wine and the real Serf (tests/run)"]
+#[ignore = "needs wine, network namespaces and root (tests/run)"]
 fn only_a_new_installation_in_the_default_directory_gets_a_token() {
-    let wine = Wine::boot();
+    // Commands send the token only to the default address.
+    let network = Network::new().expect("a network namespace");
+    let wine = Wine::boot_in(&network.launcher());
     let service = Service::new(&wine, "default");
     let directory = Path::new(wine::TEMPLATE).join("drive_c/ProgramData/Fyrd");
     let (token, config) = (directory.join("00-rpc.json"), directory.join("agent.json"));
@@ -557,7 +579,7 @@ fn only_a_new_installation_in_the_default_directory_gets_a_token() {
         wine.run(&["service", verb, &format!("-name={}", service.name)])
             .success()
     };
-    let settings = serde_json::json!({ "bind": service.gossip, "rpc_addr": service.rpc }).to_string();
+    let settings = serde_json::json!({ "bind": service.gossip }).to_string();
     let _ = std::fs::remove_dir_all(&directory);
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(&config, &settings).unwrap();
@@ -572,15 +594,19 @@ fn only_a_new_installation_in_the_default_directory_gets_a_token() {
     std::fs::write(&config, &settings).unwrap();
     service.manager("net", "start").unwrap();
     service.becomes("RUNNING");
-    let address = format!("-rpc-addr={}", service.rpc);
-    let stranger = wine.run(&["members", &address]);
+    let stranger = wine.run(&["members", "-rpc-addr=127.0.0.1:7373"]);
     assert!(
         stranger.stdout.contains("Authentication required"),
         "{stranger:?}"
     );
-    let written: serde_json::Value = serde_json::from_slice(&std::fs::read(&token).unwrap()).unwrap();
-    let auth = format!("-rpc-auth={}", written["rpc_auth"].as_str().unwrap());
-    wine.run(&["members", &address, &auth]).success();
+    wine.run(&["members"]).success();
+    // Windows PowerShell 5.1 writes these encodings.
+    let marked = format!("\u{feff}{}", std::fs::read_to_string(&token).unwrap());
+    let utf_16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for content in [marked.into_bytes(), utf_16] {
+        std::fs::write(&token, content).unwrap();
+        wine.run(&["members"]).success();
+    }
     fyrd("uninstall");
     std::fs::remove_dir_all(&directory).unwrap();
 }

@@ -104,7 +104,7 @@ async fn connect(flags: &Flags) -> Result<Client, ClientError> {
     #[cfg(windows)]
     if let Some(token) = is_default.then(super::service_directory::token).flatten() {
         // The agent at the default address may not be the service, and need no token.
-        let _ = client.auth(token).await;
+        let _ = client.auth(token.expose().to_owned().into()).await;
     }
     Ok(client)
 }

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use fyrd_keys::{Key, access};
-use serde::Deserialize;
 use zeroize::Zeroizing;
 
+use crate::agent::config::decode::decode;
 use crate::agent::config::files::SERVICE_TOKEN_FILE;
 use crate::agent::config::permissions::writable_in;
+use crate::secret::Secret;
 use fyrd_runtime::problem::Problem;
 
 /// The service's default configuration directory.
@@ -18,13 +19,9 @@ pub fn default() -> Option<PathBuf> {
 }
 
 /// The RPC token that `service install` has generated, if this user can read it.
-pub fn token() -> Option<Zeroizing<String>> {
-    #[derive(Deserialize)]
-    struct TokenFile {
-        rpc_auth: Zeroizing<String>,
-    }
-    let text = Zeroizing::new(fs::read(default()?.join(SERVICE_TOKEN_FILE)).ok()?);
-    Some(serde_json::from_slice::<TokenFile>(&text).ok()?.rpc_auth)
+pub fn token() -> Option<Secret> {
+    let content = Zeroizing::new(fs::read(default()?.join(SERVICE_TOKEN_FILE)).ok()?);
+    Some(decode(&content).ok()?.rpc_auth).filter(|token| !token.is_empty())
 }
 
 /// Creates or checks the directory. Returns notes for the operator.

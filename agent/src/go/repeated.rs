@@ -6,16 +6,14 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
 /// The repeated keys in the first JSON value of a text. Each is quoted and has its path, such as `'tags.role'`.
-pub fn repeated_keys(bytes: &[u8]) -> Vec<String> {
+pub fn repeated_keys(text: &str) -> Vec<String> {
     let mut found = BTreeSet::new();
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    let text = String::from_utf8_lossy(bytes);
     let value = Keys {
         path: "",
         found: &mut found,
     };
     // Syntax errors are ignored here, because the actual parser reports them.
-    let _ = value.deserialize(&mut serde_json::Deserializer::from_str(&text));
+    let _ = value.deserialize(&mut serde_json::Deserializer::from_str(text));
     found.into_iter().map(|path| format!("'{path}'")).collect()
 }
 
@@ -100,17 +98,16 @@ mod tests {
 
     #[test]
     fn repeated_keys_are_found_at_any_depth() {
-        let table: [(&str, &[&str]); 7] = [
+        let table: [(&str, &[&str]); 6] = [
             (r#"{"a":1,"b":"x","c":[null,true,-1,1.5]}"#, &[]),
             (r#"{"a":1,"b":2,"a":{},"a":[]}"#, &["'a'"]),
             (r#"{"tags":{"role":"x","role":"x"},"role":"y"}"#, &["'tags.role'"]),
             (r#"{"l":[{"a":1},{"a":2,"a":3}]}"#, &["'l.a'"]),
             (r#"{"a":1,"\u0061":2} {"b":1,"b":1}"#, &["'a'"]),
-            ("\u{feff}{\"a\":1,\"a\":2}", &["'a'"]),
             ("", &[]),
         ];
         for (text, expected) in table {
-            assert_eq!(repeated_keys(text.as_bytes()), expected, "{text}");
+            assert_eq!(repeated_keys(text), expected, "{text}");
         }
     }
 }

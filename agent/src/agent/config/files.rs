@@ -175,7 +175,7 @@ impl Sources {
         if let Some(damage) = content.damage() {
             self.remarks.push(format!("Warning: '{path}': {damage}"));
         }
-        for key in go::repeated_keys(source.text.as_bytes()) {
+        for key in go::repeated_keys(source.text) {
             let line = format!("Warning: {key} appears more than once in '{path}'; the last value is used");
             self.remarks.push(line);
         }

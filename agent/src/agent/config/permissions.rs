@@ -14,16 +14,28 @@ pub fn warnings(paths: &[String], options: &Options) -> Vec<String> {
     roots.filter_map(|root| writable_in(&root)).collect()
 }
 
-/// A warning if users can change this file or directory, or a file in it.
+/// A warning if other accounts can change this directory or a file in it, or this file or its directory.
 pub fn writable_in(root: &Path) -> Option<String> {
+    let danger = |path: &Path| {
+        let writers = access::other_writers(path).ok().filter(|all| !all.is_empty())?;
+        let text = format!(
+            "{} can be changed by {}, who could then run programs as the service's account.",
+            path.display(),
+            writers.join(", ")
+        );
+        Some((text, writers))
+    };
+    // The directory of a file may be a user's own, or hold the files of other programs, so it must stay as it is.
+    let file = std::path::absolute(root).ok().filter(|root| root.is_file());
+    if let Some((text, _)) = file.as_deref().and_then(Path::parent).and_then(danger) {
+        let file = root.display();
+        return Some(format!(
+            "{text} Move {file} to a directory that only administrators can change."
+        ));
+    }
     let children = std::fs::read_dir(root).into_iter().flatten().flatten();
     let mut all = std::iter::once(root.to_owned()).chain(children.map(|entry| entry.path()));
-    let open = all.find(|path| access::user_access(path).is_ok_and(|users| users.can_write))?;
-    Some(format!(
-        "Ordinary users can change {}, and so run programs as the agent's account. {}",
-        open.display(),
-        cure(&open)
-    ))
+    all.find_map(|path| danger(&path).map(|(text, writers)| format!("{text} {}", cure(&path, &writers))))
 }
 
 /// A warning if users can read this file, which holds a key or a token.
@@ -32,17 +44,21 @@ pub fn exposed(path: &str) -> Option<String> {
     is_exposed.then(|| {
         format!(
             "{path} contains secrets, and every user of this host can read it. {}",
-            cure(Path::new(path))
+            cure(
+                Path::new(path),
+                &["S-1-1-0", "S-1-5-11", "S-1-5-32-545"].map(String::from)
+            )
         )
     })
 }
 
 /// The accounts are given by their IDs, because their names depend on the system's language.
-fn cure(path: &Path) -> String {
+fn cure(path: &Path, accounts: &[String]) -> String {
     let full = if path.is_dir() { "(OI)(CI)F" } else { "F" };
     format!(
-        "Restrict it to administrators: icacls \"{}\" /inheritance:r /remove:g *S-1-1-0 *S-1-5-11 *S-1-5-32-545 \
-         /grant:r \"*S-1-5-18:{full}\" \"*S-1-5-32-544:{full}\"",
-        path.display()
+        "Restrict it to administrators: icacls \"{path}\" /setowner *S-1-5-32-544; icacls \"{path}\" /inheritance:r \
+         /remove:g *{} /grant:r \"*S-1-5-18:{full}\" \"*S-1-5-32-544:{full}\"",
+        accounts.join(" *"),
+        path = path.display()
     )
 }
