@@ -209,11 +209,42 @@ impl Changes {
     }
 }
 
+/// The notifications of Windows about interfaces. The notifier blocks, so it has a thread, which ends after the driver.
+#[cfg(windows)]
+struct Changes(std::sync::Arc<tokio::sync::Notify>);
+
+#[cfg(windows)]
+impl Changes {
+    /// The notifier misses changes of routes and some of addresses, so the driver also looks at this interval.
+    const RECHECK: Duration = Duration::from_secs(5);
+
+    fn open() -> Option<Changes> {
+        let changes = Changes(std::sync::Arc::default());
+        let driver = std::sync::Arc::downgrade(&changes.0);
+        let watch = move || {
+            let mut notifier = if_addrs::IfChangeNotifier::new();
+            while driver.upgrade().inspect(|driver| driver.notify_one()).is_some() {
+                match &mut notifier {
+                    Ok(notifier) => drop(notifier.wait(Some(Changes::RECHECK))),
+                    Err(_) => std::thread::sleep(POLL),
+                }
+            }
+        };
+        std::thread::Builder::new().spawn(watch).ok().map(|_| changes)
+    }
+
+    async fn wait(&self) {
+        self.0.notified().await;
+    }
+
+    fn clear(&self) {}
+}
+
 /// Other systems are polled.
-#[cfg(not(target_os = "linux"))]
+#[cfg(not(any(target_os = "linux", windows)))]
 enum Changes {}
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(not(any(target_os = "linux", windows)))]
 impl Changes {
     fn open() -> Option<Changes> {
         None

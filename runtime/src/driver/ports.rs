@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use super::sockets::{HomeLink, Sockets, UDP_RECEIVE_BUFFER, plain, to_socket_family};
+use super::sockets::{HomeLink, Sockets, UDP_RECEIVE_BUFFER, is_of_one_datagram, plain, to_socket_family};
 use super::streams::Streams;
 use crate::problem::Problem;
 
@@ -112,7 +112,7 @@ async fn read(socket: Arc<UdpSocket>, port: u16, home: HomeLink, sender: mpsc::S
                 let from = home.enter(plain(from));
                 let _ = sender.try_send(GuestDatagram { port, from, packet });
             }
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock || is_of_one_datagram(&error) => {}
             Err(_) => sleep(RECEIVE_PAUSE).await,
         }
     }
