@@ -23,6 +23,8 @@ jobs:
         with:
           components: rustfmt, clippy
       - uses: Swatinem/rust-cache@v2
+      # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: tests/run
       - run: tests/run --rest
         if: ${{ !cancelled() }}
@@ -41,6 +43,8 @@ jobs:
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@1.95
       - uses: Swatinem/rust-cache@v2
+      # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: tests/run upgrade
 
   # All other systems, as far as the compiler can tell.
@@ -65,7 +69,6 @@ jobs:
       - uses: dtolnay/rust-toolchain@1.95
       - uses: Swatinem/rust-cache@v2
       - run: cargo build --locked
-      - run: cargo test --locked --lib
       - name: Start an agent, list its members, and let it leave
         timeout-minutes: 2
         run: |
@@ -73,29 +76,47 @@ jobs:
           until target/debug/fyrd members -name=w1 -status=alive | grep w1; do sleep 1; done
           target/debug/fyrd leave
           wait $!
-      - name: Install the service in a directory that exists and is open
-        shell: pwsh
-        timeout-minutes: 5
-        run: |
-          $PSNativeCommandUseErrorActionPreference = $true
-          $directory = (New-Item -ItemType Directory C:\ProgramData\Fyrd).FullName
-          $fyrd = (Copy-Item target\debug\fyrd.exe (New-Item -ItemType Directory "C:\Program Files\Fyrd") -PassThru).FullName
-          & $fyrd service install
-          if ((Get-Acl $directory).Access.IdentityReference -contains "BUILTIN\Users") { throw "users can still read it" }
-          Set-Content $directory\keyring "[`"$(& $fyrd keygen)`"]"
-          Set-Content $directory\agent.json '{"keyring_file": "C:\\ProgramData\\Fyrd\\keyring", "snapshot_path": "snapshot"}'
-          net start fyrd
-          & $fyrd keys rotate
-          net stop fyrd
-          $findings = & $fyrd validate "-config-dir=$directory"
-          if ($findings -match "users can|every user") { throw $findings }
-          net start fyrd
-          $PSNativeCommandUseErrorActionPreference = $false
-          & $fyrd members "-rpc-addr=127.0.0.1:7373"
-          if ($LASTEXITCODE -eq 0) { throw "RPC needs no token" }
-          & $fyrd agent -node=second "-rpc-addr=127.0.0.1:7374"
-          if ($LASTEXITCODE -eq 0) { throw "a second agent got the gossip port" }
-          & $fyrd service uninstall
+      - run: cargo test --locked --lib --no-fail-fast
+        if: ${{ !cancelled() }}
+
+  # The archive is cross-compiled with MinGW-w64, as in a release. The job above builds with MSVC.
+  windows-archive:
+    runs-on: ubuntu-latest
+    container: debian:bookworm
+    timeout-minutes: 60
+    steps:
+      - run: >
+          apt-get update && apt-get install -y --no-install-recommends binutils ca-certificates curl gcc
+          gcc-mingw-w64-x86-64-win32 git libc6-dev zip
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@1.95
+        with:
+          targets: x86_64-pc-windows-gnu
+      - uses: Swatinem/rust-cache@v2
+      - run: dist/build zip
+      - uses: actions/upload-artifact@v6
+        with:
+          name: windows-archive
+          path: target/dist/fyrd-*-windows.zip
+          if-no-files-found: error
+
+  windows-service:
+    needs: windows-archive
+    runs-on: windows-latest
+    timeout-minutes: 10
+    defaults:
+      run:
+        # Version 5.1, which comes with Windows.
+        shell: powershell
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v7
+        with:
+          name: windows-archive
+      - run: Expand-Archive (Get-Item fyrd-*-windows.zip).FullName unpacked
+      - run: .\tests\windows\service.ps1 (Get-Item unpacked\*\fyrd.exe).FullName
+      - run: Get-WinEvent -ProviderName Fyrd | Format-List TimeCreated, Message
+        if: failure()
 
   # The steps are those of docs/systems.md#macos.
   macos:
@@ -107,7 +128,9 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: cargo install --locked --debug --path .
       - name: Install the agent as the manual says
-        run: sed -n '/^## macOS/,/^A role account/p' docs/systems.md | grep 'sudo ' | bash -ex
+        run: |
+          steps=$(.github/manual-block docs/systems.md 'not run: needs macOS; the macos job installs with this block')
+          bash -exc "$steps"
       - name: Start it, check who can command it, and stop it
         timeout-minutes: 3
         run: |

@@ -72,6 +72,27 @@ fn every_command_of_the_manual_is_run_or_says_why_not() {
 }
 
 #[test]
+fn the_macos_job_runs_the_installation_and_no_more_of_the_manual() {
+    let workflow = read(".github/workflows/ci.yml");
+    let call = Regex::new(r"\$\((\.github/manual-block .*)\)").unwrap();
+    let output = std::process::Command::new("sh")
+        .args(["-c", &call.captures(&workflow).expect("a call in ci.yml")[1]])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let steps = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        read("docs/systems.md").contains(&format!("```sh\n{steps}```\n")),
+        "{steps}"
+    );
+    assert!(
+        steps.contains("fyrd.plist") && !steps.contains("launchctl"),
+        "{steps}"
+    );
+}
+
+#[test]
 fn the_index_and_the_book_list_every_page() {
     for list in ["docs/README.md", "docs/SUMMARY.md"] {
         let text = read(list);

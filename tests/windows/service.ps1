@@ -1,0 +1,62 @@
+# Tests the service on real Windows, where permissions, owners and the service manager differ from wine's.
+# It installs Fyrd and leaves files behind, so run it only on a disposable host, as an administrator.
+param([Parameter(Mandatory)] [string] $Binary)
+$ErrorActionPreference = 'Stop'
+
+# Windows PowerShell ignores the exit codes of programs.
+function Invoke-Checked([scriptblock] $Command) {
+    & $Command
+    if ($LASTEXITCODE -ne 0) { throw "exit code ${LASTEXITCODE}: $Command" }
+}
+
+function Assert-Refused([string] $What, [scriptblock] $Command) {
+    & $Command
+    if ($LASTEXITCODE -eq 0) { throw $What }
+}
+
+function Assert-HandlerRuns([string] $Name) {
+    Invoke-Checked { & $fyrd event $Name }
+    $file = "$directory\$Name.txt"
+    $deadline = (Get-Date).AddSeconds(60)
+    while (-not ((Test-Path $file) -and (Get-Content $file -ErrorAction SilentlyContinue) -match 'system')) {
+        if ((Get-Date) -gt $deadline) { throw "no handler has run as SYSTEM for the event $Name" }
+        Start-Sleep -Milliseconds 200
+    }
+}
+
+# This directory inherits from ProgramData, where every user can add files.
+$directory = (New-Item -ItemType Directory "$env:ProgramData\Fyrd").FullName
+$fyrd = (Copy-Item $Binary (New-Item -ItemType Directory "$env:ProgramFiles\Fyrd") -PassThru).FullName
+Invoke-Checked { & $fyrd service install }
+if ((Get-Acl $directory).Access.IdentityReference -contains 'BUILTIN\Users') { throw 'users can still read the directory' }
+
+$key = Invoke-Checked { & $fyrd keygen }
+Set-Content "$directory\keyring" "[`"$key`"]"
+@{
+    keyring_file   = "$directory\keyring"
+    snapshot_path  = 'snapshot'
+    event_handlers = @('user=whoami>%SERF_USER_EVENT%.txt')
+} | ConvertTo-Json | Out-File -Encoding Unicode "$directory\agent.json"
+$token = Get-Content "$directory\00-rpc.json"
+$token | Out-File -Encoding Unicode "$directory\00-rpc.json"
+
+Invoke-Checked { net start fyrd }
+Assert-HandlerRuns first
+Invoke-Checked { & $fyrd keys rotate }
+$rotated = @(Get-Content -Raw "$directory\keyring" | ConvertFrom-Json)[0]
+if ($rotated -ceq $key) { throw 'the keyring file has the old key' }
+Invoke-Checked { net stop fyrd }
+
+$findings = Invoke-Checked { & $fyrd validate "-config-dir=$directory" }
+if ($findings -match 'can be changed by|every user') { throw "$findings" }
+$stray = (Copy-Item $Binary $env:USERPROFILE -PassThru).FullName
+$findings = Invoke-Checked { & $stray validate "-config-dir=$directory" }
+if (-not ($findings -match 'can be changed by')) { throw "a binary in a user's directory causes no warning: $findings" }
+
+Invoke-Checked { net start fyrd }
+$keys = Invoke-Checked { & $fyrd keys list -print }
+if (-not "$keys".Contains("$rotated")) { throw 'the restart has lost the new key' }
+Assert-HandlerRuns second
+Assert-Refused 'RPC needs no token' { & $fyrd members '-rpc-addr=127.0.0.1:7373' }
+Assert-Refused 'a second agent got the gossip port' { & $fyrd agent -node=second '-rpc-addr=127.0.0.1:7374' }
+Invoke-Checked { & $fyrd service uninstall }
