@@ -80,6 +80,11 @@ done
 for crate in aes-gcm sled tokio windows-service; do
     grep -q "^$crate v" "$out/files/doc/$notices" || fail "$notices does not name $crate"
 done
+for file in src/unicode_tables/LICENSE-UNICODE src/spin/LICENSE src/vendor/self_cell/LICENSE; do
+    grep -q "^$file:" "$out/files/doc/$notices" || fail "$notices lacks a library's $file"
+done
+grep -q 'the mingw-w64 project' <<<"$(unzip -p "$out"/fyrd-*-windows.zip "*/$notices")" ||
+    fail "the archive for Windows lacks the notice of MinGW-w64"
 for page in "$out"/files/man/*.1; do
     [ -z "$(man -l --warnings=w -Tutf8 "$page" 2>&1 >/dev/null)" ] || fail "$page is no good manual page"
     if sed '/^\.\(nf\|EX\)/,/^\.\(fi\|EE\)/d' "$page" | grep '^ '; then fail "$page has paragraphs that are broken by a blank"; fi
