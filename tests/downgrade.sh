@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The last release opens a snapshot of this version, with a stored keyring and waiting handler runs, and this version
+# A release without stored keyrings opens a snapshot of this version, with a stored keyring and waiting handler runs, and this version
 # continues from it afterwards.
 #
 #   tests/downgrade.sh [OLD_BINARY [NEW_BINARY]]    without arguments, both come from the packages of tests/deb
@@ -24,7 +24,7 @@ unpack() {
     echo "$work/$1/usr/bin/fyrd"
 }
 if [ $# = 0 ] && ! git cat-file -e "$release^{commit}" 2>/dev/null; then
-    echo 'Left out, because the history lacks the last release'
+    echo 'Left out, because the history lacks the released versions'
     exit
 fi
 old=$(realpath "${1:-$(unpack old "$(tests/deb $release)")}")

@@ -8,8 +8,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 tests/downgrade.sh
 tests/upgrade_sites.sh
+tests/upgrade_state.sh
 
-releases=(97cc284 4861992 cddc54e)
+releases=(97cc284 4861992 cddc54e 9f21adf1)
 
 # The first host always has the new version.
 names=alpha
@@ -30,7 +31,7 @@ if [ -z "$old" ]; then
 fi
 
 hosts=$(mktemp -d)/hosts
-# The last release kills its handlers when it stops, even one that runs the upgrade.
+# 9f21adf1 kills its handlers when it stops, even one that runs the upgrade.
 tests/hosts.sh up "$hosts" 1 --while $$
 cp "$(tests/deb 9f21adf1)" "$(tests/hosts.sh root "$hosts" 1)/tmp/old.deb"
 cp "${packages[0]}" "$(tests/hosts.sh root "$hosts" 1)/tmp/new.deb"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Upgrades a cluster of the last release host by host. It has two sites, a gateway with a guest, and host keys. After each
+# Upgrades a cluster of an older release host by host. It has two sites, a gateway with a guest, and host keys. After each
 # step all hosts must be members, answer queries from both versions, and follow a key rotation.
 # shellcheck disable=SC2016 # The shells of the hosts expand these scripts.
 set -euo pipefail
@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 release=cddc54e
 if ! git cat-file -e "$release^{commit}" 2>/dev/null; then
-    echo 'Left out, because the history lacks the last release'
+    echo 'Left out, because the history lacks the released versions'
     exit
 fi
 old=$(tests/deb $release)
