@@ -1,13 +1,14 @@
 //! The members as users see them. This layer keeps members that are gone for longer than the SWIM layer does.
 //!
-//! The status of a member has two sources. The SWIM layer finds out which members are alive
-//! ([`MemberList::joined`], [`MemberList::gone`]). Intents tell which members leave on purpose
-//! ([`MemberList::take_join`], [`MemberList::take_leave`]). An intent may arrive before the SWIM layer first
-//! reports its member. So the newest intents about unknown names are kept for a while.
+//! The status of a member has two sources: the SWIM layer finds out which members are alive ([`status`]), and
+//! [`intents`] tell which members leave on purpose. This file holds the list and its readers.
 
 mod inherited;
+mod intents;
 mod lost;
+mod reaping;
 mod restart;
+mod status;
 mod unlisted;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,18 +16,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{debug, info, warn};
+use tracing::info;
 
 use super::context::Context;
 use super::coordinate::Coordinates;
-use super::memory::{MemberRecord, Record};
+use super::memory::MemberRecord;
 use super::types::{Event, MemberEventKind};
 use super::{Ask, Timer};
-use crate::bounds::MAX_MEMBERS;
 use crate::names::{Id, NameTable, Named};
 use crate::serf::types::{Member, MemberStatus, Tags};
 use crate::serf::{limits, tags};
-use crate::swim::members::{Facts, State};
+use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::decode_tags;
 use crate::wire::near::{address_near, has_own_tag};
@@ -35,9 +35,6 @@ use lost::Lost;
 
 /// The number of intents about unknown members that are remembered.
 pub const MAX_RECENT_INTENTS: usize = 1 << 14;
-
-/// The time after a leave in which a member may be only restarting.
-const RESTART_TIME: Duration = Duration::from_secs(120);
 
 /// One member.
 #[derive(Clone, Debug)]
@@ -345,341 +342,11 @@ impl MemberList {
         })
     }
 
-    /// Call this when the SWIM layer has found a node that was not alive.
-    ///
-    /// Returns true if the node has to answer before listeners get its join event. That is so if the node was
-    /// gone, and only other members say that it is back.
-    pub fn joined(&mut self, cx: &mut Context, facts: &Arc<Facts>, is_news: bool) -> bool {
-        let mut came = seconds(cx.now);
-        if self.here() <= 1 && !cx.is_me(&facts.name) {
-            self.company_since = came;
-        }
-        let mut is_doubtful = false;
-        let id = if let Some(id) = self.table.find(&facts.name) {
-            if let Some(entry) = self.table.get_mut(id) {
-                // A member that was cut off may still report the node as it was before its leave.
-                let has_left = entry.status == MemberStatus::Left && !is_news;
-                is_doubtful = has_left || entry.status == MemberStatus::Failed;
-                if is_doubtful {
-                    self.unannounced.insert(id, entry.clone());
-                }
-                entry.facts = Arc::clone(facts);
-                entry.status = MemberStatus::Alive;
-                entry.came = came;
-            }
-            self.gone_since.remove(&id);
-            id
-        } else {
-            let intent = self.early_intents.get(&*facts.name);
-            let leaves = intent.is_some_and(|intent| intent.leaves && !intent.is_over);
-            let ltime = intent.map_or(0, |intent| intent.ltime);
-            // The node has not joined again since this node's last run, so it keeps the join time from that
-            // run.
-            if let Some(record) = self.absent.get(&facts.name)
-                && ltime <= record.status_ltime
-            {
-                came = came.min(seconds(record.since));
-            }
-            let entry = MemberEntry {
-                facts: Arc::clone(facts),
-                status: if leaves {
-                    MemberStatus::Leaving
-                } else {
-                    MemberStatus::Alive
-                },
-                status_ltime: ltime,
-                came,
-            };
-            self.lost.forget(&facts.name);
-            self.inherited.take(&facts.name);
-            self.make_room(cx);
-            self.table.insert(entry)
-        };
-        self.record(cx, id);
-        if is_doubtful {
-            debug!(target: "serf", "{} is reported alive; waiting for it to answer", facts.name);
-        } else {
-            self.announce(cx, MemberEventKind::Join, id, "");
-        }
-        is_doubtful
-    }
-
-    /// Call this after this node has joined other members. If it was alone before, its own join time becomes
-    /// the time when it met them.
-    pub fn came_back(&mut self, cx: &Context) {
-        let id = self.table.find(&cx.facts.name);
-        if let Some(me) = id.and_then(|id| self.table.get_mut(id)) {
-            me.came = me.came.max(self.company_since);
-        }
-    }
-
-    /// Call this when a member answers whose return only other members had reported. Listeners get its join event.
-    pub fn answered(&mut self, cx: &mut Context, facts: &Facts) {
-        let id = self.table.find(&facts.name);
-        if let Some(id) = id.filter(|id| self.unannounced.remove(id).is_some()) {
-            self.answered += 1;
-            self.announce(cx, MemberEventKind::Join, id, "");
-        }
-    }
-
-    /// Call this when the SWIM layer has found that a member is gone.
-    ///
-    /// Serf lists a member as failed if it has missed the leave intent. Here, the member's own death message
-    /// (`State::Left`) counts as a leave, too.
-    pub fn gone(&mut self, cx: &mut Context, facts: &Facts, gone: State) {
-        use MemberStatus::{Alive, Failed, Leaving, Left};
-        let Some(id) = self.table.find(&facts.name) else {
-            return;
-        };
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        let known = self.unannounced.remove(&id);
-        let is_known_as = |status| known.as_ref().is_some_and(|known| known.status == status);
-        let intent = self.early_intents.get(&*facts.name);
-        let left_before = intent.is_some_and(|intent| intent.is_over && intent.follows(entry.status_ltime));
-        let (status, kind) = match (entry.status, gone) {
-            (status, _) if is_known_as(Left) => {
-                debug!(target: "serf", "{} had not rejoined ({status:?}): it has left", facts.name);
-                (Left, None)
-            }
-            (Left, _) | (Failed, State::Dead | State::Suspect | State::Alive) => return,
-            (Leaving, _) | (_, State::Left) => (Left, Some(MemberEventKind::Leave)),
-            (Alive, _) if left_before => (Left, Some(MemberEventKind::Leave)),
-            // Listeners know the member as failed already, so there is no event.
-            (Alive, _) if is_known_as(Failed) => {
-                debug!(target: "serf", "{} failed again before it answered", facts.name);
-                (Failed, None)
-            }
-            (Alive, _) => (Failed, Some(MemberEventKind::Failed)),
-        };
-        if let Some(known) = known.filter(|known| known.status == Left) {
-            (entry.facts, entry.came) = (known.facts, known.came);
-        }
-        if !entry.is_gone() {
-            self.gone_since.insert(id, cx.now);
-        }
-        entry.status = status;
-        if kind.is_some() && gone == State::Left {
-            while self
-                .departures
-                .pop_front_if(|(at, _)| cx.now.since(*at) >= RESTART_TIME)
-                .is_some()
-            {}
-            self.departures.push_back((cx.now, Arc::clone(&facts.name)));
-        }
-        self.record(cx, id);
-        if let Some(kind) = kind {
-            self.announce(cx, kind, id, "");
-        }
-    }
-
-    /// The members that have left by themselves within [`RESTART_TIME`], and have not returned. A name may repeat.
-    pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
-        let recent = self
-            .departures
-            .iter()
-            .filter(move |(at, _)| now.since(*at) < RESTART_TIME);
-        let names = recent.map(|(_, name)| name);
-        names.filter(|name| self.status_of(name) == Some(MemberStatus::Left))
-    }
-
-    /// Call this for a new leave intent. If its member has left already, it comes from an operator.
-    pub fn forget_departure(&mut self, name: &str) {
-        self.departures.retain(|(_, left)| **left != *name);
-    }
-
-    /// Call this when a live member has changed its tags or its address.
-    pub fn updated(&mut self, cx: &mut Context, facts: &Arc<Facts>) {
-        let Some(id) = self.table.find(&facts.name) else {
-            return;
-        };
-        let is_alone = self.here() <= 1;
-        let mut has_news = true;
-        if let Some(entry) = self.table.get_mut(id) {
-            has_news = !is_alone || entry.facts.socket() == facts.socket();
-            entry.facts = Arc::clone(facts);
-        }
-        if cx.is_me(&facts.name) {
-            cx.facts = (**facts).clone();
-        }
-        self.record(cx, id);
-        if !has_news {
-            // The gateway has given this node its address, before any member knew another address.
-            self.silent_changes += 1;
-            return;
-        }
-        // An unannounced member is announced with these tags once it has answered.
-        if !self.unannounced.contains_key(&id) {
-            info!(target: "serf", "EventMemberUpdate: {}", facts.name);
-            self.emit(cx, MemberEventKind::Update, id);
-        }
-    }
-
-    /// Applies a join intent. Returns true if the intent was new.
-    pub fn take_join(&mut self, cx: &mut Context, name: &str, ltime: u64) -> bool {
-        let Some(id) = self.table.find(name) else {
-            return self.keep_early_intent(cx, name, ltime, false);
-        };
-        let Some(entry) = self.table.get_mut(id).filter(|entry| ltime > entry.status_ltime) else {
-            return false;
-        };
-        entry.status_ltime = ltime;
-        // The member has joined again while this node was away, so its join time is not that of the last run.
-        if self
-            .absent
-            .get(name)
-            .is_some_and(|record| ltime > record.status_ltime)
-        {
-            entry.came = seconds(cx.now);
-        }
-        // An intent does not bring back a failed or left member: the SWIM layer has to see it alive first.
-        if entry.status == MemberStatus::Leaving {
-            entry.status = MemberStatus::Alive;
-            self.silent_changes += 1;
-        }
-        self.record(cx, id);
-        true
-    }
-
-    /// Applies a leave intent, or a report that the member has left.
-    pub fn take_leave(&mut self, cx: &mut Context, id: MemberId, ltime: u64) {
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        entry.status_ltime = ltime;
-        match entry.status {
-            MemberStatus::Alive => {
-                entry.status = MemberStatus::Leaving;
-                self.silent_changes += 1;
-            }
-            MemberStatus::Failed => {
-                entry.status = MemberStatus::Left;
-                self.announce(cx, MemberEventKind::Leave, id, " (forced)");
-            }
-            MemberStatus::Leaving | MemberStatus::Left => {}
-        }
-        self.record(cx, id);
-    }
-
-    /// Keeps an intent about a name that no member has. Returns true if the intent was new.
-    pub fn keep_early_intent(&mut self, cx: &mut Context, name: &str, ltime: u64, leaves: bool) -> bool {
-        // The intent may change the presumed status of an absent member.
-        self.inherited.changes += u64::from(self.was_alive(name));
-        if leaves && (self.lost.note_leave(name, ltime) | self.inherited.note_leave(name, ltime)) {
-            self.record_unlisted(cx, [name]);
-        }
-        let intent = EarlyIntent {
-            ltime,
-            leaves,
-            is_over: false,
-            heard: cx.now,
-        };
-        let is_full = self.early_intents.len() >= MAX_RECENT_INTENTS;
-        match self.early_intents.get_mut(name) {
-            Some(known) if ltime <= known.ltime => return false,
-            Some(known) => *known = intent,
-            None if is_full => {
-                cx.refuse(format_args!(
-                    "an intent for {name}: {MAX_RECENT_INTENTS} intents are already buffered"
-                ));
-                return false;
-            }
-            None => drop(self.early_intents.insert(name.into(), intent)),
-        }
-        true
-    }
-
-    /// Keeps a report from a push/pull that a node has left. No member has the name of this node.
-    pub fn keep_early_leave(&mut self, cx: &mut Context, name: &str, ltime: u64) {
-        self.keep_early_intent(cx, name, ltime, true);
-        let known = self.early_intents.get_mut(name);
-        if let Some(known) = known.filter(|known| known.ltime == ltime) {
-            (known.leaves, known.is_over) = (true, true);
-        }
-    }
-
     /// Call this after a push/pull has brought the whole state of a peer. From then on, the absent members
     /// have a limited time to be met.
     pub fn note_merge(&mut self, cx: &mut Context) {
         if !std::mem::replace(&mut self.has_merged, true) && !self.absent.is_empty() {
             cx.wait(cx.config.profile.serf.reconnect_interval, Timer::Absent);
-        }
-    }
-
-    /// Forgets members that have been gone for long, and old intents. Call this from time to time.
-    pub fn reap(&mut self, cx: &mut Context) {
-        let serf = &cx.config.profile.serf;
-        let (now, intents_last) = (cx.now, serf.recent_intent_timeout);
-        let expired = self.gone_since.iter().filter(|&(&id, &since)| {
-            let is_failed = self
-                .table
-                .get(id)
-                .is_some_and(|entry| entry.status == MemberStatus::Failed);
-            let keep = if is_failed {
-                serf.reconnect_timeout
-            } else {
-                serf.tombstone_timeout
-            };
-            now.since(since) > keep
-        });
-        let mut expired: Vec<_> = expired.map(|(&id, &since)| (since, id)).collect();
-        expired.sort_unstable();
-        let mut failures: Vec<Time> = self.failed().map(|(_, since)| since).collect();
-        failures.sort_unstable();
-        let here = self.here();
-        let mut changed = self.lost.review(here);
-        for (since, id) in expired {
-            let failed = self
-                .table
-                .get(id)
-                .filter(|entry| entry.status == MemberStatus::Failed)
-                .cloned();
-            self.erase(cx, id, false);
-            if let Some(member) = failed {
-                changed.extend(self.lost.offer(cx, &member, since, &failures, here));
-            }
-        }
-        changed.extend(self.inherited.reap(cx));
-        self.record_unlisted(cx, changed);
-        self.early_intents
-            .retain(|_, intent| now.since(intent.heard) <= intents_last);
-    }
-
-    /// Forgets a member, including its coordinate and its record.
-    pub fn erase(&mut self, cx: &mut Context, id: MemberId, is_forced: bool) {
-        self.emit(cx, MemberEventKind::Reap, id);
-        let Some(entry) = self.table.remove(id) else {
-            return;
-        };
-        let since = self.gone_since.remove(&id);
-        let (name, addr) = (&entry.facts.name, entry.facts.addr);
-        if is_forced {
-            self.inherited.note_prune(&entry, since.unwrap_or(cx.now));
-            info!(target: "serf", "EventMemberReap (forced): {name} {addr}");
-        } else {
-            info!(target: "serf", "EventMemberReap: {name}");
-        }
-        self.coordinates.forget(name);
-        cx.record(|| Record::ForgetMember(Arc::clone(name)));
-    }
-
-    /// Keeps the number of members below its limit. The SWIM layer has the same limit, but forgets dead
-    /// members after seconds. This layer keeps them for a day.
-    fn make_room(&mut self, cx: &mut Context) {
-        if self.table.len() < MAX_MEMBERS {
-            return;
-        }
-        let mut gone: Vec<_> = self.gone_since.iter().map(|(&id, &since)| (since, id)).collect();
-        gone.sort_unstable();
-        // Many members are forgotten at once, so that a flood of invented names does not cost a search of all
-        // members for each name.
-        gone.truncate(MAX_MEMBERS / 8);
-        let (known, count) = (self.len(), gone.len());
-        warn!(target: "serf", "The member list is full ({known} members); removing the {count} that failed or left \
-            longest ago");
-        for (_, id) in gone {
-            self.erase(cx, id, false);
         }
     }
 

@@ -1,0 +1,90 @@
+//! Forgets members that have been gone for long, that an operator prunes, or that no longer fit.
+
+use std::sync::Arc;
+
+use tracing::{info, warn};
+
+use super::{MemberId, MemberList};
+use crate::bounds::MAX_MEMBERS;
+use crate::serf::context::Context;
+use crate::serf::memory::Record;
+use crate::serf::types::{MemberEventKind, MemberStatus};
+use crate::time::Time;
+
+impl MemberList {
+    /// Forgets members that have been gone for long, and old intents. Call this from time to time.
+    pub fn reap(&mut self, cx: &mut Context) {
+        let serf = &cx.config.profile.serf;
+        let (now, intents_last) = (cx.now, serf.recent_intent_timeout);
+        let expired = self.gone_since.iter().filter(|&(&id, &since)| {
+            let is_failed = self
+                .table
+                .get(id)
+                .is_some_and(|entry| entry.status == MemberStatus::Failed);
+            let keep = if is_failed {
+                serf.reconnect_timeout
+            } else {
+                serf.tombstone_timeout
+            };
+            now.since(since) > keep
+        });
+        let mut expired: Vec<_> = expired.map(|(&id, &since)| (since, id)).collect();
+        expired.sort_unstable();
+        let mut failures: Vec<Time> = self.failed().map(|(_, since)| since).collect();
+        failures.sort_unstable();
+        let here = self.here();
+        let mut changed = self.lost.review(here);
+        for (since, id) in expired {
+            let failed = self
+                .table
+                .get(id)
+                .filter(|entry| entry.status == MemberStatus::Failed)
+                .cloned();
+            self.erase(cx, id, false);
+            if let Some(member) = failed {
+                changed.extend(self.lost.offer(cx, &member, since, &failures, here));
+            }
+        }
+        changed.extend(self.inherited.reap(cx));
+        self.record_unlisted(cx, changed);
+        self.early_intents
+            .retain(|_, intent| now.since(intent.heard) <= intents_last);
+    }
+
+    /// Forgets a member, including its coordinate and its record.
+    pub fn erase(&mut self, cx: &mut Context, id: MemberId, is_forced: bool) {
+        self.emit(cx, MemberEventKind::Reap, id);
+        let Some(entry) = self.table.remove(id) else {
+            return;
+        };
+        let since = self.gone_since.remove(&id);
+        let (name, addr) = (&entry.facts.name, entry.facts.addr);
+        if is_forced {
+            self.inherited.note_prune(&entry, since.unwrap_or(cx.now));
+            info!(target: "serf", "EventMemberReap (forced): {name} {addr}");
+        } else {
+            info!(target: "serf", "EventMemberReap: {name}");
+        }
+        self.coordinates.forget(name);
+        cx.record(|| Record::ForgetMember(Arc::clone(name)));
+    }
+
+    /// Keeps the number of members below its limit. The SWIM layer has the same limit, but forgets dead
+    /// members after seconds. This layer keeps them for a day.
+    pub(super) fn make_room(&mut self, cx: &mut Context) {
+        if self.table.len() < MAX_MEMBERS {
+            return;
+        }
+        let mut gone: Vec<_> = self.gone_since.iter().map(|(&id, &since)| (since, id)).collect();
+        gone.sort_unstable();
+        // Many members are forgotten at once, so that a flood of invented names does not cost a search of all
+        // members for each name.
+        gone.truncate(MAX_MEMBERS / 8);
+        let (known, count) = (self.len(), gone.len());
+        warn!(target: "serf", "The member list is full ({known} members); removing the {count} that failed or left \
+            longest ago");
+        for (_, id) in gone {
+            self.erase(cx, id, false);
+        }
+    }
+}
