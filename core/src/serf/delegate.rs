@@ -10,7 +10,7 @@ use tracing::{error, info, warn};
 use super::broadcasts::sends;
 use super::conflict::Vote;
 use super::effect::Effect;
-use super::home::Peer;
+use super::last_cluster::Peer;
 use super::own_queries::Asker;
 use super::responses::CONFLICT_QUERY;
 use super::types::{Event, Member, MemberStatus, QueryParams};
@@ -71,7 +71,7 @@ impl Delegate for Serf {
         self.cx.now = now;
         if contacted > 0 {
             self.events.end_doubt();
-            self.home.has_joined |= self.members.has_company();
+            self.last_cluster.has_joined |= self.members.has_company();
         }
         let has_joined = self
             .dialer
@@ -320,7 +320,10 @@ impl Delegate for Serf {
         let mut out = Vec::with_capacity(1024);
         SerfMessage::PushPull(state).encode(&mut out);
         let older_events = self.events.wants_older();
-        let age = self.home.events_age(self.cx.now).filter(|_| self.cx.repairs());
+        let age = self
+            .last_cluster
+            .events_age(self.cx.now)
+            .filter(|_| self.cx.repairs());
         Wishes {
             events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
             older_events,
@@ -393,7 +396,8 @@ impl Delegate for Serf {
             events_age: (age > 0).then(|| Duration::from_millis(age)),
             ignore_old,
         };
-        self.home.meet(&self.cx, &self.members, &mut self.events, &peer);
+        self.last_cluster
+            .meet(&self.cx, &self.members, &mut self.events, &peer);
         if !self.misses_events() {
             self.events
                 .merge(&mut self.cx, remote.event_ltime, &remote.events);

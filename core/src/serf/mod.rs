@@ -18,7 +18,7 @@
 //! | `keys`, `rotating` | changes of the keyring |
 //! | `host_keys` | the exchange of the hosts' public keys |
 //! | `coordinate` | network coordinates |
-//! | `home` | which events a new or restarted node takes and offers |
+//! | `last_cluster` | which events a new or restarted node takes and offers |
 //! | `dial` | joins without a user's command: the last run, failed members, seeds, discovery |
 //! | `broadcasts` | the three queues of broadcasts |
 
@@ -32,7 +32,6 @@ mod delegate;
 pub mod dial;
 mod effect;
 mod event_order;
-mod home;
 mod host_key_events;
 pub mod host_keys;
 mod intents;
@@ -40,6 +39,7 @@ pub mod keyring;
 mod keys;
 #[doc(hidden)]
 pub mod lamport;
+mod last_cluster;
 pub mod limits;
 pub mod measures;
 mod members;
@@ -88,9 +88,9 @@ use rand::{RngExt, SeedableRng};
 use crate::serf::context::Context;
 use crate::serf::coordinate::Coordinates;
 use crate::serf::dial::Dialer;
-use crate::serf::home::{Home, Newcomer};
 use crate::serf::intents::Intents;
 use crate::serf::keyring::{HELD_BACK, Holding, KeyBytes, KeyOp, KeyringResult};
+use crate::serf::last_cluster::{LastCluster, Newcomer};
 use crate::serf::measures::SerfMeasures;
 use crate::serf::members::{MemberId, MemberList};
 use crate::serf::memory::{Marks, MemberRecord, Memory, Record};
@@ -175,7 +175,7 @@ pub struct Serf {
     queries: Queries,
     own_queries: OwnQueries,
     dialer: Dialer,
-    home: Home,
+    last_cluster: LastCluster,
     host_keys: Option<Box<host_keys::Exchange>>,
 }
 
@@ -186,7 +186,7 @@ impl Serf {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         let coordinates = Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(rng.random()));
         let mut members = MemberList::new(coordinates, rng.random());
-        let home = Home::of(memory, &config, now);
+        let last_cluster = LastCluster::of(memory, &config, now);
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());
         let mut cx = Context::new(now, config, facts, rng);
@@ -203,7 +203,7 @@ impl Serf {
             queries: Queries::new(&mut cx, memory),
             own_queries: OwnQueries::default(),
             dialer,
-            home,
+            last_cluster,
             host_keys: None,
             cx,
         };
@@ -218,9 +218,9 @@ impl Serf {
 
     /// See [`Config::with_other_key`](crate::endpoint::Config::with_other_key) and the setter after it.
     pub(crate) fn note_last_run(&mut self, has_other_key: bool, former_members: Vec<Arc<str>>) {
-        self.home.names.extend(former_members);
+        self.last_cluster.names.extend(former_members);
         if has_other_key {
-            self.home.shares_key = false;
+            self.last_cluster.shares_key = false;
             self.events.disown_restored();
         }
     }
@@ -308,7 +308,7 @@ impl Serf {
     /// Joins these nodes. The command is answered once each node has answered or failed.
     pub fn join(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if !ignore_old {
-            self.home.newcomer = Newcomer::No;
+            self.last_cluster.newcomer = Newcomer::No;
         }
         self.dialer.join(&mut self.cx, id, targets, ignore_old);
     }
@@ -465,7 +465,7 @@ impl Serf {
     /// and no records.
     pub fn acquaint(&mut self, members: &Members) {
         self.members.acquaint(members);
-        (self.home.has_joined, self.home.newcomer) = (true, Newcomer::No);
+        (self.last_cluster.has_joined, self.last_cluster.newcomer) = (true, Newcomer::No);
     }
 
     /// The number of known members, including failed and left members.
@@ -510,7 +510,7 @@ impl Serf {
     }
 
     pub(crate) fn fetched_before(&self) -> u64 {
-        self.home.fetched_before
+        self.last_cluster.fetched_before
     }
 
     /// The least number of user events that did not arrive.
@@ -609,7 +609,8 @@ impl Serf {
     /// Delivers the events that need not wait. Once this node has left, no gap closes any more: held events are left
     /// to the next run, or delivered at once if there is no store.
     fn deliver_events(&mut self) {
-        self.home.note_clock(self.cx.now, self.events.clock.time());
+        self.last_cluster
+            .note_clock(self.cx.now, self.events.clock.time());
         if self.misses_events() && self.events.order.first().is_some() {
             if self.cx.config.records {
                 return;

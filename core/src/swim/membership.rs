@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use tracing::{debug, info, warn};
 
-use super::detect::accusations::Accusations;
-use super::detect::cut_off::{self, CutOff};
 use super::formulas::{expected_confirmations, suspicion_bounds};
 use super::gossip::Recognised;
 use super::gossip::queue::Subject;
+use super::local_health::accusations::Accusations;
+use super::local_health::cut_off::{self, CutOff};
 use super::members::near::is_same_host;
 use super::members::{Facts, Members, NodeId, Record, State, may_accuse, may_claim};
 use super::questions::Answer;

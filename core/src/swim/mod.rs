@@ -15,14 +15,13 @@
 //! | `reach` | whether a member can be reached: at a new address, after a failure, after a partition |
 //! | `gossip` | which messages go into a packet, when, and to which members; which members have missed updates |
 //! | `exchange` | how this node and a peer exchange states, at a join or for repair |
-//! | `detect` | whether this node is isolated or slow |
+//! | `local_health` | whether this node is isolated or slow |
 //!
 //! Each part owns its state. All parts get a [`Context`]: the time, the configuration, random numbers and
 //! timers. Packets and reports leave through [`delegate::Delegate`].
 
 #[doc(hidden)]
 pub mod delegate;
-mod detect;
 mod detector;
 mod exchange;
 #[doc(hidden)]
@@ -32,6 +31,7 @@ pub mod formulas;
 #[doc(hidden)]
 pub mod gateway;
 mod gossip;
+mod local_health;
 mod machine;
 pub mod measures;
 #[doc(hidden)]
@@ -60,8 +60,8 @@ use tracing::warn;
 use crate::outbox::Outbox;
 use crate::repeats::Repeats;
 use crate::swim::delegate::Delegate;
-use crate::swim::detect::slowness::Slowness;
 use crate::swim::gossip::packet::PacketBuilder;
+use crate::swim::local_health::slowness::Slowness;
 use crate::swim::measures::SwimMeasures;
 use crate::swim::members::pool::FactsPool;
 use crate::swim::members::{Facts, Members};

@@ -19,7 +19,7 @@ pub enum Purpose {
     /// Does the target of the present probe answer?
     Probe,
     /// Does the target of a peer's indirect ping answer?
-    Relay(Relay),
+    Relay(RelayedPing),
     /// Is this suspect alive?
     Suspect(NodeId),
     /// Can a neighbour of this suspect be reached? The number counts how often the neighbours were asked.
@@ -47,7 +47,7 @@ pub enum Purpose {
 
 /// An indirect ping that a peer has asked for.
 #[derive(Clone, Copy, Debug)]
-pub struct Relay {
+pub struct RelayedPing {
     /// True if the peer is a known member at its address.
     pub is_member: bool,
     /// The address for the ack or nack.

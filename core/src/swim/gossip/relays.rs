@@ -29,7 +29,7 @@ pub struct Relays {
 
 /// The path on which a member has answered a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Path {
+pub enum AckPath {
     Direct,
     /// Only through this member.
     Relayed(NodeId),
@@ -81,7 +81,7 @@ impl Relays {
         asked: &[Arc<Facts>],
         from: SocketAddr,
         is_near: bool,
-    ) -> Option<Path> {
+    ) -> Option<AckPath> {
         let relay = asked.iter().find(|peer| peer.socket() == from);
         if let Some(relay) = relay.and_then(|peer| members.find(&peer.name)) {
             let missed_before = self.reached_by.insert(target.0, relay).is_some();
@@ -89,7 +89,7 @@ impl Relays {
             if is_near {
                 self.near.insert(target.0);
                 self.helped <<= 1;
-                return Some(Path::Direct);
+                return Some(AckPath::Direct);
             }
             if missed_before {
                 self.near.remove(target.0);
@@ -100,14 +100,14 @@ impl Relays {
                 // Members in `near` must answer again to show that this node still reaches them.
                 self.near = IdSet::default();
             }
-            Some(Path::Relayed(relay))
+            Some(AckPath::Relayed(relay))
         } else if from == target.1.socket() {
             self.reached_by.remove(&target.0);
             self.near.insert(target.0);
             self.silent.remove(target.0);
             self.helped <<= 1;
             self.is_split &= !self.reached_by.is_empty();
-            Some(Path::Direct)
+            Some(AckPath::Direct)
         } else {
             None
         }

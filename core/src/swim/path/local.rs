@@ -8,7 +8,7 @@
 //! know a member by its announced address alone. The address of a packet is replaced when the packet leaves
 //! ([`Nearby::route`]) and when it arrives ([`Nearby::speaker`]).
 
-mod route;
+mod near_member;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::swim::members::{Facts, Members};
 use crate::swim::{Context, Egress, encoded};
 use crate::wire::message::Ping;
 use crate::wire::near::has_own_tag;
-use route::{Finding, Route};
+use near_member::{Finding, NearMember};
 
 /// The average number of members that are asked in a probe interval, until each has answered.
 const ASKED: f64 = 100.0;
@@ -38,7 +38,7 @@ pub struct Nearby {
     digest: Option<u32>,
     /// The routes by the address that their member announces. This node has a route to itself, because programs
     /// on this host may not reach its announced address either.
-    routes: BTreeMap<SocketAddr, Route>,
+    routes: BTreeMap<SocketAddr, NearMember>,
     /// The announced address for each address inside the site.
     announced: BTreeMap<SocketAddr, SocketAddr>,
     /// The live members that have taken the address of a member with a route. If such a member goes, the other
@@ -149,8 +149,8 @@ impl Nearby {
     fn list(&mut self, cx: &mut Context<'_>, members: &Members, facts: &Facts, is_living: bool) {
         let announced = facts.socket();
         let near = members.own().and_then(|own| route_to(&own.facts, facts));
-        let is_same = |known: &Route| {
-            let parts = |route: &Route| (Arc::clone(&route.name), route.at, route.takes_gossip);
+        let is_same = |known: &NearMember| {
+            let parts = |route: &NearMember| (Arc::clone(&route.name), route.at, route.takes_gossip);
             near.as_ref().map(parts) == Some(parts(known))
         };
         if !self.routes.get(&announced).is_some_and(is_same) {
@@ -177,7 +177,7 @@ impl Nearby {
     }
 
     /// Changes the route to the member with this address, if there is one, and notes the consequences.
-    fn change<T>(&mut self, announced: SocketAddr, change: impl FnOnce(&mut Route) -> T) -> Option<T> {
+    fn change<T>(&mut self, announced: SocketAddr, change: impl FnOnce(&mut NearMember) -> T) -> Option<T> {
         let route = self.routes.get_mut(&announced)?;
         let (before, was_undecided) = ((route.works(), route.is_silent()), route.is_undecided());
         let result = change(route);
@@ -188,7 +188,8 @@ impl Nearby {
 
     /// Pings a member at its near address, and also at the announced one if gossip has the choice.
     fn ask(&mut self, cx: &mut Context<'_>, announced: SocketAddr, follows_silence: bool) {
-        let ask = |route: &mut Route| (Arc::clone(&route.name), route.ask(cx, announced, follows_silence));
+        let ask =
+            |route: &mut NearMember| (Arc::clone(&route.name), route.ask(cx, announced, follows_silence));
         let Some((name, pings)) = self.change(announced, ask) else {
             return;
         };
@@ -216,10 +217,10 @@ impl Nearby {
         match self.change(announced, |route| route.end_round(cx.now)).flatten() {
             // One router leads to the announced addresses of all neighbours. If each of them had to fail a probe
             // first, the neighbours would declare each other failed meanwhile.
-            Some(Finding::Broken) => self.routes.values_mut().for_each(Route::doubt),
+            Some(Finding::Broken) => self.routes.values_mut().for_each(NearMember::doubt),
             Some(Finding::Silent) if !self.has_told && announced != cx.config.facts.socket() => {
                 self.has_told = true;
-                let Route { name, at, .. } = &self.routes[&announced];
+                let NearMember { name, at, .. } = &self.routes[&announced];
                 info!(target: "memberlist", "{name} does not answer this host at {announced}, so gossip goes to \
                     {at}. The same applies to other such hosts in this site");
             }
@@ -229,7 +230,7 @@ impl Nearby {
 
     /// Call this when the member with this address has not answered the direct ping of a probe.
     pub fn note_silence(&mut self, cx: &mut Context<'_>, announced: SocketAddr) {
-        if self.routes.get(&announced).is_some_and(Route::is_direct) {
+        if self.routes.get(&announced).is_some_and(NearMember::is_direct) {
             self.ask(cx, announced, true);
         }
     }
@@ -254,15 +255,15 @@ impl Nearby {
 
     /// The announced address of the member that has sent a datagram from this address.
     pub fn speaker(&self, from: SocketAddr) -> SocketAddr {
-        self.announced_if(from, Route::works)
+        self.announced_if(from, NearMember::works)
     }
 
     /// The address for which [`Nearby::route`] has chosen this one.
     pub fn addressee(&self, to: SocketAddr) -> SocketAddr {
-        self.announced_if(to, Route::is_detour)
+        self.announced_if(to, NearMember::is_detour)
     }
 
-    fn announced_if(&self, at: SocketAddr, counts: fn(&Route) -> bool) -> SocketAddr {
+    fn announced_if(&self, at: SocketAddr, counts: fn(&NearMember) -> bool) -> SocketAddr {
         let announced = self.announced.get(&at).copied();
         let counts = |announced: &SocketAddr| self.routes.get(announced).is_some_and(counts);
         announced.filter(counts).unwrap_or(at)
@@ -276,7 +277,7 @@ impl Nearby {
 
     /// Returns true if a member's announced address has not answered its last ping.
     pub fn is_silent(&self, announced: SocketAddr) -> bool {
-        self.routes.get(&announced).is_some_and(Route::is_silent)
+        self.routes.get(&announced).is_some_and(NearMember::is_silent)
     }
 
     /// Grows when [`Nearby::addresses`] changes.
@@ -291,9 +292,9 @@ impl Nearby {
 }
 
 /// A new route from the node with the facts `own` to a member, if the two hosts are near each other.
-fn route_to(own: &Facts, member: &Facts) -> Option<Route> {
+fn route_to(own: &Facts, member: &Facts) -> Option<NearMember> {
     let (at, takes_gossip) = near_address(own, member)?;
-    Some(Route::new(&member.name, at, takes_gossip))
+    Some(NearMember::new(&member.name, at, takes_gossip))
 }
 
 #[cfg(test)]
@@ -358,7 +359,7 @@ mod tests {
         );
         // The next question comes seldom, and the ones after a lost answer at once.
         while next(false) == (1, false) {}
-        for _ in 1..route::PINGS {
+        for _ in 1..near_member::PINGS {
             assert_eq!(next(false), (1, true));
         }
         assert_eq!(next(false).0, 0);

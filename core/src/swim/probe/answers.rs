@@ -11,7 +11,7 @@ use crate::swim::delegate::StreamId;
 use crate::swim::gossip::repair;
 use crate::swim::members::{Members, Record};
 use crate::swim::probe::amplification::AnswerLimits;
-use crate::swim::questions::{Purpose, Relay};
+use crate::swim::questions::{Purpose, RelayedPing};
 use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
 use crate::swim::{Context, Trouble, encoded};
@@ -94,7 +94,7 @@ impl Answers {
         if !is_member && !self.may_send(cx, reply_to, LONGEST_RELAYED) {
             return;
         }
-        let seq_no = cx.questions.ask(Purpose::Relay(Relay {
+        let seq_no = cx.questions.ask(Purpose::Relay(RelayedPing {
             is_member,
             reply_to,
             seq_no: ping.seq_no,

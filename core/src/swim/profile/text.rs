@@ -7,9 +7,9 @@ use toml::{Table, Value};
 
 use super::{AS_SERF, FIELDS, Profile, ProfileError};
 use crate::duration;
-use crate::swim::detect::slowness;
 use crate::swim::gossip::repair;
 use crate::swim::gossip::{self, queue, waves};
+use crate::swim::local_health::slowness;
 use crate::swim::suspects::evidence;
 
 /// The built-in profiles.

@@ -11,7 +11,7 @@ use rand::RngExt;
 use tracing::{info, warn};
 
 use crate::swim::Context;
-use crate::swim::gossip::relays::{Path, Relays};
+use crate::swim::gossip::relays::{AckPath, Relays};
 use crate::swim::members::census::{Hosts, HostsBySite};
 use crate::swim::members::{Members, NodeId};
 use crate::time::Time;
@@ -103,7 +103,7 @@ impl Links {
         members: &Members,
         relays: &mut Relays,
         tag: &str,
-        (host, path): (NodeId, Path),
+        (host, path): (NodeId, AckPath),
     ) {
         let is_own = self
             .links
@@ -112,7 +112,7 @@ impl Links {
         let Some((site, link)) = self.of(host).filter(|(site, _)| !is_own && !site.is_empty()) else {
             return;
         };
-        let Path::Relayed(relay) = path else {
+        let AckPath::Relayed(relay) = path else {
             link.relayed = 0;
             if link.dead.take().is_some() {
                 info!(target: "memberlist", "The link to site {tag}={site} is up again");

@@ -83,7 +83,7 @@ impl SiteSettings {
 
 /// The measured path to a member with the tag of this node's site.
 #[derive(Clone, Copy, Debug, Default)]
-struct Path {
+struct Latency {
     shortest: Duration,
     measured: u32,
 }
@@ -99,7 +99,7 @@ pub struct Sites {
     /// The live members with the tag of this node's site, including this node.
     home: Arc<Hosts>,
     /// The paths to those of them that have answered a probe.
-    paths: BTreeMap<NodeId, Path>,
+    paths: BTreeMap<NodeId, Latency>,
     /// The shortest round trip of each path that counts as measured.
     round_trips: SortedSet<(Duration, NodeId)>,
     /// The members that are much further away than the others. The rest of `home` are the neighbours.
@@ -192,7 +192,7 @@ impl Sites {
         cx: &Context<'_>,
         members: &Members,
         relays: &mut Relays,
-        answer: (NodeId, relays::Path),
+        answer: (NodeId, relays::AckPath),
     ) {
         if let Some(settings) = &self.settings {
             self.links.note_answer(cx, members, relays, &settings.tag, answer);

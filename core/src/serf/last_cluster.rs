@@ -18,7 +18,7 @@ use crate::wire::PushPullState;
 
 /// What this node knows of the cluster of its last run, and of its arrival in the present one.
 #[derive(Debug)]
-pub(super) struct Home {
+pub(super) struct LastCluster {
     /// The members of the last run, until a peer has proved to be in that cluster. There are none if the node was in no
     /// cluster, or is a clone.
     pub names: BTreeSet<Arc<str>>,
@@ -61,13 +61,13 @@ pub(super) struct Peer<'a> {
     pub ignore_old: bool,
 }
 
-impl Home {
+impl LastCluster {
     /// Reads the names from the memory of the last run.
-    pub fn of(memory: &Memory, config: &NodeConfig, now: Time) -> Home {
+    pub fn of(memory: &Memory, config: &NodeConfig, now: Time) -> LastCluster {
         let has_left = config.left && !config.rejoin_after_leave;
         let names = memory.members.iter().map(|member| Arc::clone(&member.facts.name));
         let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
-        Home {
+        LastCluster {
             newcomer: match (has_left || names.is_empty()) && !config.replay {
                 true => Newcomer::Alone,
                 false => Newcomer::No,

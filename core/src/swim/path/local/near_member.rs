@@ -52,7 +52,7 @@ pub enum Finding {
 
 /// An address for hosts near a member, and what this node knows of it.
 #[derive(Debug)]
-pub struct Route {
+pub struct NearMember {
     pub name: Arc<str>,
     /// The near address.
     pub at: SocketAddr,
@@ -68,9 +68,9 @@ pub struct Route {
     announced: Announced,
 }
 
-impl Route {
-    pub fn new(name: &Arc<str>, at: SocketAddr, takes_gossip: bool) -> Route {
-        Route {
+impl NearMember {
+    pub fn new(name: &Arc<str>, at: SocketAddr, takes_gossip: bool) -> NearMember {
+        NearMember {
             name: Arc::clone(name),
             at,
             takes_gossip,
