@@ -35,12 +35,27 @@ pub type Drawn = Result<Nonce, String>;
 #[derive(Debug)]
 pub struct Envelope {
     keyring: Option<Keyring>,
+    step: EncryptionStep,
     peers: PeerKeys,
     label: Vec<u8>,
     compress: bool,
     /// The replay window. If it is set, nonces carry the time, and packets outside of the window are refused.
     window: Option<Window>,
     datagram: Vec<u8>,
+}
+
+/// How far a member with a keyring is in turning encryption on (docs/keys.md#encrypt-an-existing-cluster). Members can
+/// talk to those that are one step away. Before the last step, a member counts as unencrypted for all other purposes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EncryptionStep {
+    /// The member sends plaintext, and accepts both forms.
+    Decrypts = 1,
+    /// The member encrypts, and still accepts plaintext.
+    Encrypts = 2,
+    /// The member rejects plaintext.
+    #[default]
+    Done = 3,
 }
 
 /// The reason why a datagram was not opened.
@@ -162,6 +177,7 @@ impl Envelope {
     pub fn new(keyring: Option<Keyring>, label: Vec<u8>, compress: bool) -> Envelope {
         Envelope {
             keyring,
+            step: EncryptionStep::Done,
             peers: PeerKeys::new(),
             label,
             compress,
@@ -183,6 +199,20 @@ impl Envelope {
         if let Some(window) = &mut self.window {
             window.set_time(now);
         }
+    }
+
+    pub(crate) fn step(&self) -> EncryptionStep {
+        self.step
+    }
+
+    /// Has no effect without a keyring.
+    pub(crate) fn set_step(&mut self, step: EncryptionStep) {
+        self.step = self.keyring.as_ref().map_or(EncryptionStep::Done, |_| step);
+    }
+
+    /// The keyring, unless plaintext is accepted.
+    pub(crate) fn enforced_keyring(&self) -> Option<&Keyring> {
+        self.keyring().filter(|_| self.step == EncryptionStep::Done)
     }
 
     /// The cluster's label.
@@ -233,12 +263,17 @@ impl Envelope {
             return Ok(body);
         };
         let head: [u8; HEADROOM] = body.first_chunk().copied().unwrap_or_default();
-        let (plain, key) = keyring.open_datagram(&self.label, body, self.peers.hint(&from))?;
+        let (len, key) = match keyring.open_datagram(&self.label, body, self.peers.hint(&from)) {
+            Ok((plain, key)) => (plain.len(), key),
+            // The first byte does not tell the two forms apart. A failed attempt leaves plaintext unchanged.
+            Err(_) if self.step != EncryptionStep::Done => return Ok(body),
+            Err(error) => return Err(error.into()),
+        };
         self.peers.remember(keyring, from, key);
         if let Some(window) = &self.window {
             window.check(&head).map_err(Unopened::Stale)?;
         }
-        Ok(plain)
+        Ok(&body[HEADROOM..HEADROOM + len])
     }
 
     /// Adds all layers to a datagram. The result is valid until the next call. `nonce` is called only if
@@ -253,10 +288,14 @@ impl Envelope {
         out.clear();
         wire::put_label(&self.label, out);
         let start = out.len();
-        let headroom = self.keyring.as_ref().map_or(0, |_| HEADROOM);
+        let keyring = self
+            .keyring
+            .as_ref()
+            .filter(|_| self.step != EncryptionStep::Decrypts);
+        let headroom = keyring.map_or(0, |_| HEADROOM);
         out.resize(start + headroom, 0);
         wire::write_datagram(plain, self.compress, crc, out);
-        if let Some(keyring) = &self.keyring {
+        if let Some(keyring) = keyring {
             let nonce = stamped(self.window.as_ref(), nonce)?;
             keyring.seal_datagram_in(&nonce, &self.label, out, start);
         }
@@ -279,7 +318,7 @@ impl Envelope {
     /// authenticates the label.
     pub fn close_reply(&self, nonce: impl FnOnce() -> Drawn, plain: Vec<u8>) -> Result<Vec<u8>, String> {
         let plain = wire::finish_stream(plain, self.compress);
-        match &self.keyring {
+        match self.keyring().filter(|_| self.step != EncryptionStep::Decrypts) {
             Some(keyring) => keyring
                 .seal_stream(&stamped(self.window.as_ref(), nonce)?, &self.label, &plain)
                 .map_err(|error| error.to_string()),
@@ -305,9 +344,9 @@ impl Envelope {
         received: Received,
     ) -> Result<(Opened, Option<Fingerprint>), Sealed> {
         match (&self.keyring, received) {
-            (None, Received::Plain(decoder)) => Ok((Opened::Plain(decoder), None)),
+            (_, Received::Plain(_)) if self.enforced_keyring().is_some() => Err(Mismatch::PeerIsPlain.into()),
+            (_, Received::Plain(decoder)) => Ok((Opened::Plain(decoder), None)),
             (None, Received::Sealed { .. }) => Err(Mismatch::PeerIsSealed.into()),
-            (Some(_), Received::Plain(_)) => Err(Mismatch::PeerIsPlain.into()),
             (Some(keyring), Received::Sealed { header, mut block }) => {
                 // There is rarely a hint for this address, because hints belong to the ports from which peers
                 // send datagrams.

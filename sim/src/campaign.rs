@@ -5,6 +5,7 @@
 //! for a while. Then the faults end, and the cluster has time to heal. Finally, in a network that loses nothing, there
 //! is some more load, and the key rotation begins or continues. In some worlds, a host is then stolen.
 
+mod encryption;
 mod journal;
 mod networks;
 mod plain;
@@ -14,6 +15,7 @@ mod setup;
 mod strike;
 mod theft;
 
+pub use encryption::encrypt;
 pub use plan::{HostPlan, Plan, Role, SitePlan, Theft, Trouble};
 
 use std::collections::BTreeMap;
@@ -95,8 +97,14 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Self {
+        Run::with(seed, |_| ())
+    }
+
+    /// The world of a seed, with a changed plan.
+    fn with(seed: u64, change: impl FnOnce(&mut Plan)) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let plan = Plan::draw(&mut rng);
+        let mut plan = Plan::draw(&mut rng);
+        change(&mut plan);
         let keys = Run::keys(plan.keys);
         let mut config = WorldConfig::new(rng.random());
         config.profile = Profile::builtin(plan.profile).expect("a profile that is compiled in");
@@ -105,22 +113,14 @@ impl Run {
         if plan.labelled {
             config.label = LABEL.to_vec();
         }
-        let label = config.label.clone();
         let mut world = World::new(config);
-        let mut watch = Watch::all();
-        if let Some(keys) = keys.clone() {
-            let keys = keys.into_iter().chain(RIVAL_KEY.parse()).collect();
-            let ring = Keyring::from_keys(keys).expect("three keys fit a ring");
-            watch.add(Readable::default());
-            watch.add(Sealed::new(ring, label, vec![MARK.as_bytes().to_vec()]));
-        }
         world.tap();
         let mut run = Run {
             seed,
             plan,
             rng,
             world,
-            watch,
+            watch: Watch::all(),
             hosts: Vec::new(),
             seeded: BTreeMap::new(),
             said: 0,
@@ -129,8 +129,21 @@ impl Run {
             journal: None,
             findings: Vec::new(),
         };
+        run.watch_secrecy();
         run.restore_links();
         run
+    }
+
+    /// If the plan has keys, all packets must be encrypted from now on.
+    fn watch_secrecy(&mut self) {
+        if let Some(keys) = Run::keys(self.plan.keys) {
+            let keys = keys.into_iter().chain(RIVAL_KEY.parse()).collect();
+            let ring = Keyring::from_keys(keys).expect("three keys fit a ring");
+            let label = self.world.config.label.clone();
+            self.watch.add(Readable::default());
+            self.watch
+                .add(Sealed::new(ring, label, vec![MARK.as_bytes().to_vec()]));
+        }
     }
 
     fn complete(mut self) -> Outcome {
@@ -141,6 +154,10 @@ impl Run {
         self.finish_rotation();
         self.change_networks();
         self.steal_a_host();
+        self.outcome()
+    }
+
+    fn outcome(self) -> Outcome {
         Outcome {
             seed: self.seed,
             plan: self.plan,

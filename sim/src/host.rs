@@ -23,7 +23,7 @@ use super::transport::{Counters, Transport};
 use super::{Disk, HostId, WorldConfig};
 use fyrd_core::addr::is_private;
 use fyrd_core::endpoint::{Addresses, Config, Endpoint, Link, LinkEvent, NatMode};
-use fyrd_core::envelope::Envelope;
+use fyrd_core::envelope::{EncryptionStep, Envelope};
 use fyrd_core::node::memory::{Marks, Record};
 use fyrd_core::node::{CommandId, Effect, GatewayLimits, Input, Node, NodeConfig, SiteSettings};
 use fyrd_core::serf::{
@@ -66,6 +66,8 @@ pub struct Host {
     pub site: Option<SiteSettings>,
     /// How the host saves its keys, and what its operator has done with them.
     pub keys: keys::Keys,
+    /// How far the host is in turning encryption on.
+    pub(super) step: EncryptionStep,
     id: HostId,
     #[cfg(feature = "campaign")]
     faults: fault::Faults,
@@ -116,6 +118,7 @@ impl Host {
             gateway: None,
             site: None,
             keys: keys::Keys::default(),
+            step: EncryptionStep::Done,
             id,
             #[cfg(feature = "campaign")]
             faults: fault::Faults::default(),
@@ -183,7 +186,7 @@ impl Host {
     pub fn keyring(&self) -> Option<&Keyring> {
         self.endpoint
             .as_ref()
-            .map_or(self.keyring_file.as_ref(), Endpoint::keyring)
+            .map_or(self.keyring_file.as_ref(), Endpoint::installed_keyring)
     }
 
     pub(super) fn change_keyring<T>(&mut self, change: impl FnOnce(&mut Option<Keyring>) -> T) -> T {
@@ -313,6 +316,7 @@ impl Host {
             .with_other_key(keys.is_some_and(|(ring, last)| !ring.contains(last)))
             .with_addresses(addresses)
             .with_keyring(self.keyring().cloned())
+            .with_encryption_step(self.step)
             .with_label(self.label.clone())
             .with_replay_window(self.replay_window)
             .with_nat_mode(nat_mode)
@@ -337,7 +341,7 @@ impl Host {
         self.vouched = self.node().is_none_or(Node::vouches);
         self.keyring_file = self.keyring().cloned();
         if let Some(endpoint) = &self.endpoint {
-            self.last_primary = endpoint.keyring().map(|ring| ring.primary().clone());
+            self.last_primary = endpoint.installed_keyring().map(|ring| ring.primary().clone());
         }
         self.save_host_keys();
         self.lose_key_state(net);

@@ -476,6 +476,19 @@ impl World {
         self.hosts[id.0].change_keyring(|ring| *ring = key.map(Keyring::new));
     }
 
+    /// Takes a host to a step of turning encryption on, as a reload does. It lasts over a restart.
+    pub fn set_encryption_step(&mut self, id: HostId, step: fyrd_core::envelope::EncryptionStep) {
+        let (host, net) = (&mut self.hosts[id.0], &mut self.net);
+        host.step = step;
+        if host
+            .call(net, |endpoint, now| endpoint.set_encryption_step(now, step))
+            .is_some()
+        {
+            host.report_addresses(net);
+            host.drain_outputs(net);
+        }
+    }
+
     /// Like [`World::crash`], but the whole machine is gone. After the crash of a process, its host refuses
     /// connections at once. A machine that is gone does not answer at all.
     pub fn vanish(&mut self, id: HostId) {

@@ -10,6 +10,7 @@ mod cli_bad_input;
 mod cli_kindness;
 mod crash;
 mod drain_full_disk;
+mod encryption;
 mod environment;
 mod explanations;
 mod first_hour;

@@ -43,7 +43,7 @@ For completion and validation in your editor, point the `$schema` key at the JSO
 - **Precedence:** flags override variables, variables override files, and later files override earlier ones. Lists and
   tags from all sources are combined. `encrypt_key_file` overrides `FYRD_ENCRYPT_KEY`.
 - **An empty string, 0 or `false` means "not set"**, so a later source cannot turn off what an earlier one turned on.
-  The exception is `enable_compression`, where the last value wins.
+  The exceptions are the keys that default to `true`, where the last value wins.
 - **Durations** are numbers with a unit: `300ms`, `30s`, `1h30m`. The units are `ns`, `us`, `ms`, `s`, `m` and `h`.
 
 ## What a reload applies
@@ -122,6 +122,7 @@ fn kind(entry: &Entry) -> String {
         Kind::Count(_) => "number, at least 1",
         Kind::Bytes(_) => "number of bytes",
         Kind::Switch(_) => "boolean",
+        Kind::Choice(_) if entry.flag.is_empty() => "boolean",
         Kind::Choice(_) if entry.flag.is_empty() => "boolean",
         Kind::Choice(_) => "boolean; the flag sets it to `false`",
         Kind::Time(_) => "duration",

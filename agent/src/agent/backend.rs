@@ -223,12 +223,14 @@ impl Backend for Agent {
     }
 
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
+        super::encryption::require_last_step(&self.0.driver).await?;
         let changed = self.0.driver.own_keys(change).await;
         changed.map_err(|Stopped| STOPPED)?.map_err(Problem::from)
     }
 
     async fn open_key(&self, text: &str) -> Result<Vec<OwnKey>, Problem> {
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
+        super::encryption::require_last_step(&self.0.driver).await?;
         let member = away::open(hosts, &self.0.driver, text).await?;
         // The dialer finds the members as well, but later. The log has the result.
         let agent = self.clone();
@@ -254,6 +256,7 @@ impl Backend for Agent {
     }
 
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {
+        super::encryption::require_last_step(&self.0.driver).await?;
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
         let address = self.0.driver.address().announced.to_string();
         super::host_keys::serve(hosts, &address, request).await

@@ -116,6 +116,7 @@ impl http::Backend for Agent {
             counters: shared.driver.counters(),
             rejected_senders: shared.driver.rejected_senders(),
             keys: shared.driver.keys().await.ok()?,
+            encryption_warning: super::encryption::warning_for(shared.driver.installed_keys().await.ok()?),
             key_is_worn: shared.driver.sealed_by_all() >= SEALED_BY_ONE_KEY,
             host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),
             handlers: shared.handlers.figures().into_iter().collect(),

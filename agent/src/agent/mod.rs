@@ -10,6 +10,7 @@ mod cleanup;
 pub mod config;
 mod descriptors;
 mod dns_port;
+mod encryption;
 mod event_loop;
 mod host_keys;
 mod http_port;
@@ -92,7 +93,6 @@ struct Shared {
     templates: crate::templates::Keeper,
     rpc_limits: Limits,
     tags: tags::OwnTags,
-    encrypted: bool,
     /// The keys of hosts; `None` without encryption, and if this host has no key pair.
     hosts: Option<Arc<Hosts>>,
     /// The number of ports that this gateway has for guests. 0 if this host is no gateway.

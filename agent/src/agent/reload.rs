@@ -17,7 +17,7 @@ use crate::agent::config::files;
 use crate::agent::config::files::Sources;
 use crate::agent::config::options::{Options, read_key};
 use crate::agent::log::console::{Console, Level};
-use crate::agent::{Agent, checking, setup};
+use crate::agent::{Agent, checking, encryption, setup};
 use crate::checks;
 use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
 use fyrd_runtime::driver::KeyStore;
@@ -201,8 +201,10 @@ impl Reload {
         let handlers = setup::handlers(&next)?;
         let order = setup::handler_order(&next)?;
         let templates = setup::templates(&next)?;
+        let step = next.encryption_step()?;
 
         console.set_level(level);
+        encryption::apply(&agent.0.driver, step).await;
         let timeout = setup::handler_timeout(&next);
         agent.0.handlers.replace(handlers, order, timeout);
         // The checks get the new tags first, because new checks run at once.

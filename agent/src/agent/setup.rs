@@ -169,6 +169,7 @@ impl Setup {
             compress: options.enable_compression != Some(false),
             ..NodeConfig::new(&options.node_name, bind, profile, seed)
         };
+        let step = options.encryption_step()?;
         let link = address::link_of(&options.interface);
         Ok(Setup {
             rpc_socket: orders::socket(&options),
@@ -197,6 +198,7 @@ impl Setup {
             driver: DriverConfig {
                 home: HomeLink::of(std::iter::once(bind).chain(advertise).chain(link)),
                 keyring,
+                step,
                 keyring_file: path(options.keyring_file),
                 label: options.label,
                 replay_window,

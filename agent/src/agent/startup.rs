@@ -194,7 +194,7 @@ async fn open(
     let Some(checks) = checking::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
-    let encrypted = setup.driver.keyring.is_some();
+    let has_keys = setup.driver.keyring.is_some();
     let keyring_file = setup.driver.keyring_file.clone();
     let (driver, handle) = create(setup, remembers)
         .await
@@ -205,7 +205,7 @@ async fn open(
         label: &setup.driver.label,
         has_foreign_snapshot,
     };
-    let hosts = encrypted
+    let hosts = has_keys
         .then(|| Hosts::open(keyring_file.as_deref(), identity, &handle))
         .flatten();
     let discovery = setup.discover.as_ref();
@@ -221,7 +221,7 @@ async fn open(
     let agent = make_agent(
         setup,
         &handle,
-        (encrypted, hosts),
+        (has_keys, hosts),
         checks,
         watch,
         remembers,
@@ -285,7 +285,7 @@ async fn launch(
     if let Some(discovery) = discovery {
         spawn_local(discovery.run(agent.clone()));
     }
-    banner(setup, agent.0.encrypted, console);
+    banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
     let joining = format!("Serving; joining {}", setup.start_join.join(", "));
     service_manager::tell(News::Ready(match setup.start_join.len() {
         0 => SERVING,
@@ -373,10 +373,13 @@ async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), 
         .map_err(|e| Problem::from(e).about("Failed to create memberlist"))?;
     if config.keyring.is_some() {
         forbid_core_dumps();
+    }
+    if !config.is_encrypted() && address::is_public(config.node.addr.ip()) {
+        warn!(target: "memberlist", "Binding to public address without encryption!");
+    }
+    if config.keyring.is_some() {
+        super::encryption::warning(config.step).inspect(|warning| warn!(target: "agent", "{warning}"));
     } else {
-        if address::is_public(config.node.addr.ip()) {
-            warn!(target: "memberlist", "Binding to public address without encryption!");
-        }
         warn!(target: "agent", "Gossip is not encrypted: anyone who can reach this host can join, read and forge \
             messages (set -encrypt or -keyring-file)");
     }
@@ -458,7 +461,7 @@ fn forbid_core_dumps() {}
 fn make_agent(
     setup: &mut Setup,
     driver: &Handle,
-    (encrypted, hosts): (bool, Option<Arc<Hosts>>),
+    (has_keys, hosts): (bool, Option<Arc<Hosts>>),
     checks: Checks,
     watch: Option<Watch>,
     remembers: bool,
@@ -476,7 +479,7 @@ fn make_agent(
         &setup.rpc_addr,
         setup.rpc_socket.as_deref(),
         !setup.rpc_auth.is_empty(),
-        encrypted,
+        has_keys,
     );
     let handlers = Handlers::new(
         driver.clone(),
@@ -518,7 +521,6 @@ fn make_agent(
             setup.tag_layers.clone(),
             watch.clone(),
         ),
-        encrypted,
         hosts,
         guest_ports: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
         label: setup.driver.label.clone(),

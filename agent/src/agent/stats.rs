@@ -29,29 +29,32 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         (Outlook::of(node), node.tags().clone(), groups, restarting(node))
     });
     // Together, the requests wake the driver only once.
-    let (read, keys, held) = tokio::join!(read, driver.keys(), held_back(driver));
+    let (read, keys, held) = tokio::join!(read, driver.installed_keys(), held_back(driver));
     if agent.snapshot.is_some() {
         // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
         let _ = driver.settled().await;
     }
     let (outlook, tags, (gateway, site_links), restarting) = read.unwrap_or_default();
     let stats = outlook.stats;
+    let keys = keys.unwrap_or_default();
+    let unfinished = super::encryption::warning_for(keys);
     let mut groups = Pairs::from_iter([
         ("agent", group([("name", agent.name.clone().into())])),
         ("runtime", runtime()),
-        ("serf", serf(&stats, agent.encrypted)),
+        ("serf", serf(&stats, keys.is_some() && unfinished.is_none())),
         ("tags", texts(tags)),
         ("event_handlers", texts(handlers.scripts())),
         ("fyrd", fyrd(agent, outlook.reachability.as_ref())),
     ]);
     let status = driver.key_store().status().await;
-    if let Ok(Some(keys)) = keys {
+    if let Some(keys) = keys {
         let mut group = encryption(driver.sealed_by_primary(), driver.sealed_by_all());
         group.add("cipher", text(keys.cipher));
         group.add("primary_key", text(keys.fingerprint));
         group.add("held_back", held.into());
         group.add("source", status.source.into());
         for (name, text) in [
+            ("step_warning", unfinished.map(str::to_owned)),
             ("stored_keyring", status.stored),
             ("restart_warning", status.warning),
             ("key_warning", status.danger),

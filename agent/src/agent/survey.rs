@@ -42,6 +42,8 @@ pub fn read_report(payload: &[u8], report: &mut MemberReport) {
             }
             "health" => report.health = value.parse().unwrap_or_default(),
             "keys" => report.keys = value.to_owned(),
+            "key" => report.primary_key = value.to_owned(),
+            "step" => report.step = value.parse().unwrap_or_default(),
             "uptime" => report.uptime = value.parse().unwrap_or_default(),
             _ => {}
         }
@@ -177,11 +179,18 @@ mod tests {
             keys: KeysAtRestart::Unsaved,
             newest_key: None,
             cannot_save: false,
+            encryption: Some((
+                fyrd_core::envelope::EncryptionStep::Done,
+                fyrd_keys::Key::from_wire(&[1; 16]).unwrap().fingerprint(),
+            )),
             host: "x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=".parse().ok(),
         };
         let (mut report, text) = (MemberReport::default(), answer.to_string());
         read_report(text.as_bytes(), &mut report);
-        assert!(text.contains(" commit=0123456789ab host=x25519:"), "{text}");
+        assert!(
+            text.contains(" commit=0123456789ab step=3 host=x25519:"),
+            "{text}"
+        );
         assert_eq!(report.commit, "0123456789ab");
         assert_eq!(report.version, env!("CARGO_PKG_VERSION"));
         assert_eq!(
@@ -189,6 +198,7 @@ mod tests {
             (3, 61, "000000ab")
         );
         assert_eq!(report.keys, "unsaved");
+        assert_eq!((report.step, report.primary_key.as_str()), (3, ""));
         assert_eq!(report.coordinate, [11, -2, 250_000, 0, 0, 0, 0, 0, 0, -1_500_000]);
     }
 

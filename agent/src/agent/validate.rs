@@ -206,6 +206,12 @@ impl Findings {
                 "gossip is not encrypted: anyone who can reach this host can join, read and forge messages; create a \
                  key with 'fyrd keygen' and set encrypt_key_file or keyring_file",
             );
+        } else if let Some(warning) = options
+            .encryption_step()
+            .ok()
+            .and_then(super::encryption::warning)
+        {
+            self.miss(warning);
         }
     }
 

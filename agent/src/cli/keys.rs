@@ -214,12 +214,14 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             )));
         }
         return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+            progress::require_encryption(&mut client).await?;
             without::rotate(terminal, &mut client, &wishes).await
         });
     }
     if verb == Verb::Rotate {
         let wishes = rotate::Wishes::of(&flags, key)?;
         return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+            progress::require_encryption(&mut client).await?;
             rotate::rotate(terminal, &mut client, &wishes).await
         });
     }

@@ -44,6 +44,8 @@ pub struct Figures {
     pub rejected_senders: Vec<IpAddr>,
     /// Facts about the keyring; `None` without encryption.
     pub keys: Option<KeySummary>,
+    /// Set while encryption is being turned on.
+    pub encryption_warning: Option<&'static str>,
     /// True if the members have encrypted so much with the primary key that operators should replace it.
     pub key_is_worn: bool,
     /// The number of problems that would spoil a rotation after a theft; `None` if this host has no host key.

@@ -377,6 +377,7 @@ fn about(figures: &Figures, View { members, doubts, .. }: &View) -> serde_json::
         "version": env!("CARGO_PKG_VERSION"),
         "profile": figures.profile,
         "encryption": states::keys(figures),
+        "encryption_warning": figures.encryption_warning,
         "uptime_seconds": figures.uptime.as_secs(),
         "members": members.len(),
         "position": members::position(members, &figures.name),

@@ -205,6 +205,10 @@ pub struct MemberReport {
     pub health: u64,
     /// Whether the member keeps its keys over a restart: `kept`, or the reason why not. Empty if it is unknown.
     pub keys: String,
+    /// The fingerprint of the member's key while it turns encryption on; otherwise empty.
+    pub primary_key: String,
+    /// The member's step of turning encryption on, from 1 to 3. 0 if it has no key, or does not tell.
+    pub step: u8,
     /// The number of seconds since the member's agent started.
     pub uptime: u64,
     /// The version of the member's program; empty if it is unknown.

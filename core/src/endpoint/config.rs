@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fyrd_keys::Keyring;
 
-use crate::envelope::Envelope;
+use crate::envelope::{EncryptionStep, Envelope};
 use crate::node::{GatewayLimits, Input, LocalAddress, Node, NodeConfig, SiteSettings};
 use crate::swim::members::pool::FactsPool;
 use crate::time::Time;
@@ -18,6 +18,7 @@ use crate::wire::LABEL_MAX;
 pub struct Config {
     node: NodeConfig,
     keyring: Option<Keyring>,
+    step: EncryptionStep,
     manages_keys: bool,
     has_other_key: bool,
     former_members: Vec<Arc<str>>,
@@ -82,6 +83,7 @@ impl Config {
         Config {
             node,
             keyring: None,
+            step: EncryptionStep::Done,
             manages_keys: false,
             has_other_key: false,
             former_members: Vec::new(),
@@ -99,6 +101,13 @@ impl Config {
     /// Encrypts all packets, and rejects those that none of these keys decrypts.
     pub fn with_keyring(mut self, keyring: impl Into<Option<Keyring>>) -> Config {
         self.keyring = keyring.into();
+        self
+    }
+
+    /// Starts at this step of turning encryption on.
+    #[doc(hidden)]
+    pub fn with_encryption_step(mut self, step: EncryptionStep) -> Config {
+        self.step = step;
         self
     }
 
@@ -189,7 +198,8 @@ impl Config {
             return Err(ConfigError::LabelTooLong(self.label.len()));
         }
         let envelope = Envelope::new(self.keyring, self.label, self.node.compress);
-        let envelope = envelope.with_replay_window(self.replay_window);
+        let mut envelope = envelope.with_replay_window(self.replay_window);
+        envelope.set_step(self.step);
         let config = NodeConfig {
             seal_overhead: envelope.seal_overhead(),
             label_overhead: envelope.label_overhead(),
@@ -217,7 +227,7 @@ impl Config {
         match self.addresses {
             Addresses::Static => {}
             Addresses::Watched => node.watch_address(now),
-            Addresses::Local(list) => node.handle_addresses(now, list, envelope.keyring().is_some()),
+            Addresses::Local(list) => node.handle_addresses(now, list, envelope.enforced_keyring().is_some()),
         }
         Ok((node, envelope, stream_timeout))
     }

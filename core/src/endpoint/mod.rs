@@ -28,7 +28,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use fyrd_keys::Keyring;
 
-use crate::envelope::Envelope;
+use crate::envelope::{EncryptionStep, Envelope};
 use crate::node::{CommandId, Company, Input, LocalAddress, Node, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::keyring::Holding;
@@ -212,17 +212,40 @@ impl Endpoint {
 
     /// The keyring, or `None` if gossip is not encrypted.
     pub fn keyring(&self) -> Option<&Keyring> {
+        self.envelope.enforced_keyring()
+    }
+
+    /// The keyring, also while encryption is being turned on.
+    #[doc(hidden)]
+    pub fn installed_keyring(&self) -> Option<&Keyring> {
         self.envelope.keyring()
+    }
+
+    /// The current step of turning encryption on. It is the last one for a member without a keyring.
+    #[doc(hidden)]
+    pub fn encryption_step(&self) -> EncryptionStep {
+        self.envelope.step()
+    }
+
+    /// Goes to another step. Afterwards, take a new [`Framing`], and call [`Endpoint::handle_addresses`] again.
+    #[doc(hidden)]
+    pub fn set_encryption_step(&mut self, now: Time, step: EncryptionStep) {
+        self.now = now;
+        self.envelope.set_step(step);
+        self.change_keyring(|_| ());
     }
 
     /// Changes the keyring, as an [`Effect::Keyring`](crate::node::Effect::Keyring) asks. The next packet uses the changed keys.
     pub fn change_keyring<T>(&mut self, change: impl FnOnce(&mut Option<Keyring>) -> T) -> T {
         let result = change(self.envelope.keyring_mut());
-        let holding = Holding::of(self.keyring());
+        let holding = match self.encryption_step() {
+            EncryptionStep::Done => Holding::of(self.keyring()),
+            _ => Holding::Unencrypted,
+        };
         if holding != Holding::Nothing {
             self.node.drop_key_messages();
         }
-        self.node.set_holding(holding);
+        self.node.set_holding(self.now, holding);
         result
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::ping::Pings;
 use super::recovery::FETCH;
 use super::{Endpoint, Link, Output, Rejection};
-use crate::envelope::{Assembly, Mismatch, Received, Sealed, Unreadable};
+use crate::envelope::{Assembly, EncryptionStep, Mismatch, Received, Sealed, Unreadable};
 use crate::node::{Cause, Effect, ExchangeId, Failure, Input, StreamId};
 use crate::time::Time;
 use crate::wire::guest::CARRIER as TUNNEL_PREAMBLE;
@@ -19,7 +19,8 @@ use crate::wire::{Fault, StreamMessage};
 #[derive(Clone, Debug)]
 pub struct Framing {
     label: Arc<[u8]>,
-    is_encrypted: bool,
+    /// `None` while encryption is being turned on.
+    is_encrypted: Option<bool>,
 }
 
 impl Framing {
@@ -31,12 +32,12 @@ impl Framing {
 
     /// Collects the request of an inbound stream, for [`Endpoint::handle_stream`].
     pub fn request(&self) -> Assembly<'_> {
-        Assembly::new(Some(&self.label), self.is_encrypted)
+        Assembly::expecting(Some(&self.label), self.is_encrypted)
     }
 
     /// Collects the reply to an [`Output::Dial`], for [`Endpoint::handle_dialled`].
     pub fn reply(&self) -> Assembly<'static> {
-        Assembly::new(None, self.is_encrypted)
+        Assembly::expecting(None, self.is_encrypted)
     }
 }
 
@@ -45,7 +46,7 @@ impl Endpoint {
     pub fn framing(&self) -> Framing {
         Framing {
             label: self.envelope.label().into(),
-            is_encrypted: self.keyring().is_some(),
+            is_encrypted: (self.encryption_step() == EncryptionStep::Done).then(|| self.keyring().is_some()),
         }
     }
 

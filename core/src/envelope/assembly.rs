@@ -51,7 +51,8 @@ pub struct Assembly<'a> {
     pub bytes: Vec<u8>,
     /// The label that must come first, or `None` once it has been removed.
     label: Option<&'a [u8]>,
-    encrypted: bool,
+    /// Whether the message must be encrypted; `None` accepts both forms.
+    encrypted: Option<bool>,
     /// The decoder of a message in plain form.
     decoder: Option<Box<StreamDecoder>>,
 }
@@ -60,6 +61,10 @@ impl<'a> Assembly<'a> {
     /// Starts to collect a message. `label` is the label that the peer must send first. Pass `None` for the
     /// answer on a stream, which has no label header.
     pub fn new(label: Option<&'a [u8]>, encrypted: bool) -> Self {
+        Assembly::expecting(label, Some(encrypted))
+    }
+
+    pub(crate) fn expecting(label: Option<&'a [u8]>, encrypted: Option<bool>) -> Self {
         Assembly {
             bytes: Vec::new(),
             label,
@@ -82,7 +87,7 @@ impl<'a> Assembly<'a> {
                 let reason = "discarding stream with a label where there must be none";
                 Err(Unreadable::Dropped(reason.to_owned()))
             }
-            StreamPrefix::Encrypted { .. } if !self.encrypted => {
+            StreamPrefix::Encrypted { .. } if self.encrypted == Some(false) => {
                 Err(Unreadable::Encryption(Mismatch::PeerIsSealed))
             }
             StreamPrefix::Encrypted { len, header } if self.bytes.len() >= header.len() + len => {
@@ -92,7 +97,9 @@ impl<'a> Assembly<'a> {
                 Ok(Some(Received::Sealed { header, block }))
             }
             StreamPrefix::Encrypted { .. } => Ok(None),
-            StreamPrefix::Plain if self.encrypted => Err(Unreadable::Encryption(Mismatch::PeerIsPlain)),
+            StreamPrefix::Plain if self.encrypted == Some(true) => {
+                Err(Unreadable::Encryption(Mismatch::PeerIsPlain))
+            }
             StreamPrefix::Plain => {
                 self.decoder = Some(Box::default());
                 self.collect_plain()

@@ -11,8 +11,14 @@ use crate::wire::rotation::Claim;
 use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
 
 impl Node {
-    pub(crate) fn set_holding(&mut self, holding: Holding) {
+    pub(crate) fn set_holding(&mut self, now: Time, holding: Holding) {
         self.serf.set_holding(holding);
+        self.serf.pause_host_keys(now, self.is_unencrypted());
+    }
+
+    /// Returns true if the node has a keyring, but has not finished turning encryption on.
+    pub(crate) fn is_unencrypted(&self) -> bool {
+        self.serf.holding() == Holding::Unencrypted
     }
 
     /// Drops the key messages that are queued anywhere. Call this when stolen keys are being replaced: such a message

@@ -77,7 +77,7 @@ impl<R> Changes<R> {
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Option<(R, Result<(), String>)> {
         while self.ended.is_empty() && self.saving.is_none() {
             let (request, receipt) = self.waiting.pop_front()?;
-            let mut ring = cx.ring.clone();
+            let mut ring = cx.ring.clone().filter(|_| !cx.node.is_unencrypted());
             match (request.apply(ring.as_mut()), ring) {
                 (Ok(()), Some(ring)) if request.needs_saving(cx.ring.as_ref(), &ring) => {
                     cx.shared.outputs.push_back(Output::Save {
@@ -115,7 +115,9 @@ impl<R> Changes<R> {
         if is_guarded {
             cx.node.drop_key_messages();
         }
-        cx.node.set_holding(Holding::of(Some(&ring)));
+        if !cx.node.is_unencrypted() {
+            cx.node.set_holding(cx.now, Holding::of(Some(&ring)));
+        }
         *cx.ring = Some(ring);
         self.ended.push_back((receipt, Ok(())));
         if is_guarded {

@@ -125,6 +125,11 @@ impl Context {
         !self.config.profile.behaves_as_serf()
     }
 
+    /// Returns true if this is a key command, which a node neither sends nor obeys while it accepts plaintext.
+    pub fn bars_query(&self, name: &str, payload: &[u8]) -> bool {
+        self.holding == Holding::Unencrypted && self.holding.blocks_query(name, payload)
+    }
+
     /// Sends a change to the store, if there is one.
     pub fn record(&mut self, record: impl FnOnce() -> Record) {
         if self.config.records {

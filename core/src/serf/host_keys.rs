@@ -350,6 +350,9 @@ impl Serf {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
         match (input, &mut self.host_keys) {
+            (Input::Stored(stored), _) if cx.holding == Holding::Unencrypted => {
+                self.paused_host_keys = Some(stored)
+            }
             (Input::Stored(stored), Some(exchange)) => exchange.handle_stored(cx, members, stored),
             (Input::Stored(stored), slot) => {
                 let exchange = slot.insert(Box::new(Exchange::new(stored, now)));
@@ -366,6 +369,15 @@ impl Serf {
             }
             // The endpoint takes tickets and tokens.
             (Input::Tickets(_) | Input::Token { .. }, _) | (_, None) => {}
+        }
+    }
+
+    /// A host key that is learned while plaintext is accepted could be forged, and would be trusted from then on.
+    pub(crate) fn pause_host_keys(&mut self, now: Time, is_paused: bool) {
+        if let Some(exchange) = self.host_keys.take_if(|_| is_paused) {
+            self.paused_host_keys = Some(exchange.stored);
+        } else if let Some(stored) = self.paused_host_keys.take_if(|_| !is_paused) {
+            self.handle_host_keys(now, Input::Stored(stored));
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::wire::{KeyResponse, SerfMessage};
 /// The prefix of the cluster's own queries. Users never see these queries.
 pub const INTERNAL_PREFIX: &str = "_serf_";
 
-/// How far the keyring is in replacing keys that a thief may know.
+/// Why key messages must not pass through this node: it replaces keys that a thief may know, or it accepts plaintext.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Holding {
     /// No key is held back.
@@ -22,6 +22,8 @@ pub(crate) enum Holding {
     Unused,
     /// Packets are encrypted with a key that is held back.
     Primary,
+    /// Encryption is being turned on. Any host may have sent a message, and may read the answer.
+    Unencrypted,
 }
 
 impl Holding {
@@ -54,8 +56,13 @@ impl Holding {
         }
     }
 
-    fn blocks_query(self, name: &str, payload: &[u8]) -> bool {
+    pub fn blocks_query(self, name: &str, payload: &[u8]) -> bool {
         match (name.strip_prefix(INTERNAL_PREFIX), Request::decode(payload)) {
+            (Some("ping"), Some(Request::Challenge | Request::Key(_) | Request::Step(_)))
+                if self == Holding::Unencrypted =>
+            {
+                true
+            }
             // These go out under the older key, which their sender has anyway. The later steps of a rotation are
             // authenticated by its key, and mean nothing to a member that does not hold that key back.
             (Some("ping"), Some(Request::Challenge | Request::Key(_))) => self == Holding::Primary,
@@ -205,6 +212,10 @@ impl KeyReport {
 /// The answer of a member that holds a key back.
 pub const HELD_BACK: &str = "This agent is holding back a key, so its keys can only be changed on its own host (fyrd \
     keys -here). Finish that rotation, or withdraw the key: see 'fyrd keys list'";
+
+/// The answer of a member that has not finished turning encryption on.
+pub(crate) const UNENCRYPTED: &str =
+    "Encryption is not fully enabled: encrypt_verify_incoming is false on this agent";
 
 /// Begins the remark in the key list of a member that holds keys back. Their fingerprints follow.
 pub const HOLDS_BACK: &str = "holds back";

@@ -35,6 +35,19 @@ pub(super) fn query(op: KeyOp, key: &KeyBytes) -> QueryParams {
     }
 }
 
+/// Answers a key command with an error, so that `keys list` names the hosts that have not finished turning encryption on.
+pub(super) fn refuse_unencrypted(cx: &mut Context, members: &MemberList, open: &OpenQuery) {
+    let refusal = KeyResponse {
+        message: keyring::UNENCRYPTED,
+        ..KeyResponse::default()
+    };
+    cx.refuse(format_args!(
+        "a key command, because encrypt_verify_incoming is false"
+    ));
+    // This fails only if the asker is no member.
+    let _ = open.respond(cx, members, &keyring::encode(refusal));
+}
+
 /// Key queries whose change the driver has not carried out yet.
 #[derive(Debug, Default)]
 pub(super) struct KeyQueries(BTreeMap<QueryKey, (KeyOp, OpenQuery, Option<Claim>)>);

@@ -177,6 +177,8 @@ pub struct Serf {
     dialer: Dialer,
     last_cluster: LastCluster,
     host_keys: Option<Box<host_keys::Exchange>>,
+    /// What the exchange starts with once encryption is on.
+    paused_host_keys: Option<host_keys::Directory>,
 }
 
 impl Serf {
@@ -205,6 +207,7 @@ impl Serf {
             dialer,
             last_cluster,
             host_keys: None,
+            paused_host_keys: None,
             cx,
         };
         serf.dialer.rejoin(&mut serf.cx, &serf.members);
@@ -382,7 +385,7 @@ impl Serf {
             nodes: self.members.iter().filter(|entry| !entry.is_gone()).count(),
             ..KeyReport::default()
         };
-        if self.cx.holding != Holding::Nothing && op != KeyOp::List {
+        if matches!(self.cx.holding, Holding::Unused | Holding::Primary) && op != KeyOp::List {
             return self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
         }
         if let Err(reason) =

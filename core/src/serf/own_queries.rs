@@ -13,7 +13,7 @@ use super::broadcasts::user_message;
 use super::conflict::Vote;
 use super::context::Context;
 use super::effect::{CommandId, Effect, Outgoing};
-use super::keyring::{INTERNAL_PREFIX, KeyOp, KeyReport};
+use super::keyring::{Holding, INTERNAL_PREFIX, KeyOp, KeyReport, UNENCRYPTED};
 use super::members::MemberList;
 use super::no_answer::{NoAnswer, QueryStatus};
 use super::open_queries::QUERY_TIMEOUT_MAX;
@@ -98,6 +98,9 @@ impl OwnQueries {
             return Err(format!(
                 "{MAX_OWN_QUERIES} queries are already running; wait for some to finish"
             ));
+        }
+        if cx.bars_query(&params.name, &params.payload) {
+            return Err(UNENCRYPTED.to_owned());
         }
         let profile = &cx.config.profile;
         let default = default_timeout(
@@ -220,6 +223,9 @@ impl OwnQueries {
         let Some(query) = self.running.get_mut(&key) else {
             return;
         };
+        if cx.holding == Holding::Unencrypted && matches!(query.asker, Asker::Keys { .. } | Asker::Rotation) {
+            return;
+        }
         let (retries, clock) = (query.retries.as_mut(), queries.clock.time());
         match retries.and_then(|retries| retries.send(cx, members, clock, &mut self.budget)) {
             Some(pause) => cx.wait(pause, Timer::Retry(key)),

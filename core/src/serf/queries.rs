@@ -8,7 +8,7 @@ use super::broadcasts::user_message;
 use super::context::Context;
 use super::effect::{Effect, KeyringId, Outgoing};
 use super::keyring::{INTERNAL_PREFIX, KeyOp, KeyringResult};
-use super::keys::KeyQueries;
+use super::keys::{self, KeyQueries};
 use super::lamport::LamportClock;
 use super::members::MemberList;
 use super::memory::{Memory, Record};
@@ -110,7 +110,11 @@ impl Queries {
         let may_have_run = retry.is_some_and(|retry| self.may_have_run_before_start(cx, name, &retry));
         let is_new = is_private || !may_have_run && self.admit(cx, key, name);
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
-        if self.open.contains(key) {
+        if cx.bars_query(name, query.payload) {
+            if let Some(open) = OpenQuery::new(cx, query, key, via).filter(|_| is_new || retry.is_some()) {
+                keys::refuse_unencrypted(cx, members, &open);
+            }
+        } else if self.open.contains(key) {
             if let Some(retry) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
                 self.open.repeat(cx, members, &retry);
             }

@@ -235,7 +235,7 @@ pub(super) fn pass_on(cx: &mut Context, members: &MemberList, relay: &Relay<'_>)
     let to = addr.socket(relay.dest_port);
     if cx.holding.blocks(relay.inner) {
         return cx.refuse(format_args!(
-            "to relay a key message, because this agent is holding back a key"
+            "to relay a key message, because this agent is holding back a key or accepts plaintext"
         ));
     }
     let named = members.find(relay.dest_name).map(|(_, entry)| entry);

@@ -14,6 +14,7 @@ use crate::problem::Problem;
 use crate::snapshot::{Past, Recorder};
 use fyrd_core::addr::{RawAddr, is_private};
 use fyrd_core::endpoint::{Addresses, Config, Endpoint, NatMode};
+use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::node::{NodeConfig, SiteSettings};
 
 /// The configuration of a driver.
@@ -25,6 +26,8 @@ pub struct DriverConfig {
     pub home: HomeLink,
     /// The keys; `None` means no encryption.
     pub keyring: Option<Keyring>,
+    /// How far the keys are in use.
+    pub step: EncryptionStep,
     /// The path of the keyring file. Changes are saved there before they take effect. Without a file, changes are stored
     /// in the snapshot, if there is one.
     pub keyring_file: Option<PathBuf>,
@@ -66,6 +69,7 @@ impl DriverConfig {
             node,
             home: HomeLink::default(),
             keyring: None,
+            step: EncryptionStep::Done,
             keyring_file: None,
             label: String::new(),
             replay_window: None,
@@ -77,6 +81,11 @@ impl DriverConfig {
             inside: None,
             past: Past::default(),
         }
+    }
+
+    /// True if the node starts with a keyring, and rejects plaintext.
+    pub fn is_encrypted(&self) -> bool {
+        self.keyring.is_some() && self.step == EncryptionStep::Done
     }
 
     /// Chooses the address that the node announces. `bind` is the address of its sockets.
@@ -117,7 +126,7 @@ impl DriverConfig {
             self.scope = interface.map(|_| scope);
         } else {
             let private = list.iter().map(|local| local.ip).find(|ip| is_private(*ip));
-            let may_go_public = patience == Patience::Seeds && self.keyring.is_some() && !list.is_empty();
+            let may_go_public = patience == Patience::Seeds && self.is_encrypted() && !list.is_empty();
             if is_wildcard && private.is_none() && patience != Patience::Waits && !may_go_public {
                 return Err(NO_PRIVATE_ADDRESS.into());
             }
@@ -149,8 +158,11 @@ impl DriverConfig {
             records: self.past.recorder.is_some(),
             ..self.node.clone()
         };
+        // A node that accepts plaintext is still in the cluster of a last run without a key.
+        let was_plain = !self.is_encrypted() && !self.past.had_other_key(None);
         let mut config = Config::new(node)
-            .with_other_key(self.past.had_other_key(self.keyring.as_ref()))
+            .with_other_key(self.past.had_other_key(self.keyring.as_ref()) && !was_plain)
+            .with_encryption_step(self.step)
             .with_former_members(self.past.recorder.iter().flat_map(Recorder::parked).collect())
             .with_keyring(self.keyring.take())
             .with_key_management()

@@ -20,6 +20,7 @@ use crate::members::ready::Search;
 use crate::members::report::Report;
 use crate::queue;
 use fyrd_core::endpoint::{PingError, PingReport, PingTarget};
+use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::node::Input;
 use fyrd_core::rotation::Change;
 use fyrd_core::serf::measures::SerfMeasures;
@@ -67,6 +68,7 @@ pub(super) enum Request {
     TellHostKeys(host_keys::Input),
     Tell(Input<'static>),
     Keys(oneshot::Sender<Option<KeySummary>>),
+    EncryptionStep(EncryptionStep),
     SettledRing(oneshot::Sender<Option<Keyring>>),
     KeyManagement(KeyRequest),
     Ping(PingTarget, Pinger),
@@ -83,11 +85,14 @@ pub struct KeySummary {
     pub fingerprint: Fingerprint,
     /// The primary key's cipher.
     pub cipher: Cipher,
+    /// How far the keys are in use.
+    pub step: EncryptionStep,
 }
 
 impl KeySummary {
-    pub(super) fn of(keyring: &Keyring) -> KeySummary {
+    pub(super) fn of(keyring: &Keyring, step: EncryptionStep) -> KeySummary {
         KeySummary {
+            step,
             count: keyring.len(),
             fingerprint: keyring.primary().fingerprint(),
             cipher: keyring.primary().cipher(),
@@ -213,11 +218,15 @@ impl Handle {
         host: Option<HostId>,
     ) {
         let keys = self.key_store.status().await;
+        let installed = self.installed_keys().await.ok().flatten();
+        let encryption = installed.map(|keys| (keys.step, keys.fingerprint));
+        let host = host.filter(|_| matches!(encryption, Some((EncryptionStep::Done, _))));
         let cannot_save = host.is_some() && self.key_store.cannot_save_file().await;
         let look = move |node: &Node| {
             let report = Report {
                 newest_key: keys.newest,
                 cannot_save,
+                encryption,
                 ..Report::of(node, config, uptime, keys.at_restart, host)
             };
             (report, ProbeTiming::of(node.profile()))
@@ -278,6 +287,19 @@ impl Handle {
 
     /// Facts about the keyring; `None` without encryption.
     pub async fn keys(&self) -> Result<Option<KeySummary>, Stopped> {
+        Ok(self
+            .installed_keys()
+            .await?
+            .filter(|keys| keys.step == EncryptionStep::Done))
+    }
+
+    /// Goes to another step of turning encryption on. Without a keyring, this has no effect.
+    pub async fn set_encryption_step(&self, step: EncryptionStep) -> Result<(), Stopped> {
+        self.send(Request::EncryptionStep(step)).await
+    }
+
+    /// Like [`Handle::keys`], but also while encryption is being turned on.
+    pub async fn installed_keys(&self) -> Result<Option<KeySummary>, Stopped> {
         let (summary, told) = oneshot::channel();
         self.send(Request::Keys(summary)).await?;
         self.answer(told).await

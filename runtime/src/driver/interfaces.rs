@@ -97,6 +97,14 @@ impl Interfaces {
 }
 
 impl Driver {
+    /// Reports the addresses even if they have not changed.
+    pub(super) fn report_addresses_again(&mut self) {
+        if let Some(interfaces) = &mut self.interfaces {
+            interfaces.reported = None;
+        }
+        self.report_addresses(None);
+    }
+
     /// Tells the endpoint of the host's addresses if they have changed. `peer` is a new route target.
     pub(super) fn report_addresses(&mut self, peer: Option<SocketAddr>) {
         let Some(interfaces) = &mut self.interfaces else {

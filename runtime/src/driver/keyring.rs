@@ -14,6 +14,7 @@ use tracing::info;
 use super::{Driver, DriverConfig};
 use crate::clock;
 use crate::problem::Problem;
+use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::rotation::{Change, Input, Job, JobId, Output, Plan, Progress, RotationId};
 
 pub use store::{KeyStatus, KeyStore};
@@ -115,6 +116,13 @@ impl Driver {
         self.feed_keys(input);
     }
 
+    pub(super) fn set_encryption_step(&mut self, step: EncryptionStep) {
+        self.endpoint.set_encryption_step(clock::now(), step);
+        self.streams.set_framing(self.endpoint.framing());
+        self.report_addresses_again();
+        self.flush();
+    }
+
     pub(super) fn feed_keys(&mut self, input: Input) {
         self.endpoint.handle_keys(clock::now(), input);
         self.flush();
@@ -123,7 +131,7 @@ impl Driver {
     pub(super) fn carry_out_for_keys(&mut self, output: Output) {
         match output {
             Output::Save { ring, what } => {
-                let old = self.endpoint.keyring().unwrap_or(&ring).clone();
+                let old = self.endpoint.installed_keyring().unwrap_or(&ring).clone();
                 let (keys, primary) = (ring.len(), ring.primary().fingerprint());
                 let what = format!("{what} (keys in the keyring: {keys}, primary: {primary})");
                 // The changes of operators come before all others.

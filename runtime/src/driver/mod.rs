@@ -451,9 +451,10 @@ impl Driver {
             }
             Request::Tell(input) => self.feed(input),
             Request::Keys(asker) => {
-                let summary = self.endpoint.keyring().map(KeySummary::of);
-                let _ = asker.send(summary);
+                let (ring, step) = (self.endpoint.installed_keyring(), self.endpoint.encryption_step());
+                let _ = asker.send(ring.map(|ring| KeySummary::of(ring, step)));
             }
+            Request::EncryptionStep(step) => self.set_encryption_step(step),
             Request::SettledRing(asker) => {
                 let ring = self.endpoint.keyring().filter(|ring| !ring.holds_back());
                 let _ = asker.send(ring.cloned());

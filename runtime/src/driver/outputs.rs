@@ -174,7 +174,7 @@ impl Driver {
             }
             Effect::Commit(commit) => {
                 if let Some(recorder) = &mut self.recorder {
-                    recorder.note_keyring(self.endpoint.keyring());
+                    recorder.note_keyring(self.endpoint.installed_keyring());
                     recorder.commit(commit);
                 }
             }

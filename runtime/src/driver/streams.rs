@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -97,7 +97,7 @@ struct Shared {
     events: mpsc::Sender<StreamEvent>,
     tunnels: mpsc::Sender<TunnelEvent>,
     dials: Arc<Semaphore>,
-    framing: Framing,
+    framing: watch::Sender<Framing>,
     /// The cluster's label, for error messages.
     label: Arc<str>,
     home: HomeLink,
@@ -126,7 +126,7 @@ impl Streams {
                 events: sender,
                 tunnels,
                 dials: Arc::new(Semaphore::new(DIALS_MAX)),
-                framing,
+                framing: watch::Sender::new(framing),
                 label: label.into(),
                 home,
                 timeout,
@@ -137,6 +137,11 @@ impl Streams {
             last: 0,
             replies: HashMap::new(),
         }
+    }
+
+    /// Changes the framing of all later streams.
+    pub fn set_framing(&self, framing: Framing) {
+        self.shared.framing.send_replace(framing);
     }
 
     /// Starts the task that accepts streams.
@@ -315,7 +320,8 @@ async fn converse(
         let _ = timeout_at(deadline, stream.shutdown()).await;
         return Ok(None);
     }
-    let reading = read_message(&mut stream, shared.framing.reply(), pass, deadline);
+    let framing = shared.framing.borrow().clone();
+    let reading = read_message(&mut stream, framing.reply(), pass, deadline);
     match timeout_at(deadline, reading).await {
         Err(_) => Err(stalled("read")),
         Ok(Ok(reply)) => Ok(Some(reply)),
@@ -408,7 +414,8 @@ async fn serve_to_the_end(
 ) {
     let deadline = begun + shared.timeout;
     let first_bytes = begun + first_bytes(shared.timeout);
-    let reading = read_message(&mut stream, shared.framing.request(), &mut pass, first_bytes);
+    let framing = shared.framing.borrow().clone();
+    let reading = read_message(&mut stream, framing.request(), &mut pass, first_bytes);
     let request = match timeout_at(deadline, reading).await {
         Ok(Ok(message)) => Ok(message),
         Ok(Err(Unread::Unreadable(error))) => Err(error),
@@ -535,7 +542,7 @@ mod tests {
             tunnels,
             dials: Arc::new(Semaphore::new(1)),
             label: Arc::default(),
-            framing: endpoint.framing(),
+            framing: watch::Sender::new(endpoint.framing()),
             home: HomeLink::default(),
             timeout: Duration::from_secs(10),
             link: Link::Gossip,

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::node::Node;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_keys::{Fingerprint, HostId};
@@ -32,6 +33,8 @@ pub struct Report {
     pub newest_key: Option<Fingerprint>,
     /// True if the member has a host key, and cannot save its keyring file.
     pub cannot_save: bool,
+    /// The member's step of turning encryption on, and its primary key; `None` without a keyring.
+    pub encryption: Option<(EncryptionStep, Fingerprint)>,
     /// The public key of the member's host, if it has one.
     pub host: Option<HostId>,
 }
@@ -54,6 +57,7 @@ impl Report {
             keys,
             newest_key: None,
             cannot_save: false,
+            encryption: None,
             host,
         }
     }
@@ -135,6 +139,12 @@ impl fmt::Display for Report {
         }
         if let Some(commit) = self.commit {
             write!(f, " commit={commit:.12}")?;
+        }
+        match self.encryption {
+            Some((step @ EncryptionStep::Done, _)) => write!(f, " step={}", step as u8)?,
+            // A wrong key does no harm in the first step, and must be found before the second.
+            Some((step, key)) => write!(f, " step={} key={key}", step as u8)?,
+            None => {}
         }
         // The last word, because older agents read only the first 256 bytes.
         match &self.host {

@@ -7,6 +7,7 @@ mod checkers;
 mod churn;
 mod crossing;
 mod cut;
+mod encryption;
 mod evidence;
 mod guests;
 mod home;

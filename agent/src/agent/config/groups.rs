@@ -21,7 +21,7 @@ const GROUPS: [(&str, &str); 10] = [
     ),
     (
         "Encryption",
-        "keyring_file encrypt_key encrypt_key_file label replay_window",
+        "keyring_file encrypt_key encrypt_key_file encrypt_verify_incoming encrypt_verify_outgoing label replay_window",
     ),
     (
         "Membership",

@@ -23,6 +23,7 @@ use crate::events::spec::HandlerSpec;
 use crate::go::{self, NumberError};
 use crate::scripts::shell::Shell;
 use crate::secret::Secret;
+use fyrd_core::envelope::EncryptionStep;
 use fyrd_runtime::problem::Problem;
 
 use Fallback::{Is, Limit, Profile};
@@ -75,7 +76,7 @@ pub enum Kind {
     Bytes(fn(&mut Options) -> &mut i64),
     /// A switch that is off by default.
     Switch(fn(&mut Options) -> &mut bool),
-    /// A switch that is on by default. The flag turns it off. The last source that sets it counts.
+    /// A switch that is on by default. Its flag, if it has one, turns it off. The last source that sets it counts.
     Choice(fn(&mut Options) -> &mut Option<bool>),
     /// A duration in Go's notation. Zero means "not set".
     Time(fn(&mut Options) -> &mut Duration),
@@ -216,6 +217,12 @@ options! {
     Text encrypt_key_file: "File that contains the encryption key. Unlike -encrypt, this keeps the key out
         of the process list."
         { flag: "encrypt-file", value: "<path>" }
+    Choice encrypt_verify_incoming: "Reject messages that are not encrypted. Set it to false only while you turn on
+        encryption in a running cluster."
+        { reloads: true }
+    Choice encrypt_verify_outgoing: "Encrypt messages to other members. Set it to false only while you turn on
+        encryption in a running cluster, together with encrypt_verify_incoming."
+        { reloads: true, check: |o| o.encryption_step().map(drop) }
     Text keyring_file: "JSON file that contains the encryption keys. The agent updates it when the keys
         change."
         { flag: "keyring-file", value: "<path>" }
@@ -580,6 +587,24 @@ impl Options {
         mistakes
     }
 
+    /// The step of turning encryption on that these options select.
+    pub fn encryption_step(&self) -> Result<EncryptionStep, Problem> {
+        let is_on = |option: Option<bool>| option.unwrap_or(true);
+        match (
+            is_on(self.encrypt_verify_outgoing),
+            is_on(self.encrypt_verify_incoming),
+        ) {
+            (false, false) => Ok(EncryptionStep::Decrypts),
+            (true, false) => Ok(EncryptionStep::Encrypts),
+            (true, true) => Ok(EncryptionStep::Done),
+            (false, true) => Err(
+                "encrypt_verify_outgoing is false, so encrypt_verify_incoming must be false too: \
+                otherwise, members with these settings reject each other's messages"
+                    .into(),
+            ),
+        }
+    }
+
     /// Raises durations that are too short to the shortest useful value. `tell` is called for each of them.
     pub fn lengthen(&mut self, tell: impl Fn(&str, Duration)) {
         for entry in TABLE {
@@ -610,6 +635,7 @@ impl Entry {
             Kind::Number(place) | Kind::Bytes(place) => *place(options) = number()?,
             Kind::Count(place) => *place(options) = number()?.max(0),
             Kind::Switch(place) => *place(options) = boolean()?,
+            Kind::Choice(place) if self.flag.is_empty() => *place(options) = Some(boolean()?),
             Kind::Choice(place) => *place(options) = boolean()?.then_some(false),
             Kind::Time(_) if text.is_empty() => {}
             Kind::Time(place) => *place(options) = parse_time(text, || format!("{name}={text}"))?,
@@ -846,7 +872,7 @@ mod tests {
 
     /// Entries that are not in Serf's table: Fyrd's own options, the key for IPv6, which the table
     /// abbreviates, and the two without effect.
-    const NOT_SERFS: [&str; 33] = [
+    const NOT_SERFS: [&str; 35] = [
         "advertise_site",
         "via",
         "gateway",
@@ -856,6 +882,8 @@ mod tests {
         "replay_window",
         "label",
         "encrypt_key_file",
+        "encrypt_verify_incoming",
+        "encrypt_verify_outgoing",
         "handler_dir",
         "handler_shell",
         "handler_order",
@@ -961,6 +989,8 @@ mod tests {
             assert_eq!(said.clone().without_secrets() == said, !is_secret, "{entry:?}");
         }
         let expected = [
+            "encrypt_verify_incoming",
+            "encrypt_verify_outgoing",
             "event_handlers",
             "handler_shell",
             "handler_order",

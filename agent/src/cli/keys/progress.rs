@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::names::some;
+use crate::cli::Failure;
 use crate::cli::flags::Flags;
 use crate::cli::{Terminal, table};
 use crate::go::printable::word;
@@ -27,6 +28,22 @@ pub(super) fn timeout(flags: &Flags) -> Duration {
 
 pub(super) fn nanos(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Fails if the agent does not encrypt. An operator who rotates such a cluster wants to turn encryption on.
+pub(super) async fn require_encryption(client: &mut Client) -> Result<(), Failure> {
+    let stats = client.stats().await.unwrap_or_default();
+    match stats
+        .get("serf")
+        .and_then(|serf| serf.get("encrypted"))
+        .map(String::as_str)
+    {
+        Some("false") => Err(Failure::error(
+            "Error rotating key: encryption is not enabled on this agent, or not fully. To turn it on without \
+             downtime, see docs/keys.md#encrypt-an-existing-cluster",
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// The keys that the agent holds back, in words. `None` if the agent does not encrypt, or cannot lead a rotation: Serf

@@ -125,8 +125,22 @@ fn text(members: &[(Member, MemberReport)], is_screen: bool) -> String {
             );
         }
     }
+    // It comes last, so that the other columns keep their numbers.
+    if members.iter().any(|(_, report)| !report.primary_key.is_empty()) {
+        let steps = members.iter().map(|(_, report)| encryption(report));
+        let cells = std::iter::once("ENCRYPTION".to_owned()).chain(steps);
+        rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
+    }
     let lines = table::cells(&rows);
     lines.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+}
+
+fn encryption(report: &MemberReport) -> String {
+    match (report.step, report.primary_key.as_str()) {
+        (0, _) => "-".to_owned(),
+        (step, "") => format!("step {step}"),
+        (step, key) => format!("step {step}, key {key}"),
+    }
 }
 
 fn row((member, report): &(Member, MemberReport)) -> Vec<String> {
@@ -184,6 +198,10 @@ struct JsonLong<'a> {
     health: Option<u64>,
     uptime_seconds: Option<u64>,
     config: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    encryption_step: Option<u8>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    encryption_key: &'a str,
 }
 
 fn json<'a>(
@@ -215,6 +233,8 @@ fn json<'a>(
             health: tells.then_some(report.health),
             uptime_seconds: tells.then_some(report.uptime),
             config: tells.then_some(&report.config),
+            encryption_step: Some(report.step).filter(|step| *step > 0),
+            encryption_key: &report.primary_key,
         }
     });
     JsonMembers {
@@ -240,6 +260,7 @@ mod tests {
             health: 2,
             uptime: 61,
             version: "1.2.3".to_owned(),
+            ..MemberReport::default()
         };
         let serf = MemberReport {
             age: 5,

@@ -1,5 +1,7 @@
 //! The address that an agent announces when it starts.
 
+use fyrd_core::envelope::EncryptionStep;
+
 use super::*;
 
 #[test]
@@ -78,6 +80,20 @@ fn a_public_address_is_not_chosen_without_encryption() {
             );
         }
     }
+}
+
+#[test]
+fn a_public_address_is_chosen_only_at_the_last_step_of_turning_encryption_on() {
+    let (mut world, hosts) = public_servers(2, true, false);
+    let host = hosts[0];
+    world.crash(host);
+    world.set_encryption_step(host, EncryptionStep::Encrypts);
+    start(&mut world, host, &hosts);
+    world.run_for(secs(60));
+    let public = world.host(host).addr().ip();
+    assert_eq!(obstacle(&world, host), Some(Obstacle::OnlyPublic(public)));
+    world.set_encryption_step(host, EncryptionStep::Done);
+    assert!(world.run_until(secs(60), |world| is_at(world, &hosts, host, host)));
 }
 
 #[test]

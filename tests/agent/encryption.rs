@@ -1,0 +1,92 @@
+//! Running agents turn encryption on in three steps.
+
+use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, until};
+
+const FILE: &str = "encryption.json";
+
+fn settings(outgoing: bool, incoming: bool) -> String {
+    format!(
+        r#"{{"keyring_file": "keyring", "encrypt_verify_outgoing": {outgoing}, "encrypt_verify_incoming": {incoming}}}"#
+    )
+}
+
+fn reload(agent: &Agent, outgoing: bool, incoming: bool) {
+    let before = agent.times_said("Configuration reloaded");
+    agent.write(FILE, &settings(outgoing, incoming));
+    agent.signal("HUP");
+    agent.says_times("Configuration reloaded", before + 1);
+}
+
+/// Waits until `members -long` shows these steps, and checks that UDP and TCP work in both directions.
+fn assert_steps(agents: [&Agent; 2], steps: [&str; 2]) {
+    for (agent, other) in [(agents[0], agents[1]), (agents[1], agents[0])] {
+        until(&format!("the members are at {steps:?}"), || {
+            let listed = agent.cli(&["members", "-long"]).success();
+            let rows: Vec<&str> = listed.lines().skip(1).collect();
+            rows.len() == 2
+                && rows
+                    .iter()
+                    .zip(steps)
+                    .all(|(row, step)| row.contains(step) && !row.contains('?'))
+        });
+        agent.cli(&["join", &other.address()]).success();
+    }
+}
+
+#[test]
+fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
+    let plan = |name| {
+        let plan = Plan::new(Kind::Fyrd, name).arg(format!("-config-file={FILE}"));
+        plan.with_file(FILE, "{}")
+            .with_file("keyring", &format!("[\"{KEY_32}\"]"))
+    };
+    let mut a = plan("a").start();
+    let mut b = plan("b").join(&a).start();
+    let plain = a.cli(&["keys", "rotate"]);
+    assert!(plain.code == Some(1) && plain.stdout.contains("docs/keys.md#encrypt-an-existing-cluster"));
+
+    let restart = |agent: &mut Agent| {
+        agent.write(FILE, &settings(false, false));
+        agent.kill();
+        agent.restart();
+        agent.says("Encryption is at step 1 of 3");
+    };
+    restart(&mut a);
+    a.cli(&["join", &b.address()]).success();
+    assert_steps([&a, &b], ["step 1, key ", " -"]);
+    restart(&mut b);
+    all_alive(&[&a, &b]);
+
+    a.write(FILE, &settings(false, true));
+    a.signal("HUP");
+    a.says("encrypt_verify_incoming must be false too");
+    reload(&a, true, false);
+    assert_steps([&a, &b], ["step 2", "step 1"]);
+    reload(&b, true, false);
+    reload(&a, true, true);
+    assert_steps([&a, &b], ["step 3", "step 2"]);
+    assert_eq!(b.info()["serf"]["encrypted"], "false");
+    assert!(b.info()["encryption"]["step_warning"].contains("step 2 of 3"));
+    for agent in [&a, &b] {
+        let listed = agent.cli(&["keys", "list"]);
+        assert!(
+            listed.code == Some(1) && listed.stdout.contains("not fully enabled"),
+            "{}",
+            listed.stdout
+        );
+    }
+
+    reload(&b, true, true);
+    assert_eq!(b.info()["serf"]["encrypted"], "true");
+    assert!(!b.info()["encryption"].contains_key("step_warning"));
+    assert!(a.cli(&["keys", "list"]).success().contains("[2/2]"));
+    let stranger = Plan::new(Kind::Fyrd, "stranger").start();
+    assert_eq!(stranger.cli(&["join", &b.address()]).code, Some(1));
+
+    // The steps also lead back.
+    for outgoing in [true, false] {
+        reload(&a, outgoing, false);
+        reload(&b, outgoing, false);
+    }
+    stranger.cli(&["join", &b.address()]).success();
+}
