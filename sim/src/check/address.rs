@@ -6,11 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::lasting::Lasting;
-use super::members::find;
+use super::members::{find, is_at};
 use super::{Checker, Sight, lacks_gateway};
 use crate::{HostId, Power};
 use fyrd_core::node::{LocalAddress, Reach, Reachability};
-use fyrd_core::serf::{Member, MemberStatus};
 use fyrd_core::time::Time;
 
 /// Promises that a host with some working address announces one in time.
@@ -120,12 +119,6 @@ fn works(sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
     }
 }
 
-fn is_at(member: Option<&Member>, address: SocketAddr) -> bool {
-    member.is_some_and(|member| {
-        member.status == MemberStatus::Alive && member.addr.socket(member.port) == address
-    })
-}
-
 impl KeepsAddress {
     /// Sets the deadlines for what has changed since the last look.
     fn note_changes(&mut self, sight: &Sight<'_>) {
@@ -213,7 +206,9 @@ impl Checker for KeepsAddress {
         sight.count(watchers(sight).count());
         for (id, _) in watchers(sight).filter(|(id, state)| !works(sight, *id, state)) {
             all_work = false;
-            if sight.world.net.routed(id).is_some() && sight.world.node(id).known() > 1 {
+            // Without another host, nobody can test an address.
+            let has_witness = sight.world.node(id).known() > 1 && sight.citizens().any(|other| other != id);
+            if sight.world.net.routed(id).is_some() && has_witness {
                 self.broken.note(id);
             }
         }

@@ -62,6 +62,10 @@ pub(super) fn find<'a>(view: &'a [Arc<Member>], name: &str) -> Option<&'a Member
     view.get(place).map(|member| &**member)
 }
 
+pub(super) fn is_at(member: Option<&Member>, address: SocketAddr) -> bool {
+    member.is_some_and(|it| it.status == MemberStatus::Alive && it.addr.socket(it.port) == address)
+}
+
 /// The entry that each connected host has for each of the hosts `subjects`, as observer, subject and entry.
 fn beliefs<'a>(
     sight: &'a Sight<'a>,
@@ -138,10 +142,7 @@ fn are_at_peace(sight: &Sight<'_>, hosts: &[HostId]) -> bool {
         let is_at = |&owner: &HostId| net.is_routable(owner, ip) && !net.links.is_hidden(owner);
         hosts.iter().any(is_at)
     };
-    let is_listed = |(_, subject, member): (_, _, Option<&Member>)| {
-        let address = sight.world.node(subject).address();
-        member.is_some_and(|it| it.status == MemberStatus::Alive && it.addr.socket(it.port) == address)
-    };
+    let is_listed = |(_, subject, member)| is_at(member, sight.world.node(subject).address());
     beliefs(sight, hosts).all(is_listed)
         && hosts.iter().all(suspects_nobody)
         && hosts.iter().all(is_reachable)
@@ -210,7 +211,9 @@ impl Checker for DeadFail {
         for (observer, subject, member) in beliefs(sight, &dead) {
             sight.count(usize::from(member.is_some()));
             let gone = |member: &Member| matches!(member.status, MemberStatus::Failed | MemberStatus::Left);
-            if member.is_some_and(|member| !gone(member)) {
+            // A host that no member reaches accuses nobody.
+            let is_withdrawn = || sight.world.node(observer).reachability().obstacle().is_some();
+            if member.is_some_and(|member| !gone(member)) && !is_withdrawn() {
                 self.alive.note((observer, subject));
             }
         }
@@ -253,7 +256,9 @@ impl Checker for ViewsAgree {
                 continue;
             };
             sight.count(1);
-            if own != member {
+            // An IPv4 address has two forms, and a change between them is no update.
+            let addr = member.addr;
+            if own != member && (own.addr.ip() != addr.ip() || Member { addr, ..own.clone() } != *member) {
                 self.wrong.note((observer, subject));
             }
         }

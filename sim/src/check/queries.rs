@@ -153,12 +153,14 @@ fn owed_at(sight: &Sight<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
     members.filter(|&id| is_old(sight.standing(id).since)).collect()
 }
 
-/// Returns true if both hosts run, list each other at their present addresses, and exchange datagrams.
+/// Returns true if both hosts run, list each other at their present addresses, and exchange datagrams that they can decrypt.
 fn are_linked(sight: &Sight<'_>, hosts: [HostId; 2], guests_are_served: bool) -> bool {
     let links = &sight.world.net.links;
     let reaches = |from: HostId, to: HostId| {
         let (host, link) = (sight.world.host(from), links.between(from, to));
+        let keys = host.keyring().zip(sight.world.host(to).keyring());
         host.power() == Power::Up
+            && keys.is_none_or(|(own, other)| other.contains(own.primary()))
             && !host.is_blocked()
             && host.status_of(sight.name(to)) == Some(MemberStatus::Alive)
             && (guests_are_served || is_direct(sight, from))
