@@ -1,6 +1,7 @@
 //! An agent returns from a fallback to the address that first worked.
 
 use fyrd_sim::Fallback;
+use fyrd_sim::link::Link;
 
 use super::*;
 
@@ -265,4 +266,47 @@ fn a_host_whose_first_choice_is_gone_for_good_returns_to_its_best_fallback() {
     world.run_for(secs(10));
     world.net.links.close_main_address(host, false);
     arrives(&mut world, &hosts, (host, host), 60);
+}
+
+/// The firewall opens between the verdict and the test, so the address seems to fail in spite of the gateway's word.
+#[test]
+fn a_host_that_falls_back_just_as_its_firewall_opens_returns_in_time() {
+    let blocked_after_return = |seed| {
+        let mut config = WorldConfig::new(seed);
+        config.profile = Profile::builtin("local").expect("a profile that is compiled in");
+        config.link = Link::steady(Duration::from_millis(50));
+        let (mut world, hosts) = cluster_of(config, 1);
+        let (host, floating) = member_with(&mut world, &hosts, Fallback::Floating, false);
+        world.set_online(host, false);
+        falls_back(&mut world, host, floating, 15);
+        world.set_online(host, true);
+        assert!(world.run_until(secs(15), |world| world.node(host).address().ip() != floating));
+        world.run_for(secs(3));
+        // A host that has failed twice distrusts its gateway.
+        for _ in 0..2 {
+            world.net.links.close_main_address(host, true);
+            let has_failed = |world: &World| world.all_see(&hosts, host, MemberStatus::Failed);
+            assert!(world.run_until(secs(30), has_failed));
+            world.net.links.close_main_address(host, false);
+            assert!(world.run_until(secs(30), |world| is_at(world, &hosts, host, host)));
+        }
+        world.net.links.close_main_address(host, true);
+        (world, hosts, host, floating)
+    };
+    let mut late_fallbacks = 0;
+    for seed in SEEDS {
+        let (mut world, _, host, floating) = blocked_after_return(seed);
+        let blocked = world.now();
+        falls_back(&mut world, host, floating, 60);
+        let outage = world.now().since(blocked);
+        for early in (1..12).map(|step| Duration::from_millis(100 * step)) {
+            let (mut world, hosts, ..) = blocked_after_return(seed);
+            world.run_for(outage - early);
+            world.net.links.close_main_address(host, false);
+            world.run_for(secs(5));
+            late_fallbacks += usize::from(world.node(host).address().ip() == floating);
+            returns(&mut world, &hosts, host, 55);
+        }
+    }
+    assert!(late_fallbacks > 0);
 }

@@ -435,7 +435,7 @@ impl Address {
         let mut usable = Vec::new();
         for ((addr, port), evidence) in check.results() {
             if is_misleading && addr.socket(port) == own {
-                self.holds.place(now, own, evidence);
+                self.holds.renew(now, own, evidence);
             }
             if self.holds.weigh(now, addr.socket(port), evidence) {
                 usable.push(((addr, port), evidence));

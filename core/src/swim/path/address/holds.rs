@@ -25,22 +25,29 @@ struct Hold {
 }
 
 impl Holds {
-    /// Notes that an address is tried on this evidence, or has failed in spite of it.
+    /// Notes that an address is tried on this evidence.
     pub fn place(&mut self, now: Time, addr: SocketAddr, evidence: Evidence) {
+        self.insert(now, addr, evidence, 4);
+    }
+
+    /// Notes that an address has failed in spite of this evidence. The hold does not grow, and one that runs stays as it
+    /// is, because a firewall may have opened between the failure and the test.
+    pub fn renew(&mut self, now: Time, addr: SocketAddr, evidence: Evidence) {
+        if self.weigh(now, addr, evidence) {
+            self.insert(now, addr, evidence, 1);
+        }
+    }
+
+    fn insert(&mut self, now: Time, addr: SocketAddr, evidence: Evidence, growth: u32) {
         self.0.retain(|_, hold| now < hold.until + LONGEST);
-        let lasts = self
-            .0
-            .get(&addr)
-            .map_or(FIRST, |hold| (hold.lasts * 4).min(LONGEST));
-        let until = now + lasts;
-        self.0.insert(
-            addr,
-            Hold {
-                evidence,
-                lasts,
-                until,
-            },
-        );
+        let last = self.0.get(&addr);
+        let lasts = last.map_or(FIRST, |hold| (hold.lasts * growth).min(LONGEST));
+        let hold = Hold {
+            evidence,
+            lasts,
+            until: now + lasts,
+        };
+        self.0.insert(addr, hold);
     }
 
     /// Takes the result of a test. Returns true if the address may be taken on this evidence.
@@ -60,6 +67,19 @@ impl Holds {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_right_after_a_try_does_not_extend_the_hold() {
+        let (mut holds, addr) = (Holds::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
+        let at = |secs| Time::ZERO + Duration::from_secs(secs);
+        holds.place(at(0), addr, Evidence::Reached);
+        holds.renew(at(25), addr, Evidence::Reached);
+        assert!(!holds.weigh(at(39), addr, Evidence::Reached));
+        assert!(holds.weigh(at(40), addr, Evidence::Reached));
+        holds.renew(at(50), addr, Evidence::Reached);
+        assert!(!holds.weigh(at(89), addr, Evidence::Reached));
+        assert!(holds.weigh(at(90), addr, Evidence::Reached));
+    }
 
     #[test]
     fn the_same_evidence_counts_ever_more_seldom_and_a_change_at_once() {
