@@ -52,6 +52,11 @@ pub(super) fn make_directory(path: &Path) -> io::Result<()> {
     sync_directory(parent(path))
 }
 
+/// Creates a temporary directory, in memory where that is possible.
+pub(super) fn scratch_directory() -> io::Result<tempfile::TempDir> {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())
+}
+
 /// The options to open or create a file that only its owner can read and write.
 pub(super) fn private_file() -> fs::OpenOptions {
     let mut options = File::options();

@@ -24,6 +24,7 @@ mod owner;
 mod recorder;
 mod runs;
 pub mod serf_text;
+mod sled_threads;
 mod start;
 mod store;
 mod worker;

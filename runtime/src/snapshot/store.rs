@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ use super::codec::{self, Change, Checkpoint, MEMBERS, RUNS, SEEN};
 use super::error::{Trouble, close, guarded};
 use super::files;
 use super::image::{Entries, Image, Owner};
+use super::sled_threads::{self, Watchdog};
 use fyrd_core::time::Time;
 use fyrd_keys::replace::sync_directory;
 
@@ -43,6 +44,7 @@ pub(super) struct Store {
     runs: Tree,
     clocks: Tree,
     meta: Tree,
+    watchdog: Watchdog,
     db: sled::Db,
     /// An open handle to sled's file, for syncing and checking it. `None` on Windows, where an open file could not be
     /// removed.
@@ -51,6 +53,8 @@ pub(super) struct Store {
     pub checkpoint: Checkpoint,
     /// The length of the file after the last flush.
     len: u64,
+    /// The size of all files at the last listing of the directory.
+    bytes: u64,
 }
 
 const DATABASE: &str = "db";
@@ -58,6 +62,9 @@ const CHECKPOINT: &[u8] = b"now";
 
 /// The length of the segments in sled's file.
 const SEGMENT: u64 = 512 * 1024;
+
+/// While sled's file keeps its length, its smaller files are measured once in this number of batches.
+const LIST_EVERY: u64 = 16;
 
 /// The number of entries that are added to a new store at a time. sled holds them in memory twice meanwhile.
 const CHUNK: usize = 512;
@@ -137,11 +144,13 @@ impl Store {
             runs: db.open_tree("runs")?,
             clocks: db.open_tree("clocks")?,
             meta: db.open_tree("meta")?,
+            watchdog: Watchdog::start(),
             db,
             file,
             dir: dir.to_owned(),
             checkpoint: Checkpoint::default(),
             len: 0,
+            bytes: 0,
         })
     }
 
@@ -270,11 +279,14 @@ impl Store {
     /// Writes all changes to the disk, and returns when that is done. On Linux, sled's own flush syncs
     /// neither the file's size nor the disk's cache.
     pub fn flush(&mut self) -> Result<(), Trouble> {
-        flush_sled(&self.db)?;
+        self.watchdog.flush(&self.db)?;
         if let Some(file) = &self.file {
             file.sync_data()?;
         }
-        self.len = fs::metadata(self.dir.join(DATABASE))?.len();
+        let len = fs::metadata(self.dir.join(DATABASE))?.len();
+        if std::mem::replace(&mut self.len, len) != len || self.checkpoint.serial.is_multiple_of(LIST_EVERY) {
+            self.bytes = files::bytes_below(&self.dir);
+        }
         Ok(())
     }
 
@@ -285,16 +297,16 @@ impl Store {
         len.is_some_and(|len| len >= self.len || (len > 0 && len % SEGMENT == 0))
     }
 
-    /// The size on the disk.
+    /// The size on the disk, as of a recent flush.
     pub fn bytes(&self) -> u64 {
-        files::bytes_below(&self.dir)
+        self.bytes
     }
 }
 
 /// Reads a store through a temporary copy, for a store that cannot or must not be written: sled writes to each store
 /// that it opens. Fails if any entry is missing.
 pub(super) fn read_copy(dir: &Path) -> Result<Image, Trouble> {
-    let copy = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
+    let copy = files::scratch_directory()?;
     for name in files::names(dir) {
         let file = dir.join(&name);
         if file.is_file() {
@@ -309,35 +321,11 @@ pub(super) fn read_copy(dir: &Path) -> Result<Image, Trouble> {
     }
 }
 
-/// The time after which a flush may be stuck, and is repeated.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
-
-/// Makes sled write its buffers to the file.
-///
-/// If one of sled's threads fails to write a buffer, sled 0.34 does not wake the callers that wait for that
-/// buffer, and `flush` never returns. A second flush sees the error and wakes the first flush, which then
-/// returns the error.
-fn flush_sled(db: &sled::Db) -> Result<(), sled::Error> {
-    thread::scope(|scope| {
-        let (flushing, flushed) = mpsc::channel::<()>();
-        let watch = move || {
-            while flushed.recv_timeout(FLUSH_PATIENCE) == Err(RecvTimeoutError::Timeout) {
-                let _ = db.flush();
-            }
-        };
-        // If the system cannot start a thread, the flush works without this protection.
-        let watcher = thread::Builder::new().name("snapshot-watch".to_owned());
-        let _ = watcher.spawn_scoped(scope, watch);
-        let result = db.flush();
-        drop(flushing);
-        result.map(drop)
-    })
-}
-
 /// The time for which sled's threads may still hold the files, and so sled's lock, after a store was closed.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 
 fn open_sled(dir: &Path) -> Result<sled::Db, Trouble> {
+    sled_threads::start_pool();
     let until = Instant::now() + LOCK_PATIENCE;
     loop {
         let config = sled::Config::new()

@@ -1,0 +1,97 @@
+//! The threads around sled: its own pool, and a watchdog for its flushes.
+
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+/// The time after which a flush may be stuck, and is repeated.
+const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
+
+/// The store whose flush is under way.
+type Flushing = Mutex<Option<sled::Db>>;
+
+/// Ends flushes that are stuck.
+///
+/// If one of sled's threads fails to write a buffer, sled 0.34 does not wake the callers that wait for that
+/// buffer, and `flush` never returns. A second flush sees the error and wakes the first flush, which then
+/// returns the error.
+#[derive(Debug)]
+pub(super) struct Watchdog {
+    flushing: Arc<Flushing>,
+    begun: SyncSender<()>,
+}
+
+impl Watchdog {
+    pub fn start() -> Watchdog {
+        let (flushing, (begun, begins)) = (Arc::default(), mpsc::sync_channel(1));
+        let watched = Arc::clone(&flushing);
+        // If the system cannot start a thread, flushes work without this protection.
+        let builder = thread::Builder::new().name("snapshot-watch".to_owned());
+        let _ = builder.spawn(move || watch(&watched, &begins));
+        Watchdog { flushing, begun }
+    }
+
+    /// Makes sled write its buffers to the file.
+    pub fn flush(&self, db: &sled::Db) -> Result<(), sled::Error> {
+        *lock(&self.flushing) = Some(db.clone());
+        let _ = self.begun.try_send(());
+        let result = db.flush();
+        *lock(&self.flushing) = None;
+        result.map(drop)
+    }
+}
+
+impl Drop for Watchdog {
+    /// After a panic in a flush, the thread would otherwise keep the store open and locked.
+    fn drop(&mut self) {
+        *lock(&self.flushing) = None;
+    }
+}
+
+/// Sleeps through a series of flushes, and waits for the next one after it.
+fn watch(flushing: &Flushing, begins: &Receiver<()>) {
+    while begins.recv().is_ok() {
+        loop {
+            thread::sleep(FLUSH_PATIENCE);
+            match &*lock(flushing) {
+                Some(db) => drop(db.flush()),
+                None => break,
+            }
+        }
+    }
+}
+
+fn lock(flushing: &Flushing) -> MutexGuard<'_, Option<sled::Db>> {
+    flushing.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Starts sled's pool so that it sleeps while there is no work. Call this before a store is opened.
+///
+/// Each of its seven threads waits with a timeout of one second, for which sled has no setting. Timer slack stretches
+/// that, and threads inherit it from the one that first gives the pool work. That thread does nothing else, because each of
+/// its own timeouts would be stretched, too.
+#[cfg(target_os = "linux")]
+pub(super) fn start_pool() {
+    /// About an hour in nanoseconds, or as much as a 32-bit system can express.
+    const SLACK: std::ffi::c_ulong = (u64::MAX >> 22) as _;
+    static STARTED: std::sync::Once = std::sync::Once::new();
+
+    let flush_throwaway = || {
+        nix::sys::prctl::set_timerslack(SLACK).ok()?;
+        let dir = super::files::scratch_directory().ok()?;
+        let config = sled::Config::new().path(dir.path()).flush_every_ms(None);
+        let db = config.segment_size(4096).open().ok()?;
+        db.insert("key", "value").and_then(|_| db.flush()).ok()
+    };
+    STARTED.call_once(|| {
+        let (tell, hear) = mpsc::channel();
+        let _ = thread::Builder::new().spawn(move || tell.send(flush_throwaway()));
+        // After a failure or a timeout, the store starts the pool without the slack.
+        let _ = hear.recv_timeout(Duration::from_secs(5));
+    });
+}
+
+/// Does nothing: only Linux has timer slack.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn start_pool() {}
