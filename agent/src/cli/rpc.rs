@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
+use std::pin::Pin;
 use std::time::Duration;
 
 use clap::Arg;
@@ -56,6 +57,16 @@ pub(super) fn with_agent(
     terminal: &mut Terminal<'_>,
     action: impl AsyncFnOnce(&mut Terminal<'_>, Client) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    // The box keeps the runtime from being compiled once for each command.
+    run_connected(flags, Box::new(|client| Box::pin(action(terminal, client))))
+}
+
+type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
+
+fn run_connected<'a>(
+    flags: &Flags,
+    action: Box<dyn FnOnce(Client) -> Running<'a> + 'a>,
+) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -64,7 +75,7 @@ pub(super) fn with_agent(
         let client = connect(flags)
             .await
             .map_err(failed("Error connecting to Serf agent"))?;
-        action(terminal, client).await
+        action(client).await
     });
     // A thread that still looks up a name must not delay the exit.
     runtime.shutdown_background();

@@ -62,7 +62,7 @@ impl Outbox {
         let mut sending = self.sending.lock().await;
         sending.held.extend_from_slice(&bytes);
         if sending.held.len() >= RPC_ANSWERS_HELD {
-            sending.write(Zeroizing::default()).await?;
+            sending.write(&[]).await?;
         }
         Ok(())
     }
@@ -91,7 +91,7 @@ impl Outbox {
     /// Sends the held answers.
     pub(super) async fn flush(&self) -> Result<(), Problem> {
         if self.holds() {
-            self.write(Zeroizing::default()).await?;
+            self.write(&[]).await?;
         }
         Ok(())
     }
@@ -103,17 +103,18 @@ impl Outbox {
         error: &str,
         body: Option<&impl Serialize>,
     ) -> Result<(), Problem> {
-        self.write(encode(seq, error, body)?).await
+        self.write(&encode(seq, error, body)?).await
     }
 
-    /// Sends an answer whose body is encoded already.
+    /// Sends an answer from [`encode_body`]. It has no secrets, and erasing it would cost more than everything else.
     pub(super) async fn answer_with(&self, seq: u64, body: &[u8]) -> Result<(), Problem> {
-        let mut bytes = encode(seq, "", None::<&()>)?;
+        let mut bytes = Vec::with_capacity(32 + body.len());
+        append(seq, "", None::<&()>, &mut bytes)?;
         bytes.extend_from_slice(body);
-        self.write(bytes).await
+        self.write(&bytes).await
     }
 
-    async fn write(&self, bytes: Zeroizing<Vec<u8>>) -> Result<(), Problem> {
+    async fn write(&self, bytes: &[u8]) -> Result<(), Problem> {
         self.sending.lock().await.write(bytes).await
     }
 
@@ -129,8 +130,11 @@ impl Outbox {
     ) -> Result<(), Problem> {
         let mut sending = pin!(async {
             let mut sending = self.sending.lock().await;
-            let bytes = sending.behind_held(records.bytes);
-            let written = sending.writer.write_all(&bytes).await;
+            let all = sending.behind_held(&records.bytes);
+            let written = sending
+                .writer
+                .write_all(all.as_ref().unwrap_or(&records.bytes))
+                .await;
             written.map_err(|error| error.to_string().into())
         });
         loop {
@@ -214,25 +218,22 @@ impl Records {
 }
 
 impl Sending {
-    async fn write(&mut self, bytes: Zeroizing<Vec<u8>>) -> Result<(), Problem> {
-        let bytes = self.behind_held(bytes);
-        write_in_time(&mut self.writer, &bytes, RPC_WRITE).await
+    async fn write(&mut self, bytes: &[u8]) -> Result<(), Problem> {
+        let all = self.behind_held(bytes);
+        write_in_time(&mut self.writer, all.as_ref().map_or(bytes, |all| all), RPC_WRITE).await
     }
 
-    /// Puts the held answers before these bytes.
-    fn behind_held(&mut self, bytes: Zeroizing<Vec<u8>>) -> Zeroizing<Vec<u8>> {
-        if self.held.is_empty() {
-            return bytes;
-        }
-        let mut all = std::mem::take(&mut self.held);
-        all.extend_from_slice(&bytes);
-        all
+    /// Puts the held answers before these bytes, if there are any.
+    fn behind_held(&mut self, bytes: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+        let mut all = Some(std::mem::take(&mut self.held)).filter(|held| !held.is_empty())?;
+        all.extend_from_slice(bytes);
+        Some(all)
     }
 }
 
 /// Encodes a body. The body must not contain secrets, because the bytes are not erased.
 pub(super) fn encode_body(body: &impl Serialize) -> Result<Vec<u8>, Problem> {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(2048);
     encode_into(body, &mut bytes)?;
     Ok(bytes)
 }

@@ -151,8 +151,8 @@ impl<B: Backend> Session<B> {
                 reply.acknowledge(done).await?;
             }
             Request::Stats => {
-                let stats = backend.stats().await;
-                reply.answer(&stats).await?;
+                let stats = encode_body(&backend.stats().await)?;
+                reply.outbox.answer_with(reply.seq, &stats).await?;
             }
             Request::Handlers => {
                 let handlers = backend.handlers().await;
