@@ -189,11 +189,13 @@ class Cluster:
     def wait_for_host_keys(self) -> None:
         """Waits until each Fyrd agent has stored the host keys of all others. Until then, the cluster is not at rest."""
         peers = [agent for agent in self.agents if agent.host_keys() is not None]
-        end = time.perf_counter() + 60 + len(peers)
+        # A request may wait ten minutes for a probe.
+        limit = 660 + len(peers)
+        end = time.perf_counter() + limit
         for agent in peers:
             while (agent.host_keys() or 0) < len(peers) - 1:
                 if time.perf_counter() > end:
-                    raise RuntimeError(f"{agent.name} has {agent.host_keys()} host keys after {60 + len(peers)} s")
+                    raise RuntimeError(f"{agent.name} has {agent.host_keys()} host keys after {limit} s")
                 time.sleep(0.5)
 
     def listen(self) -> None:

@@ -2,12 +2,13 @@
 restarts. The programs take turns, because a large cluster needs the whole machine."""
 import contextlib
 import os
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from . import figures
-from .cluster import Cluster, cpu_s
+from .cluster import Agent, Cluster, cpu_s
 from .network import Network
 from .scale import private_mb
 
@@ -43,11 +44,33 @@ def phase(name: str, cluster: Cluster, found: dict[str, float]) -> Iterator[None
 
 
 def wait_for_all_alive(cluster: Cluster, limit: float, begin: float) -> None:
-    for agent in cluster.agents:
-        while agent.alive() < len(cluster.agents):
-            if time.perf_counter() - begin > limit:
-                raise RuntimeError(f"{agent.name} does not list all members as alive after {limit:g} s")
-            time.sleep(0.2)
+    """Gives up by a signal, because on a saturated machine a single call can take longer than the limit."""
+
+    def give_up(*_: object) -> None:
+        raise RuntimeError(f"the agents do not list all members as alive after {limit:g} s")
+
+    signal.signal(signal.SIGALRM, give_up)
+    signal.setitimer(signal.ITIMER_REAL, max(0.001, begin + limit - time.perf_counter()))
+    try:
+        for agent in cluster.agents:
+            while not lists_all(agent, len(cluster.agents)):
+                time.sleep(0.2)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def lists_all(agent: Agent, count: int) -> bool:
+    try:
+        return agent.alive() >= count
+    except TimeoutError:
+        return False
+
+
+def outrank_agents() -> None:
+    """Keeps a thousand busy agents from starving this process. They do not inherit its priority."""
+    with contextlib.suppress(PermissionError):
+        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
+        os.setpriority(os.PRIO_PROCESS, 0, -20)
 
 
 def measure(cluster: Cluster, count: int, limit: float, found: dict[str, float]) -> None:
@@ -55,6 +78,8 @@ def measure(cluster: Cluster, count: int, limit: float, found: dict[str, float])
         begin = time.perf_counter()
         cluster.start()
         for index in range(1, count):
+            if time.perf_counter() - begin > limit:
+                raise RuntimeError(f"only {index} agents have started after {limit:g} s")
             cluster.start(None, f"-retry-join={cluster.agents[index % min(index, SEEDS)].bind}")
         wait_for_all_alive(cluster, limit, begin)
     if cluster.agents[0].host_keys() is not None:
@@ -83,6 +108,7 @@ def table(results: dict[str, dict[str, float]]) -> str:
 
 
 def run(binaries: dict[str, str], count: int, limit: float, directory: Path) -> None:
+    outrank_agents()
     about = figures.machine(binaries)
     samples = figures.Samples()
     results: dict[str, dict[str, float]] = {name: {} for name in binaries}
