@@ -11,6 +11,7 @@ use super::broadcasts::sends;
 use super::conflict::Vote;
 use super::effect::Effect;
 use super::last_cluster::Peer;
+use super::intents::Kind;
 use super::own_queries::Asker;
 use super::responses::CONFLICT_QUERY;
 use super::types::{Event, Member, MemberStatus, QueryParams};
@@ -230,11 +231,13 @@ impl Delegate for Serf {
         match message {
             SerfMessage::Leave(intent) => {
                 let is_new = self.intents.handle_leave(cx, members, &intent);
-                intents::pass_on(cx, members.len(), intent.node, intent.prune, is_new, bytes);
+                let kind = Kind::leave(intent.prune);
+                intents::pass_on(cx, members.len(), intent.node, kind, is_new, bytes);
             }
             SerfMessage::Join(intent) => {
+                let kind = Kind::join(members, intent.node);
                 let is_new = self.intents.handle_join(cx, members, &intent);
-                intents::pass_on(cx, members.len(), intent.node, false, is_new, bytes);
+                intents::pass_on(cx, members.len(), intent.node, kind, is_new, bytes);
             }
             SerfMessage::UserEvent(_) if misses_events => {}
             SerfMessage::UserEvent(event) => self.events.receive(cx, event, bytes),
@@ -269,6 +272,11 @@ impl Delegate for Serf {
         let limit = sends(&self.cx.config.profile, self.members.len());
         let broadcasts = &self.cx.broadcasts;
         broadcasts.events.has_due(pace, limit) || broadcasts.queries.has_due(pace, limit)
+    }
+
+    fn has_pressing(&self, pace: Pace) -> bool {
+        let limit = sends(&self.cx.config.profile, self.members.len());
+        self.cx.broadcasts.intents.has_pressing(pace, limit)
     }
 
     fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool {

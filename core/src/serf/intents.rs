@@ -23,6 +23,29 @@ use crate::wire::{JoinIntent, LeaveIntent, PushPullState, SerfMessage};
 /// that they pass it on.
 const LEAVE_RETOLD: u64 = 8;
 
+/// The kinds of intents that are gossiped differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The join of a member that is not leaving. It is routine.
+    Join,
+    /// A leave, or the objection to one.
+    Pressing,
+    Prune,
+}
+
+impl Kind {
+    pub fn join(members: &MemberList, node: &str) -> Kind {
+        match members.find(node) {
+            Some((_, entry)) if entry.status == MemberStatus::Leaving => Kind::Pressing,
+            _ => Kind::Join,
+        }
+    }
+
+    pub fn leave(prune: bool) -> Kind {
+        if prune { Kind::Prune } else { Kind::Pressing }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Intents {
     pub clock: LamportClock,
@@ -47,7 +70,7 @@ impl Intents {
         let (ltime, name) = (self.clock.stamp(), Arc::clone(&cx.facts.name));
         members.take_join(cx, &name, ltime);
         let message = user_message(&SerfMessage::Join(JoinIntent { ltime, node: &name }));
-        push(cx, &name, false, message, None);
+        push(cx, &name, Kind::Pressing, message, None);
     }
 
     /// Broadcasts that this node leaves, or that an operator forces another node to leave. Returns true if
@@ -66,13 +89,8 @@ impl Intents {
         self.handle_leave(cx, members, &intent);
         let is_heard = members.has_peers(cx);
         if is_heard {
-            push(
-                cx,
-                node,
-                prune,
-                user_message(&SerfMessage::Leave(intent)),
-                Some(token),
-            );
+            let message = user_message(&SerfMessage::Leave(intent));
+            push(cx, node, Kind::leave(prune), message, Some(token));
         }
         is_heard
     }
@@ -201,12 +219,12 @@ pub(super) fn pass_on(
     cx: &mut Context,
     members: usize,
     node: &str,
-    prune: bool,
+    kind: Kind,
     is_new: bool,
     message: &[u8],
 ) {
     if is_new {
-        push(cx, node, prune, verbatim(message), None);
+        push(cx, node, kind, verbatim(message), None);
     } else if !cx.broadcasts.intents.is_empty() {
         let profile = &cx.config.profile;
         let is_same = |queued: &[u8]| queued.split_first() == Some((&USER, message));
@@ -219,9 +237,12 @@ pub(super) fn pass_on(
 
 /// Queues an intent. It replaces an older intent about the same node, so there are at most as many as nodes.
 /// A prune is never replaced, because a later leave does not repeat it.
-fn push(cx: &mut Context, node: &str, prune: bool, message: Vec<u8>, token: Option<Token>) {
-    let subject = (!prune).then_some(Subject::Node(node));
-    cx.broadcasts.intents.push(subject, message, token);
+fn push(cx: &mut Context, node: &str, kind: Kind, message: Vec<u8>, token: Option<Token>) {
+    let subject = (kind != Kind::Prune).then_some(Subject::Node(node));
+    let spot = cx.broadcasts.intents.push(subject, message, token);
+    if kind != Kind::Join {
+        cx.broadcasts.intents.press(spot);
+    }
 }
 
 /// Erases a member that an operator prunes.
@@ -250,7 +271,7 @@ pub(super) fn continue_prune(cx: &mut Context, members: &mut MemberList, id: Mem
             // Many copies of the first broadcast went to the pruned members themselves.
             let (node, prune) = (&*entry.facts.name, true);
             let message = user_message(&SerfMessage::Leave(LeaveIntent { ltime, node, prune }));
-            push(cx, node, prune, message, None);
+            push(cx, node, Kind::Prune, message, None);
         }
         erase_once_gone(cx, members, id, ltime);
     }
@@ -276,7 +297,7 @@ pub(super) fn remind_leaving(cx: &mut Context, members: &MemberList) {
             let message = user_message(&SerfMessage::Leave(intent));
             // Peers that know the intent's time do not pass it on, and gossip does not leave a site by itself.
             cx.send(entry.facts.socket(), message.clone());
-            push(cx, node, false, message, None);
+            push(cx, node, Kind::Pressing, message, None);
         }
     }
 }

@@ -110,6 +110,11 @@ pub trait Delegate {
     fn has_urgent(&self, _pace: Pace) -> bool {
         false
     }
+    /// Like [`Delegate::has_due`], for the updates about members that are more than routine.
+    #[doc(hidden)]
+    fn has_pressing(&self, _pace: Pace) -> bool {
+        false
+    }
     /// Fills the rest of a packet with broadcasts of the layer above. Returns true if a broadcast did not
     /// fit.
     fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool;

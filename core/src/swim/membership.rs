@@ -74,8 +74,10 @@ impl Membership {
     /// raises its incarnation. Returns true if the message was handled.
     pub fn recognise(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
         let recognised = self.roster.sender.recognise(cx, &self.roster.members, message);
-        if let Recognised::Raised(id, incarnation) = recognised {
-            self.raise(cx, id, incarnation);
+        if let Recognised::Raised(id, incarnation) = recognised
+            && self.raise(cx, id, incarnation) == Some(State::Suspect)
+        {
+            self.roster.press(id);
         }
         recognised != Recognised::New
     }
@@ -138,7 +140,7 @@ impl Membership {
         let id = self.roster.list(cx, &facts, incarnation);
         cx.measures.alive += 1;
         if !self.is_catching_up {
-            self.roster.broadcast_alive(id);
+            self.roster.broadcast_alive(id, false);
         }
         if cx.above.member_joined(cx.now, &facts, is_news) {
             self.returns.begin(cx, &self.roster.members, id);
@@ -222,8 +224,10 @@ impl Membership {
             return;
         };
         let is_back = state.is_gone();
+        // A restart is routine, unlike a refutation, or a change of tags or address.
+        let is_pressing = matches!(state, State::Suspect | State::Dead) || news.is_some() && !is_back;
         if news.is_none() && !is_back {
-            return self.roster.broadcast_alive(id);
+            return self.roster.broadcast_alive(id, is_pressing);
         }
         let Some(record) = self.roster.members.get_mut(id) else {
             return;
@@ -236,9 +240,8 @@ impl Membership {
             // The member may return to the facts that it announced before. Messages with these facts must
             // then count as news.
             self.roster.sender.forget(&known);
-            self.roster.sender.restarts().note_change();
         }
-        self.roster.broadcast_alive(id);
+        self.roster.broadcast_alive(id, is_pressing);
         if is_back {
             if cx.above.member_joined(cx.now, &facts, true) {
                 self.returns.begin(cx, &self.roster.members, id);
@@ -535,8 +538,11 @@ impl Membership {
             node,
             from,
         };
-        let sender = &mut self.roster.sender;
-        sender.broadcast(Subject::Member(id), None, |out| message.encode(out));
+        let queue = &mut self.roster.sender.queue;
+        let spot = queue.write(Subject::Member(id), None, |out| message.encode(out));
+        if gone == State::Dead {
+            queue.press(spot);
+        }
         let Some(record) = self.roster.members.get_mut(id) else {
             return;
         };

@@ -71,12 +71,9 @@ impl Roster {
         if !state.is_gone() {
             cx.above.incarnation_raised(&record.facts);
         }
-        if state == State::Alive {
-            self.sender.restarts().note_raise(cx);
-        } else {
+        if state != State::Alive {
             record.state = State::Alive;
             record.changed = cx.now;
-            self.sender.restarts().note_change();
         }
         Some(state)
     }
@@ -136,8 +133,18 @@ impl Roster {
     }
 
     /// Broadcasts the record of a live member. Call this after the record has changed.
-    pub fn broadcast_alive(&mut self, id: NodeId) {
+    pub fn broadcast_alive(&mut self, id: NodeId, is_pressing: bool) {
         self.sender.broadcast_alive(&self.members, id);
+        if is_pressing {
+            self.press(id);
+        }
+    }
+
+    /// Marks the broadcast about a member as pressing.
+    pub fn press(&mut self, id: NodeId) {
+        if let Some(spot) = self.sender.queue.spot(Subject::Member(id)) {
+            self.sender.queue.press(spot);
+        }
     }
 
     /// Broadcasts a suspicion. Call this when the suspicion or a confirmation is new.

@@ -175,11 +175,11 @@ pub fn encode_compound(bodies: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
 
 /// Appends a message or compound with its outer layers.
 ///
-/// With `compress`, the message is compressed, unless it is compressed already or would not get smaller. With
-/// `crc`, a checksum is added after that. The caller adds encryption and label.
+/// With `compress`, the message is compressed if that makes it smaller. A bare ping or ack is too short for that,
+/// and is not tried. With `crc`, a checksum is added after that. The caller adds encryption and label.
 pub fn write_datagram(plain: &[u8], compress: bool, crc: bool, out: &mut Vec<u8>) {
-    let is_compressed = plain.first() == Some(&kind::COMPRESS);
-    let smaller = (compress && !is_compressed).then(|| lzw::deflate(plain));
+    let is_dense = matches!(plain.first(), Some(&(kind::COMPRESS | kind::PING | kind::ACK)));
+    let smaller = (compress && !is_dense).then(|| lzw::deflate(plain));
     let smaller = smaller.filter(|smaller| smaller.len() < plain.len());
     let body = smaller.as_deref().unwrap_or(plain);
     // Encrypting in place must not make the buffer grow, which would leave the plaintext in memory.

@@ -14,7 +14,7 @@ impl World {
     /// Gives a host a new host key and no keys of other hosts, as a fresh installation does. A running host begins the
     /// exchange at once.
     pub fn install_host_key(&mut self, id: HostId) {
-        let directory = Directory::new(random_key(&mut self.net), 1, Arc::default());
+        let directory = Directory::new(random_key(&mut self.net), 0, Arc::default());
         self.hosts[id.0].set_host_keys(&mut self.net, directory);
     }
 

@@ -11,7 +11,6 @@ pub mod packet;
 pub mod queue;
 pub mod relays;
 pub mod repair;
-pub mod restarts;
 pub mod stretch;
 pub mod waves;
 
@@ -29,7 +28,6 @@ use echoes::Echoes;
 use packet::PacketBuilder;
 use queue::{GossipQueue, Lane, Pace, Part, Subject, Token};
 use relays::Relays;
-use restarts::Restarts;
 use stretch::Stretch;
 use waves::{Waiting, Waves};
 
@@ -107,7 +105,7 @@ impl Sender {
         }
     }
 
-    /// Queues a message. It replaces the older message about the same subject. `token` is reported by
+    /// Queues a pressing message. It replaces the older message about the same subject. `token` is reported by
     /// [`Sender::take_finished`] when the broadcast has ended.
     pub fn broadcast(
         &mut self,
@@ -115,12 +113,8 @@ impl Sender {
         token: Option<Token>,
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        self.queue.write(subject, token, write);
-        self.waves.restarts.note_change();
-    }
-
-    pub fn restarts(&mut self) -> &mut Restarts {
-        &mut self.waves.restarts
+        let spot = self.queue.write(subject, token, write);
+        self.queue.press(spot);
     }
 
     /// The tokens of the broadcasts that have ended since the last call.
@@ -265,8 +259,12 @@ impl Sender {
         };
         let limit = self.retransmit_limit(cx, members);
         let any = find(&|pace| self.queue.has_due(pace, limit) || cx.above.has_due(pace));
-        let urgent = any.and_then(|_| find(&|pace| cx.above.has_urgent(pace)));
-        Waiting { any, urgent }
+        let has_pressing = |pace| self.queue.has_pressing(pace, limit) || cx.above.has_pressing(pace);
+        Waiting {
+            any,
+            pressing: any.and_then(|_| find(&has_pressing)),
+            urgent: any.and_then(|_| find(&|pace| cx.above.has_urgent(pace))),
+        }
     }
 
     /// Sends the next wave. Called when its timer fires.

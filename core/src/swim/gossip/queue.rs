@@ -225,6 +225,8 @@ pub struct GossipQueue {
     finished: Vec<Token>,
     /// Memory for the next message, taken from the last message that was replaced.
     room: Vec<u8>,
+    /// The newest pressing message. It stands for the older ones, which share its packets.
+    pressing: Option<Spot>,
 }
 
 impl GossipQueue {
@@ -344,15 +346,36 @@ impl GossipQueue {
 
     /// The message at this place, or nothing if it does not wait any more.
     pub fn message(&self, spot: Spot) -> &[u8] {
-        let item = self.slots.get(spot.slot as usize).and_then(Option::as_ref);
-        let item = item.filter(|item| spot.is_of(item));
-        item.map_or(&[], |item| &item.bytes)
+        self.item(spot).map_or(&[], |item| &item.bytes)
+    }
+
+    fn item(&self, spot: Spot) -> Option<&Item> {
+        let item = self.slots.get(spot.slot as usize)?.as_ref();
+        item.filter(|item| spot.is_of(item))
     }
 
     /// Returns true if a waiting message may be sent at this pace.
     pub fn has_due(&self, pace: Pace, limit: u32) -> bool {
         let first = self.order.first_key_value();
         first.is_some_and(|(rank, _)| rank.transmits() < pace.sends(limit))
+    }
+
+    /// Marks a waiting message as more than routine (docs/design.md#eager-gossip).
+    pub(crate) fn press(&mut self, spot: Spot) {
+        self.pressing = Some(spot);
+    }
+
+    /// The place of the waiting message about this subject.
+    pub(crate) fn spot(&self, subject: Subject<'_>) -> Option<Spot> {
+        let slot = self.find(self.hash(subject))?;
+        let number = NonZeroU32::new(self.slots[slot as usize].as_ref()?.number as u32);
+        Some(Spot { slot, number })
+    }
+
+    /// Like [`GossipQueue::has_due`], for pressing messages.
+    pub(crate) fn has_pressing(&self, pace: Pace, limit: u32) -> bool {
+        let item = self.pressing.and_then(|spot| self.item(spot));
+        item.is_some_and(|item| item.transmits < pace.sends(limit))
     }
 
     /// Fills `packet` with the messages that may be sent at this pace. A message that was sent `limit` times

@@ -5,14 +5,17 @@
 //! to as many members as a round, and a part of the sends is left to the rounds. A token bucket limits the
 //! number of packets. Messages above this limit wait for the next wave or round.
 //!
-//! In a large cluster, updates about members never stop, and use up the limit. So user events and queries have a second
-//! limit, against which only their own waves count. These count against the first limit as well, so the long-term rate
-//! stays the same.
+//! | updates | their waves count against |
+//! | --- | --- |
+//! | routine: joins, restarts, the end of a leave | a small allowance, which is enough for a single change, and the limit |
+//! | pressing: all others about members | the limit |
+//! | urgent: user events and queries | a limit of their own, so that members' updates do not delay them, and the limit |
+//!
+//! Each wave carries whatever waits.
 
 use std::time::Duration;
 
 use super::queue::{Part, Share};
-use super::restarts::Restarts;
 use crate::swim::Context;
 use crate::swim::members::Members;
 use crate::swim::timers::Timer;
@@ -39,6 +42,9 @@ pub const RATE: usize = 60;
 /// The number of packets that may go out in waves at once after a quiet time. They hold some hundred events.
 pub const BURST: usize = 200;
 
+/// The allowance for routine updates: packets a second in the long run, and at once.
+const ALLOWANCE: Limit = Limit { rate: 2, burst: 36 };
+
 /// A cluster is forming if more than 1/`FORMING` of its members are new.
 const FORMING: usize = 10;
 
@@ -59,8 +65,9 @@ pub(super) struct Waves {
     all: Throttle,
     /// Counts the waves that leave while an event or a query waits.
     urgent: Throttle,
+    /// Counts the waves that leave while only routine updates wait.
+    routine: Bucket,
     growth: Growth,
-    pub(super) restarts: Restarts,
 }
 
 /// The messages that wait for a wave. Each value is true if all such messages were sent in a wave before, and `None`
@@ -68,7 +75,7 @@ pub(super) struct Waves {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub any: Option<bool>,
-    /// User events and queries.
+    pub pressing: Option<bool>,
     pub urgent: Option<bool>,
 }
 
@@ -111,22 +118,33 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// The time from which on the bucket has this number of packets.
-    fn has(&self, cx: &Context<'_>, packets: usize) -> Time {
-        let burst = cx.config.profile.eager_burst;
-        self.full_at - refill_time(cx, burst - packets.min(burst))
+    /// The time from which on the bucket has the packets for a wave.
+    fn has(&self, cx: &Context<'_>, limit: Limit) -> Time {
+        self.full_at - limit.refill_time(limit.burst.saturating_sub(cx.config.profile.gossip_nodes))
     }
 
     /// Takes packets out of the bucket. Called after each wave.
-    fn take(&mut self, cx: &Context<'_>, packets: usize) {
-        self.full_at = self.full_at.max(cx.now) + refill_time(cx, packets);
+    fn take(&mut self, cx: &Context<'_>, limit: Limit, packets: usize) {
+        self.full_at = self.full_at.max(cx.now) + limit.refill_time(packets);
     }
 }
 
-/// The time in which this number of packets is refilled.
-fn refill_time(cx: &Context<'_>, packets: usize) -> Duration {
-    let nanos = packets as u64 * 1_000_000_000 / cx.config.profile.eager_rate.max(1) as u64;
-    Duration::from_nanos(nanos)
+/// The packets that a bucket gains in a second, and those that it holds.
+#[derive(Clone, Copy, Debug)]
+struct Limit {
+    rate: usize,
+    burst: usize,
+}
+
+impl Limit {
+    fn of(cx: &Context<'_>) -> Limit {
+        let (rate, burst) = (cx.config.profile.eager_rate, cx.config.profile.eager_burst);
+        Limit { rate, burst }
+    }
+
+    fn refill_time(self, packets: usize) -> Duration {
+        Duration::from_nanos(packets as u64 * 1_000_000_000 / self.rate.max(1) as u64)
+    }
 }
 
 /// The number of a message's sends that may go out in waves. It is never higher than the number of other
@@ -148,20 +166,22 @@ impl Waves {
             self.growth.from = members;
         }
         self.growth.last = cx.now;
-        self.restarts.note_change();
     }
 
     /// Sets the timer of the next wave. Call this after each input.
     pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: Waiting) {
-        let held = self.restarts.hold(cx);
+        let held = self.routine.has(cx, ALLOWANCE);
         self.flows = self.not_before(cx, members, &self.all).max(held) <= cx.now;
         let any = waiting
             .any
             .map(|is_repeated| self.earliest(cx, members, &self.all, is_repeated).max(held));
+        let pressing = waiting
+            .pressing
+            .map(|is_repeated| self.earliest(cx, members, &self.all, is_repeated));
         let urgent = waiting
             .urgent
             .map(|is_repeated| self.earliest(cx, members, &self.urgent, is_repeated));
-        let Some(at) = any.into_iter().chain(urgent).min() else {
+        let Some(at) = [any, pressing, urgent].into_iter().flatten().min() else {
             return;
         };
         let at = at.max(cx.now + cx.config.profile.eager_delay);
@@ -180,7 +200,7 @@ impl Waves {
 
     /// The time from which the bucket has enough packets, and the cluster is not forming.
     fn not_before(&self, cx: &Context<'_>, members: &Members, throttle: &Throttle) -> Time {
-        let paid = throttle.bucket.has(cx, cx.config.profile.gossip_nodes);
+        let paid = throttle.bucket.has(cx, Limit::of(cx));
         let grown = self.growth.ends(cx, members.len());
         grown.map_or(paid, |grown| grown.max(paid))
     }
@@ -198,11 +218,10 @@ impl Waves {
         if waiting.urgent.is_some_and(is_due) {
             return Some(cx.now >= self.urgent.repeats);
         }
-        if self.restarts.hold(cx) > cx.now {
-            return None;
-        }
+        let is_held = self.routine.has(cx, ALLOWANCE) > cx.now;
+        let due = if is_held { waiting.pressing } else { waiting.any };
         let may_repeat = cx.now >= self.all.repeats;
-        waiting.any.filter(|is_repeated| may_repeat || !is_repeated)?;
+        due.filter(|is_repeated| may_repeat || !is_repeated)?;
         let not_before = self.not_before(cx, members, &self.all);
         if not_before > cx.now {
             self.all.next = not_before;
@@ -220,6 +239,8 @@ impl Waves {
         self.all.end(cx, packets, is_short);
         if waiting.urgent.is_some() {
             self.urgent.end(cx, packets, is_short);
+        } else if waiting.pressing.is_none() {
+            self.routine.take(cx, ALLOWANCE, packets);
         }
     }
 }
@@ -237,7 +258,7 @@ impl Throttle {
     /// are full, this pause is not needed: sending all updates once takes long enough.
     fn end(&mut self, cx: &Context<'_>, packets: usize, is_short: bool) {
         let (now, profile) = (cx.now, &cx.config.profile);
-        self.bucket.take(cx, packets);
+        self.bucket.take(cx, Limit::of(cx), packets);
         if now >= self.repeats && !is_short {
             let round_trip = cx.slowness.round_trips.usual();
             self.repeats = now + round_trip.min(profile.gossip_interval).max(profile.eager_repeat);
@@ -320,6 +341,7 @@ mod tests {
         for is_held_back in [false, true] {
             if is_held_back {
                 let burst = lab.shared.config.profile.eager_burst;
+                let cx = lab.at(T);
                 swim.detector
                     .membership
                     .roster
@@ -327,7 +349,7 @@ mod tests {
                     .waves
                     .all
                     .bucket
-                    .take(&lab.at(T), burst);
+                    .take(&cx, Limit::of(&cx), burst);
             }
             swim.spread(&mut lab.at(T));
             (lab.sent, lab.packets) = Default::default();
@@ -503,8 +525,8 @@ mod tests {
             swim.detector
                 .membership
                 .handle_alive(&mut lab.at(at), &alive(&name, host, 2 + number));
-            // These stand for visible changes.
-            swim.detector.membership.roster.sender.restarts().note_change();
+            let roster = &mut swim.detector.membership.roster;
+            roster.press(roster.members.find(&name).unwrap());
             swim.spread(&mut lab.at(at));
             let before = lab.sent.len();
             swim.handle_tick(&mut lab.at(at));
