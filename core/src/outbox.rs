@@ -32,6 +32,14 @@ impl<T> Outbox<T> {
         self.0.push_back(entry);
     }
 
+    /// Drops the newest entry if `merge` has added it to the one before.
+    pub fn merge_last(&mut self, merge: impl FnOnce(&mut T, &T) -> bool) {
+        let Some(last) = self.0.pop_back() else { return };
+        if !self.0.back_mut().is_some_and(|before| merge(before, &last)) {
+            self.0.push_back(last);
+        }
+    }
+
     /// Takes the oldest entry.
     pub fn pop_front(&mut self) -> Option<T> {
         let entry = self.0.pop_front();

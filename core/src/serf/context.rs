@@ -20,6 +20,7 @@ use crate::outbox::Outbox;
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::timers::Timers;
+use crate::wire::with_message;
 
 /// The shared state of the Serf layer. Each part gets it together with the input that the part handles.
 #[derive(Debug)]
@@ -101,6 +102,35 @@ impl Context {
         self.emit(Effect::Send { to, plain, crc });
     }
 
+    /// Moves the message that was just sent into the datagram before it, if that is a ping or an ack to the same address.
+    pub fn share_datagram(&mut self) {
+        let room = self.datagram_room();
+        self.outgoing.merge_last(|first, second| {
+            let (
+                Outgoing::Effect(Effect::Send {
+                    to,
+                    plain,
+                    crc: false,
+                }),
+                Outgoing::Effect(Effect::Send {
+                    to: next,
+                    plain: message,
+                    ..
+                }),
+            ) = (first, second)
+            else {
+                return false;
+            };
+            let both = with_message(plain, message).filter(|both| to == next && both.len() <= room);
+            both.map(|both| *plain = both).is_some()
+        });
+    }
+
+    fn datagram_room(&self) -> usize {
+        let overhead = self.config.seal_overhead + self.config.label_overhead;
+        self.config.profile.udp_buffer_size.saturating_sub(overhead)
+    }
+
     /// Sends a user message over a stream.
     pub fn stream(&mut self, to: SocketAddr, plain: Vec<u8>) {
         if to == self.facts.socket() {
@@ -112,8 +142,7 @@ impl Context {
 
     /// Sends a user message by datagram if it fits one, and otherwise over a stream.
     pub fn send_any_size(&mut self, to: SocketAddr, plain: Vec<u8>) {
-        let overhead = self.config.seal_overhead + self.config.label_overhead;
-        if plain.len() + overhead <= self.config.profile.udp_buffer_size {
+        if plain.len() <= self.datagram_room() {
             self.send(to, plain);
         } else {
             self.stream(to, plain);

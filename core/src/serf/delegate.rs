@@ -176,6 +176,13 @@ impl Delegate for Serf {
         self.dialer.note_pinger(&mut self.cx, &self.members, by, at);
     }
 
+    fn probed(&mut self, now: Time, facts: &Facts) {
+        if let Some(exchange) = &mut self.host_keys {
+            self.cx.now = now;
+            exchange.note_probe(&mut self.cx, facts, self.queries.clock.time());
+        }
+    }
+
     fn ack_payload(&self) -> Vec<u8> {
         let mut payload = Vec::new();
         if !self.cx.config.disable_coordinates {

@@ -199,6 +199,15 @@ impl Exchange {
         }
     }
 
+    /// Adds the first request to a member to the probe that has just been sent to it.
+    pub(super) fn note_probe(&mut self, cx: &mut Context, member: &Facts, ltime: u64) {
+        if self.schedule.is_untried(&member.name) {
+            let id = send(cx, member, ltime, Request::Report);
+            cx.share_datagram();
+            self.schedule.note_sent(cx.now, &member.name, (ltime, id));
+        }
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Time> {
         self.schedule.next_deadline()
     }
@@ -220,7 +229,13 @@ impl Exchange {
                 self.schedule.remove(&name);
                 continue;
             }
+            // Statements and spot checks must not wait.
+            let may_wait = self.stored.serial == 0 && self.peer(&name).is_none();
+            if may_wait && self.schedule.leave_to_probe(cx.now, &name) {
+                continue;
+            }
             let id = send(cx, &member.facts, ltime, Request::Report);
+            self.schedule.pay(cx.now);
             self.schedule.note_sent(cx.now, &name, (ltime, id));
         }
     }
@@ -260,12 +275,13 @@ impl Exchange {
         let answer = Answer {
             key: Some(self.stored.own),
             is_current: true,
-            is_busy: self.schedule.is_busy(),
+            is_busy: self.schedule.is_busy(cx.now),
             asker: self.peer(query.source_node).map(|peer| peer.key),
         };
         if let Some(open) = OpenQuery::new(cx, query, (query.ltime, query.id), None) {
             // This fails only if the asker is listed at another address. It asks again.
             let _ = open.respond(cx, members, &answer.encode());
+            cx.share_datagram();
         }
         self.schedule.end_long_pause(cx, members, name);
     }
@@ -285,7 +301,7 @@ impl Exchange {
             self.schedule.note_ack(response.from);
         } else if let Some((_, member)) = members.find(response.from) {
             let answer = Answer::decode(response.payload);
-            self.schedule.note_answer(response.from, &answer);
+            self.schedule.note_answer(cx.now, response.from, &answer);
             self.handle_answer(cx, members, &member.facts, &answer);
         }
         true

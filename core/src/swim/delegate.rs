@@ -90,6 +90,9 @@ pub trait Delegate {
     /// Called when a node has pinged this node by its name. `by` is the name of that node, and `at` its
     /// address.
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr);
+    /// Called right after the ping of a probe was sent to a live member.
+    #[doc(hidden)]
+    fn probed(&mut self, _now: Time, _facts: &Facts) {}
     /// The user payload for an ack.
     fn ack_payload(&self) -> Vec<u8>;
     /// Appends a digest of the state of the layer above. Each ack carries the digest.

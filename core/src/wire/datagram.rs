@@ -173,6 +173,19 @@ pub fn encode_compound(bodies: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
     }
 }
 
+/// Makes a compound of a ping, an ack or a compound, and one more message. Returns `None` for other datagrams.
+pub(crate) fn with_message(plain: &[u8], message: &[u8]) -> Option<Vec<u8>> {
+    let length = |bytes: &[u8]| u16::try_from(bytes.len()).ok().map(u16::to_be_bytes);
+    let whole = length(plain)?;
+    let (count, (lengths, bodies)) = match plain {
+        [kind::PING | kind::ACK, ..] => (1, (&whole[..], plain)),
+        [kind::COMPOUND, count, rest @ ..] => (*count, rest.split_at_checked(2 * usize::from(*count))?),
+        _ => return None,
+    };
+    let head = [kind::COMPOUND, count.checked_add(1)?];
+    Some([&head, lengths, &length(message)?, bodies, message].concat())
+}
+
 /// Appends a message or compound with its outer layers.
 ///
 /// With `compress`, the message is compressed if that makes it smaller. A bare ping or ack is too short for that,

@@ -44,6 +44,7 @@ pub mod guest {
 }
 
 pub use coordinate::WireCoordinate;
+pub(crate) use datagram::with_message;
 pub use datagram::{
     COMPOUND_BODIES_MAX, DATAGRAM_PLAIN_MAX, Datagram, Scratch, decode_datagram, decode_news,
     encode_compound, finish_datagram, write_datagram,

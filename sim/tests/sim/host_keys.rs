@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use fyrd_core::swim::profile::Profile;
+use fyrd_core::wire::{Message, Scratch, SerfMessage, decode_datagram};
 use fyrd_sim::link::Link;
-use fyrd_sim::{HostId, World, WorldConfig};
+use fyrd_sim::{HostId, Tapped, World, WorldConfig};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -101,16 +102,42 @@ fn a_changed_key_is_noticed_even_if_the_restart_is_not() {
     }
 }
 
+/// The number of datagrams that the exchange alone has cost all hosts since the last call.
+fn own_datagrams(world: &mut World) -> usize {
+    let is_own = |packet: &Tapped| {
+        let mut scratch = Scratch::default();
+        decode_datagram(&packet.plain, &mut scratch).is_ok_and(|datagram| match datagram.messages[..] {
+            [Message::User(message)] => matches!(
+                SerfMessage::decode(message),
+                Ok(SerfMessage::Query(_) | SerfMessage::QueryResponse(_))
+            ),
+            _ => false,
+        })
+    };
+    world.tapped().iter().filter(|packet| is_own(packet)).count()
+}
+
 #[test]
-fn a_mass_start_is_limited_to_two_requests_a_second_and_completes() {
-    let (mut world, hosts) = fleet(200, 0.0);
-    hosts.iter().for_each(|host| world.install_host_key(*host));
-    world.run_for(Duration::from_secs(10));
+fn in_a_mass_start_most_requests_and_answers_travel_with_the_probes() {
+    let (mut world, hosts) = fleet(50, 0.0);
     world.tap();
-    world.run_for(Duration::from_secs(30));
+    hosts.iter().for_each(|host| world.install_host_key(*host));
+    assert!(world.run_until(MINUTE * 10, |world| is_idle(world, &hosts)));
+    assert!(hosts.iter().all(|host| is_acquainted(&world, *host, &hosts)));
+    let (own, pairs) = (own_datagrams(&mut world), 50 * 49);
+    assert!((1..pairs * 2 / 3).contains(&own), "{own}");
+}
+
+#[test]
+fn members_that_no_probe_reaches_in_ten_minutes_are_asked_at_two_requests_a_second() {
+    let (mut world, hosts) = fleet(250, 0.0);
+    hosts.iter().for_each(|host| world.install_host_key(*host));
+    world.run_for(MINUTE * 10 + Duration::from_secs(10));
+    world.tap();
+    world.run_for(Duration::from_secs(20));
     let most = requests(&mut world).into_iter().max();
-    assert!((Some(30)..=Some(61)).contains(&most), "{most:?}");
-    assert!(world.run_until(MINUTE * 2, |world| is_idle(world, &hosts)));
+    assert!((Some(20)..=Some(46)).contains(&most), "{most:?}");
+    assert!(world.run_until(MINUTE, |world| is_idle(world, &hosts)));
     assert!(hosts.iter().all(|host| is_acquainted(&world, *host, &hosts)));
 }
 

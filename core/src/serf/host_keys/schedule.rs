@@ -1,7 +1,8 @@
 //! When each member is asked for its host key.
 //!
 //! Each request costs one credit. Credit grows slowly with time, and quickly with answers from members that are idle.
-//! So one new host asks a settled cluster at the highest rate, while hosts that start together slow each other down.
+//! So one new host asks a settled cluster at the highest rate. Hosts that start together answer that they are busy, and
+//! then leave their requests to the probes, with which they cost no packet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +35,14 @@ const CREDIT_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CREDIT: u32 = 32;
 
 /// A node with more members than this to ask is busy.
-const BUSY_ABOVE: usize = 32;
+const BUSY_ABOVE: usize = 16;
+
+/// Each busy answer counts for this long. With [`CROWD`] of them, many hosts are starting.
+const BUSY_FOR: Duration = Duration::from_secs(5);
+const CROWD: u32 = 4;
+
+/// The longest time for which a request waits for a probe.
+const PROBE_WAIT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
 pub(super) struct Schedule {
@@ -47,6 +55,8 @@ pub(super) struct Schedule {
     /// The time up to which credit has been counted.
     credited: Time,
     last_sent: Time,
+    /// The time until which the busy answers count, one after the other.
+    busy_until: Time,
 }
 
 /// The requests to one member.
@@ -60,6 +70,8 @@ struct Task {
     acks: u32,
     /// True if only the delivery of statements is left.
     awaits_delivery: bool,
+    /// True if the first request was left to a probe.
+    has_waited: bool,
 }
 
 impl Schedule {
@@ -71,6 +83,7 @@ impl Schedule {
             credit: MAX_CREDIT,
             credited: now,
             last_sent: now,
+            busy_until: now,
         }
     }
 
@@ -82,14 +95,23 @@ impl Schedule {
         self.tasks.contains_key(name)
     }
 
-    pub fn is_busy(&self) -> bool {
-        self.untried > BUSY_ABOVE
+    pub fn is_busy(&self, now: Time) -> bool {
+        self.untried > BUSY_ABOVE || self.is_crowded(now)
     }
 
-    /// Schedules a first request to a member, unless one waits already.
+    fn is_crowded(&self, now: Time) -> bool {
+        self.busy_until > now + BUSY_FOR * (CROWD - 1)
+    }
+
+    /// Returns true if the first request to this member waits.
+    pub fn is_untried(&self, name: &str) -> bool {
+        let task = self.tasks.get(name);
+        task.is_some_and(|task| task.tries == 0 && task.due.is_some())
+    }
+
+    /// Schedules a first request to a member, unless one is due soon.
     pub fn add(&mut self, cx: &mut Context, members: &MemberList, name: &Arc<str>) {
-        let waits = |task: &Task| task.tries == 0 && task.due.is_some();
-        if self.tasks.get(name).is_some_and(waits) {
+        if self.is_untried(name) && !self.tasks[name].has_waited {
             return;
         }
         self.remove(name);
@@ -144,8 +166,27 @@ impl Schedule {
         Some((name, acks))
     }
 
-    /// Notes the request to a member from [`Schedule::pop_due`].
+    /// Lets the first request to a member from [`Schedule::pop_due`] wait for a probe, if many hosts are starting. Returns
+    /// true if it waits.
+    pub fn leave_to_probe(&mut self, now: Time, name: &str) -> bool {
+        let is_crowded = self.is_crowded(now);
+        let is_new = |task: &&mut Task| is_crowded && task.tries == 0 && !task.has_waited;
+        let Some(task) = self.tasks.get_mut(name).filter(is_new) else {
+            return false;
+        };
+        task.has_waited = true;
+        self.set_due(name, Some(now + PROBE_WAIT));
+        true
+    }
+
+    /// Counts a request that has taken a packet of its own.
+    pub fn pay(&mut self, now: Time) {
+        (self.credit, self.last_sent) = (self.credit.saturating_sub(1), now);
+    }
+
+    /// Notes a request, and schedules its repetition.
     pub fn note_sent(&mut self, now: Time, name: &str, request: QueryKey) {
+        self.set_due(name, None);
         let Some(task) = self.tasks.get_mut(name) else {
             return;
         };
@@ -153,8 +194,6 @@ impl Schedule {
         task.tries = task.tries.saturating_add(1);
         task.open = Some((request, false));
         self.set_due(name, Some(now + pause));
-        self.credit = self.credit.saturating_sub(1);
-        self.last_sent = now;
     }
 
     pub fn awaits(&self, name: &str, request: QueryKey) -> bool {
@@ -174,11 +213,13 @@ impl Schedule {
         }
     }
 
-    pub fn note_answer(&mut self, name: &str, answer: &Answer) {
+    pub fn note_answer(&mut self, now: Time, name: &str, answer: &Answer) {
         if let Some(task) = self.tasks.get_mut(name) {
             (task.open, task.acks, task.awaits_delivery) = (None, 0, false);
         }
-        if answer.is_current && !answer.is_busy {
+        if answer.is_busy {
+            self.busy_until = self.busy_until.clamp(now, now + BUSY_FOR * CROWD) + BUSY_FOR;
+        } else if answer.is_current {
             self.earn(2);
         }
     }

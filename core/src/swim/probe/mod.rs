@@ -226,6 +226,7 @@ impl Prober {
         }
         if state == State::Alive || !cx.config.profile.refinements.buddy {
             roster.ping(cx, &facts, seq_no);
+            cx.above.probed(cx.now, &facts);
         } else {
             cx.ping_suspect(&facts, incarnation, seq_no);
         }
