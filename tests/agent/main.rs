@@ -50,6 +50,7 @@ mod snapshot_campaign;
 mod snapshot_cli;
 mod snapshot_crash;
 mod snapshot_disk;
+mod snapshot_idle;
 mod snapshot_move;
 mod snapshot_rejoin;
 mod snapshot_store;

@@ -278,6 +278,7 @@ mod tests {
     use crate::swim::Swim;
     use crate::swim::gossip::stretch::Stretch;
     use crate::swim::testing::{Lab, alive, start};
+    use crate::wire::message::Alive;
 
     /// Long after all are known.
     const T: Time = Time::from_nanos(1_000_000_000);
@@ -512,6 +513,54 @@ mod tests {
             waves(&mut swim, &mut lab, T + ms(300)),
             [(ms(0), 0), (ms(200), 0)]
         );
+    }
+
+    #[test]
+    fn a_series_of_restarts_uses_up_its_allowance_and_other_updates_keep_their_waves() {
+        type Update = fn(&mut Swim, &mut Context<'_>);
+        let updates: [(Update, bool); 5] = [
+            (
+                |swim, cx| swim.detector.membership.handle_alive(cx, &alive("n20", 20, 2)),
+                false,
+            ),
+            (
+                |swim, cx| swim.detector.membership.dead(cx, "n20", 1, "n20"),
+                false,
+            ),
+            (|swim, cx| swim.detector.membership.dead(cx, "n20", 1, "n1"), true),
+            (
+                |swim, cx| swim.detector.membership.suspect(cx, "n20", 1, "n1"),
+                true,
+            ),
+            (
+                |swim, cx| {
+                    let retagged = Alive {
+                        meta: b"web",
+                        ..alive("n20", 20, 2)
+                    };
+                    swim.detector.membership.handle_alive(cx, &retagged);
+                },
+                true,
+            ),
+        ];
+        for (number, (update, has_wave)) in updates.into_iter().enumerate() {
+            let (mut swim, mut lab) = at_rest(20);
+            let mut send = |at: Time, update: &dyn Fn(&mut Swim, &mut Context<'_>)| {
+                let before = lab.sent.len();
+                update(&mut swim, &mut lab.at(at));
+                swim.spread(&mut lab.at(at));
+                swim.handle_tick(&mut lab.at(at));
+                lab.sent.len() - before
+            };
+            let restarts = (0..20).map(|i| {
+                let restart = alive("n1", 1, 2 + i);
+                send(T + ms(50) * i, &|swim, cx| {
+                    swim.detector.membership.handle_alive(cx, &restart)
+                })
+            });
+            assert_eq!(restarts.sum::<usize>(), ALLOWANCE.burst);
+            assert_eq!(send(T + ms(1000), &update) > 0, has_wave, "update {number}");
+        }
     }
 
     #[test]

@@ -1,0 +1,30 @@
+//! What the snapshot costs an idle agent.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use crate::support::{Kind, PATIENCE, Plan, eventually};
+
+/// The number of times that each thread of sled's pool has gone to sleep.
+fn sleeps_of_pool(pid: u32) -> Vec<String> {
+    let tasks = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+    let states = tasks.filter_map(|task| fs::read_to_string(task.path().join("status")).ok());
+    let of_pool = states.filter(|status| status.starts_with("Name:\tsled-io"));
+    let sleeps = |status: String| Some(status.lines().find(|it| it.starts_with("voluntary"))?.to_owned());
+    of_pool.filter_map(sleeps).collect()
+}
+
+#[test]
+fn sleds_threads_do_not_wake_every_second() {
+    let agent = Plan::new(Kind::Fyrd, "a").args(["-snapshot=snapshot"]).start();
+    let mut last = (sleeps_of_pool(agent.pid()), Instant::now());
+    assert!(!last.0.is_empty());
+    eventually("the pool sleeps for three seconds", PATIENCE, || {
+        let sleeps = sleeps_of_pool(agent.pid());
+        if sleeps != last.0 {
+            last = (sleeps, Instant::now());
+        }
+        let is_asleep = last.1.elapsed() > Duration::from_secs(3);
+        is_asleep.then_some(()).ok_or(format!("{:?}", last.0))
+    });
+}
