@@ -117,3 +117,19 @@ fn a_host_that_members_reach_by_tcp_alone_or_through_a_stateful_firewall_stays()
         }
     }
 }
+
+#[test]
+fn on_wan_a_new_address_is_found_in_time_although_the_first_connection_fails() {
+    for seed in SEEDS {
+        let (mut world, hosts) = cluster_of(wan(seed), 0);
+        let host = member(&mut world, &hosts, "server", false);
+        world.set_online(host, false);
+        world.run_for(secs(40));
+        assert_eq!(obstacle(&world, host), Some(Obstacle::Vanished));
+        world.net.links.partition(&[host], &hosts);
+        world.renumber(host, "eth0");
+        world.run_for(secs(12));
+        world.net.links.heal();
+        arrives(&mut world, &hosts, (host, host), 33);
+    }
+}

@@ -9,7 +9,7 @@ use super::check::{Check, Evidence, Standard};
 use super::retest::Retest;
 use super::survey::Survey;
 use super::transition::{Reason, incarnation};
-use super::watch::Witnesses;
+use super::watch::{Witnesses, interval};
 use super::{Address, Goal, Obstacle, Role, State};
 use crate::swim::detector::Detector;
 use crate::swim::exchange::joins::{JoinMode, port_timeout};
@@ -26,6 +26,9 @@ const CATCH_UP: u32 = 3;
 
 /// The probe timeouts that a silent gateway gets to answer after a member has. A partition may have just ended.
 const LAST_CHANCE: u32 = 2;
+
+/// The probe intervals after a change of the host's addresses in which an unreachable node searches at the full rate.
+const SEARCH: u32 = 10;
 
 impl Address {
     /// Handles the timer of this state machine.
@@ -198,7 +201,8 @@ impl Address {
             }
             None => {}
         }
-        let is_patient = tell_at.is_none() && self.changed.is_none_or(|at| cx.now.since(at) > GRACE);
+        let is_settled = self.changed.is_none_or(|at| cx.now.since(at) > interval(cx) * SEARCH);
+        let is_patient = tell_at.is_none() && is_settled;
         let witnesses = self.witnesses(cx);
         let next = self
             .watch
