@@ -58,9 +58,9 @@ fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
         // The driver has taken all effects before a checker looks.
         "effects" | "wishes to swim" => 0,
         "effects held back" => HELD_OUTPUT,
-        // One entry for each node. The broadcasts may also have a refutation.
         "swim members" | "suspicions" | "moved members" | "members" | "coordinates" => names,
-        "swim broadcasts" => names + 1,
+        // A refutation, one message about each node, and one from before it was forgotten and listed again.
+        "swim broadcasts" => 2 * names + 1,
         "relayed pings" => MAX_RELAYS,
         "looks at addresses" => MAX_LOOKS,
         "troubles" | "conflicts" => REPEATS_MAX,
