@@ -15,9 +15,14 @@ LINK = re.compile(r"\]\(([^()\s#:]+)(#[^()\s]*)?\)")
 CODE_BLOCK = re.compile(r"(^```.*?^```)", re.MULTILINE | re.DOTALL)
 
 
+def is_chapter(file: str) -> bool:
+    """Returns true for the manual's own files. The internals are outside its table of contents."""
+    return file.startswith("docs/") and not file.startswith("docs/internals/")
+
+
 def path_in_book(file: str) -> str:
     """Maps a path in the repository to a path in the book."""
-    if file.startswith("docs/"):
+    if is_chapter(file):
         return file.removeprefix("docs/")
     return f"repository/{file}" if file.endswith(".md") else f"source/{file}.md"
 
@@ -29,7 +34,7 @@ def relink(file: str, text: str, linked: list[str]) -> str:
         target = posixpath.normpath(posixpath.join(posixpath.dirname(file), link[1]))
         if target.startswith("../") or not Path(target).exists():
             sys.exit(f"{file}: dead link to {link[1]}")
-        if not target.startswith("docs/") and target not in linked:
+        if not is_chapter(target) and target not in linked:
             linked.append(target)
         relative = posixpath.relpath(path_in_book(target), posixpath.dirname(path_in_book(file)) or ".")
         return f"]({relative}{link[2] or ''})"

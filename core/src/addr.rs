@@ -22,7 +22,7 @@ pub fn is_private(ip: IpAddr) -> bool {
 }
 
 /// An IP address as 4 or 16 raw bytes. The bytes are never converted, because peers compare them
-/// (docs/protocol.md#a23-addresses).
+/// (docs/internals/protocol.md#a23-addresses).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum RawAddr {
     /// Four bytes.

@@ -13,7 +13,7 @@
 //! | 2 | ChaCha20-Poly1305 | as it is | yes; Fyrd only |
 //!
 //! The label is the cluster's label, which is empty in most clusters. Encryption authenticates the label but does not
-//! write it: the caller sends it in a header of its own (docs/protocol.md#a9-label).
+//! write it: the caller sends it in a header of its own (docs/internals/protocol.md#a9-label).
 //!
 //! Decryption works in the buffer of the caller. The ciphers check the tag before they decrypt a byte, so the buffer is
 //! unchanged after a wrong key, and the next key can be tried.

@@ -1,4 +1,4 @@
-//! Chooses the addresses to bind to and to announce (docs/serf-reference.md#addresses).
+//! Chooses the addresses to bind to and to announce (docs/internals/serf-reference.md#addresses).
 
 pub mod local;
 

@@ -1,4 +1,4 @@
-//! Finds members by the names that users give, and joins the cluster through them (docs/protocol.md#a14-joining).
+//! Finds members by the names that users give, and joins the cluster through them (docs/internals/protocol.md#a14-joining).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

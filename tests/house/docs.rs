@@ -73,7 +73,9 @@ fn pointers_in_comments_lead_somewhere() {
                 }
             }
             for label in labels_of(comment) {
-                complain(format!("{label}: say docs/protocol.md#HEADING, or what is meant"));
+                complain(format!(
+                    "{label}: say docs/internals/protocol.md#HEADING, or what is meant"
+                ));
             }
         }
     }
@@ -84,17 +86,21 @@ fn pointers_in_comments_lead_somewhere() {
 #[test]
 fn what_leads_nowhere_is_noticed() {
     let mut documents = Documents::default();
-    let mut missing = |target: &str| documents.missing(Path::new("docs/design.md"), target).is_some();
+    let mut missing = |target: &str| {
+        documents
+            .missing(Path::new("docs/internals/design.md"), target)
+            .is_some()
+    };
     assert!(!missing("#turns"));
     assert!(missing("#no-such-heading"));
     assert!(!missing("protocol.md#a17-state-machine"));
     assert!(!missing("../core/src/bounds.rs"));
     assert!(missing("protocol.md#a17-no-such-heading"));
     assert!(missing("no-such-file.md"));
-    assert!(missing("../../fyrd-outside/README.md"));
+    assert!(missing("../../../fyrd-outside/README.md"));
     assert_eq!(
-        pointers_of("as in docs/design.md#turns, (protocol.md A5)."),
-        ["docs/design.md#turns", "protocol.md"]
+        pointers_of("as in docs/internals/design.md#turns, (protocol.md A5)."),
+        ["docs/internals/design.md#turns", "protocol.md"]
     );
     assert_eq!(
         pointers_of("`core/src/bounds.rs`, runtime/src/driver, src/*.rs and tests/interop_*.rs"),

@@ -68,7 +68,7 @@ fn every_arrow_points_down() {
 /// The design draws a line of rooms for each crate.
 #[test]
 fn the_design_shows_this_picture() {
-    let design = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/design.md");
+    let design = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/internals/design.md");
     let design = std::fs::read_to_string(design).expect("the design");
     for name in ["fyrd_agent", "fyrd_runtime", "fyrd_core"] {
         let rooms = ORDER.iter().filter_map(|listed| listed.split_once("::"));

@@ -345,6 +345,12 @@ fn the_first_cluster() {
 
 #[test]
 #[ignore = "needs python, curl and root (tests/run)"]
+fn production() {
+    run("production.md");
+}
+
+#[test]
+#[ignore = "needs python, curl and root (tests/run)"]
 fn checks() {
     run("checks.md");
 }
@@ -399,8 +405,8 @@ fn dns() {
 
 #[test]
 #[ignore = "needs nginx, haproxy, caddy, dnsmasq, unbound, named, dig, prometheus, curl, python and root (tests/run)"]
-fn cookbook() {
-    run("cookbook.md");
+fn recipes() {
+    run("load-balancers.md");
 }
 
 #[test]

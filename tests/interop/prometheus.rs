@@ -285,7 +285,7 @@ fn http(port: u16, path: &str) -> Result<String, String> {
 
 /// The rows of the manual: | `NAME{LABEL, ...}` | kind | unit | meaning |
 fn documented() -> BTreeMap<String, Metric> {
-    let text = read("docs/monitoring.md");
+    let text = read("docs/metrics.md");
     let row = Regex::new(r"^\| `((?:fyrd|process)_[a-z0-9_]+)(?:\{([a-z_, ]*)\})?` \| (\w+) \| ([^|]*) \|")
         .expect("a pattern");
     let rows = text.lines().filter_map(|line| row.captures(line));

@@ -1,5 +1,5 @@
 //! Finds other members on the same network by multicast DNS (mDNS, RFC 6762, with RFC 6763 records). The protocol is
-//! Serf's, so agents of Fyrd and Serf find each other (docs/serf-reference.md#mdns-discovery).
+//! Serf's, so agents of Fyrd and Serf find each other (docs/internals/serf-reference.md#mdns-discovery).
 //!
 //! At its start and every minute, an agent sends a query. It reports the answers to its node, which joins unknown
 //! members. Queries from other agents arrive at a socket in the multicast group. The answer goes only to the agent that

@@ -1,4 +1,4 @@
-//! The reload at SIGHUP (docs/serf-reference.md#signals). It reads the files again and applies the options that can
+//! The reload at SIGHUP (docs/internals/serf-reference.md#signals). It reads the files again and applies the options that can
 //! change at run time. For other changed options, it logs that they need a restart.
 //!
 //! A reload only changes tags that have changed in the configuration or the tags file. So tags that were set by

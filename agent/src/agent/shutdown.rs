@@ -1,5 +1,5 @@
 //! Stops the agent after a signal, after a leave by RPC, or when it has lost a name conflict
-//! (docs/serf-reference.md#signals).
+//! (docs/internals/serf-reference.md#signals).
 
 use std::rc::Rc;
 use std::time::Duration;

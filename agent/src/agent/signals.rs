@@ -1,4 +1,4 @@
-//! Receives signals (docs/serf-reference.md#signals). On Windows, console events and service control requests take the
+//! Receives signals (docs/internals/serf-reference.md#signals). On Windows, console events and service control requests take the
 //! place of signals. Console events have the same meaning as in the Go runtime, and so in Serf.
 //!
 //! | Windows | means |

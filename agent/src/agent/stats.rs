@@ -1,4 +1,4 @@
-//! The statistics for `info`. All values are strings. Clients rely on every key (docs/serf-reference.md#commands).
+//! The statistics for `info`. All values are strings. Clients rely on every key (docs/internals/serf-reference.md#commands).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

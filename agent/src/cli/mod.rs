@@ -2,7 +2,7 @@
 //! output.
 //!
 //! Results and errors of a command go to stdout. Only requested help and errors of the flag parser go to
-//! stderr (docs/serf-reference.md#the-dispatcher).
+//! stderr (docs/internals/serf-reference.md#the-dispatcher).
 
 pub mod flags;
 pub mod help;

@@ -1,4 +1,4 @@
-//! Delivers member events that follow each other closely as one event (docs/protocol.md#b12-coalescing).
+//! Delivers member events that follow each other closely as one event (docs/internals/protocol.md#b12-coalescing).
 //!
 //! For each member, only the last event counts. It is dropped if it has the same kind as the event that was
 //! delivered last for this member. An update does not hide the join before it. Otherwise, handlers of joins

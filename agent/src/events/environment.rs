@@ -1,5 +1,5 @@
 //! The input of event handlers: environment variables and standard input
-//! (docs/serf-reference.md#handler-environment).
+//! (docs/internals/serf-reference.md#handler-environment).
 
 use fyrd_core::serf::{Event, Member, Tags};
 

@@ -1,5 +1,5 @@
 //! Filters that select events for a handler or a stream: `[FILTERS=]SCRIPT`
-//! (docs/serf-reference.md#handler-specifications).
+//! (docs/internals/serf-reference.md#handler-specifications).
 
 use fyrd_core::serf::Event;
 

@@ -448,7 +448,7 @@ impl Handlers {
             .max()
     }
 
-    /// The scripts by filter, for RPC clients (docs/serf-reference.md#commands).
+    /// The scripts by filter, for RPC clients (docs/internals/serf-reference.md#commands).
     pub fn scripts(&self) -> BTreeMap<String, String> {
         let mut scripts = BTreeMap::new();
         for handler in &*self.active.borrow() {

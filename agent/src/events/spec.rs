@@ -1,5 +1,5 @@
 //! Definitions of handlers: `[FILTERS=]SCRIPT`, objects of the configuration, and files
-//! (docs/serf-reference.md#handler-specifications).
+//! (docs/internals/serf-reference.md#handler-specifications).
 
 use std::path::{Path, PathBuf};
 

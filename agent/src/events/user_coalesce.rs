@@ -1,5 +1,5 @@
 //! Coalesces user events if their sender allows it. Events are held back for a while. Then, for each name, only the
-//! events with the highest Lamport time are delivered (docs/protocol.md#b12-coalescing).
+//! events with the highest Lamport time are delivered (docs/internals/protocol.md#b12-coalescing).
 //!
 //! Events leave in the order of Lamport time. An event that may not be coalesced, such as one from a push/pull, does
 //! not wait, and takes the older events with it.

@@ -1,4 +1,4 @@
-//! The headers and requests of the protocol (docs/serf-reference.md#rpc-commands).
+//! The headers and requests of the protocol (docs/internals/serf-reference.md#rpc-commands).
 //!
 //! Fields stand in alphabetical order, as on the wire. A field's alias is its position, for bodies that come as an
 //! array.

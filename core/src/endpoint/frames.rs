@@ -1,4 +1,4 @@
-//! The framing of a tunnel (docs/protocol.md#a25-gateways). The guest sends one byte as a preamble. Then each
+//! The framing of a tunnel (docs/internals/protocol.md#a25-gateways). The guest sends one byte as a preamble. Then each
 //! datagram, in either direction, follows its length in two bytes.
 
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
 //! A host that has missed a rotation fetches its recovery token over one outgoing stream
-//! (docs/protocol.md#fetching-a-recovery-token).
+//! (docs/internals/protocol.md#fetching-a-recovery-token).
 //!
 //! The two sides share no cluster key. So the stream is encrypted with a ticket, a key that is derived from the retired
 //! one. A ticket has no other use, and the token inside is sealed with the two hosts' keys (HPKE, RFC 9180).

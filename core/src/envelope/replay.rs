@@ -1,4 +1,4 @@
-//! The replay window (docs/protocol.md#a8-encryption). Nonces carry the time, so a packet that an attacker
+//! The replay window (docs/internals/protocol.md#a8-encryption). Nonces carry the time, so a packet that an attacker
 //! recorded and sends again is recognised by its age.
 //!
 //! The first four of the twelve bytes count 64ths of a second since 1970, big-endian. The count starts again

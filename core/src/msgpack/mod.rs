@@ -1,4 +1,4 @@
-//! The msgpack dialect of Go's codec (docs/protocol.md#a3-msgpack-dialect).
+//! The msgpack dialect of Go's codec (docs/internals/protocol.md#a3-msgpack-dialect).
 //!
 //! There are two generations of this codec. Fyrd writes only the forms that the oldest peers understand:
 //! "raw" for text and bytes alike, the shortest unsigned integers, and structs as maps with sorted keys.

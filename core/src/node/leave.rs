@@ -1,5 +1,5 @@
 //! The steps of a graceful leave: broadcast the leave intent, declare this node gone, and wait for the broadcast to
-//! propagate (docs/protocol.md#b6-intents).
+//! propagate (docs/internals/protocol.md#b6-intents).
 //!
 //! A leave always completes. If no member takes up a broadcast, the leave only waits for the broadcast's
 //! deadline.

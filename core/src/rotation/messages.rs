@@ -1,4 +1,4 @@
-//! The messages between the leader of a rotation and its followers (docs/protocol.md#a-key-for-chosen-hosts).
+//! The messages between the leader of a rotation and its followers (docs/internals/protocol.md#a-key-for-chosen-hosts).
 
 use std::fmt;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Resolves a conflict between two nodes with the same name: the cluster votes which node keeps it
-//! (docs/protocol.md#b11-name-conflict).
+//! (docs/internals/protocol.md#b11-name-conflict).
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;

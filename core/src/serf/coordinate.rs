@@ -3,7 +3,7 @@
 //!
 //! The algorithm is Vivaldi (Dabek et al., SIGCOMM 2004) with the height, adjustment, latency filter and
 //! gravity that Serf adds (Ledlie et al., NSDI 2007). The parameters and the update rule are in
-//! docs/protocol.md#b13-network-coordinates. All values are in seconds.
+//! docs/internals/protocol.md#b13-network-coordinates. All values are in seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

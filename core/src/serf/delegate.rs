@@ -1,5 +1,5 @@
 //! The interface to the SWIM layer: handles its reports, and answers its questions
-//! (docs/protocol.md#b5-member-table).
+//! (docs/internals/protocol.md#b5-member-table).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use tracing::{error, info, warn};
 use super::broadcasts::sends;
 use super::conflict::Vote;
 use super::effect::Effect;
-use super::last_cluster::Peer;
 use super::intents::Kind;
+use super::last_cluster::Peer;
 use super::own_queries::Asker;
 use super::responses::CONFLICT_QUERY;
 use super::types::{Event, Member, MemberStatus, QueryParams};
@@ -314,7 +314,7 @@ impl Delegate for Serf {
     }
 
     /// Serf's part of a push/pull: the clocks, the last intent about each member, and recent events
-    /// (docs/protocol.md#b4-state-in-a-pushpull).
+    /// (docs/internals/protocol.md#b4-state-in-a-pushpull).
     fn local_state(&self, with_older_events: bool) -> Vec<u8> {
         let left = self
             .members

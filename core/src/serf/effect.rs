@@ -65,7 +65,7 @@ pub enum Effect {
         /// The encoded message or compound.
         plain: Vec<u8>,
         /// True if the driver has to add a checksum. That is so if the receiver understands checksums, and
-        /// memberlist sends such a message with a checksum (docs/protocol.md#a6-crc).
+        /// memberlist sends such a message with a checksum (docs/internals/protocol.md#a6-crc).
         crc: bool,
     },
     /// Open a stream, send `plain`, which the driver compresses and encrypts, and read the answer if one is

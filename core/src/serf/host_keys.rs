@@ -1,4 +1,4 @@
-//! The exchange of host keys (docs/protocol.md#the-exchange-of-host-keys).
+//! The exchange of host keys (docs/internals/protocol.md#the-exchange-of-host-keys).
 //!
 //! A node asks each live member whose public key it lacks, and accepts a key only in the answer to its own request. An
 //! answer also names the key that the member has stored for the asker. So a host whose key has changed finds out who

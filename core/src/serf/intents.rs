@@ -1,5 +1,5 @@
 //! Intents: members announce that they join or leave, in the order of Lamport time
-//! (docs/protocol.md#b6-intents).
+//! (docs/internals/protocol.md#b6-intents).
 //!
 //! An intent tells a graceful leave from a failure. This part has the member clock, refutes wrong intents
 //! about this node, and passes new intents on. [`MemberList`] applies the intents to the status of members.

@@ -1,4 +1,4 @@
-//! Changes the keys of the whole cluster by internal queries (docs/protocol.md#b10-internal-queries).
+//! Changes the keys of the whole cluster by internal queries (docs/internals/protocol.md#b10-internal-queries).
 //!
 //! The keyring belongs to the driver. This layer asks the driver for each change ([`Effect::Keyring`]), and
 //! sends the result to the member that asked.

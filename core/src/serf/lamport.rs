@@ -1,5 +1,5 @@
 //! Lamport clocks (Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", 1978;
-//! docs/protocol.md#b3-lamport-clocks).
+//! docs/internals/protocol.md#b3-lamport-clocks).
 
 /// The highest Lamport time that is accepted from a peer, unless this node's clock is higher. Honest clocks
 /// count what people and programs send, and stay far below. A lower time may exceed this node's clock by any

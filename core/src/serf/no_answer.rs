@@ -1,4 +1,4 @@
-//! The reasons why a member has not answered a query (docs/protocol.md#retries).
+//! The reasons why a member has not answered a query (docs/internals/protocol.md#retries).
 
 use std::fmt;
 

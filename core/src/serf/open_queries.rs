@@ -1,5 +1,5 @@
 //! The queries of other nodes whose timeout has not passed. Their answers are cached, so that a retry gets the
-//! same answer without running the handler again (docs/protocol.md#retries).
+//! same answer without running the handler again (docs/internals/protocol.md#retries).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The queries of this node: sends them to the cluster and collects the answers
-//! (docs/protocol.md#b9-queries).
+//! (docs/internals/protocol.md#b9-queries).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

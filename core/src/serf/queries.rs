@@ -1,4 +1,4 @@
-//! Queries that arrive from the cluster. Each is delivered and answered once (docs/protocol.md#b9-queries).
+//! Queries that arrive from the cluster. Each is delivered and answered once (docs/internals/protocol.md#b9-queries).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Keeps the query clocks of all members close together (docs/protocol.md#b3-lamport-clocks).
+//! Keeps the query clocks of all members close together (docs/internals/protocol.md#b3-lamport-clocks).
 //!
 //! A member drops queries that are more than `query_buffer` behind its clock. Older releases advance the clock
 //! with each question to a single member, which the others do not see. So a node whose clock has run ahead of all

@@ -1,4 +1,4 @@
-//! The answers of this node to queries from the cluster (docs/protocol.md#b9-queries).
+//! The answers of this node to queries from the cluster (docs/internals/protocol.md#b9-queries).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

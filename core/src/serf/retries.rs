@@ -1,4 +1,4 @@
-//! Resends this node's queries to members that have not responded (docs/protocol.md#retries).
+//! Resends this node's queries to members that have not responded (docs/internals/protocol.md#retries).
 //!
 //! The asker knows which members match the query. Once gossip has had its time, it sends the query straight to
 //! those that are still silent, in rounds with growing pauses. A member that stays silent also gets copies through

@@ -1,4 +1,4 @@
-//! The tags of a node, as its metadata holds them (docs/protocol.md#b2-tags).
+//! The tags of a node, as its metadata holds them (docs/internals/protocol.md#b2-tags).
 
 use crate::serf::types::Tags;
 use crate::wire::{META_MAX, decode_tags, encode_tags};

@@ -1,5 +1,5 @@
 //! User events. Each event is handled once. It is remembered while its Lamport time is recent, so that
-//! repetitions are recognised (docs/protocol.md#b8-user-events).
+//! repetitions are recognised (docs/internals/protocol.md#b8-user-events).
 //!
 //! The events of the last 512 Lamport times, the ring, are in every push/pull and in the store. In a burst,
 //! an event can be thousands of Lamport times old when it reaches the last member. So events from before the

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The shortest and the longest time that a suspect has to refute (docs/protocol.md#a16-suspicion).
+/// The shortest and the longest time that a suspect has to refute (docs/internals/protocol.md#a16-suspicion).
 ///
 /// `n` counts every listed node, including dead nodes that are still listed. The logarithm is truncated to three
 /// decimals, as peers do, so that all nodes get the same timeout.
@@ -37,7 +37,7 @@ pub fn suspicion_timeout(confirmations: u32, k: u32, min: Duration, max: Duratio
     millis.max(min)
 }
 
-/// The number of times that each node sends a broadcast (docs/protocol.md#a20-broadcast-queue).
+/// The number of times that each node sends a broadcast (docs/internals/protocol.md#a20-broadcast-queue).
 pub fn retransmit_limit(mult: u32, n: usize) -> u32 {
     // The logarithm of n + 1, rounded up.
     let digits = n.checked_ilog10().map_or(0, |log| log + 1);
@@ -45,7 +45,7 @@ pub fn retransmit_limit(mult: u32, n: usize) -> u32 {
 }
 
 /// The interval between push/pulls. A push/pull costs more the more nodes there are, so the interval grows
-/// above 32 nodes (docs/protocol.md#a21-pushpull-timer).
+/// above 32 nodes (docs/internals/protocol.md#a21-pushpull-timer).
 pub fn push_pull_interval(base: Duration, n: usize) -> Duration {
     if n <= 32 {
         return base;

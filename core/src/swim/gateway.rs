@@ -1,4 +1,4 @@
-//! Gateways, which relay packets for hosts behind NAT, and their guests (docs/protocol.md#a25-gateways).
+//! Gateways, which relay packets for hosts behind NAT, and their guests (docs/internals/protocol.md#a25-gateways).
 
 pub use super::path::address::{LocalAddress, Obstacle, Reach, Reachability, Relay};
 pub use super::path::server::{Gateway, GatewayLimits, GuestCounts};

@@ -1,5 +1,5 @@
 //! Counts and measurements of the SWIM layer for telemetry, in constant space. The agent takes them from time
-//! to time. docs/serf-reference.md#telemetry has their names.
+//! to time. docs/internals/serf-reference.md#telemetry has their names.
 
 /// A summary of any number of measurements.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -1,5 +1,5 @@
 //! The effect of alive, suspect and dead messages on the list of members
-//! (docs/protocol.md#a17-state-machine), and the refutations of this node.
+//! (docs/internals/protocol.md#a17-state-machine), and the refutations of this node.
 
 mod withdrawal;
 

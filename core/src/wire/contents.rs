@@ -1,4 +1,4 @@
-//! The contents of a push/pull, split into ranges and hashed (docs/protocol.md#a27-range-digests).
+//! The contents of a push/pull, split into ranges and hashed (docs/internals/protocol.md#a27-range-digests).
 //!
 //! Hosts forget dead and left members at different times, and a new host never learns of them. So the hashes cover only
 //! what all hosts of a settled cluster share: live members, failures and prunes without their ages, and user events.

@@ -1,4 +1,4 @@
-//! Datagrams: messages, and the layers around them in their fixed order (docs/protocol.md#a10-nesting-order).
+//! Datagrams: messages, and the layers around them in their fixed order (docs/internals/protocol.md#a10-nesting-order).
 
 use super::error::{DecodeError, Fault};
 use super::kind;

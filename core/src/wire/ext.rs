@@ -15,7 +15,7 @@
 //! | answers over a stream | flag of a query | the Serf layer |
 //! | retry of a query, status of its handler | field and flag of a query, flags of a response | the Serf layer |
 //!
-//! A peer counts as Fyrd if its ack has a digest or a turn. docs/protocol.md#a25-gateways has the gateways' messages.
+//! A peer counts as Fyrd if its ack has a digest or a turn. docs/internals/protocol.md#a25-gateways has the gateways' messages.
 
 use std::net::{IpAddr, SocketAddr};
 

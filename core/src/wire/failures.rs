@@ -1,4 +1,4 @@
-//! The failed members in a push/pull (docs/protocol.md#b4-state-in-a-pushpull). Only Fyrd knows this field of Serf's
+//! The failed members in a push/pull (docs/internals/protocol.md#b4-state-in-a-pushpull). Only Fyrd knows this field of Serf's
 //! state; other receivers skip it.
 
 use super::forms::{Address, Meta, Name};

@@ -1,4 +1,4 @@
-//! Query filters (docs/protocol.md#b9-queries).
+//! Query filters (docs/internals/protocol.md#b9-queries).
 
 use super::error::{DecodeError, Fault};
 use crate::msgpack::{self, Plain, Reader, Table, Writer, table};

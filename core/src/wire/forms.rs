@@ -61,7 +61,7 @@ impl<'a> Form<'a, &'a [u8]> for Address {
 }
 
 /// A version vector: six bytes, or none. A vector of another length is refused, because it would break every
-/// later push/pull of the nodes that store it (docs/protocol.md#a13-merging-a-pushpull).
+/// later push/pull of the nodes that store it (docs/internals/protocol.md#a13-merging-a-pushpull).
 pub(super) struct Versions;
 
 impl<'a> Form<'a, &'a [u8]> for Versions {

@@ -1,4 +1,4 @@
-//! The type bytes of messages (docs/protocol.md#a2-message-types).
+//! The type bytes of messages (docs/internals/protocol.md#a2-message-types).
 
 pub(super) const PING: u8 = 0;
 pub(super) const INDIRECT_PING: u8 = 1;
@@ -16,7 +16,7 @@ pub(super) const CRC: u8 = 12;
 pub(super) const ERR: u8 = 13;
 pub(super) const LABEL: u8 = 244;
 
-/// The type bytes of Serf messages (docs/protocol.md#b1-serf-messages).
+/// The type bytes of Serf messages (docs/internals/protocol.md#b1-serf-messages).
 pub(super) mod serf {
     pub(in super::super) const LEAVE: u8 = 0;
     pub(in super::super) const JOIN: u8 = 1;
@@ -30,7 +30,7 @@ pub(super) mod serf {
     pub(in super::super) const RELAY: u8 = 9;
 }
 
-/// The first bytes of the messages between gateways and guests (docs/protocol.md#a25-gateways). Serf uses the
+/// The first bytes of the messages between gateways and guests (docs/internals/protocol.md#a25-gateways). Serf uses the
 /// numbers from 0 on for its messages.
 pub(super) mod guest {
     pub(in super::super) const VISIT: u8 = 240;

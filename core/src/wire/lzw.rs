@@ -1,4 +1,4 @@
-//! The compress layer (docs/protocol.md#a7-compression): a msgpack struct around LZW data (Welch, 1984).
+//! The compress layer (docs/internals/protocol.md#a7-compression): a msgpack struct around LZW data (Welch, 1984).
 //!
 //! The `weezl` crate takes about twice as long for a packet. It also clears its table one code later than Go does, so long
 //! messages would differ from Serf's.

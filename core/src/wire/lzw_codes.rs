@@ -1,4 +1,4 @@
-//! The codes of LZW as Go writes them (docs/protocol.md#a7-compression). A code has 9 to 12 bits, the lowest
+//! The codes of LZW as Go writes them (docs/internals/protocol.md#a7-compression). A code has 9 to 12 bits, the lowest
 //! bit first.
 
 /// The code that empties the table of strings.

@@ -1,4 +1,4 @@
-//! Reads LZW data as Go does (docs/protocol.md#a7-compression).
+//! Reads LZW data as Go does (docs/internals/protocol.md#a7-compression).
 //!
 //! Each string of the table also stands in the output, at the place where it was first written. So the table
 //! holds places in the output instead of a tree of bytes. It has at most one entry for each code of the data.

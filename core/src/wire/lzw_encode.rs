@@ -1,4 +1,4 @@
-//! Writes LZW data as Go does (docs/protocol.md#a7-compression).
+//! Writes LZW data as Go does (docs/internals/protocol.md#a7-compression).
 //!
 //! Compression takes most of the time that sending a packet costs, so the encoder is our own. The library's
 //! encoder, which is the reference in the tests below, keeps a tree of tables of 256 codes. This encoder has

@@ -1,7 +1,7 @@
 //! The messages of memberlist, by which nodes tell each other the state of members.
 //!
 //! Decoded messages borrow from their datagram, so the hot path copies nothing. The fields and their order
-//! are in docs/protocol.md#a4-structs.
+//! are in docs/internals/protocol.md#a4-structs.
 
 use super::error::{DecodeError, Fault};
 use super::forms::{Address, Meta, Name, Speaker, Versions};
@@ -55,14 +55,14 @@ table! {
     /// The answer to a [`Ping`].
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Ack<'a>, "ack", kind::ACK {
-        /// A digest of the sender's knowledge (docs/protocol.md#a15-probe-cycle), or empty. Serf skips the
+        /// A digest of the sender's knowledge (docs/internals/protocol.md#a15-probe-cycle), or empty. Serf skips the
         /// field.
         2 Digest: Omit<Plain> => pub digest: &'a [u8],
         /// The payload of the layer above: Serf's network coordinate. An empty payload is the same as nil.
         1 Payload: OrNil<Plain> => pub payload: &'a [u8],
         /// The sequence number of the ping.
         0 SeqNo: Plain => pub seq_no: u32,
-        /// The sender's turn of probes (docs/protocol.md#a15-probe-cycle), or 0. Serf skips the field.
+        /// The sender's turn of probes (docs/internals/protocol.md#a15-probe-cycle), or 0. Serf skips the field.
         3 Turn: Omit<Plain> => pub turn: u32,
     }
 }
@@ -96,7 +96,7 @@ table! {
     /// Tells that `node` is alive at this address with this metadata.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Alive<'a>, "alive", kind::ALIVE {
-        /// 4 or 16 raw bytes, kept and passed on exactly as received (docs/protocol.md#a23-addresses).
+        /// 4 or 16 raw bytes, kept and passed on exactly as received (docs/internals/protocol.md#a23-addresses).
         2 Addr: Address => pub addr: &'a [u8],
         /// The incarnation of `node`. It grows with each statement that the node makes about itself.
         0 Incarnation: Plain => pub incarnation: u32,

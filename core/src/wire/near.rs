@@ -1,4 +1,4 @@
-//! Reads the address that a member announces for hosts near it (docs/protocol.md#a26-addresses-for-near-hosts).
+//! Reads the address that a member announces for hosts near it (docs/internals/protocol.md#a26-addresses-for-near-hosts).
 
 use std::borrow::Cow;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
 //! The field `Ranges` of a push/pull, with which two Fyrd agents exchange only the ranges whose digests differ
-//! (docs/protocol.md#a27-range-digests).
+//! (docs/internals/protocol.md#a27-range-digests).
 
 use super::serf_state::add_field;
 use crate::msgpack::{AtMost, Nested, Omit, Plain, Reader, table};

@@ -1,5 +1,5 @@
 //! The additions to queries and their responses that make retries possible
-//! (docs/protocol.md#retries). Serf ignores the flags and skips the field.
+//! (docs/internals/protocol.md#retries). Serf ignores the flags and skips the field.
 
 use crate::msgpack::{Nested, Omit, Plain, Reader, Table, Writer, table};
 

@@ -1,4 +1,4 @@
-//! The fields by which a key query names the rotation that it is a step of (docs/protocol.md#the-identity-of-a-rotation).
+//! The fields by which a key query names the rotation that it is a step of (docs/internals/protocol.md#the-identity-of-a-rotation).
 //! Serf skips them.
 
 use super::DecodeError;

@@ -1,4 +1,4 @@
-//! The messages of Serf (docs/protocol.md#b1-serf-messages). memberlist carries them as user messages or as
+//! The messages of Serf (docs/internals/protocol.md#b1-serf-messages). memberlist carries them as user messages or as
 //! the user state of a push/pull. The large messages are in `serf_state`.
 //!
 //! Empty payloads, filters and key lists are written as nil. An empty key and an empty string are written as empty

@@ -1,5 +1,5 @@
 //! Serf's part of a push/pull, and the member of a conflict answer
-//! (docs/protocol.md#b4-state-in-a-pushpull).
+//! (docs/internals/protocol.md#b4-state-in-a-pushpull).
 
 use super::forms::{Address, Name, PEER_NAME_MAX};
 use super::kind::serf as kind;

@@ -1,4 +1,4 @@
-//! Messages on streams: push/pull, user messages, probes over TCP, and errors (docs/protocol.md#a12-streams).
+//! Messages on streams: push/pull, user messages, probes over TCP, and errors (docs/internals/protocol.md#a12-streams).
 
 use super::error::{DecodeError, Fault};
 use super::kind;

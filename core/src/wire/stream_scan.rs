@@ -1,4 +1,4 @@
-//! Finds the end of a stream message while its bytes are still arriving (docs/protocol.md#a12-streams).
+//! Finds the end of a stream message while its bytes are still arriving (docs/internals/protocol.md#a12-streams).
 //!
 //! A plain stream message does not begin with its length. The scan remembers its place, so it looks at each
 //! byte once, even if the bytes arrive one by one. It holds only counters, and allocates no memory for the

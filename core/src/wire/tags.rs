@@ -1,4 +1,4 @@
-//! Tags in a member's metadata (docs/protocol.md#b2-tags).
+//! Tags in a member's metadata (docs/internals/protocol.md#b2-tags).
 
 use std::borrow::Cow;
 

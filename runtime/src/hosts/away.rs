@@ -1,5 +1,5 @@
 //! Recovery tokens, which bring the current key to hosts that were offline during a rotation, for example by email
-//! (docs/protocol.md#a-key-for-chosen-hosts).
+//! (docs/internals/protocol.md#a-key-for-chosen-hosts).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! Lets hosts that were offline during `keys rotate -offline` fetch their recovery tokens from any member
-//! (docs/protocol.md#fetching-a-recovery-token).
+//! (docs/internals/protocol.md#fetching-a-recovery-token).
 //!
 //! A grant is valid only while the key of its rotation is the primary key, and proves that its author knew that key. So
 //! a rotation after a theft cancels all grants without a message, and the attacker cannot create any for the new key.

@@ -1,4 +1,4 @@
-//! The file `known-hosts`: the first key of each host, and this agent's records (docs/protocol.md#the-known-hosts-file).
+//! The file `known-hosts`: the first key of each host, and this agent's records (docs/internals/protocol.md#the-known-hosts-file).
 //!
 //! Each record begins with a keyword instead of a date, so versions that do not know records preserve them like
 //! comments.

@@ -1,4 +1,4 @@
-//! This host's part in a rotation that excludes a stolen host (docs/protocol.md#a-key-for-chosen-hosts). The endpoint
+//! This host's part in a rotation that excludes a stolen host (docs/internals/protocol.md#a-key-for-chosen-hosts). The endpoint
 //! decides what to obey; this module has the keys of hosts.
 
 use std::sync::Arc;

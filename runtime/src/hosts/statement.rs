@@ -1,4 +1,4 @@
-//! What one host tells all others about host keys (docs/protocol.md#statements-about-host-keys).
+//! What one host tells all others about host keys (docs/internals/protocol.md#statements-about-host-keys).
 
 use std::fmt;
 

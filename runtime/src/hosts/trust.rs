@@ -1,4 +1,4 @@
-//! Decides which key of each host is trusted (docs/protocol.md#statements-about-host-keys).
+//! Decides which key of each host is trusted (docs/internals/protocol.md#statements-about-host-keys).
 //!
 //! The first key is trusted until a confirmation replaces it. The statements are replayed for each decision, because
 //! the theft of a host voids its confirmations, and in turn those made with the keys that it has confirmed.

@@ -1,4 +1,4 @@
-//! Reads and writes Serf's text snapshot (docs/protocol.md#b14-text-snapshot).
+//! Reads and writes Serf's text snapshot (docs/internals/protocol.md#b14-text-snapshot).
 //!
 //! The text is an append-only list of lines. They name members that came (`alive: NAME ADDR`) and went
 //! (`not-alive: NAME`), the last values of the three clocks, and a `leave`. The reader accepts any file. It

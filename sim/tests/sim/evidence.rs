@@ -194,7 +194,7 @@ fn a_host_that_is_silent_has_the_time_that_serf_gives_it() {
     }
 }
 
-/// The figures of docs/design.md#evidence.
+/// The figures of docs/internals/design.md#evidence.
 #[test]
 #[ignore = "prints a table, and takes minutes"]
 fn table_of_detection_times() {

@@ -1,4 +1,4 @@
-//! The exchange of host keys: how fast it is, and what it costs (docs/protocol.md#the-exchange-of-host-keys).
+//! The exchange of host keys: how fast it is, and what it costs (docs/internals/protocol.md#the-exchange-of-host-keys).
 
 use std::time::Duration;
 

@@ -275,7 +275,7 @@ impl Follower {
     }
 }
 
-/// The associated data of a sealed message from `leader` to `self` (docs/protocol.md#a-key-for-chosen-hosts).
+/// The associated data of a sealed message from `leader` to `self` (docs/internals/protocol.md#a-key-for-chosen-hosts).
 fn context(kind: &str, step: &str, challenge: &[u8]) -> Vec<u8> {
     let mut bytes = b"fyrd rotation\0".to_vec();
     for part in [kind, "", step, "leader", "self"]

@@ -844,14 +844,16 @@ mod tests {
         }
     }
 
-    /// The rows of the table in docs/serf-reference.md: flags, keys, and the default.
+    /// The rows of the table in docs/internals/serf-reference.md: flags, keys, and the default.
     fn rows_of_serf() -> Vec<(Vec<&'static str>, Vec<&'static str>, &'static str)> {
-        let (_, table) =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/serf-reference.md"))
-                .unwrap()
-                .leak()
-                .split_once("### Flags and config keys\n")
-                .unwrap();
+        let (_, table) = std::fs::read_to_string(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../docs/internals/serf-reference.md"
+        ))
+        .unwrap()
+        .leak()
+        .split_once("### Flags and config keys\n")
+        .unwrap();
         let names = |cell: &'static str| -> Vec<&str> {
             let quoted = cell.split('`').skip(1).step_by(2);
             quoted.filter_map(|text| text.split_whitespace().next()).collect()

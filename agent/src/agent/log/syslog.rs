@@ -1,4 +1,4 @@
-//! Writes to syslog (RFC 3164 priorities; docs/serf-reference.md#syslog): to the socket of the local log daemon,
+//! Writes to syslog (RFC 3164 priorities; docs/internals/serf-reference.md#syslog): to the socket of the local log daemon,
 //! or to the event log on Windows.
 
 #[cfg(unix)]

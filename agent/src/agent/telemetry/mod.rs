@@ -1,4 +1,4 @@
-//! Metrics: counters, samples and gauges with Serf's names (docs/serf-reference.md#telemetry). They stay in memory for
+//! Metrics: counters, samples and gauges with Serf's names (docs/internals/serf-reference.md#telemetry). They stay in memory for
 //! a minute, and can be sent to statsd or statsite.
 //!
 //! All parts of the agent report to [`Metrics`], except the core and the driver. [`run`] fetches their statistics as

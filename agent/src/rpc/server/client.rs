@@ -289,7 +289,7 @@ const GOSSIP: &str =
     "an agent seems to be joining this RPC port; it must join the gossip port (-bind) instead";
 
 /// True for the first byte of a gossip stream: push/pull, compressed, encrypted or labelled
-/// (docs/protocol.md#a2-message-types). Each is a complete MessagePack integer, so it arrives as an object of its own.
+/// (docs/internals/protocol.md#a2-message-types). Each is a complete MessagePack integer, so it arrives as an object of its own.
 fn is_gossip(frame: &[u8]) -> bool {
     matches!(frame, [6 | 9 | 10 | 244])
 }

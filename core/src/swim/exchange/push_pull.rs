@@ -1,4 +1,4 @@
-//! Push/pulls: two nodes exchange all that they know (docs/protocol.md#a13-merging-a-pushpull).
+//! Push/pulls: two nodes exchange all that they know (docs/internals/protocol.md#a13-merging-a-pushpull).
 
 use std::net::SocketAddr;
 use std::time::Duration;

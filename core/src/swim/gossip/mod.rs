@@ -1,5 +1,5 @@
 //! Gossip: decides which messages go into a packet, when packets are sent, and to which members
-//! (docs/protocol.md#a19-gossip).
+//! (docs/internals/protocol.md#a19-gossip).
 //!
 //! A message waits in the [`queue`] until it was sent as often as the retransmit limit says. Most of its sends go out
 //! in [`waves`] as soon as there is an update, the others in gossip rounds. Pings and acks are filled up with messages,
@@ -206,7 +206,7 @@ impl Sender {
     }
 
     /// Sends one message, and fills the packet with gossip. The packet has no checksum, because memberlist
-    /// adds one only to pure gossip (docs/protocol.md#a6-crc).
+    /// adds one only to pure gossip (docs/internals/protocol.md#a6-crc).
     pub fn send(
         &mut self,
         cx: &mut Context<'_>,

@@ -4,7 +4,7 @@
 const COMPOUND_HEADER: usize = 2;
 /// The number of bytes that a compound adds for each message: its length.
 const COMPOUND_ENTRY: usize = 2;
-/// The number of bytes that a checksum adds to some packets (docs/protocol.md#a6-crc).
+/// The number of bytes that a checksum adds to some packets (docs/internals/protocol.md#a6-crc).
 const CRC_FRAME: usize = 5;
 /// The highest number of messages in a compound, which stores the number in one byte.
 const COMPOUND_MAX: usize = 255;

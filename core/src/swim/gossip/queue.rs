@@ -1,5 +1,5 @@
 //! The broadcast queue: encoded messages, each of which is sent a limited number of times
-//! (docs/protocol.md#a20-broadcast-queue).
+//! (docs/internals/protocol.md#a20-broadcast-queue).
 //!
 //! The message that was sent least often goes first. Among equals, the longest message that still fits goes
 //! first, then the newest.
@@ -360,7 +360,7 @@ impl GossipQueue {
         first.is_some_and(|(rank, _)| rank.transmits() < pace.sends(limit))
     }
 
-    /// Marks a waiting message as more than routine (docs/design.md#eager-gossip).
+    /// Marks a waiting message as more than routine (docs/internals/design.md#eager-gossip).
     pub(crate) fn press(&mut self, spot: Spot) {
         self.pressing = Some(spot);
     }

@@ -1,5 +1,5 @@
 //! Estimates how many more messages fit into a gossip packet because of compression
-//! (docs/protocol.md#a19-gossip).
+//! (docs/internals/protocol.md#a19-gossip).
 //!
 //! memberlist fills packets by their size before compression, and so sends a quarter of what the network
 //! would carry. How well a packet compresses is known only once it is full. So the estimate follows the last

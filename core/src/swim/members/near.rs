@@ -1,4 +1,4 @@
-//! The second address of a member, which only hosts near it can use (docs/protocol.md#a26-addresses-for-near-hosts).
+//! The second address of a member, which only hosts near it can use (docs/internals/protocol.md#a26-addresses-for-near-hosts).
 
 use std::net::SocketAddr;
 

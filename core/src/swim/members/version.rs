@@ -1,4 +1,4 @@
-//! Checks whether nodes speak versions that all of them understand (docs/protocol.md#a13-merging-a-pushpull).
+//! Checks whether nodes speak versions that all of them understand (docs/internals/protocol.md#a13-merging-a-pushpull).
 
 /// The versions of one node, for [`check`].
 #[derive(Clone, Copy, Debug)]

@@ -1,5 +1,5 @@
 //! Finds out which members this node reaches at an address that only hosts near them can use: that inside
-//! their site, or that of a guest in its own network (docs/protocol.md#a26-addresses-for-near-hosts).
+//! their site, or that of a guest in its own network (docs/internals/protocol.md#a26-addresses-for-near-hosts).
 //!
 //! Many networks have the same private addresses, so such an address counts only once the member has answered
 //! there to its name. Programs on this host then use it.

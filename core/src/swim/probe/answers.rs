@@ -1,5 +1,5 @@
 //! Answers the probes of other nodes: with an ack to a ping, and with an ack or a nack to an indirect ping
-//! (docs/protocol.md#a15-probe-cycle).
+//! (docs/internals/protocol.md#a15-probe-cycle).
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
 //! Failure detection: the probe cycle of SWIM with Lifeguard's nacks and local health
-//! (docs/protocol.md#a15-probe-cycle).
+//! (docs/internals/protocol.md#a15-probe-cycle).
 //!
 //! This node probes one member at a time. It first sends a direct ping. If no ack comes within the probe
 //! timeout, a few other members send indirect pings, and this node tries a ping over a stream. If the target

@@ -199,7 +199,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// The values that differ between the profiles (docs/protocol.md#a24-configuration).
+    /// The values that differ between the profiles (docs/internals/protocol.md#a24-configuration).
     #[test]
     fn builtin_profiles_have_the_values_of_the_reference() {
         #[rustfmt::skip]
@@ -246,7 +246,7 @@ mod tests {
         }
     }
 
-    /// The values that all profiles share (docs/protocol.md#a24-configuration).
+    /// The values that all profiles share (docs/internals/protocol.md#a24-configuration).
     #[test]
     fn builtin_profiles_share_the_rest() {
         for name in ["lan", "wan", "local"] {

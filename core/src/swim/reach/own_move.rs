@@ -5,7 +5,7 @@
 //! lists this node twice: first as left, then as alive at the new address.
 //!
 //! So this node pings the members a moment later. A member that lists the new address answers with a digest or a turn
-//! (docs/protocol.md#a15-probe-cycle). A member that answers without them gets the push/pull.
+//! (docs/internals/protocol.md#a15-probe-cycle). A member that answers without them gets the push/pull.
 //!
 //! Serf's coalescer drops that pair of events, so the list ends with a change of the metadata, which its handlers get as an
 //! update.

@@ -1,4 +1,4 @@
-//! Suspicions with confirmations (Lifeguard, section "LHA Suspicion"; docs/protocol.md#a16-suspicion).
+//! Suspicions with confirmations (Lifeguard, section "LHA Suspicion"; docs/internals/protocol.md#a16-suspicion).
 //!
 //! A suspicion begins with its longest timeout. Each peer that confirms the suspicion independently shortens
 //! the timeout. So a member that many nodes cannot reach is declared failed soon. A member that only this

@@ -201,7 +201,9 @@ impl Address {
             }
             None => {}
         }
-        let is_settled = self.changed.is_none_or(|at| cx.now.since(at) > interval(cx) * SEARCH);
+        let is_settled = self
+            .changed
+            .is_none_or(|at| cx.now.since(at) > interval(cx) * SEARCH);
         let is_patient = tell_at.is_none() && is_settled;
         let witnesses = self.witnesses(cx);
         let next = self
