@@ -85,7 +85,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ),
     (
         "mb#350: in clusters of three the helper of a probe is missed now and then",
-        &["core/src/swim/gossip/mod.rs: nodes_are_picked_without_repetition_and_none_is_missed"],
+        &["core/src/swim/gossip/tests.rs: nodes_are_picked_without_repetition_and_none_is_missed"],
     ),
     (
         "serf#684, #315, #72: IPv6",

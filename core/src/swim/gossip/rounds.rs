@@ -1,0 +1,140 @@
+//! When gossip is sent: in a round at each gossip interval, and in [`waves`] between them.
+
+use std::time::Duration;
+
+use super::Sender;
+use super::queue::{Pace, Part};
+use super::relays::Relays;
+use super::targets::neighbours;
+use super::waves::{self, Waiting};
+use crate::swim::Context;
+use crate::swim::members::{Members, NodeId, State};
+use crate::swim::timers::Timer;
+
+/// If the packets of a round cannot hold all messages, the next round follows after this fraction of the
+/// gossip interval.
+pub(super) const HURRY: u32 = 4;
+
+/// While a node leaves, it sends each message as often as the limit says within this time, even if the
+/// profile's gossip interval is longer.
+const FAREWELL: Duration = Duration::from_millis(600);
+
+impl Sender {
+    /// Sets the timers for the queued messages. Call this after each input.
+    ///
+    /// `is_watching` is true while a member is suspected. Then rounds go on even if there is nothing to send,
+    /// because their timer shows pauses of this process.
+    pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, is_watching: bool) {
+        if members.len() > 1 && (is_watching || self.has_news(cx)) {
+            cx.timers.wake(cx.now, |timer| timer == Timer::Gossip);
+        }
+        self.waves.schedule(cx, members, self.waiting(cx, members));
+    }
+
+    /// Returns true if a broadcast of the SWIM layer or of the layer above waits.
+    fn has_news(&self, cx: &Context<'_>) -> bool {
+        !self.queue.is_empty() || !cx.above.is_quiet()
+    }
+
+    /// The messages that may be sent in a wave.
+    fn waiting(&self, cx: &Context<'_>, members: &Members) -> Waiting {
+        let find = |has_due: &dyn Fn(Pace) -> bool| {
+            [false, true].into_iter().find(|&is_repeated| {
+                let part = Part::Early(waves::share(cx, members, is_repeated));
+                let pace = Pace { part, lane: None };
+                pace.sends_any() && has_due(pace)
+            })
+        };
+        let limit = self.retransmit_limit(cx, members);
+        let any = find(&|pace| self.queue.has_due(pace, limit) || cx.above.has_due(pace));
+        let has_pressing = |pace| self.queue.has_pressing(pace, limit) || cx.above.has_pressing(pace);
+        Waiting {
+            any,
+            pressing: any.and_then(|_| find(&has_pressing)),
+            urgent: any.and_then(|_| find(&|pace| cx.above.has_urgent(pace))),
+        }
+    }
+
+    /// Sends the next wave. Called when its timer fires.
+    pub fn send_wave(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) {
+        let waiting = self.waiting(cx, members);
+        let Some(is_repeated) = self.waves.begin(cx, members, waiting) else {
+            return;
+        };
+        let me = members.me();
+        let targets = members.pick(cx.rng, cx.config.profile.gossip_nodes, |id, record| {
+            id != me && !relays.is_far(id) && matches!(record.state, State::Alive | State::Suspect)
+        });
+        if targets.is_empty() {
+            // There is no living member that this node reaches, so the next wave waits for one gossip
+            // interval.
+            return self.waves.postpone(cx.now + cx.config.profile.gossip_interval);
+        }
+        let part = Part::Early(waves::share(cx, members, is_repeated));
+        let ring = neighbours(cx, members, relays);
+        let sent = self.spread(cx, members, relays, &ring, targets, part);
+        self.waves.end(cx, waiting, sent.packets, sent.is_short);
+    }
+
+    /// Shortens the time between gossip rounds. Call this when the node begins to leave.
+    pub fn hurry(&mut self, cx: &mut Context<'_>, members: &Members) {
+        self.hurries = true;
+        let interval = self.interval(cx, members);
+        if !interval.is_zero() {
+            cx.timers.set(cx.now + interval, Timer::Gossip);
+        }
+    }
+
+    /// The time between two rounds. It is shorter while this node leaves.
+    fn interval(&self, cx: &Context<'_>, members: &Members) -> Duration {
+        let usual = cx.config.profile.gossip_interval;
+        if self.hurries {
+            usual.min(FAREWELL / self.retransmit_limit(cx, members).max(1))
+        } else {
+            usual
+        }
+    }
+
+    /// Sends a gossip round. Called when its timer fires. [`Sender::schedule`] explains `is_watching`.
+    pub fn send_round(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &mut Members,
+        relays: &Relays,
+        is_watching: bool,
+    ) {
+        let interval = self.interval(cx, members);
+        if members.len() == 1 || !is_watching && !self.has_news(cx) {
+            return cx.timers.rest(Timer::Gossip, cx.now + interval, interval);
+        }
+        let (me, now, profile) = (members.me(), cx.now, &cx.config.profile);
+        let targets = members.pick(cx.rng, profile.gossip_nodes, |id, record| {
+            let hears = match record.state {
+                State::Alive | State::Suspect => true,
+                State::Dead => now.since(record.changed) <= profile.gossip_to_the_dead_time,
+                State::Left => false,
+            };
+            hears && id != me
+        });
+        // Dead or unreachable targets get a copy of another target's packet. The copy does not count as a
+        // send: a message has few sends, and such a target most likely does not receive it.
+        let hears = |id: NodeId| !relays.is_far(id) && members.get(id).is_some_and(|it| !it.state.is_gone());
+        let (living, deaf): (Vec<_>, Vec<_>) = targets
+            .into_iter()
+            .partition(|target| members.find(&target.name).is_some_and(hears));
+        let ring = neighbours(cx, members, relays);
+        let (told, overhear, part) = if living.is_empty() && ring.is_empty() {
+            // Waves are not sent to these targets, so the round sends all due messages.
+            (deaf, living, Part::All)
+        } else {
+            (living, deaf, self.waves.part_beside(cx, members))
+        };
+        let sent = self.spread(cx, members, relays, &ring, told, part);
+        for target in overhear.iter().filter(|_| !sent.first.is_empty()) {
+            cx.send(target, sent.first.clone());
+        }
+        let pause = if sent.is_short { interval / HURRY } else { interval };
+        cx.timers
+            .set(cx.now + pause.max(cx.slowness.slack()), Timer::Gossip);
+    }
+}

@@ -1,0 +1,177 @@
+//! Which members get the messages of a round or a wave: random ones, neighbours on the ring, and other sites.
+
+use std::sync::Arc;
+
+use super::queue::{Lane, Pace, Part};
+use super::relays::Relays;
+use super::{Layers, Sender, crossing};
+use crate::swim::Context;
+use crate::swim::members::{Facts, Members};
+
+/// The packets that a round or a wave has sent.
+#[derive(Debug, Default)]
+pub(super) struct Sent {
+    /// The number of packets. A compressed packet counts as many as its messages would fill without
+    /// compression, because a peer handles messages one by one.
+    pub packets: usize,
+    /// True if due messages were left out because they did not fit.
+    pub is_short: bool,
+    /// A copy of the first packet. Dead and unreachable members get it, too.
+    pub first: Vec<u8>,
+}
+
+impl Sender {
+    /// Sends the due messages to these targets. If the cluster has sites, only the messages of the SWIM layer
+    /// go to these targets. The messages of the layer above go to members of this site, and their first send
+    /// crosses to the other sites.
+    pub(super) fn spread(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &mut Members,
+        relays: &Relays,
+        ring: &[Arc<Facts>],
+        targets: Vec<Arc<Facts>>,
+        part: Part,
+    ) -> Sent {
+        self.crossing.is_split = relays.bridge(members).is_some();
+        let crossed = self.crossing.send_new(cx, members, relays);
+        let layers = if self.crossing.is_on() {
+            Layers::Swim
+        } else {
+            Layers::Both
+        };
+        let mut sent = self.tell(cx, members, ring, targets, part, layers);
+        sent.packets += crossed;
+        if layers == Layers::Swim && !cx.above.is_quiet() {
+            let above = self.tell_site(cx, members, relays, !ring.is_empty(), part);
+            sent.packets += above.packets;
+            sent.is_short |= above.is_short;
+        }
+        sent
+    }
+
+    /// Sends the due messages of the layer above to hosts of this node's site.
+    fn tell_site(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &mut Members,
+        relays: &Relays,
+        has_ring: bool,
+        part: Part,
+    ) -> Sent {
+        let profile = &cx.config.profile;
+        let targets = self
+            .crossing
+            .pick_at_home(cx, members, relays, profile.gossip_nodes);
+        let ring =
+            self.crossing
+                .ring_at_home(members, relays, if has_ring { profile.gossip_ring } else { 0 });
+        if !targets.is_empty() || !ring.is_empty() {
+            return self.tell(cx, members, &ring, targets, part, Layers::Above);
+        }
+        // A host that is alone at its site has nobody to tell. It uses up the sends at the usual rate, because the
+        // length of its queue holds back a burst of events until the other sites have spread them.
+        let mut sent = Sent::default();
+        for _ in 0..profile.gossip_nodes {
+            let mut packet = crossing::new_packet(cx);
+            sent.is_short |= cx.above.fill(&mut packet, Pace { part, lane: None });
+            sent.packets += usize::from(!packet.is_empty());
+        }
+        sent
+    }
+
+    /// Sends the due messages to these targets. Each message goes to each of the targets in turn.
+    ///
+    /// If `ring` has neighbours, they take the place of the first target. There the first send of a message
+    /// goes to the nearest neighbour, and the next send to the second nearest.
+    ///
+    /// A packet is filled only if it has a target, because its messages count as sent. For example, the alive
+    /// message of a node that is still alone has to wait for the first peer.
+    fn tell(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &Members,
+        ring: &[Arc<Facts>],
+        mut targets: Vec<Arc<Facts>>,
+        part: Part,
+        layers: Layers,
+    ) -> Sent {
+        let mut sent = Sent::default();
+        let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
+        let (lanes, turns) = (number(targets.len().max(ring.len().min(1))), number(ring.len()));
+        let pace = |lane, turn| Pace {
+            part,
+            lane: Some(Lane { lanes, lane, turn }),
+        };
+        let mut told = None;
+        for (turn, neighbour) in (0..).zip(ring) {
+            let before = sent.packets;
+            self.send_gossip(
+                cx,
+                members,
+                neighbour,
+                pace(0, Some((turn, turns))),
+                layers,
+                &mut sent,
+            );
+            told = told.or((sent.packets > before).then_some(neighbour));
+            if sent.is_short {
+                break;
+            }
+        }
+        targets.retain(|target| told.is_none_or(|told| told.name != target.name));
+        let random = if ring.is_empty() { 0..lanes } else { 1..lanes };
+        for (lane, target) in random.zip(&targets) {
+            self.send_gossip(cx, members, target, pace(lane, None), layers, &mut sent);
+        }
+        sent
+    }
+
+    /// Sends the messages that are due at this pace to one target, if there are any.
+    fn send_gossip(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &Members,
+        target: &Facts,
+        pace: Pace,
+        layers: Layers,
+        sent: &mut Sent,
+    ) {
+        let size = cx.config.profile.udp_buffer_size;
+        let mut packet = self.stretch.packet(size, cx.config.overhead);
+        sent.is_short |= self.fill(cx, members, &mut packet, pace, layers);
+        if packet.is_empty() {
+            return;
+        }
+        sent.packets += packet.worth();
+        for datagram in self.stretch.finish(packet) {
+            if sent.first.is_empty() {
+                sent.first.clone_from(&datagram);
+            }
+            cx.send(target, datagram);
+        }
+    }
+}
+
+/// The neighbours on the ring that get gossip in turn, the nearest first.
+///
+/// With random targets alone, gossip misses some members: one in e^L if each member sends L times. The ring
+/// leads to every member. So news misses a member only if no random send reaches it, and if the members
+/// before it on the ring were missed, too (Voulgaris, van Steen: Hybrid Dissemination, Middleware 2007).
+///
+/// Unreachable members are skipped. If there are any, each message first goes to the member through which
+/// they can be reached.
+pub(super) fn neighbours(cx: &Context<'_>, members: &mut Members, relays: &Relays) -> Vec<Arc<Facts>> {
+    let count = cx.config.profile.gossip_ring;
+    if cx.config.profile.gossip_nodes < 2 || count == 0 {
+        // Each round has a single target. If it were a neighbour, the other members would never get gossip.
+        return Vec::new();
+    }
+    let mut ring = members.neighbours(count, |id| !relays.is_far(id));
+    if let Some(bridge) = relays.bridge(members) {
+        ring.retain(|neighbour| neighbour.name != bridge.name);
+        ring.insert(0, bridge);
+        ring.truncate(count);
+    }
+    ring
+}

@@ -1,0 +1,313 @@
+//! Tests of gossip as a whole: its targets, its rounds, and what it spares.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::relays::Relays;
+use super::rounds::HURRY;
+use super::targets::neighbours;
+use crate::swim::Swim;
+use crate::swim::testing::{Lab, alive, start};
+use crate::swim::timers::Timer;
+use crate::time::Time;
+
+#[test]
+fn nodes_are_picked_without_repetition_and_none_is_missed() {
+    for (listed, wanted) in [(0, 3), (1, 3), (2, 3), (3, 3), (4, 3), (30, 3), (5, 0)] {
+        let (mut swim, mut lab) = start(listed as u64 + 7);
+        let names: Vec<String> = (0..listed).map(|i| format!("n{i}")).collect();
+        for (i, name) in names.iter().enumerate() {
+            swim.detector
+                .membership
+                .handle_alive(&mut lab.at(Time::ZERO), &alive(name, 10 + i as u8, 1));
+        }
+        let me = swim.members().me();
+        let mut picks = BTreeMap::new();
+        for _ in 0..400 {
+            let picked =
+                swim.detector
+                    .membership
+                    .roster
+                    .members
+                    .pick(&mut lab.shared.rng, wanted, |id, _| id != me);
+            let distinct: BTreeSet<_> = picked.iter().map(|facts| facts.name.clone()).collect();
+            assert_eq!(distinct.len(), wanted.min(listed), "{wanted} of {listed}");
+            assert_eq!(picked.len(), distinct.len());
+            for name in distinct {
+                *picks.entry(name).or_insert(0) += 1;
+            }
+        }
+        if wanted > 0 {
+            assert_eq!(picks.len(), listed, "somebody was never picked");
+            let mean = 400 * wanted.min(listed) / listed.max(1);
+            assert!(picks.values().all(|&n| n > mean / 3 && n < mean * 3), "{picks:?}");
+        }
+    }
+}
+
+fn host(address: std::net::SocketAddr) -> u8 {
+    match address.ip() {
+        std::net::IpAddr::V4(ip) => ip.octets()[3],
+        other => panic!("{other}"),
+    }
+}
+
+#[test]
+fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
+    let (mut swim, mut lab) = start(3);
+    for i in 0..30 {
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+    }
+    while !swim.detector.membership.roster.sender.queue.is_empty() {
+        swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+    }
+    let ring = neighbours(
+        &lab.at(Time::ZERO),
+        &mut swim.detector.membership.roster.members,
+        &Relays::default(),
+    );
+    assert_eq!(ring.len(), 4);
+    let ring: Vec<u8> = ring.iter().map(|facts| host(facts.socket())).collect();
+    // A packet holds nine of them, so each neighbour gets one packet after another.
+    let news = |i: u32| [vec![8], i.to_be_bytes().to_vec(), vec![0; 145]].concat();
+    for i in 0..90 {
+        swim.detector
+            .membership
+            .roster
+            .sender
+            .queue
+            .push(None, news(i), None);
+    }
+    lab.shared.timers = Default::default();
+    let mut heard: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
+    let mut sends = vec![0; 90];
+    let now = Time::from_nanos(1_000_000_000);
+    lab.shared.timers.set(now, Timer::Gossip);
+    swim.spread(&mut lab.at(now));
+    while let Some(at) = lab.shared.timers.next() {
+        (lab.sent, lab.packets) = Default::default();
+        swim.handle_tick(&mut lab.at(at));
+        swim.spread(&mut lab.at(at));
+        for (to, packet) in lab.sent.iter().zip(&lab.packets) {
+            for i in (0..90).filter(|&i| holds(packet, &news(i))) {
+                heard.entry(host(*to)).or_default().push(i);
+                sends[i as usize] += 1;
+            }
+        }
+    }
+    assert_eq!(sends, vec![8; 90]);
+    // Of eight sends the first, the fourth and the seventh.
+    for neighbour in &ring[..3] {
+        let mut all = heard[neighbour].clone();
+        all.sort_unstable();
+        all.dedup();
+        assert_eq!(all, (0..90).collect::<Vec<_>>());
+    }
+    assert!(heard.len() > 15, "the others are told by chance");
+}
+
+#[test]
+fn a_single_target_goes_everywhere() {
+    let (mut swim, mut lab) = start(3);
+    for i in 0..30 {
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+    }
+    lab.shared.config.profile.gossip_nodes = 1;
+    let members = &mut swim.detector.membership.roster.members;
+    assert!(neighbours(&lab.at(Time::ZERO), members, &Relays::default()).is_empty());
+    lab.sent.clear();
+    for i in 0..200 {
+        swim.detector
+            .membership
+            .roster
+            .sender
+            .queue
+            .push(None, vec![8, i], None);
+        swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+    }
+    let told: BTreeSet<_> = lab.sent.iter().collect();
+    assert_eq!(told.len(), 30);
+}
+
+fn holds(packet: &[u8], message: &[u8]) -> bool {
+    packet.windows(message.len()).any(|part| part == message)
+}
+
+#[test]
+fn a_lone_node_rests_until_another_comes_and_keeps_its_step() {
+    let (mut swim, mut lab) = start(1);
+    let first = lab.shared.timers.next().unwrap();
+    let profile = lab.shared.config.profile.clone();
+    swim.handle_tick(&mut lab.at(first + profile.probe_interval));
+    // Only push/pull is left, and nothing of it has been due.
+    let next = lab.shared.timers.next().unwrap();
+    assert!(next > Time::ZERO + profile.push_pull_interval, "{next:?}");
+    let resting = lab.shared.timers.resting.clone();
+    assert_eq!(resting.len(), 2);
+    let now = first + Duration::from_secs(20);
+    swim.detector
+        .membership
+        .handle_alive(&mut lab.at(now), &alive("other", 10, 1));
+    assert_eq!(lab.shared.timers.resting, []);
+    let soon = lab.shared.timers.next().unwrap();
+    assert!(soon >= now && soon <= now + profile.gossip_interval, "{soon:?}");
+    let step =
+        |(_, due, interval): &(Timer, Time, Duration)| soon.since(*due).as_nanos() % interval.as_nanos() == 0;
+    assert!(resting.iter().any(step), "{soon:?} {resting:?}");
+}
+
+#[test]
+fn rounds_rest_while_there_is_nothing_to_say_and_go_on_in_step() {
+    let (mut swim, mut lab) = start(1);
+    for i in 0..9 {
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+    }
+    lab.shared.timers = Default::default();
+    lab.shared.timers.set(Time::ZERO, Timer::Gossip);
+    let interval = lab.shared.config.profile.gossip_interval;
+    let mut now = Time::ZERO;
+    while let Some(due) = lab.shared.timers.next() {
+        now = due;
+        swim.handle_tick(&mut lab.at(now));
+        swim.spread(&mut lab.at(now));
+    }
+    assert!(swim.detector.membership.roster.sender.queue.is_empty());
+    // A quarter of an interval after a round would have been due.
+    now = now + interval * 7 + interval / 4;
+    swim.spread(&mut lab.at(now));
+    assert_eq!(lab.shared.timers.next(), None, "there is nothing to say");
+    swim.detector
+        .membership
+        .handle_alive(&mut lab.at(now), &alive("n3", 13, 2));
+    swim.spread(&mut lab.at(now));
+    lab.shared.timers.stop(Timer::Eager);
+    assert_eq!(lab.shared.timers.next(), Some(now + interval * 3 / 4));
+    assert_eq!(lab.shared.timers.resting, []);
+}
+
+#[test]
+fn rounds_do_not_rest_while_a_member_is_under_suspicion() {
+    let (mut swim, mut lab) = start(1);
+    for i in 0..9 {
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+    }
+    swim.detector
+        .membership
+        .suspect(&mut lab.at(Time::ZERO), "n3", 1, "n4");
+    while !swim.detector.membership.roster.sender.queue.is_empty() {
+        swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+    }
+    lab.shared.timers = Default::default();
+    swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+    assert_eq!(
+        lab.shared.timers.next(),
+        Some(Time::ZERO + lab.shared.config.profile.gossip_interval)
+    );
+}
+
+#[test]
+fn the_dead_overhear_what_the_living_are_told() {
+    let (mut swim, mut lab) = start(1);
+    let now = Time::ZERO;
+    for (i, name) in ["living", "dead", "dead too"].into_iter().enumerate() {
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(now), &alive(name, 10 + i as u8, 1));
+    }
+    for name in ["dead", "dead too"] {
+        swim.detector.membership.dead(&mut lab.at(now), name, 1, "living");
+    }
+    let mut heard = BTreeMap::new();
+    while !swim.detector.membership.roster.sender.queue.is_empty() {
+        swim.detector.tick_gossip(&mut lab.at(now));
+    }
+    for to in &lab.sent {
+        *heard.entry(to.ip().to_string()).or_insert(0) += 1;
+    }
+    // Four members: each message is sent four times, all of them to the one that lives.
+    let each = ["10.0.0.10", "10.0.0.11", "10.0.0.12"].map(|ip| heard.get(ip).copied());
+    assert_eq!(each, [Some(4), Some(4), Some(4)], "{heard:?}");
+}
+
+#[test]
+fn copies_of_news_spare_sends_in_large_clusters() {
+    let sends = |members: u32, least, copy: &dyn Fn(&mut Swim, &mut Lab)| {
+        let (mut swim, mut lab) = start(3);
+        lab.shared.config.profile.gossip_least = least;
+        for i in 0..members {
+            let name = format!("n{i}");
+            swim.detector
+                .membership
+                .handle_alive(&mut lab.at(Time::ZERO), &alive(&name, i as u8, 1));
+        }
+        while !swim.detector.membership.roster.sender.queue.is_empty() {
+            swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+        }
+        (lab.sent, lab.packets) = Default::default();
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 5));
+        (0..20).for_each(|_| copy(&mut swim, &mut lab));
+        while !swim.detector.membership.roster.sender.queue.is_empty() {
+            swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+        }
+        lab.sent.len()
+    };
+    let same = |swim: &mut Swim, lab: &mut Lab| {
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 5));
+    };
+    let older = |swim: &mut Swim, lab: &mut Lab| {
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 4));
+    };
+    let suspect = |swim: &mut Swim, lab: &mut Lab| {
+        swim.detector
+            .membership
+            .suspect(&mut lab.at(Time::ZERO), "n7", 5, "n8")
+    };
+    let dead = |swim: &mut Swim, lab: &mut Lab| {
+        swim.detector
+            .membership
+            .dead(&mut lab.at(Time::ZERO), "n7", 5, "n8")
+    };
+    assert_eq!(sends(150, 4, &older), 12);
+    for copy in [&same as &dyn Fn(&mut Swim, &mut Lab), &suspect, &dead] {
+        assert_eq!(sends(150, 4, copy), 4);
+        assert_eq!(sends(150, 0, copy), 12, "as with Serf");
+        assert_eq!(sends(50, 4, copy), 8);
+    }
+}
+
+#[test]
+fn news_waits_for_a_member_to_hear_it_and_full_packets_hurry_the_next_round() {
+    let (mut swim, mut lab) = start(1);
+    for i in 1..50 {
+        swim.detector
+            .tick_gossip(&mut lab.at(Time::ZERO + Duration::from_secs(i)));
+    }
+    assert_eq!(swim.detector.membership.roster.sender.queue.len(), 1);
+    assert_eq!(lab.sent, []);
+    let now = Time::ZERO + Duration::from_secs(100);
+    for i in 0..200 {
+        let name = format!("a-node-with-quite-a-long-name-{i}");
+        swim.detector
+            .membership
+            .handle_alive(&mut lab.at(now), &alive(&name, 1 + i as u8, 1));
+    }
+    lab.shared.timers = Default::default();
+    swim.detector.tick_gossip(&mut lab.at(now));
+    assert_eq!(lab.sent.len(), 3);
+    let quick = lab.shared.config.profile.gossip_interval / HURRY;
+    assert_eq!(lab.shared.timers.next(), Some(now + quick));
+}
