@@ -50,7 +50,7 @@ impl Swim {
     /// raises its incarnation. Returns true if the message was handled. If not, pass it to
     /// [`Swim::handle_message`].
     pub fn recognise(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
-        let is_handled = self.detector.membership.recognise(cx, message);
+        let is_handled = self.detector.liveness.recognise(cx, message);
         self.path.follow(cx, &mut self.detector);
         is_handled
     }
@@ -83,7 +83,7 @@ impl Swim {
         let exchange = cx.questions.hang_up(id);
         // A survey may have reached a stranger, whose answers must not keep dead members under suspicion.
         if matches!(result, Ok(Some(_))) && !matches!(exchange, Some(Exchange::Survey(_))) {
-            self.detector.membership.hear(cx, None);
+            self.detector.liveness.hear(cx, None);
         }
         let list = match result {
             Ok(Some(StreamMessage::PushPull(list))) => Some(list),
@@ -111,7 +111,7 @@ impl Swim {
         let (to, detector) = (self.path.nearby.addressee(to), &mut self.detector);
         detector
             .prober
-            .handle_send_failed(cx, &mut detector.membership, to, reason);
+            .handle_send_failed(cx, &mut detector.liveness, to, reason);
     }
 
     /// Handles all timers that are due. Call this at [`Shared::next_deadline`](super::Shared::next_deadline).
@@ -220,7 +220,7 @@ impl Swim {
 
     /// Stops repeating to other sites the messages of the layer above for which `stays` returns false.
     pub(crate) fn retain_repeats(&mut self, stays: impl Fn(&[u8]) -> bool) {
-        self.detector.membership.roster.sender.crossing.retain(stays);
+        self.detector.liveness.view.sender.crossing.retain(stays);
     }
 
     /// The addresses of members that only hosts near them can use.
@@ -243,7 +243,7 @@ impl Swim {
     pub fn join(&mut self, cx: &mut Context<'_>, id: JoinId, targets: Vec<Contact>, ignore_old: bool) {
         self.path.address.note_join(cx, &targets);
         let (members, mode) = (
-            &self.detector.membership.roster.members,
+            &self.detector.liveness.view.members,
             self.path.address.join_mode(),
         );
         self.detector
@@ -268,18 +268,18 @@ impl Swim {
     /// Tells this node at which site it is. From then on, this node uses the site's timing for failure detection among
     /// its neighbours.
     pub fn settle(&mut self, cx: &mut Context<'_>, settings: SiteSettings) {
-        self.detector.membership.roster.sites.begin(cx, settings);
+        self.detector.liveness.view.sites.begin(cx, settings);
     }
 
     /// What this node knows about the sites of the cluster.
     pub(crate) fn sites(&self) -> &super::sites::Sites {
-        &self.detector.membership.roster.sites
+        &self.detector.liveness.view.sites
     }
 
     /// The members whose tag for sites seems to be wrong.
     pub fn misplaced(&self) -> Vec<Arc<str>> {
-        let roster = &self.detector.membership.roster;
-        roster.sites.misplaced(&roster.members)
+        let view = &self.detector.liveness.view;
+        view.sites.misplaced(&view.members)
     }
 
     /// Announces new metadata of this node. `token` is reported by [`Swim::take_finished`] when the broadcast
@@ -308,24 +308,24 @@ impl Swim {
 
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.
     pub fn hurry(&mut self, cx: &mut Context<'_>) {
-        let roster = &mut self.detector.membership.roster;
-        roster.sender.hurry(cx, &roster.members);
+        let view = &mut self.detector.liveness.view;
+        view.sender.hurry(cx, &view.members);
     }
 
     /// Announces that this node leaves. `token` is reported by [`Swim::take_finished`] when the broadcast has
     /// ended. The node still answers probes until its process ends.
     pub fn leave(&mut self, cx: &mut Context<'_>, token: Token) {
-        self.detector.membership.roster.declare_own_death(cx, token);
+        self.detector.liveness.view.declare_own_death(cx, token);
     }
 
     /// The tokens of the broadcasts that have ended since the last call.
     pub fn take_finished(&mut self) -> Vec<Token> {
-        self.detector.membership.roster.sender.take_finished()
+        self.detector.liveness.view.sender.take_finished()
     }
 
     /// The list of members. It includes members that are gone, for a while.
     pub fn members(&self) -> &Members {
-        &self.detector.membership.roster.members
+        &self.detector.liveness.view.members
     }
 
     /// The record of this node itself.
@@ -346,7 +346,7 @@ impl Swim {
     /// Returns true if another node with this node's name has answered, and `None` while this node waits for
     /// an answer.
     pub fn has_rival(&self) -> Option<bool> {
-        self.detector.membership.disputes.has_rival(self.members().me())
+        self.detector.liveness.disputes.has_rival(self.members().me())
     }
 
     /// The last node that could not be joined because its encryption differs, if this node sees no other
@@ -357,15 +357,15 @@ impl Swim {
 
     /// Returns true if this node seems to be isolated, alone or with a few other members, or if no member reaches it.
     pub fn is_isolated(&self) -> bool {
-        self.detector.membership.cut_off.is_told() || self.path.address.is_unreachable()
+        self.detector.liveness.cut_off.is_told() || self.path.address.is_unreachable()
     }
 
     /// The number of recent accusations by other members that this node does not answer. It is 0 if there are
     /// too few to matter.
     pub fn accused(&self) -> usize {
-        let heard = self.detector.membership.cut_off.heard();
+        let heard = self.detector.liveness.cut_off.heard();
         self.detector
-            .membership
+            .liveness
             .accusations
             .count(heard, self.members().len() - 1)
     }

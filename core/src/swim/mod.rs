@@ -8,7 +8,7 @@
 //! | `path` | how a packet reaches a member: gateways, tunnels, inside addresses |
 //! | `detector` | which of the following parts gets an input; they know members by their announced address only |
 //! | `members` | nothing: it holds the list of members, and what each has announced |
-//! | `membership`, `roster` | which message about a member counts, and what this node broadcasts about the change |
+//! | `liveness`, `view` | which message about a member counts, and what this node broadcasts about the change |
 //! | `probe` | which member is probed, and what its answer or silence means |
 //! | `sites` | which members are neighbours at one site, and get faster failure detection |
 //! | `suspects` | how long a suspect has to refute, and whether its host refuses connections |
@@ -31,23 +31,23 @@ pub mod formulas;
 #[doc(hidden)]
 pub mod gateway;
 mod gossip;
+mod liveness;
 mod local_health;
 mod machine;
 pub mod measures;
 #[doc(hidden)]
 pub mod members;
-mod membership;
 mod path;
 mod probe;
 pub mod profile;
 mod questions;
 mod range_request;
 mod reach;
-mod roster;
 #[doc(hidden)]
 pub mod sites;
 mod suspects;
 mod timers;
+mod view;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

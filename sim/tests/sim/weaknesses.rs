@@ -68,7 +68,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "mb#370: a forged leave takes another node's address",
         &[
             "sim/tests/sim/weaknesses.rs: a_forged_leave_moves_no_name_to_another_address",
-            "core/src/swim/membership/tests.rs: a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner_is_silent",
+            "core/src/swim/liveness/tests.rs: a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner_is_silent",
         ],
     ),
     (

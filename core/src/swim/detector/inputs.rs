@@ -22,7 +22,7 @@ impl Detector {
         // A node answers its own queries by datagram, too. Such a datagram does not show that another member
         // is there.
         if speaker != cx.config.facts.socket() {
-            self.membership.hear(cx, Some(speaker));
+            self.liveness.hear(cx, Some(speaker));
         }
     }
 
@@ -35,40 +35,38 @@ impl Detector {
         speaker: SocketAddr,
         message: &Message<'_>,
     ) {
-        let membership = &mut self.membership;
-        let (disputes, roster) = (&membership.disputes, &mut membership.roster);
+        let liveness = &mut self.liveness;
+        let (disputes, view) = (&liveness.disputes, &mut liveness.view);
         match message {
-            Message::Ping(ping) if answers::is_from_itself(cx, ping) => membership.leave_old_address(cx),
-            Message::Ping(ping) if answers::is_for_me(cx, &roster.members, from, ping) => {
-                membership
-                    .suspects
-                    .note_life_of(&roster.members, ping.source_node);
+            Message::Ping(ping) if answers::is_from_itself(cx, ping) => liveness.leave_old_address(cx),
+            Message::Ping(ping) if answers::is_for_me(cx, &view.members, from, ping) => {
+                liveness.suspects.note_life_of(&view.members, ping.source_node);
                 let turn = self.prober.turns.number(cx);
-                self.answers.answer_ping(cx, roster, turn, from, ping);
-                self.calls.note_ping(cx, &roster.members, ping.source_node);
+                self.answers.answer_ping(cx, view, turn, from, ping);
+                self.calls.note_ping(cx, &view.members, ping.source_node);
             }
             Message::Ping(_) => {}
-            Message::IndirectPing(ping) => self.answers.relay(cx, roster, from, ping),
+            Message::IndirectPing(ping) => self.answers.relay(cx, view, from, ping),
             Message::Ack(ack) => self.handle_ack(cx, speaker, ack),
             Message::Nack(nack) => {
                 if !self.prober.handle_nack(speaker, nack.seq_no)
                     && let Some(Purpose::Suspect(id)) = cx.questions.get(nack.seq_no)
                 {
-                    membership.hear_nack(cx, id, speaker, nack.seq_no);
+                    liveness.hear_nack(cx, id, speaker, nack.seq_no);
                 }
             }
             Message::Suspect(suspect) => {
                 let (node, accuser) = (suspect.node, suspect.from);
-                disputes.correct(cx, &roster.members, node, suspect.incarnation, accuser);
-                membership.hear_accusation(cx, speaker, suspect);
+                disputes.correct(cx, &view.members, node, suspect.incarnation, accuser);
+                liveness.hear_accusation(cx, speaker, suspect);
             }
-            Message::Alive(alive) => membership.handle_alive(cx, alive),
+            Message::Alive(alive) => liveness.handle_alive(cx, alive),
             Message::Dead(dead) => {
-                disputes.correct(cx, &roster.members, dead.node, dead.incarnation, dead.from);
-                membership.dead(cx, dead.node, dead.incarnation, dead.from);
+                disputes.correct(cx, &view.members, dead.node, dead.incarnation, dead.from);
+                liveness.dead(cx, dead.node, dead.incarnation, dead.from);
             }
             Message::User(bytes) => {
-                roster.sender.crossing.note(speaker, bytes);
+                view.sender.crossing.note(speaker, bytes);
                 self.gaps.note_gossip(speaker);
                 cx.above.user_message(cx.now, bytes);
             }
@@ -80,21 +78,21 @@ impl Detector {
         // If another member announces this node's address, this node sends the acks for that member to
         // itself. Such an ack may have the same sequence number as one of this node's pings.
         let is_own = from == cx.config.facts.socket();
-        let membership = &mut self.membership;
+        let liveness = &mut self.liveness;
         match cx.questions.get(ack.seq_no) {
             _ if is_own => {}
-            Some(Purpose::Probe) => self.prober.handle_ack(cx, membership, from, ack),
-            Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut membership.roster, ack.seq_no, true),
-            Some(Purpose::Suspect(id)) => membership.suspects.recheck_answered(id, ack.seq_no),
-            Some(Purpose::Address(id)) => membership.disputes.answered(cx, &membership.roster.members, id),
-            Some(Purpose::Return(id)) => membership.answered(cx, id),
+            Some(Purpose::Probe) => self.prober.handle_ack(cx, liveness, from, ack),
+            Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut liveness.view, ack.seq_no, true),
+            Some(Purpose::Suspect(id)) => liveness.suspects.recheck_answered(id, ack.seq_no),
+            Some(Purpose::Address(id)) => liveness.disputes.answered(cx, &liveness.view.members, id),
+            Some(Purpose::Return(id)) => liveness.answered(cx, id),
             Some(Purpose::AfterCut) => {
-                let members = &membership.roster.members;
-                if let Some(facts) = membership.after_cut.answered(cx, members, ack.seq_no) {
+                let members = &liveness.view.members;
+                if let Some(facts) = liveness.after_cut.answered(cx, members, ack.seq_no) {
                     sync(cx, members, SyncReason::AfterPartition, Peer::Member(&facts));
                 }
             }
-            Some(Purpose::Call) => self.calls.handle_ack(cx, &membership.roster.members, ack),
+            Some(Purpose::Call) => self.calls.handle_ack(cx, &liveness.view.members, ack),
             // These pings are sent over streams, and so are their answers.
             Some(Purpose::Neighbour(..) | Purpose::Join(..)) => {}
             // The path layer takes these.
@@ -112,7 +110,7 @@ impl Detector {
         message: &StreamMessage<'_>,
         needs_full_list: bool,
     ) {
-        let members = &self.membership.roster.members;
+        let members = &self.liveness.view.members;
         let accepts_ranges = ranges::are_on(cx) && !needs_full_list && !cx.above.needs_full_state();
         match message {
             StreamMessage::PushPull(remote) => {
@@ -126,11 +124,11 @@ impl Detector {
                 // This node may have restarted since its ack. Its full list then makes the peer send its own.
                 let is_full = request == Ranges::default();
                 if is_full || (accepts_ranges && !request.is_read_only) {
-                    push_pull::merge_request(cx, &mut self.membership, from, remote);
+                    push_pull::merge_request(cx, &mut self.liveness, from, remote);
                 }
             }
             StreamMessage::Ping(ping) if answers::is_from_itself(cx, ping) => {
-                self.membership.leave_old_address(cx);
+                self.liveness.leave_old_address(cx);
             }
             StreamMessage::Ping(ping) => {
                 if answers::is_for_me(cx, members, from, ping) {
@@ -175,29 +173,27 @@ impl Detector {
                     debug!(target: "memberlist", "Failed to send the last part of a push/pull: {reason}");
                 }
             }
-            Exchange::PushPull(peer) => {
-                match push_pull::merge_reply(cx, &mut self.membership, result, false) {
-                    Ok(()) => {
-                        cx.troubles.repeats.over(Trouble::PushPull, &peer.name);
-                        self.membership.answered_at(cx, peer.socket());
-                    }
-                    Err(reason) if cx.troubles.repeats.again(Trouble::PushPull, &peer.name) => {
-                        error!(target: "memberlist", "Push/Pull with {} failed: {reason}", peer.name);
-                    }
-                    Err(_) => {}
+            Exchange::PushPull(peer) => match push_pull::merge_reply(cx, &mut self.liveness, result, false) {
+                Ok(()) => {
+                    cx.troubles.repeats.over(Trouble::PushPull, &peer.name);
+                    self.liveness.answered_at(cx, peer.socket());
                 }
-            }
+                Err(reason) if cx.troubles.repeats.again(Trouble::PushPull, &peer.name) => {
+                    error!(target: "memberlist", "Push/Pull with {} failed: {reason}", peer.name);
+                }
+                Err(_) => {}
+            },
             Exchange::Join(id, to) => {
                 let ignore_old = self.joins.ignores_old(id);
                 let lists_me = push_pull::lists_me(cx, &result);
                 let is_partial =
                     self.joins.began_alone(id) && push_pull::lacks_many(cx, self.members(), &result);
-                let merged = push_pull::merge_reply(cx, &mut self.membership, result, ignore_old);
+                let merged = push_pull::merge_reply(cx, &mut self.liveness, result, ignore_old);
                 if merged.is_ok() {
                     if !lists_me {
                         cx.above.came_back();
                     }
-                    self.membership.answered_at(cx, to);
+                    self.liveness.answered_at(cx, to);
                     // Another target's members were not broadcast, and this target may be in another cluster.
                     if is_partial {
                         let peer = full_list::stand_in(cx, to);
@@ -205,10 +201,10 @@ impl Detector {
                     }
                 }
                 self.joins
-                    .end_target(cx, &self.membership.roster.members, id, to, merged);
+                    .end_target(cx, &self.liveness.view.members, id, to, merged);
             }
             Exchange::Identify(id, to, name) => {
-                let (members, list) = (&self.membership.roster.members, push_pull::state_in(result).ok());
+                let (members, list) = (&self.liveness.view.members, push_pull::state_in(result).ok());
                 self.joins.identified(cx, members, (id, to), &name, list);
             }
             Exchange::Call(to) => self.end_call(cx, to.zip(push_pull::state_in(result).ok())),
@@ -231,22 +227,22 @@ impl Detector {
 
     /// Handles the end of a ping over a stream. For some questions, an ack by datagram may still arrive.
     fn end_stream_ping(&mut self, cx: &mut Context<'_>, seq_no: u32, answer: Answer, accepts_ranges: bool) {
-        let membership = &mut self.membership;
+        let liveness = &mut self.liveness;
         match cx.questions.get(seq_no) {
-            Some(Purpose::Probe) => self.prober.stream_ping_ended(cx, membership, seq_no, answer),
-            Some(Purpose::Suspect(id)) => membership.suspects.recheck_ended(cx, id, seq_no, &answer),
+            Some(Purpose::Probe) => self.prober.stream_ping_ended(cx, liveness, seq_no, answer),
+            Some(Purpose::Suspect(id)) => liveness.suspects.recheck_ended(cx, id, seq_no, &answer),
             Some(Purpose::Neighbour(id, round)) => {
                 cx.questions.close(seq_no);
-                membership.neighbour_ended(cx, id, round, &answer);
+                liveness.neighbour_ended(cx, id, round, &answer);
             }
             Some(Purpose::Address(id)) if matches!(answer, Answer::Ack) => {
-                membership.disputes.answered(cx, &membership.roster.members, id);
+                liveness.disputes.answered(cx, &liveness.view.members, id);
             }
             Some(Purpose::Join(id, to, name)) => {
                 cx.questions.close(seq_no);
                 self.joins.ping_ended(
                     cx,
-                    &membership.roster.members,
+                    &liveness.view.members,
                     (id, to),
                     &name,
                     (answer, accepts_ranges),

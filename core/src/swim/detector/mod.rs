@@ -17,13 +17,13 @@ use super::exchange::gaps::Gaps;
 use super::exchange::joins::{JoinMode, Joins};
 use super::exchange::push_pull::StateAnswers;
 use super::gossip::queue::Token;
+use super::liveness::Liveness;
 use super::members::{Facts, Members, Record, State};
-use super::membership::Membership;
 use super::probe::Prober;
 use super::probe::answers::Answers;
 use super::questions::Exchange;
 use super::reach::own_move::Calls;
-use super::roster::Roster;
+use super::view::View;
 use super::{Context, encoded};
 use crate::wire::message::StreamMessage;
 use timeouts::{spread_first_turns, start_timers};
@@ -31,7 +31,7 @@ use timeouts::{spread_first_turns, start_timers};
 /// Decides which members are alive.
 #[derive(Debug)]
 pub(crate) struct Detector {
-    pub membership: Membership,
+    pub liveness: Liveness,
     pub prober: Prober,
     pub state_answers: StateAnswers,
     answers: Answers,
@@ -56,7 +56,7 @@ impl Detector {
         members.insert(record, 0);
         members.list_gone(gone, config.profile.gossip_to_the_dead_time, now);
         let mut detector = Detector {
-            membership: Membership::new(cx, members),
+            liveness: Liveness::new(cx, members),
             prober: Prober::default(),
             state_answers: StateAnswers::default(),
             answers: Answers::default(),
@@ -64,7 +64,7 @@ impl Detector {
             calls: Calls::default(),
             gaps: Gaps::default(),
         };
-        detector.membership.roster.announce_self(cx, None);
+        detector.liveness.view.announce_self(cx, None);
         cx.above.member_joined(now, &facts, true);
         start_timers(cx);
         detector
@@ -72,19 +72,19 @@ impl Detector {
 
     /// The list of members. It includes members that are gone, for a while.
     pub fn members(&self) -> &Members {
-        &self.membership.roster.members
+        &self.liveness.view.members
     }
 
     /// Plans the sending of new broadcasts, and the push/pulls for missing events.
     pub fn spread(&mut self, cx: &mut Context<'_>) {
-        let (roster, suspects) = (&mut self.membership.roster, &self.membership.suspects);
+        let (view, suspects) = (&mut self.liveness.view, &self.liveness.suspects);
         self.gaps.watch(cx);
-        roster.sender.schedule(cx, &roster.members, !suspects.is_empty());
+        view.sender.schedule(cx, &view.members, !suspects.is_empty());
     }
 
     /// Lets all joins continue as far as `mode` allows.
     pub fn release_joins(&mut self, cx: &mut Context<'_>, mode: JoinMode) {
-        self.joins.release(cx, &self.membership.roster.members, mode);
+        self.joins.release(cx, &self.liveness.view.members, mode);
     }
 
     /// Like [`Detector::release_joins`], if the mode has changed.
@@ -96,7 +96,7 @@ impl Detector {
 
     /// Ends the joins that wait, because this node has no address to announce.
     pub fn refuse_joins(&mut self, cx: &mut Context<'_>, reason: &str) {
-        self.joins.refuse(cx, &self.membership.roster.members, reason);
+        self.joins.refuse(cx, &self.liveness.view.members, reason);
     }
 
     /// Gives a message a second way to a member that this node may not reach. Call this after the message was
@@ -105,7 +105,7 @@ impl Detector {
     /// If another member is known to reach `to`, `relay` goes to that member, which passes the message on.
     /// `relay` is `None` if the message is too long for that.
     pub fn send_through_helper(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
-        let Roster { members, relays, .. } = &self.membership.roster;
+        let View { members, relays, .. } = &self.liveness.view;
         let Some(helper) = members.find(to).and_then(|id| relays.helper_of(members, id)) else {
             // The message may contain keys.
             return zeroize::Zeroize::zeroize(&mut { relay });
@@ -135,7 +135,7 @@ impl Detector {
     }
 
     fn announce(&mut self, cx: &mut Context<'_>, token: Option<Token>, change: impl FnOnce(&mut Facts)) {
-        let members = &mut self.membership.roster.members;
+        let members = &mut self.liveness.view.members;
         let Some(record) = members.get_mut(members.me()) else {
             return;
         };
@@ -144,7 +144,7 @@ impl Detector {
         let facts = cx.config.pool.share(facts);
         record.facts = Arc::clone(&facts);
         record.incarnation = record.incarnation.saturating_add(1);
-        self.membership.roster.announce_self(cx, token);
+        self.liveness.view.announce_self(cx, token);
         cx.above.member_updated(cx.now, &facts);
     }
 
@@ -154,11 +154,11 @@ impl Detector {
         let Some(members) = members.seen_by(&cx.config.facts.name) else {
             return false;
         };
-        let roster = &mut self.membership.roster;
-        roster.members = members;
-        roster.sender.forget_messages(cx.config.seed);
+        let view = &mut self.liveness.view;
+        view.members = members;
+        view.sender.forget_messages(cx.config.seed);
         cx.timers.wake(cx.now, |_| true);
-        spread_first_turns(cx, &mut roster.members);
+        spread_first_turns(cx, &mut view.members);
         true
     }
 
@@ -166,19 +166,19 @@ impl Detector {
     pub fn is_among_fyrd(&self) -> bool {
         let living = self.members().iter().filter(|record| !record.state.is_gone());
         let others = living.count().saturating_sub(1);
-        self.membership.suspects.observers.are_all_of(others)
+        self.liveness.suspects.observers.are_all_of(others)
     }
 
     /// Every table and queue by name, with its length.
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
-        let membership = &self.membership;
-        let (disputes, moved) = membership.disputes.len();
+        let liveness = &self.liveness;
+        let (disputes, moved) = liveness.disputes.len();
         [
             ("swim members", self.members().len()),
-            ("swim broadcasts", membership.roster.sender.queue.len()),
-            ("suspicions", membership.suspects.len()),
+            ("swim broadcasts", liveness.view.sender.queue.len()),
+            ("suspicions", liveness.suspects.len()),
             ("looks at addresses", disputes),
-            ("members asked after a cut", membership.after_cut.len()),
+            ("members asked after a cut", liveness.after_cut.len()),
             ("moved members", moved),
             ("running joins", self.joins.len()),
             ("members told of a move", self.calls.count()),

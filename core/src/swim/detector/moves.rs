@@ -17,7 +17,7 @@ impl Detector {
     pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>, old_answers: bool) {
         let Facts { addr, port, .. } = cx.config.facts;
         let left = self.members().own().map(|me| me.facts.socket());
-        self.membership.end_withdrawal(cx);
+        self.liveness.end_withdrawal(cx);
         self.announce(cx, None, |facts| {
             (facts.addr, facts.port) = (addr, port);
             facts.meta = meta.map_or_else(|| std::mem::take(&mut facts.meta), Into::into);
@@ -29,7 +29,7 @@ impl Detector {
 
     /// Call this when members list this node at an address of its last run, and no agent answers to its name there.
     pub fn reclaim_name(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_answers: bool) {
-        let has_rival = self.membership.disputes.has_rival(self.members().me()) == Some(true);
+        let has_rival = self.liveness.disputes.has_rival(self.members().me()) == Some(true);
         if !has_rival && !self.calls.has_left(left) && !self.members().is_withdrawn {
             self.tell_move(cx, left, old_answers);
         }
@@ -37,12 +37,12 @@ impl Detector {
 
     fn tell_move(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_answers: bool) {
         let asks = old_answers || !self.is_among_fyrd();
-        let members = &self.membership.roster.members;
+        let members = &self.liveness.view.members;
         self.calls.note_left(left, old_answers);
         if members.has_others() {
-            self.membership.disputes.note_move(cx.now, members.me(), left);
+            self.liveness.disputes.note_move(cx.now, members.me(), left);
             self.calls.begin(cx, members, asks);
-            self.membership.returns.ask_again(cx, members);
+            self.liveness.returns.ask_again(cx, members);
         }
     }
 
@@ -51,43 +51,41 @@ impl Detector {
         let Some((listed, incarnation, state)) = listed_elsewhere(cx, list) else {
             return;
         };
-        let roster = &mut self.membership.roster;
-        let Some(me) = roster.members.own().filter(|_| !roster.members.is_withdrawn) else {
+        let view = &mut self.liveness.view;
+        let Some(me) = view.members.own().filter(|_| !view.members.is_withdrawn) else {
             return;
         };
         if self.calls.has_left(listed.socket()) {
-            let owner = roster.members.iter().find(|record| record.facts.socket() == peer);
+            let owner = view.members.iter().find(|record| record.facts.socket() == peer);
             if let Some(owner) = owner.filter(|_| incarnation < me.incarnation) {
-                self.calls.add(cx, &roster.members, Arc::clone(&owner.facts));
+                self.calls.add(cx, &view.members, Arc::clone(&owner.facts));
             }
         } else if state != State::Alive.code() && may_accuse(me.incarnation, incarnation) {
             // The merge has checked the address only if the entry is alive.
-            let id = roster.members.me();
-            self.membership
-                .disputes
-                .claim(cx, roster, id, listed, incarnation);
+            let id = view.members.me();
+            self.liveness.disputes.claim(cx, view, id, listed, incarnation);
         }
     }
 
     /// Handles the end of a push/pull that moves this node. The answer has the list from before the move.
     pub(super) fn end_call(&mut self, cx: &mut Context<'_>, answer: Option<(SocketAddr, &PushPull<'_>)>) {
-        let roster = &mut self.membership.roster;
+        let view = &mut self.liveness.view;
         if let Some((peer, list)) = answer
             && let Some((listed, incarnation, state)) = listed_elsewhere(cx, list)
             && state == State::Dead.code()
             && self.calls.has_left(listed.socket())
         {
             // The entry needs one incarnation to come back at the old address, and one to move.
-            if roster
+            if view
                 .members
                 .own()
                 .is_some_and(|me| me.incarnation <= incarnation.saturating_add(1))
             {
-                roster.refute(cx, incarnation.saturating_add(1));
+                view.refute(cx, incarnation.saturating_add(1));
             }
-            self.calls.revive(cx, &roster.members, peer, &listed);
+            self.calls.revive(cx, &view.members, peer, &listed);
         }
-        self.calls.end_dial(cx, &roster.members);
+        self.calls.end_dial(cx, &view.members);
     }
 
     /// Returns true if this list names another member that this node knows. A peer that no member reaches sends an empty

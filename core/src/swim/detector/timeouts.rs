@@ -10,8 +10,8 @@ use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::formulas::push_pull_interval;
 use crate::swim::members::{Members, Record, State};
 use crate::swim::probe::answers;
-use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
+use crate::swim::view::View;
 use crate::swim::{Context, SyncReason};
 
 /// A pause of this process may have delayed an ack if it is longer than the direct ping's time divided by
@@ -21,33 +21,33 @@ const SHORT_PAUSE: u32 = 4;
 impl Detector {
     /// Gives a timer that is due to the part that decides.
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, timer: Timer) {
-        let (prober, membership) = (&mut self.prober, &mut self.membership);
+        let (prober, liveness) = (&mut self.prober, &mut self.liveness);
         match timer {
             Timer::Probe => self.tick_probe(cx),
-            Timer::ProbeTimeout(seq_no) => prober.end_direct_ping(cx, membership, seq_no),
-            Timer::ProbeDeadline(seq_no) => prober.end_in_vain(cx, membership, seq_no),
+            Timer::ProbeTimeout(seq_no) => prober.end_direct_ping(cx, liveness, seq_no),
+            Timer::ProbeDeadline(seq_no) => prober.end_in_vain(cx, liveness, seq_no),
             Timer::LateAck(seq_no) => prober.end_usual_round_trip(cx, seq_no),
-            Timer::Relay(seq_no) => answers::end_relay(cx, &mut membership.roster, seq_no, false),
-            Timer::Suspicion(id) => membership.end_suspicion(cx, id),
-            Timer::Evidence(id) => membership.tick_evidence(cx, id),
-            Timer::Look(id) => membership.tick_dispute(cx, id),
-            Timer::Return(id) => membership.returns.tick(cx, &membership.roster.members, id),
-            Timer::AfterCut => membership.tick_recall(cx),
+            Timer::Relay(seq_no) => answers::end_relay(cx, &mut liveness.view, seq_no, false),
+            Timer::Suspicion(id) => liveness.end_suspicion(cx, id),
+            Timer::Evidence(id) => liveness.tick_evidence(cx, id),
+            Timer::Look(id) => liveness.tick_dispute(cx, id),
+            Timer::Return(id) => liveness.returns.tick(cx, &liveness.view.members, id),
+            Timer::AfterCut => liveness.tick_recall(cx),
             Timer::Gossip => self.tick_gossip(cx),
             Timer::Eager => {
-                let roster = &mut membership.roster;
-                roster.sender.send_wave(cx, &mut roster.members, &roster.relays);
+                let view = &mut liveness.view;
+                view.sender.send_wave(cx, &mut view.members, &view.relays);
             }
             Timer::PushPull => self.tick_push_pull(cx),
             Timer::AfterJoin => sync(cx, self.members(), SyncReason::AfterJoin, Peer::Any),
             Timer::Gap => {
-                let roster = &mut membership.roster;
-                self.gaps.handle_timeout(cx, &roster.members, &mut roster.repair);
+                let view = &mut liveness.view;
+                self.gaps.handle_timeout(cx, &view.members, &mut view.repair);
             }
-            Timer::Call => self.calls.tick(cx, &membership.roster.members),
-            Timer::Neighbour => prober.tick_site(cx, membership),
+            Timer::Call => self.calls.tick(cx, &liveness.view.members),
+            Timer::Neighbour => prober.tick_site(cx, liveness),
             Timer::Crossing => {
-                let Roster { sender, members, .. } = &mut membership.roster;
+                let View { sender, members, .. } = &mut liveness.view;
                 sender.crossing.tick(cx, members);
             }
             // The path layer takes these.
@@ -63,31 +63,30 @@ impl Detector {
 
     /// Begins the next probe. Called once in each probe interval.
     pub fn tick_probe(&mut self, cx: &mut Context<'_>) {
-        self.state_answers.forget_old(cx, &self.membership.roster.members);
-        self.prober.tick(cx, &mut self.membership);
+        self.state_answers.forget_old(cx, &self.liveness.view.members);
+        self.prober.tick(cx, &mut self.liveness);
     }
 
     /// Sends the next round of gossip. Called once in each gossip interval.
     pub fn tick_gossip(&mut self, cx: &mut Context<'_>) {
-        let is_watching = !self.membership.suspects.is_empty();
-        let roster = &mut self.membership.roster;
-        roster
-            .sender
-            .send_round(cx, &mut roster.members, &roster.relays, is_watching);
+        let is_watching = !self.liveness.suspects.is_empty();
+        let view = &mut self.liveness.view;
+        view.sender
+            .send_round(cx, &mut view.members, &view.relays, is_watching);
     }
 
     /// Starts a push/pull with a random member, unless the repair by digests has made it unnecessary. Called
     /// once in each push/pull interval.
     fn tick_push_pull(&mut self, cx: &mut Context<'_>) {
-        let roster = &mut self.membership.roster;
-        let interval = push_pull_interval(cx.config.profile.push_pull_interval, roster.members.len());
+        let view = &mut self.liveness.view;
+        let interval = push_pull_interval(cx.config.profile.push_pull_interval, view.members.len());
         cx.timers.set(cx.now + interval, Timer::PushPull);
-        if !roster.repair.spares_push_pull(cx) {
-            let crossing = &roster.sender.crossing;
-            let is_at_site = crossing.is_on() && roster.repair.stays_at_site();
+        if !view.repair.spares_push_pull(cx) {
+            let crossing = &view.sender.crossing;
+            let is_at_site = crossing.is_on() && view.repair.stays_at_site();
             let fits =
                 |id, record: &Record| record.state == State::Alive && !(is_at_site && crossing.is_abroad(id));
-            sync(cx, &roster.members, SyncReason::Interval, Peer::Among(&fits));
+            sync(cx, &view.members, SyncReason::Interval, Peer::Among(&fits));
         }
     }
 
@@ -99,14 +98,14 @@ impl Detector {
     /// at the end of the probe.
     pub fn note_late_timer(&mut self, cx: &mut Context<'_>, pause: Duration) {
         cx.slowness.note_timer(cx.config, pause);
-        let pace = self.membership.roster.sites.pace(cx.config);
+        let pace = self.liveness.view.sites.pace(cx.config);
         if !cx.config.profile.refinements.notices_pauses || pause <= pace.timeout / SHORT_PAUSE {
             return;
         }
         self.prober.resume(cx, pause);
         if pause > pace.interval {
             cx.slowness.log_pause(cx.now, pause);
-            self.membership.resume(cx, pause);
+            self.liveness.resume(cx, pause);
         }
     }
 }

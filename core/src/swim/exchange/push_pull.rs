@@ -10,9 +10,9 @@ use super::ranges::{self, RANGES_FROM};
 use crate::addr::RawAddr;
 use crate::names::IdSet;
 use crate::swim::failure::{Cause, Failure};
+use crate::swim::liveness::Liveness;
 use crate::swim::members::version::{self, Speaker};
 use crate::swim::members::{Facts, Members, State};
-use crate::swim::membership::Membership;
 use crate::swim::timers::Timer;
 use crate::swim::{Context, Trouble};
 use crate::time::Time;
@@ -103,11 +103,11 @@ pub fn lists_me(cx: &Context<'_>, result: &Result<Option<&StreamMessage<'_>>, Fa
 /// than the push/pull are ignored.
 pub fn merge_reply(
     cx: &mut Context<'_>,
-    membership: &mut Membership,
+    liveness: &mut Liveness,
     result: Result<Option<&StreamMessage<'_>>, Failure>,
     ignore_old: bool,
 ) -> Result<(), Failure> {
-    merge(cx, membership, state_in(result)?, ignore_old).map_err(Failure::protocol)
+    merge(cx, liveness, state_in(result)?, ignore_old).map_err(Failure::protocol)
 }
 
 /// The state in the answer to a push/pull.
@@ -127,14 +127,9 @@ pub fn state_in<'a>(
 }
 
 /// Merges the state of a peer that has started a push/pull with this node.
-pub fn merge_request(
-    cx: &mut Context<'_>,
-    membership: &mut Membership,
-    from: SocketAddr,
-    remote: &PushPull<'_>,
-) {
+pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: SocketAddr, remote: &PushPull<'_>) {
     let peer = from.ip().to_string();
-    match merge(cx, membership, remote, false) {
+    match merge(cx, liveness, remote, false) {
         Ok(()) => cx.troubles.repeats.over(Trouble::PushPull, &peer),
         Err(reason) if cx.troubles.repeats.again(Trouble::PushPull, &peer) => {
             error!(target: "memberlist", "Failed push/pull merge: {reason} from={from}");
@@ -146,7 +141,7 @@ pub fn merge_request(
 /// Merges the state of a peer. If the versions of any node do not fit, nothing is merged.
 fn merge(
     cx: &mut Context<'_>,
-    membership: &mut Membership,
+    liveness: &mut Liveness,
     remote: &PushPull<'_>,
     ignore_old: bool,
 ) -> Result<(), String> {
@@ -155,24 +150,24 @@ fn merge(
         vsn: node.vsn.first_chunk().copied(),
         alive: node.state == State::Alive.code(),
     });
-    let ours = membership.roster.members.iter().map(|record| Speaker {
+    let ours = liveness.view.members.iter().map(|record| Speaker {
         name: &record.facts.name,
         vsn: Some(record.facts.vsn),
         alive: record.state == State::Alive,
     });
     version::check(theirs.chain(ours))?;
     note_refused_nodes(cx, &remote.refused);
-    membership.is_catching_up = is_only_behind(cx, &membership.roster.members, remote);
+    liveness.is_catching_up = is_only_behind(cx, &liveness.view.members, remote);
     // Updates that are spreading now may miss both this list and this node, which few members know yet. A restarted node
     // asks several members anyway.
-    if membership.is_catching_up && cx.above.unmet().is_empty() {
+    if liveness.is_catching_up && cx.above.unmet().is_empty() {
         let at = cx.now + cx.config.profile.gossip_interval * SETTLING;
         cx.timers.set(at, Timer::AfterJoin);
     }
     for node in &remote.nodes {
-        merge_node(cx, membership, node);
+        merge_node(cx, liveness, node);
     }
-    membership.is_catching_up = false;
+    liveness.is_catching_up = false;
     if !remote.user_state.is_empty() {
         cx.above.merge_state(cx.now, remote.user_state, ignore_old);
     }
@@ -227,7 +222,7 @@ fn unlisted<'a>(cx: &Context<'_>, members: &'a Members, remote: &PushPull<'_>) -
 }
 
 /// Merges the entry of one node in a peer's state, as if it were a message about that node.
-fn merge_node(cx: &mut Context<'_>, membership: &mut Membership, node: &PushNodeState<'_>) {
+fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeState<'_>) {
     match node.state {
         0 => {
             let alive = Alive {
@@ -239,13 +234,13 @@ fn merge_node(cx: &mut Context<'_>, membership: &mut Membership, node: &PushNode
                 vsn: node.vsn,
                 reached: false,
             };
-            membership.handle_alive(cx, &alive);
+            liveness.handle_alive(cx, &alive);
         }
-        3 => membership.dead(cx, node.name, node.incarnation, node.name),
+        3 => liveness.dead(cx, node.name, node.incarnation, node.name),
         // If the peer lists a node as dead, this node only suspects it, so that it can refute.
         state => {
             if state == State::Suspect.code()
-                && membership.roster.members.find(node.name).is_none()
+                && liveness.view.members.find(node.name).is_none()
                 && let Some(addr) = RawAddr::from_bytes(node.addr)
             {
                 cx.above.unknown_suspect(Facts {
@@ -256,11 +251,9 @@ fn merge_node(cx: &mut Context<'_>, membership: &mut Membership, node: &PushNode
                     vsn: [0; 6],
                 });
             }
-            membership.suspect(cx, node.name, node.incarnation, &cx.config.facts.name);
+            liveness.suspect(cx, node.name, node.incarnation, &cx.config.facts.name);
             if state == State::Dead.code() {
-                membership
-                    .suspects
-                    .check_death(cx, &mut membership.roster, node.name);
+                liveness.suspects.check_death(cx, &mut liveness.view, node.name);
             }
         }
     }
@@ -301,7 +294,7 @@ mod tests {
         };
         swim.detector
             .state_answers
-            .answer(cx, &swim.detector.membership.roster.members, &asked)
+            .answer(cx, &swim.detector.liveness.view.members, &asked)
     }
 
     #[test]
@@ -309,13 +302,13 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         for host in 1..=210 {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
         }
         let ms = |ms| Time::ZERO + Duration::from_millis(ms);
         let first = answer(&mut swim, &lab.at(ms(0)), true);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(ms(0)), &alive("new", 99, 1));
         assert_eq!(answer(&mut swim, &lab.at(ms(5)), true), first);
         assert_ne!(answer(&mut swim, &lab.at(ms(5)), false), first, "no join");
@@ -323,7 +316,7 @@ mod tests {
         assert_ne!(second, first, "made anew");
         lab.digest.push(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(ms(5)), &alive("newer", 98, 1));
         let third = answer(&mut swim, &lab.at(ms(6)), true);
         assert_ne!(third, second, "an event has come");

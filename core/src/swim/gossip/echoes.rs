@@ -146,8 +146,8 @@ mod tests {
         let members = swim.members().iter().map(known).collect();
         let mut packet = PacketBuilder::new(10_000, 0);
         swim.detector
-            .membership
-            .roster
+            .liveness
+            .view
             .sender
             .queue
             .fill(&mut packet, 4, Pace::ALL);
@@ -178,22 +178,22 @@ mod tests {
                 match accusation {
                     0 => swim
                         .detector
-                        .membership
+                        .liveness
                         .suspect(&mut lab.at(T), name, incarnation, "x"),
                     1 => swim
                         .detector
-                        .membership
+                        .liveness
                         .dead(&mut lab.at(T), name, incarnation, "x"),
                     2 => swim
                         .detector
-                        .membership
+                        .liveness
                         .dead(&mut lab.at(T), name, incarnation, name),
                     _ if may_recognise
                         && swim.recognise(&mut lab.at(T), &encoded(|out| message.encode(out))) =>
                     {
                         recognised += 1;
                     }
-                    _ => swim.detector.membership.handle_alive(&mut lab.at(T), &message),
+                    _ => swim.detector.liveness.handle_alive(&mut lab.at(T), &message),
                 }
             }
             if step % 7 == 0 {

@@ -180,21 +180,21 @@ mod tests {
     fn a_new_member_inherits_nothing_from_a_forgotten_one() {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
         let old = swim.members().find("b").expect("a member");
-        let roster = &mut swim.detector.membership.roster;
-        roster.relays.note_silence(old);
-        roster.relays.near.insert(old);
-        roster.relays.last = Some(old);
-        roster.members.retain(|record| *record.facts.name != *"b");
-        roster.relays.forget_unlisted(&roster.members);
+        let view = &mut swim.detector.liveness.view;
+        view.relays.note_silence(old);
+        view.relays.near.insert(old);
+        view.relays.last = Some(old);
+        view.members.retain(|record| *record.facts.name != *"b");
+        view.relays.forget_unlisted(&view.members);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("c", 3, 1));
         let new = swim.members().find("c").expect("a member");
         assert_eq!(new, old, "the id is used again");
-        let relays = &swim.detector.membership.roster.relays;
+        let relays = &swim.detector.liveness.view.relays;
         let inherited = (
             relays.silent.contains(new),
             relays.near.contains(new),

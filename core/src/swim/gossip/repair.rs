@@ -161,43 +161,43 @@ mod tests {
     use crate::swim::testing::{alive, start};
 
     fn agree(one: &mut Swim, two: &mut Swim) -> bool {
-        one.detector.membership.roster.members.digest() == two.detector.membership.roster.members.digest()
+        one.detector.liveness.view.members.digest() == two.detector.liveness.view.members.digest()
     }
 
     #[test]
     fn the_digest_follows_the_list_in_whatever_order_it_came_about() {
         let [(mut one, mut lab), (mut two, mut other)] = [start(1), start(2)];
         let now = Time::ZERO;
-        let empty = one.detector.membership.roster.members.digest();
-        assert_eq!(empty, two.detector.membership.roster.members.digest());
+        let empty = one.detector.liveness.view.members.digest();
+        assert_eq!(empty, two.detector.liveness.view.members.digest());
         for (name, host) in [("a", 10), ("b", 11), ("c", 12)] {
             one.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(now), &alive(name, host, 1));
         }
         for (name, host) in [("c", 12), ("a", 10), ("b", 11)] {
             assert!(!agree(&mut one, &mut two));
             two.detector
-                .membership
+                .liveness
                 .handle_alive(&mut other.at(now), &alive(name, host, 1));
         }
         assert!(agree(&mut one, &mut two));
         // A suspect is there still; a new incarnation, and a death, are news.
-        one.detector.membership.suspect(&mut lab.at(now), "a", 1, "b");
+        one.detector.liveness.suspect(&mut lab.at(now), "a", 1, "b");
         assert!(agree(&mut one, &mut two));
         one.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(now), &alive("a", 10, 2));
         assert!(!agree(&mut one, &mut two));
         two.detector
-            .membership
+            .liveness
             .handle_alive(&mut other.at(now), &alive("a", 10, 2));
         assert!(agree(&mut one, &mut two));
-        one.detector.membership.dead(&mut lab.at(now), "b", 1, "a");
+        one.detector.liveness.dead(&mut lab.at(now), "b", 1, "a");
         assert!(!agree(&mut one, &mut two));
         for name in ["a", "c"] {
-            one.detector.membership.dead(&mut lab.at(now), name, 2, name);
+            one.detector.liveness.dead(&mut lab.at(now), name, 2, name);
         }
-        assert_eq!(one.detector.membership.roster.members.digest(), empty);
+        assert_eq!(one.detector.liveness.view.members.digest(), empty);
     }
 }

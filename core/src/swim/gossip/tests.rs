@@ -18,18 +18,18 @@ fn nodes_are_picked_without_repetition_and_none_is_missed() {
         let names: Vec<String> = (0..listed).map(|i| format!("n{i}")).collect();
         for (i, name) in names.iter().enumerate() {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, 10 + i as u8, 1));
         }
         let me = swim.members().me();
         let mut picks = BTreeMap::new();
         for _ in 0..400 {
-            let picked =
-                swim.detector
-                    .membership
-                    .roster
-                    .members
-                    .pick(&mut lab.shared.rng, wanted, |id, _| id != me);
+            let picked = swim
+                .detector
+                .liveness
+                .view
+                .members
+                .pick(&mut lab.shared.rng, wanted, |id, _| id != me);
             let distinct: BTreeSet<_> = picked.iter().map(|facts| facts.name.clone()).collect();
             assert_eq!(distinct.len(), wanted.min(listed), "{wanted} of {listed}");
             assert_eq!(picked.len(), distinct.len());
@@ -57,15 +57,15 @@ fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
     let (mut swim, mut lab) = start(3);
     for i in 0..30 {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
-    while !swim.detector.membership.roster.sender.queue.is_empty() {
+    while !swim.detector.liveness.view.sender.queue.is_empty() {
         swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
     }
     let ring = neighbours(
         &lab.at(Time::ZERO),
-        &mut swim.detector.membership.roster.members,
+        &mut swim.detector.liveness.view.members,
         &Relays::default(),
     );
     assert_eq!(ring.len(), 4);
@@ -73,12 +73,7 @@ fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
     // A packet holds nine of them, so each neighbour gets one packet after another.
     let news = |i: u32| [vec![8], i.to_be_bytes().to_vec(), vec![0; 145]].concat();
     for i in 0..90 {
-        swim.detector
-            .membership
-            .roster
-            .sender
-            .queue
-            .push(None, news(i), None);
+        swim.detector.liveness.view.sender.queue.push(None, news(i), None);
     }
     lab.shared.timers = Default::default();
     let mut heard: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
@@ -113,17 +108,17 @@ fn a_single_target_goes_everywhere() {
     let (mut swim, mut lab) = start(3);
     for i in 0..30 {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
     lab.shared.config.profile.gossip_nodes = 1;
-    let members = &mut swim.detector.membership.roster.members;
+    let members = &mut swim.detector.liveness.view.members;
     assert!(neighbours(&lab.at(Time::ZERO), members, &Relays::default()).is_empty());
     lab.sent.clear();
     for i in 0..200 {
         swim.detector
-            .membership
-            .roster
+            .liveness
+            .view
             .sender
             .queue
             .push(None, vec![8, i], None);
@@ -150,7 +145,7 @@ fn a_lone_node_rests_until_another_comes_and_keeps_its_step() {
     assert_eq!(resting.len(), 2);
     let now = first + Duration::from_secs(20);
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(now), &alive("other", 10, 1));
     assert_eq!(lab.shared.timers.resting, []);
     let soon = lab.shared.timers.next().unwrap();
@@ -165,7 +160,7 @@ fn rounds_rest_while_there_is_nothing_to_say_and_go_on_in_step() {
     let (mut swim, mut lab) = start(1);
     for i in 0..9 {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
     lab.shared.timers = Default::default();
@@ -177,13 +172,13 @@ fn rounds_rest_while_there_is_nothing_to_say_and_go_on_in_step() {
         swim.handle_tick(&mut lab.at(now));
         swim.spread(&mut lab.at(now));
     }
-    assert!(swim.detector.membership.roster.sender.queue.is_empty());
+    assert!(swim.detector.liveness.view.sender.queue.is_empty());
     // A quarter of an interval after a round would have been due.
     now = now + interval * 7 + interval / 4;
     swim.spread(&mut lab.at(now));
     assert_eq!(lab.shared.timers.next(), None, "there is nothing to say");
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(now), &alive("n3", 13, 2));
     swim.spread(&mut lab.at(now));
     lab.shared.timers.stop(Timer::Eager);
@@ -196,13 +191,13 @@ fn rounds_do_not_rest_while_a_member_is_under_suspicion() {
     let (mut swim, mut lab) = start(1);
     for i in 0..9 {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
     swim.detector
-        .membership
+        .liveness
         .suspect(&mut lab.at(Time::ZERO), "n3", 1, "n4");
-    while !swim.detector.membership.roster.sender.queue.is_empty() {
+    while !swim.detector.liveness.view.sender.queue.is_empty() {
         swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
     }
     lab.shared.timers = Default::default();
@@ -219,14 +214,14 @@ fn the_dead_overhear_what_the_living_are_told() {
     let now = Time::ZERO;
     for (i, name) in ["living", "dead", "dead too"].into_iter().enumerate() {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(now), &alive(name, 10 + i as u8, 1));
     }
     for name in ["dead", "dead too"] {
-        swim.detector.membership.dead(&mut lab.at(now), name, 1, "living");
+        swim.detector.liveness.dead(&mut lab.at(now), name, 1, "living");
     }
     let mut heard = BTreeMap::new();
-    while !swim.detector.membership.roster.sender.queue.is_empty() {
+    while !swim.detector.liveness.view.sender.queue.is_empty() {
         swim.detector.tick_gossip(&mut lab.at(now));
     }
     for to in &lab.sent {
@@ -245,40 +240,40 @@ fn copies_of_news_spare_sends_in_large_clusters() {
         for i in 0..members {
             let name = format!("n{i}");
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&name, i as u8, 1));
         }
-        while !swim.detector.membership.roster.sender.queue.is_empty() {
+        while !swim.detector.liveness.view.sender.queue.is_empty() {
             swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
         }
         (lab.sent, lab.packets) = Default::default();
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 5));
         (0..20).for_each(|_| copy(&mut swim, &mut lab));
-        while !swim.detector.membership.roster.sender.queue.is_empty() {
+        while !swim.detector.liveness.view.sender.queue.is_empty() {
             swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
         }
         lab.sent.len()
     };
     let same = |swim: &mut Swim, lab: &mut Lab| {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 5));
     };
     let older = |swim: &mut Swim, lab: &mut Lab| {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 4));
     };
     let suspect = |swim: &mut Swim, lab: &mut Lab| {
         swim.detector
-            .membership
+            .liveness
             .suspect(&mut lab.at(Time::ZERO), "n7", 5, "n8")
     };
     let dead = |swim: &mut Swim, lab: &mut Lab| {
         swim.detector
-            .membership
+            .liveness
             .dead(&mut lab.at(Time::ZERO), "n7", 5, "n8")
     };
     assert_eq!(sends(150, 4, &older), 12);
@@ -296,13 +291,13 @@ fn news_waits_for_a_member_to_hear_it_and_full_packets_hurry_the_next_round() {
         swim.detector
             .tick_gossip(&mut lab.at(Time::ZERO + Duration::from_secs(i)));
     }
-    assert_eq!(swim.detector.membership.roster.sender.queue.len(), 1);
+    assert_eq!(swim.detector.liveness.view.sender.queue.len(), 1);
     assert_eq!(lab.sent, []);
     let now = Time::ZERO + Duration::from_secs(100);
     for i in 0..200 {
         let name = format!("a-node-with-quite-a-long-name-{i}");
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(now), &alive(&name, 1 + i as u8, 1));
     }
     lab.shared.timers = Default::default();

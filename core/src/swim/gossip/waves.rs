@@ -292,10 +292,10 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         for i in 1..=others {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), i, 1));
         }
-        while !swim.detector.membership.roster.sender.queue.is_empty() {
+        while !swim.detector.liveness.view.sender.queue.is_empty() {
             swim.detector.tick_gossip(&mut lab.at(T));
         }
         lab.shared.timers = Default::default();
@@ -320,15 +320,15 @@ mod tests {
     fn most_sends_leave_in_waves_and_the_rest_with_the_rounds() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         let early = waves(&mut swim, &mut lab, T + ms(100));
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
-        assert_eq!(swim.detector.membership.roster.sender.queue.len(), 1);
+        assert_eq!(swim.detector.liveness.view.sender.queue.len(), 1);
         // The limit is 8.
         swim.detector.tick_gossip(&mut lab.at(T + ms(150)));
         assert_eq!(
-            (lab.sent.len(), swim.detector.membership.roster.sender.queue.len()),
+            (lab.sent.len(), swim.detector.liveness.view.sender.queue.len()),
             (8, 0)
         );
     }
@@ -337,15 +337,15 @@ mod tests {
     fn rounds_and_packets_that_leave_anyway_leave_waves_their_sends_unless_those_are_held_back() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         for is_held_back in [false, true] {
             if is_held_back {
                 let burst = lab.shared.config.profile.eager_burst;
                 let cx = lab.at(T);
                 swim.detector
-                    .membership
-                    .roster
+                    .liveness
+                    .view
                     .sender
                     .waves
                     .all
@@ -356,8 +356,8 @@ mod tests {
             (lab.sent, lab.packets) = Default::default();
             let to = ([10, 0, 0, 1], 7946).into();
             swim.detector
-                .membership
-                .roster
+                .liveness
+                .view
                 .send(&mut lab.at(Time::ZERO), to, |out| out.push(0));
             let rides_along = lab.packets[0].windows(2).any(|part| part == b"n7");
             assert_eq!(rides_along, is_held_back);
@@ -370,17 +370,17 @@ mod tests {
     fn a_packet_that_holds_several_takes_as_many_from_the_bucket() {
         let taken_and_sent = |compress| {
             let (mut swim, mut lab) = at_rest(200);
-            swim.detector.membership.roster.sender.stretch = Stretch::new(compress);
+            swim.detector.liveness.view.sender.stretch = Stretch::new(compress);
             for i in 1..=200 {
                 swim.detector
-                    .membership
+                    .liveness
                     .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), i, 2));
             }
             waves(&mut swim, &mut lab, T + ms(30));
             let taken = swim
                 .detector
-                .membership
-                .roster
+                .liveness
+                .view
                 .sender
                 .waves
                 .all
@@ -402,7 +402,7 @@ mod tests {
         let (mut swim, mut lab) = at_rest(20);
         lab.shared.slowness.round_trips.note(ms(80));
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         let early = waves(&mut swim, &mut lab, T + ms(150));
         assert_eq!(early, [(ms(0), 3), (ms(80), 3)]);
@@ -412,11 +412,11 @@ mod tests {
     fn other_news_waits_for_the_pause_and_not_for_repetitions() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         assert_eq!(waves(&mut swim, &mut lab, T + ms(2)), [(ms(0), 3)]);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n9", 9, 2));
         lab.packets.clear();
         assert_eq!(waves(&mut swim, &mut lab, T + ms(19)), [(ms(5), 3)]);
@@ -438,13 +438,13 @@ mod tests {
         let slack = lab.shared.slowness.slack();
         assert!((ms(290)..=ms(300)).contains(&slack), "{slack:?}");
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         let early = waves(&mut swim, &mut lab, T);
         assert_eq!(early, [(ms(0), 3)]);
         // Other news waits as long here.
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n9", 9, 2));
         let early = waves(&mut swim, &mut lab, T + ms(300));
         // Its own timers are in time again, so it is as quick as ever after a few more.
@@ -453,14 +453,14 @@ mod tests {
         let times: Vec<_> = early.iter().map(|(at, _)| *at).collect();
         assert_eq!(times, [slack * 7 / 8]);
         swim.detector
-            .membership
-            .roster
+            .liveness
+            .view
             .sender
             .queue
             .push(None, vec![8; 1000], None);
         swim.detector
-            .membership
-            .roster
+            .liveness
+            .view
             .sender
             .queue
             .push(None, vec![8; 1000], None);
@@ -474,7 +474,7 @@ mod tests {
         let (mut swim, mut lab) = at_rest(20);
         for i in 30..33 {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), i, 1));
         }
         let early = waves(&mut swim, &mut lab, T + ms(220));
@@ -482,7 +482,7 @@ mod tests {
         // One member more among many is nothing special.
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n30", 30, 1));
         let early = waves(&mut swim, &mut lab, T + ms(100));
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
@@ -492,13 +492,13 @@ mod tests {
     fn few_members_are_told_once_each_and_nothing_leaves_early_when_that_is_off() {
         let (mut swim, mut lab) = at_rest(2);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n1", 1, 2));
         assert_eq!(waves(&mut swim, &mut lab, T + ms(100)), [(ms(0), 2)]);
         let (mut swim, mut lab) = at_rest(20);
         lab.shared.config.profile.eager_share = 0;
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         assert_eq!(waves(&mut swim, &mut lab, T + ms(100)), []);
     }
@@ -507,7 +507,7 @@ mod tests {
     fn where_all_are_gone_nothing_is_tried_before_the_next_round() {
         let (mut swim, mut lab) = at_rest(3);
         for name in ["n1", "n2", "n3"] {
-            swim.detector.membership.dead(&mut lab.at(T), name, 1, "me");
+            swim.detector.liveness.dead(&mut lab.at(T), name, 1, "me");
         }
         assert_eq!(
             waves(&mut swim, &mut lab, T + ms(300)),
@@ -520,16 +520,13 @@ mod tests {
         type Update = fn(&mut Swim, &mut Context<'_>);
         let updates: [(Update, bool); 5] = [
             (
-                |swim, cx| swim.detector.membership.handle_alive(cx, &alive("n20", 20, 2)),
+                |swim, cx| swim.detector.liveness.handle_alive(cx, &alive("n20", 20, 2)),
                 false,
             ),
+            (|swim, cx| swim.detector.liveness.dead(cx, "n20", 1, "n20"), false),
+            (|swim, cx| swim.detector.liveness.dead(cx, "n20", 1, "n1"), true),
             (
-                |swim, cx| swim.detector.membership.dead(cx, "n20", 1, "n20"),
-                false,
-            ),
-            (|swim, cx| swim.detector.membership.dead(cx, "n20", 1, "n1"), true),
-            (
-                |swim, cx| swim.detector.membership.suspect(cx, "n20", 1, "n1"),
+                |swim, cx| swim.detector.liveness.suspect(cx, "n20", 1, "n1"),
                 true,
             ),
             (
@@ -538,7 +535,7 @@ mod tests {
                         meta: b"web",
                         ..alive("n20", 20, 2)
                     };
-                    swim.detector.membership.handle_alive(cx, &retagged);
+                    swim.detector.liveness.handle_alive(cx, &retagged);
                 },
                 true,
             ),
@@ -555,7 +552,7 @@ mod tests {
             let restarts = (0..20).map(|i| {
                 let restart = alive("n1", 1, 2 + i);
                 send(T + ms(50) * i, &|swim, cx| {
-                    swim.detector.membership.handle_alive(cx, &restart)
+                    swim.detector.liveness.handle_alive(cx, &restart)
                 })
             });
             assert_eq!(restarts.sum::<usize>(), ALLOWANCE.burst);
@@ -572,10 +569,10 @@ mod tests {
             let name = format!("n{}", number % 20 + 1);
             let host = (number % 20 + 1) as u8;
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(at), &alive(&name, host, 2 + number));
-            let roster = &mut swim.detector.membership.roster;
-            roster.press(roster.members.find(&name).unwrap());
+            let view = &mut swim.detector.liveness.view;
+            view.press(view.members.find(&name).unwrap());
             swim.spread(&mut lab.at(at));
             let before = lab.sent.len();
             swim.handle_tick(&mut lab.at(at));

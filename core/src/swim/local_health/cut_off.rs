@@ -237,7 +237,7 @@ mod tests {
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
         for (host, name) in (2..).zip(&names) {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
         }
         let mut told = Vec::new();
@@ -250,18 +250,18 @@ mod tests {
                 Say::Silent(host, at, isolated) => {
                     let (_, now) = place(host, at);
                     let id = swim.members().find(&format!("n{host}")).expect("a member");
-                    swim.detector.membership.note_silence(&mut lab.at(now), id);
+                    swim.detector.liveness.note_silence(&mut lab.at(now), id);
                     isolated
                 }
                 Say::Heard(host, at, isolated) => {
                     let (addr, now) = place(host, at);
-                    swim.detector.membership.note_heard(&mut lab.at(now), addr);
+                    swim.detector.liveness.note_heard(&mut lab.at(now), addr);
                     isolated
                 }
                 Say::Gone(host, at, isolated) => {
                     let (_, now) = place(host, at);
                     swim.detector
-                        .membership
+                        .liveness
                         .dead(&mut lab.at(now), &format!("n{host}"), 1, "x");
                     isolated
                 }
@@ -332,32 +332,28 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         for host in 2..11 {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
         }
         let at = |secs| Time::ZERO + std::time::Duration::from_secs(secs);
         let constant = SocketAddr::from(([10, 0, 0, 10], 7946));
-        swim.detector.membership.note_heard(&mut lab.at(at(1)), constant);
+        swim.detector.liveness.note_heard(&mut lab.at(at(1)), constant);
         for host in 2..5 {
             let id = swim.members().find(&format!("n{host}")).expect("a member");
-            swim.detector.membership.note_silence(&mut lab.at(at(host)), id);
-            swim.detector
-                .membership
-                .note_heard(&mut lab.at(at(host)), constant);
+            swim.detector.liveness.note_silence(&mut lab.at(at(host)), id);
+            swim.detector.liveness.note_heard(&mut lab.at(at(host)), constant);
         }
         assert!(swim.is_isolated());
-        swim.detector
-            .membership
-            .suspect(&mut lab.at(at(5)), "n6", 1, "n10");
+        swim.detector.liveness.suspect(&mut lab.at(at(5)), "n6", 1, "n10");
         for host in 2..5 {
             swim.detector
-                .membership
+                .liveness
                 .dead(&mut lab.at(at(6)), &format!("n{host}"), 1, "x");
         }
-        swim.detector.membership.note_heard(&mut lab.at(at(7)), constant);
+        swim.detector.liveness.note_heard(&mut lab.at(at(7)), constant);
         assert!(swim.is_isolated(), "a verdict is still to come");
-        swim.detector.membership.dead(&mut lab.at(at(8)), "n6", 1, "x");
-        swim.detector.membership.note_heard(&mut lab.at(at(9)), constant);
+        swim.detector.liveness.dead(&mut lab.at(at(8)), "n6", 1, "x");
+        swim.detector.liveness.note_heard(&mut lab.at(at(9)), constant);
         assert!(!swim.is_isolated());
     }
 
@@ -384,16 +380,14 @@ mod tests {
         for host in 2..200 {
             let name = format!("n{host}");
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&name, host, 1));
             let id = swim.members().find(&name).expect("a member");
-            swim.detector.membership.note_silence(&mut lab.at(Time::ZERO), id);
+            swim.detector.liveness.note_silence(&mut lab.at(Time::ZERO), id);
             let other = SocketAddr::from(([10, 0, 1, host], 7946));
-            swim.detector
-                .membership
-                .note_heard(&mut lab.at(Time::ZERO), other);
+            swim.detector.liveness.note_heard(&mut lab.at(Time::ZERO), other);
         }
-        let isolation = &swim.detector.membership.cut_off.isolation;
+        let isolation = &swim.detector.liveness.cut_off.isolation;
         assert!(isolation.silent.len() <= WEIGHED && isolation.heard.len() <= WEIGHED);
     }
 }

@@ -148,7 +148,7 @@ mod tests {
         let ms = Duration::from_millis;
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 1, 1));
         let tick_late = |swim: &mut Swim, lab: &mut Lab| {
             lab.shared.timers = Default::default();
@@ -179,14 +179,14 @@ mod tests {
         );
         let suspicion_ends = |swim: &mut Swim, lab: &mut Lab| {
             lab.shared.timers = Default::default();
-            swim.detector.membership.suspects = Default::default();
+            swim.detector.liveness.suspects = Default::default();
             let incarnation = swim.members().by_name("n1").expect("a member").incarnation;
             swim.detector
-                .membership
+                .liveness
                 .suspect(&mut lab.at(Time::ZERO), "n1", incarnation, "me");
-            let ends = swim.detector.membership.suspects.deadlines();
+            let ends = swim.detector.liveness.suspects.deadlines();
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 1, incarnation + 1));
             ends[0].since(Time::ZERO)
         };

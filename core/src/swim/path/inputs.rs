@@ -110,7 +110,7 @@ impl Path {
         if self.address.is_missing() {
             return;
         }
-        detector.membership.hear(cx, None);
+        detector.liveness.hear(cx, None);
         match own {
             Some(Ok(GuestMessage::Parcel(relayed))) => self.gateway.handle_parcel(cx, stream, &relayed),
             Some(Ok(GuestMessage::DialBack(question))) => {
@@ -147,7 +147,7 @@ impl Path {
                     detector.release_joins(cx, self.address.join_mode());
                 }
                 Err(failure) => {
-                    let members = &detector.membership.roster.members;
+                    let members = &detector.liveness.view.members;
                     detector.joins.end_target(cx, members, id, to, Err(failure));
                 }
             },
@@ -217,14 +217,12 @@ impl Path {
             Timer::Join(id) if self.address.needs_port() => {
                 detector.joins.give_up(cx, JoinId(id));
             }
-            Timer::NextLook => detector
-                .joins
-                .look_further(cx, &detector.membership.roster.members),
+            Timer::NextLook => detector.joins.look_further(cx, &detector.liveness.view.members),
             Timer::Address => self.address.handle_timer(cx, detector),
             Timer::Look(_) => {
                 detector.handle_timer(cx, timer);
                 if let Some(left) = detector
-                    .membership
+                    .liveness
                     .vacated
                     .take()
                     .filter(|_| self.address.is_watched())
@@ -242,7 +240,7 @@ impl Path {
             Timer::Nearby(announced) => self.nearby.end_round(cx, announced),
             Timer::Probe => {
                 detector.handle_timer(cx, timer);
-                self.nearby.tick(cx, &mut detector.membership.roster.members);
+                self.nearby.tick(cx, &mut detector.liveness.view.members);
                 self.address.step(cx, detector);
             }
             Timer::ProbeTimeout(seq_no) => {

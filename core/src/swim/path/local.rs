@@ -322,7 +322,7 @@ mod tests {
         swim.path.follow(&mut lab.at(*now), &mut swim.detector);
         swim.path
             .nearby
-            .tick(&mut lab.at(*now), &mut swim.detector.membership.roster.members);
+            .tick(&mut lab.at(*now), &mut swim.detector.liveness.view.members);
         let pings: Vec<_> = std::iter::from_fn(|| lab.shared.path_tests.pop_front()).collect();
         for PathTest { plain, .. } in pings.iter().filter(|test| answers && test.to == inside) {
             let Ok(Message::Ping(Ping { seq_no, .. })) = Message::decode(plain) else {
@@ -349,7 +349,7 @@ mod tests {
         let mut member = alive("b", 2, 5);
         member.meta = &tags;
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &member);
         let mut now = Time::ZERO;
         let mut next = |answers| working(&mut swim, &mut lab, &mut now, answers);

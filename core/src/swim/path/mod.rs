@@ -72,14 +72,14 @@ impl Path {
 
     /// Call this when this node has announced new tags. They decide which members are nearby.
     pub fn note_own_tags(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        self.nearby.find(cx, &mut detector.membership.roster.members);
+        self.nearby.find(cx, &mut detector.liveness.view.members);
     }
 
     /// Takes the records that have changed in the detector. Call this after the detector has handled an input.
     pub fn follow(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        let roster = &mut detector.membership.roster;
-        while let Some(facts) = roster.changed.pop_front() {
-            self.nearby.note(cx, &roster.members, &facts);
+        let view = &mut detector.liveness.view;
+        while let Some(facts) = view.changed.pop_front() {
+            self.nearby.note(cx, &view.members, &facts);
         }
     }
 }

@@ -12,8 +12,8 @@ use crate::swim::gossip::repair;
 use crate::swim::members::{Members, Record};
 use crate::swim::probe::amplification::AnswerLimits;
 use crate::swim::questions::{Purpose, RelayedPing};
-use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
+use crate::swim::view::View;
 use crate::swim::{Context, Trouble, encoded};
 use crate::wire::message::{Ack, IndirectPing, Nack, Ping};
 use crate::wire::ranges::ACCEPTS_RANGES;
@@ -41,7 +41,7 @@ impl Answers {
     pub fn answer_ping(
         &mut self,
         cx: &mut Context<'_>,
-        roster: &mut Roster,
+        view: &mut View,
         turn: u32,
         from: SocketAddr,
         ping: &Ping<'_>,
@@ -49,14 +49,14 @@ impl Answers {
         let to = reply_address(ping.source_addr, ping.source_port, from);
         note_pinger(cx, to, ping);
         let seq_no = ping.seq_no;
-        if is_at(&roster.members, ping.source_node, to) {
+        if is_at(&view.members, ping.source_node, to) {
             let ack = Ack {
                 seq_no,
                 payload: &cx.above.ack_payload(),
-                digest: &repair::own_digest(cx, &mut roster.members),
+                digest: &repair::own_digest(cx, &mut view.members),
                 turn,
             };
-            return roster.send(cx, to, |out| ack.encode(out));
+            return view.send(cx, to, |out| ack.encode(out));
         }
         let plain = encoded(|out| bare_ack(seq_no).encode(out));
         if self.may_send(cx, to, plain.len()) {
@@ -80,7 +80,7 @@ impl Answers {
     pub fn relay(
         &mut self,
         cx: &mut Context<'_>,
-        roster: &mut Roster,
+        view: &mut View,
         from: SocketAddr,
         ping: &IndirectPing<'_>,
     ) {
@@ -90,7 +90,7 @@ impl Answers {
             ));
         }
         let reply_to = reply_address(ping.source_addr, ping.source_port, from);
-        let is_member = is_at(&roster.members, ping.source_node, reply_to);
+        let is_member = is_at(&view.members, ping.source_node, reply_to);
         if !is_member && !self.may_send(cx, reply_to, LONGEST_RELAYED) {
             return;
         }
@@ -113,7 +113,7 @@ impl Answers {
             let wanted = RawAddr::from_bytes(ping.target).map(|addr| addr.ip());
             wanted == Some(record.facts.addr.ip()) && record.facts.port == port
         };
-        let Roster { members, sender, .. } = roster;
+        let View { members, sender, .. } = view;
         if let Some(record) = members.by_name(ping.node).filter(is_wanted) {
             sender.ping(cx, members, &record.facts, seq_no);
         } else if cx.is_news(members, Trouble::Relay, ping.node) {
@@ -123,7 +123,7 @@ impl Answers {
 }
 
 /// Answers an indirect ping. Call this when the target has answered, or when its time is over.
-pub fn end_relay(cx: &mut Context<'_>, roster: &mut Roster, seq_no: u32, is_ack: bool) {
+pub fn end_relay(cx: &mut Context<'_>, view: &mut View, seq_no: u32, is_ack: bool) {
     let Some(Purpose::Relay(relay)) = cx.questions.close(seq_no) else {
         return;
     };
@@ -133,7 +133,7 @@ pub fn end_relay(cx: &mut Context<'_>, roster: &mut Roster, seq_no: u32, is_ack:
         false => return,
     };
     if relay.is_member {
-        roster.send(cx, relay.reply_to, |out| out.extend_from_slice(&plain));
+        view.send(cx, relay.reply_to, |out| out.extend_from_slice(&plain));
     } else {
         cx.above.send(relay.reply_to, plain, false);
     }

@@ -18,11 +18,11 @@ use std::time::Duration;
 use tracing::{debug, info, warn};
 
 use super::failure::Cause;
+use super::liveness::Liveness;
 use super::members::{Facts, NodeId, State};
-use super::membership::Membership;
 use super::questions::{Answer, Purpose};
-use super::roster::Roster;
 use super::timers::Timer;
+use super::view::View;
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::probe::turns::Turns;
 use crate::swim::suspects::suspicion::Asked;
@@ -116,24 +116,24 @@ pub struct Prober {
 
 impl Prober {
     /// Begins the next probe. Called once in each probe interval.
-    pub fn tick(&mut self, cx: &mut Context<'_>, membership: &mut Membership) {
+    pub fn tick(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness) {
         let interval = cx.config.profile.probe_interval;
-        if membership.roster.members.len() == 1 {
+        if liveness.view.members.len() == 1 {
             return cx.timers.rest(Timer::Probe, cx.now + interval, interval);
         }
         cx.timers.set(cx.now + interval, Timer::Probe);
-        self.begin(cx, membership, Circle::All);
-        membership.ask_last_heard(cx, interval);
+        self.begin(cx, liveness, Circle::All);
+        liveness.ask_last_heard(cx, interval);
     }
 
     /// Begins the next probe of a neighbour. Called once in each probe interval of the site.
-    pub fn tick_site(&mut self, cx: &mut Context<'_>, membership: &mut Membership) {
-        let Roster {
+    pub fn tick_site(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness) {
+        let View {
             sites,
             members,
             sender,
             ..
-        } = &mut membership.roster;
+        } = &mut liveness.view;
         let Some(interval) = sites.interval() else {
             return;
         };
@@ -143,8 +143,8 @@ impl Prober {
         cx.timers.set(cx.now + interval, Timer::Neighbour);
         sites.update(members, &mut sender.crossing);
         if sites.is_judging() {
-            self.begin(cx, membership, Circle::Site);
-            membership.ask_last_heard(cx, interval);
+            self.begin(cx, liveness, Circle::Site);
+            liveness.ask_last_heard(cx, interval);
         }
     }
 
@@ -156,40 +156,40 @@ impl Prober {
     }
 
     /// Begins a probe, or notes that it is due.
-    fn begin(&mut self, cx: &mut Context<'_>, membership: &mut Membership, circle: Circle) {
+    fn begin(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, circle: Circle) {
         let lane = self.lane(circle);
         if lane.probe.is_some() {
             // If several probes are due during a long probe, only one of them starts when it ends.
             lane.is_pending = true;
         } else {
-            self.start(cx, membership, circle);
+            self.start(cx, liveness, circle);
         }
     }
 
     /// Sends the direct ping of a probe, and sets its timers.
-    fn start(&mut self, cx: &mut Context<'_>, membership: &mut Membership, circle: Circle) {
-        let Membership { roster, suspects, .. } = membership;
-        if roster.members.is_withdrawn {
+    fn start(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, circle: Circle) {
+        let Liveness { view, suspects, .. } = liveness;
+        if view.members.is_withdrawn {
             return;
         }
         let (target, pace) = match circle {
-            Circle::All => (self.next_target(cx, roster), cx.config.profile.pace()),
+            Circle::All => (self.next_target(cx, view), cx.config.profile.pace()),
             Circle::Site => (
-                roster.sites.next(cx, suspects.accused_neighbour()),
-                roster.sites.pace(cx.config),
+                view.sites.next(cx, suspects.accused_neighbour()),
+                view.sites.pace(cx.config),
             ),
         };
         let Some(mut target) = target else {
             return;
         };
-        if circle == Circle::All && suspects.is_empty() && self.is_spare(cx, roster, target) {
-            match roster.sites.links.next_to_check(cx) {
+        if circle == Circle::All && suspects.is_empty() && self.is_spare(cx, view, target) {
+            match view.sites.links.next_to_check(cx) {
                 Some(host) => target = host,
-                None if roster.sender.crossing.is_on() => return,
+                None if view.sender.crossing.is_on() => return,
                 None => {}
             }
         }
-        let Some(record) = roster.members.get(target) else {
+        let Some(record) = view.members.get(target) else {
             return;
         };
         let (facts, state, incarnation) = (Arc::clone(&record.facts), record.state, record.incarnation);
@@ -225,7 +225,7 @@ impl Prober {
             cx.timers.set(late, Timer::LateAck(seq_no));
         }
         if state == State::Alive || !cx.config.profile.refinements.buddy {
-            roster.ping(cx, &facts, seq_no);
+            view.ping(cx, &facts, seq_no);
             cx.above.probed(cx.now, &facts);
         } else {
             cx.ping_suspect(&facts, incarnation, seq_no);
@@ -234,23 +234,21 @@ impl Prober {
 
     /// Returns true if this turn's probe can check a link or be left out, because the target's neighbours probe it
     /// often.
-    fn is_spare(&self, cx: &Context<'_>, roster: &Roster, target: NodeId) -> bool {
+    fn is_spare(&self, cx: &Context<'_>, view: &View, target: NodeId) -> bool {
         // In each turn, another quarter of the members probes.
         let turn = self.turns.number(cx).wrapping_add(cx.config.seed as u32);
-        roster.sites.is_judging()
-            && roster.sender.crossing.is_abroad(target)
-            && !turn.is_multiple_of(FAR_PROBES)
+        view.sites.is_judging() && view.sender.crossing.is_abroad(target) && !turn.is_multiple_of(FAR_PROBES)
     }
 
     /// Selects the member to probe next.
-    pub(super) fn next_target(&mut self, cx: &mut Context<'_>, roster: &mut Roster) -> Option<NodeId> {
-        let listed = roster.members.len();
-        let target = self.turns.next_target(cx, &mut roster.members);
-        if roster.members.len() < listed {
+    pub(super) fn next_target(&mut self, cx: &mut Context<'_>, view: &mut View) -> Option<NodeId> {
+        let listed = view.members.len();
+        let target = self.turns.next_target(cx, &mut view.members);
+        if view.members.len() < listed {
             // The sender must forget which alive messages it knows, because a removed member may come back
             // with the same message.
-            roster.sender.forget_all();
-            roster.relays.forget_unlisted(&roster.members);
+            view.sender.forget_all();
+            view.relays.forget_unlisted(&view.members);
         }
         target
     }
@@ -311,23 +309,23 @@ impl Prober {
     }
 
     /// Called when the time for the direct ping is over. Asks other members to ping the target.
-    pub fn end_direct_ping(&mut self, cx: &mut Context<'_>, membership: &mut Membership, seq_no: u32) {
+    pub fn end_direct_ping(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
         if let Some(probe) = self.probe(seq_no).filter(|probe| probe.indirect_at <= now) {
             // The target may have answered over a stream already.
             if probe.stream != StreamPing::Answered {
-                membership.roster.relays.note_silence(probe.target);
-                membership.note_silence(cx, probe.target);
+                liveness.view.relays.note_silence(probe.target);
+                liveness.note_silence(cx, probe.target);
             }
-            self.ping_indirectly(cx, &mut membership.roster, seq_no);
+            self.ping_indirectly(cx, &mut liveness.view, seq_no);
         }
     }
 
     /// Asks other members to ping the target, and pings it over a stream.
-    fn ping_indirectly(&mut self, cx: &mut Context<'_>, roster: &mut Roster, seq_no: u32) {
+    fn ping_indirectly(&mut self, cx: &mut Context<'_>, view: &mut View, seq_no: u32) {
         if let Some(probe) = self.probe(seq_no).filter(|probe| !probe.indirect_sent) {
             probe.indirect_sent = true;
-            (probe.asked, probe.expected_nacks) = roster.ask_relays(cx, probe.target, &probe.facts, seq_no);
+            (probe.asked, probe.expected_nacks) = view.ask_relays(cx, probe.target, &probe.facts, seq_no);
             self.try_stream(cx, seq_no);
         }
     }
@@ -337,7 +335,7 @@ impl Prober {
     pub fn handle_send_failed(
         &mut self,
         cx: &mut Context<'_>,
-        membership: &mut Membership,
+        liveness: &mut Liveness,
         to: SocketAddr,
         reason: &str,
     ) {
@@ -346,9 +344,9 @@ impl Prober {
         if let Some(probe) = probe {
             probe.unsent = true;
             let seq_no = probe.seq_no;
-            let accusations = &mut membership.accusations;
+            let accusations = &mut liveness.accusations;
             accusations.note_refused_send(cx.now, &probe.facts.name, to, reason);
-            self.ping_indirectly(cx, &mut membership.roster, seq_no);
+            self.ping_indirectly(cx, &mut liveness.view, seq_no);
         }
     }
 
@@ -369,7 +367,7 @@ impl Prober {
     pub fn stream_ping_ended(
         &mut self,
         cx: &mut Context<'_>,
-        membership: &mut Membership,
+        liveness: &mut Liveness,
         seq_no: u32,
         answer: Answer,
     ) {
@@ -378,7 +376,7 @@ impl Prober {
         match answer {
             Answer::Ack => {
                 probe.stream = StreamPing::Answered;
-                membership.note_heard(cx, probe.facts.socket());
+                liveness.note_heard(cx, probe.facts.socket());
             }
             Answer::Other => debug!(target: "memberlist", "Fallback ping of {} got no ack", probe.facts.name),
             Answer::Failed(failure) => {
@@ -387,7 +385,7 @@ impl Prober {
                 // connection.
                 if failure.cause == Cause::Refused && !probe.unsent && cx.minds_evidence() {
                     probe.refused = Some(cx.now);
-                    self.hurry(cx, &mut membership.roster, seq_no);
+                    self.hurry(cx, &mut liveness.view, seq_no);
                 }
             }
         }
@@ -395,8 +393,8 @@ impl Prober {
 
     /// Shortens the probe after the target's host has refused a connection. Other members are asked at once,
     /// and the probe ends as soon as their acks would be late.
-    fn hurry(&mut self, cx: &mut Context<'_>, roster: &mut Roster, seq_no: u32) {
-        self.ping_indirectly(cx, roster, seq_no);
+    fn hurry(&mut self, cx: &mut Context<'_>, view: &mut View, seq_no: u32) {
+        self.ping_indirectly(cx, view, seq_no);
         if let Some(probe) = self.probe(seq_no) {
             let late = cx.ack_time(&probe.facts);
             probe.ends_at = probe.ends_at.min(cx.now + late * 2);
@@ -409,7 +407,7 @@ impl Prober {
     pub fn handle_ack(
         &mut self,
         cx: &mut Context<'_>,
-        membership: &mut Membership,
+        liveness: &mut Liveness,
         from: SocketAddr,
         ack: &Ack<'_>,
     ) {
@@ -419,7 +417,7 @@ impl Prober {
         cx.questions.close(probe.seq_no);
         if cx.now < probe.indirect_at && !probe.indirect_sent && !probe.paused {
             let round_trip = cx.now.since(probe.sent);
-            let Roster { sites, members, .. } = &mut membership.roster;
+            let View { sites, members, .. } = &mut liveness.view;
             sites.note_round_trip(members, probe.target, round_trip);
             // The many probes of neighbours would hide how far away the other members are.
             if probe.circle == Circle::All {
@@ -428,12 +426,12 @@ impl Prober {
                     .ping_answered(cx.now, &probe.facts, round_trip, ack.payload);
             }
         }
-        let roster = &mut membership.roster;
+        let view = &mut liveness.view;
         // An ack that another member has relayed does not tell what the target knows.
         if !probe.indirect_sent {
-            membership.suspects.observers.note(ack);
+            liveness.suspects.observers.note(ack);
             self.turns.hear(ack.turn);
-            let differs = roster.repair.compare(cx, &mut roster.members, ack.digest);
+            let differs = view.repair.compare(cx, &mut view.members, ack.digest);
             // During a burst of events, all digests differ, so they do not show whether events are missing.
             // That is why this node also starts a push/pull when it may have missed events.
             if differs || (ack.is_from_fyrd() && cx.above.is_exchange_due()) {
@@ -443,26 +441,26 @@ impl Prober {
                 } else {
                     SyncReason::MissingEvents
                 };
-                sync(cx, &roster.members, reason, Peer::Member(&probe.facts));
+                sync(cx, &view.members, reason, Peer::Member(&probe.facts));
             }
         }
         cx.troubles.repeats.over(Trouble::Datagrams, &probe.facts.name);
         let target = (probe.target, &*probe.facts);
         let is_near = probe.stream == StreamPing::Answered;
-        let Roster {
+        let View {
             members,
             relays,
             sites,
             ..
-        } = roster;
+        } = view;
         if let Some(path) = relays.note_answer(members, target, &probe.asked, from, is_near) {
             sites.note_answer(cx, members, relays, (probe.target, path));
         }
-        membership.note_heard(cx, probe.facts.socket());
-        membership.answered(cx, probe.target);
+        liveness.note_heard(cx, probe.facts.socket());
+        liveness.answered(cx, probe.target);
         let change = health_by_ack(cx, &probe, from);
         cx.slowness.change_health(cx.config, change);
-        self.end(cx, membership, &probe);
+        self.end(cx, liveness, &probe);
     }
 
     /// Handles a nack. Returns true if the nack belongs to a probe that is under way.
@@ -478,7 +476,7 @@ impl Prober {
 
     /// Called when the time of a probe is over. The target becomes suspect, unless it has answered over the
     /// stream.
-    pub fn end_in_vain(&mut self, cx: &mut Context<'_>, membership: &mut Membership, seq_no: u32) {
+    pub fn end_in_vain(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
         let Some(probe) = self.take(seq_no, |probe| probe.ends_at <= now) else {
             return;
@@ -489,9 +487,9 @@ impl Prober {
             if cx.troubles.repeats.again(Trouble::Datagrams, name) {
                 warn!(target: "memberlist", "Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured");
             }
-            membership.answered(cx, probe.target);
+            liveness.answered(cx, probe.target);
             cx.slowness.change_health(cx.config, -1);
-            return self.end(cx, membership, &probe);
+            return self.end(cx, liveness, &probe);
         }
         // If the target's host has refused a connection, it is the cause of the silence. So missing nacks do
         // not count against this node. Missing nacks about a neighbour do not count either: nacks are sent at
@@ -503,24 +501,24 @@ impl Prober {
             };
             cx.slowness.change_health(cx.config, missed as i32);
         }
-        let interval = membership.roster.sites.pace(cx.config).interval;
-        if probe.is_evidence(membership.cut_off.is_silent(cx, interval)) {
+        let interval = liveness.view.sites.pace(cx.config).interval;
+        if probe.is_evidence(liveness.cut_off.is_silent(cx, interval)) {
             info!(target: "memberlist", "Suspect {name} has failed, no acks received");
-            accuse(cx, membership, &probe);
+            accuse(cx, liveness, &probe);
         } else {
             debug!(target: "memberlist", "The state of {name} is unknown: this host could not send it a probe");
         }
-        self.end(cx, membership, &probe);
+        self.end(cx, liveness, &probe);
     }
 
     /// Cleans up after a probe, and starts the next one if it is due.
-    fn end(&mut self, cx: &mut Context<'_>, membership: &mut Membership, probe: &Probe) {
+    fn end(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
         // The timers of the probe would wake the process needlessly.
         for timer in [Timer::LateAck, Timer::ProbeTimeout, Timer::ProbeDeadline] {
             cx.timers.stop(timer(probe.seq_no));
         }
         if std::mem::take(&mut self.lane(probe.circle).is_pending) {
-            self.start(cx, membership, probe.circle);
+            self.start(cx, liveness, probe.circle);
         }
     }
 }
@@ -543,9 +541,9 @@ fn health_by_ack(cx: &Context<'_>, probe: &Probe, from: SocketAddr) -> i32 {
 
 /// Makes the target of a probe suspect, unless the list has another member or another address in its place by
 /// now.
-fn accuse(cx: &mut Context<'_>, membership: &mut Membership, probe: &Probe) {
+fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
     let facts = &probe.facts;
-    let known = membership.roster.members.get(probe.target);
+    let known = liveness.view.members.get(probe.target);
     let known =
         known.filter(|record| record.facts.name == facts.name && record.facts.socket() == facts.socket());
     let Some(incarnation) = known.map(|record| record.incarnation) else {
@@ -557,13 +555,13 @@ fn accuse(cx: &mut Context<'_>, membership: &mut Membership, probe: &Probe) {
         node: &facts.name,
         refused: probe.refused.is_some(),
     };
-    membership.accuse_silent(cx, probe.target, &suspect, probe.seq_no);
+    liveness.accuse_silent(cx, probe.target, &suspect, probe.seq_no);
     if let Some(at) = probe.refused {
         let asked = Asked {
             seq_no: probe.seq_no,
             peers: probe.asked.clone(),
         };
-        membership.hear_refusal(cx, probe.target, at, asked, &probe.nacks);
+        liveness.hear_refusal(cx, probe.target, at, asked, &probe.nacks);
     }
 }
 
@@ -578,7 +576,7 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         for i in 0..9 {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
         }
         let mut wakes = 0;
@@ -610,15 +608,13 @@ mod tests {
         let steps = |lateness| {
             let (mut swim, mut lab) = start(1);
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 10, 1));
             (0..80).for_each(|_| swim.detector.note_late_timer(&mut lab.at(Time::ZERO), lateness));
             lab.shared.timers = Default::default();
-            swim.detector.prober.start(
-                &mut lab.at(Time::ZERO),
-                &mut swim.detector.membership,
-                Circle::All,
-            );
+            swim.detector
+                .prober
+                .start(&mut lab.at(Time::ZERO), &mut swim.detector.liveness, Circle::All);
             let mut due = std::iter::from_fn(|| {
                 let at = lab.shared.timers.next()?;
                 lab.shared
@@ -640,7 +636,7 @@ mod tests {
             swim.detector.prober.turns = Turns::at(first);
             for i in 0..3 {
                 swim.detector
-                    .membership
+                    .liveness
                     .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
             }
             // Each probe takes eight intervals.
@@ -667,7 +663,7 @@ mod tests {
     fn an_ack_from_ones_own_address_answers_no_probe() {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("twin", 1, 1));
         while swim.detector.prober.all.probe.is_none() {
             let due = lab.shared.timers.next().unwrap();
@@ -699,7 +695,7 @@ mod tests {
             let (mut swim, mut lab) = start(1);
             for i in 0..9 {
                 swim.detector
-                    .membership
+                    .liveness
                     .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
             }
             while swim.detector.prober.all.probe.is_none() {

@@ -134,7 +134,7 @@ mod tests {
         swim.detector.prober.turns.probed = 1000;
         swim.detector
             .prober
-            .next_target(&mut lab.at(now), &mut swim.detector.membership.roster);
+            .next_target(&mut lab.at(now), &mut swim.detector.liveness.view);
     }
 
     fn ring(count: usize) -> (Members, Vec<NodeId>) {
@@ -150,11 +150,9 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         let message = encoded(|out| alive("b", 2, 1).encode(out));
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
-        swim.detector
-            .membership
-            .dead(&mut lab.at(Time::ZERO), "b", 1, "x");
+        swim.detector.liveness.dead(&mut lab.at(Time::ZERO), "b", 1, "x");
         end_round(&mut swim, &mut lab, Time::ZERO);
         assert!(
             swim.recognise(&mut lab.at(Time::ZERO), &message),
@@ -164,7 +162,7 @@ mod tests {
         end_round(&mut swim, &mut lab, later);
         assert!(!swim.recognise(&mut lab.at(Time::ZERO), &message));
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
         assert_eq!(lab.joined, ["me", "b", "b"]);
     }
@@ -173,22 +171,20 @@ mod tests {
     fn what_is_said_of_the_forgotten_is_told_beside_what_is_said_of_the_next() {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
-        swim.detector
-            .membership
-            .dead(&mut lab.at(Time::ZERO), "b", 1, "x");
+        swim.detector.liveness.dead(&mut lab.at(Time::ZERO), "b", 1, "x");
         let (id, waiting) = (
             swim.members().find("b"),
-            swim.detector.membership.roster.sender.queue.len(),
+            swim.detector.liveness.view.sender.queue.len(),
         );
         let later = Time::ZERO + lab.shared.config.profile.gossip_to_the_dead_time * 2;
         end_round(&mut swim, &mut lab, later);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("c", 3, 1));
         assert_eq!(swim.members().find("c"), id, "an id is used again");
-        assert_eq!(swim.detector.membership.roster.sender.queue.len(), waiting + 1);
+        assert_eq!(swim.detector.liveness.view.sender.queue.len(), waiting + 1);
     }
 
     #[test]

@@ -13,8 +13,8 @@ use crate::swim::Context;
 use crate::swim::members::{Facts, Members, NodeId, State};
 use crate::swim::questions::Purpose;
 use crate::swim::reach::after_failure::Returns;
-use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
+use crate::swim::view::View;
 use crate::time::Time;
 
 /// A member counts as failed after this number of unanswered pings, ...
@@ -78,7 +78,7 @@ impl AfterCut {
     pub fn begin(
         &mut self,
         cx: &mut Context<'_>,
-        roster: &mut Roster,
+        view: &mut View,
         returns: &mut Returns,
         since: Time,
         others: Vec<Arc<Facts>>,
@@ -98,12 +98,12 @@ impl AfterCut {
             answered: false,
         };
         self.asked = members.into_iter().map(ask).collect();
-        self.tick(cx, roster, returns)
+        self.tick(cx, view, returns)
     }
 
     /// Pings the members that are due. Called when the timer fires. Returns true if no member is left to
     /// ping.
-    pub fn tick(&mut self, cx: &mut Context<'_>, roster: &mut Roster, returns: &mut Returns) -> bool {
+    pub fn tick(&mut self, cx: &mut Context<'_>, view: &mut View, returns: &mut Returns) -> bool {
         if self.asked.is_empty() {
             return false;
         }
@@ -111,18 +111,18 @@ impl AfterCut {
         let mut next: Option<Time> = None;
         for mut asked in std::mem::take(&mut self.asked) {
             if asked.answered
-                && let Some(id) = living(&roster.members, &asked.facts.name)
+                && let Some(id) = living(&view.members, &asked.facts.name)
             {
-                returns.answered(cx, roster, id);
+                returns.answered(cx, view, id);
             }
-            if !self.is_awaited(cx, &roster.members, returns, &asked) {
+            if !self.is_awaited(cx, &view.members, returns, &asked) {
                 cx.questions.close(asked.seq_no);
                 continue;
             }
             if asked.due <= cx.now && sent < AT_ONCE {
                 sent += 1;
                 asked.due = cx.now + pause_between(cx);
-                ping_failed(cx, &roster.members, &asked);
+                ping_failed(cx, &view.members, &asked);
             }
             let due = asked.due.max(cx.now + PAUSE);
             next = Some(next.map_or(due, |next| next.min(due)));
@@ -130,7 +130,7 @@ impl AfterCut {
         }
         let Some(next) = next else {
             // Members that were declared failed during this round are pinged in the next round.
-            return self.begin(cx, roster, returns, self.begun, Vec::new());
+            return self.begin(cx, view, returns, self.begun, Vec::new());
         };
         cx.timers.set(next, Timer::AfterCut);
         false
@@ -209,26 +209,24 @@ mod tests {
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
         for (host, name) in (2..).zip(&names) {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
         }
         for name in &names {
             let id = swim.members().find(name).expect("a member");
             let record = swim.members().get(id).expect("a member");
             lab.failed.push((at(9000), Arc::clone(&record.facts)));
-            swim.detector.membership.note_silence(&mut lab.at(at(1000)), id);
+            swim.detector.liveness.note_silence(&mut lab.at(at(1000)), id);
         }
         for name in &names {
-            swim.detector
-                .membership
-                .dead(&mut lab.at(at(9000)), name, 1, "me");
+            swim.detector.liveness.dead(&mut lab.at(at(9000)), name, 1, "me");
         }
         assert!(swim.is_isolated());
         lab.doubts = true;
         lab.sent.clear();
         lab.shared.timers = Default::default();
         swim.detector
-            .membership
+            .liveness
             .note_heard(&mut lab.at(at(60_000)), addr(2));
         (swim, lab)
     }
@@ -252,7 +250,7 @@ mod tests {
             let name = format!("n{host}");
             let asked = swim
                 .detector
-                .membership
+                .liveness
                 .after_cut
                 .asked
                 .iter()
@@ -264,7 +262,7 @@ mod tests {
             swim.detector
                 .handle_ack(&mut lab.at(at(60_200)), addr(host), &ack);
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(at(60_200)), &alive(&name, host, 2));
         }
         run(&mut swim, &mut lab, at(60_300));
@@ -282,22 +280,20 @@ mod tests {
         lab.doubts = true;
         for (host, name) in [(2, "n2"), (3, "n3")] {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
             let id = swim.members().find(name).expect("a member");
-            swim.detector.membership.note_silence(&mut lab.at(at(1000)), id);
+            swim.detector.liveness.note_silence(&mut lab.at(at(1000)), id);
         }
         for (host, name) in [(2, "n2"), (3, "n3")] {
+            swim.detector.liveness.dead(&mut lab.at(at(9000)), name, 1, "me");
             swim.detector
-                .membership
-                .dead(&mut lab.at(at(9000)), name, 1, "me");
-            swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(at(60_000)), &alive(name, host, 2));
         }
         lab.sent.clear();
         swim.detector
-            .membership
+            .liveness
             .note_heard(&mut lab.at(at(60_001)), addr(2));
         assert_eq!(lab.sent, [addr(2), addr(3)]);
         assert!(swim.is_isolated());

@@ -15,8 +15,8 @@ use crate::swim::Context;
 use crate::swim::gossip::queue::Subject;
 use crate::swim::members::{Members, NodeId, State};
 use crate::swim::questions::Purpose;
-use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
+use crate::swim::view::View;
 use crate::time::Time;
 use crate::wire::message::Alive;
 
@@ -124,15 +124,15 @@ impl Returns {
 
     /// Call this when the member has answered this node or a peer. The answer is broadcast, so that not every
     /// member has to ping it.
-    pub fn answered(&mut self, cx: &mut Context<'_>, roster: &mut Roster, id: NodeId) {
-        if self.end(cx, &roster.members, id)
-            && let Some(record) = roster.members.get(id)
+    pub fn answered(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
+        if self.end(cx, &view.members, id)
+            && let Some(record) = view.members.get(id)
         {
             let message = Alive {
                 reached: true,
                 ..record.facts.alive(record.incarnation)
             };
-            let sender = &mut roster.sender;
+            let sender = &mut view.sender;
             sender.broadcast(Subject::Member(id), None, |out| message.encode(out));
         }
     }
@@ -182,15 +182,15 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         lab.doubts = true;
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 1));
-        swim.detector.membership.dead(&mut lab.at(T), "b", 1, "c");
+        swim.detector.liveness.dead(&mut lab.at(T), "b", 1, "c");
         lab.shared.timers = Default::default();
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 2));
         let id = swim.members().find("b").expect("a member");
-        assert!(swim.detector.membership.returns.0.contains_key(&id));
+        assert!(swim.detector.liveness.returns.0.contains_key(&id));
         (swim, lab, id)
     }
 
@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(lab.answered.len(), 0);
         let seq_no = swim
             .detector
-            .membership
+            .liveness
             .returns
             .0
             .values()
@@ -223,7 +223,7 @@ mod tests {
             ..Ack::default()
         };
         swim.detector.handle_ack(&mut lab.at(T), from, &ack);
-        swim.detector.membership.answered_at(&mut lab.at(T), from);
+        swim.detector.liveness.answered_at(&mut lab.at(T), from);
         assert_eq!(lab.answered, ["b"]);
     }
 
@@ -235,7 +235,7 @@ mod tests {
                 reached: true,
                 ..alive("b", 2, incarnation)
             };
-            swim.detector.membership.handle_alive(&mut lab.at(T), &told);
+            swim.detector.liveness.handle_alive(&mut lab.at(T), &told);
             assert_eq!(lab.answered.len(), answered, "{incarnation}");
         }
         // It is passed on, once.
@@ -246,16 +246,16 @@ mod tests {
         assert!(lab.packets.iter().any(says_so));
         // A member that had not heard of the return takes all from one message.
         let (mut swim, mut lab, id) = returned();
-        swim.detector.membership.dead(&mut lab.at(T), "b", 2, "c");
+        swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "c");
         let told = Alive {
             reached: true,
             ..alive("b", 2, 3)
         };
-        swim.detector.membership.handle_alive(&mut lab.at(T), &told);
+        swim.detector.liveness.handle_alive(&mut lab.at(T), &told);
         assert_eq!(
             (
                 lab.answered.len(),
-                swim.detector.membership.returns.0.contains_key(&id)
+                swim.detector.liveness.returns.0.contains_key(&id)
             ),
             (1, false)
         );
@@ -264,9 +264,9 @@ mod tests {
     #[test]
     fn a_member_that_fails_again_and_returns_is_asked_at_the_same_pace() {
         let (mut swim, mut lab, id) = returned();
-        swim.detector.membership.dead(&mut lab.at(T), "b", 2, "c");
+        swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "c");
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 3));
         let all = lab.shared.timers.len();
         lab.shared.timers.stop(Timer::Return(id));
@@ -282,15 +282,15 @@ mod tests {
                 lab.doubts = true;
                 for host in 2..=MEMBERS {
                     swim.detector
-                        .membership
+                        .liveness
                         .handle_alive(&mut lab.at(T), &alive(&format!("n{host}"), host, 1));
                 }
                 lab.shared.timers = Default::default();
-                swim.detector.membership.returns.0.clear();
+                swim.detector.liveness.returns.0.clear();
                 let id = swim.members().find("n9").expect("a member");
-                swim.detector.membership.returns.begin(
+                swim.detector.liveness.returns.begin(
                     &mut lab.at(T),
-                    &swim.detector.membership.roster.members,
+                    &swim.detector.liveness.view.members,
                     id,
                 );
                 lab.shared.timers.next().expect("its turn").since(T).as_secs()
@@ -318,13 +318,13 @@ mod tests {
         let (mut swim, mut lab, _) = returned();
         run(&mut swim, &mut lab, 47);
         swim.detector
-            .membership
+            .liveness
             .suspect(&mut lab.at(T + Duration::from_secs(47)), "b", 2, "c");
         run(&mut swim, &mut lab, 50);
         assert_eq!(lab.answered.len(), 0);
         run(&mut swim, &mut lab, 100);
         assert_eq!(
-            (lab.answered.len(), swim.detector.membership.returns.0.len()),
+            (lab.answered.len(), swim.detector.liveness.returns.0.len()),
             (0, 0)
         );
     }
@@ -332,8 +332,8 @@ mod tests {
     #[test]
     fn a_member_that_fails_again_is_not_told_at_all() {
         let (mut swim, mut lab, id) = returned();
-        swim.detector.membership.dead(&mut lab.at(T), "b", 2, "c");
-        assert!(!swim.detector.membership.returns.0.contains_key(&id));
+        swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "c");
+        assert!(!swim.detector.liveness.returns.0.contains_key(&id));
         run(&mut swim, &mut lab, 100);
         assert_eq!(lab.answered.len(), 0);
     }

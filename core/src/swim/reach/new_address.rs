@@ -21,8 +21,8 @@ use tracing::{error, info};
 use crate::bounds::MAX_LOOKS;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::questions::Purpose;
-use crate::swim::roster::Roster;
 use crate::swim::timers::Timer;
+use crate::swim::view::View;
 use crate::swim::{Context, Trouble, encoded};
 use crate::time::Time;
 
@@ -71,7 +71,7 @@ impl Disputes {
     pub fn claim(
         &mut self,
         cx: &mut Context<'_>,
-        roster: &mut Roster,
+        view: &mut View,
         id: NodeId,
         claimed: Facts,
         incarnation: u32,
@@ -89,7 +89,7 @@ impl Disputes {
                 claimed.name
             ));
         }
-        let Some(record) = roster.members.get(id) else {
+        let Some(record) = view.members.get(id) else {
             return;
         };
         // A peer that has not heard of a move yet still repeats the old address.
@@ -97,7 +97,7 @@ impl Disputes {
         if incarnation < record.incarnation && left == Some(claimed.socket()) {
             return;
         }
-        let asked = if id == roster.members.me() {
+        let asked = if id == view.members.me() {
             claimed.clone()
         } else {
             (*record.facts).clone()
@@ -124,7 +124,7 @@ impl Disputes {
         if let Some(outdated) = self.open.insert(id, dispute) {
             cx.questions.close(outdated.seq_no);
         }
-        self.tick(cx, roster, id);
+        self.tick(cx, view, id);
     }
 
     /// The old address of this member, if it has moved within [`MOVED_FOR`].
@@ -138,7 +138,7 @@ impl Disputes {
     /// Pings again, or ends the dispute. Called when its timer fires. If no node has answered, returns the
     /// claimed facts and their incarnation. The caller must then accept the claim, or refute it if it is
     /// about this node.
-    pub fn tick(&mut self, cx: &mut Context<'_>, roster: &mut Roster, id: NodeId) -> Option<(Facts, u32)> {
+    pub fn tick(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) -> Option<(Facts, u32)> {
         let dispute = self.open.get_mut(&id)?;
         if dispute.answered || dispute.pings == PINGS {
             let dispute = self.open.remove(&id)?;
@@ -148,7 +148,7 @@ impl Disputes {
         dispute.pings += 1;
         let next = cx.now + cx.config.profile.probe_timeout / PINGS;
         cx.timers.set(next, Timer::Look(id));
-        roster.ping(cx, &dispute.asked, dispute.seq_no);
+        view.ping(cx, &dispute.asked, dispute.seq_no);
         None
     }
 
@@ -276,7 +276,7 @@ mod tests {
     fn after_the_look(swim: &mut Swim, lab: &mut Lab, answers: bool) {
         let look = swim
             .detector
-            .membership
+            .liveness
             .disputes
             .open
             .values()
@@ -296,15 +296,10 @@ mod tests {
         }
         lab.shared.timers = Default::default();
         let end = T + lab.shared.config.profile.probe_timeout;
-        for id in [1, 2].map(|part| {
-            (
-                part,
-                swim.detector.membership.disputes.open.keys().next().copied(),
-            )
-        }) {
+        for id in [1, 2].map(|part| (part, swim.detector.liveness.disputes.open.keys().next().copied())) {
             if let (part, Some(id)) = id {
                 swim.detector
-                    .membership
+                    .liveness
                     .tick_dispute(&mut lab.at(T + (end.since(T) / 2) * part), id);
             }
         }
@@ -329,10 +324,10 @@ mod tests {
         ] {
             let (mut swim, mut lab) = start(1);
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", 3, claimed));
             assert_eq!(lab.sent, ["10.0.0.2:7946".parse().expect("an address")]);
             assert_eq!(lab.conflicts.len(), 0, "before it is clear");
@@ -350,11 +345,11 @@ mod tests {
                 let (mut swim, mut lab) = start(seed);
                 for i in 0..others {
                     swim.detector
-                        .membership
+                        .liveness
                         .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), 10 + i as u8, 2));
                 }
                 swim.detector
-                    .membership
+                    .liveness
                     .handle_alive(&mut lab.at(T), &alive("n0", 9, 2));
                 lab.sent.clear();
                 after_the_look(&mut swim, &mut lab, true);
@@ -369,29 +364,29 @@ mod tests {
     fn a_member_that_has_not_heard_of_a_move_claims_nothing() {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 3, 6));
         after_the_look(&mut swim, &mut lab, false);
         assert_eq!(listed(&swim, "b"), (3, 6));
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
-        assert_eq!(swim.detector.membership.disputes.open.len(), 0, "left behind");
+        assert_eq!(swim.detector.liveness.disputes.open.len(), 0, "left behind");
         // From the old place in a new incarnation, from elsewhere, or much later, it may be true.
         for (host, incarnation, later) in [(2, 7, 0), (4, 5, 0), (2, 5, 121)] {
-            swim.detector.membership.handle_alive(
+            swim.detector.liveness.handle_alive(
                 &mut lab.at(T + Duration::from_secs(later)),
                 &alive("b", host, incarnation),
             );
             assert_eq!(
-                swim.detector.membership.disputes.open.len(),
+                swim.detector.liveness.disputes.open.len(),
                 1,
                 "{host} {incarnation} {later}"
             );
-            swim.detector.membership.disputes.open.clear();
+            swim.detector.liveness.disputes.open.clear();
         }
     }
 
@@ -401,18 +396,18 @@ mod tests {
         let names: Vec<String> = (0..2 * MAX_LOOKS).map(|number| format!("n{number}")).collect();
         for name in &names {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive(name, 3, 6));
             let id = swim.members().find(name).expect("a member");
             let left = ([10, 0, 0, 2], 7946).into();
-            swim.detector.membership.disputes.note_move(T, id, left);
+            swim.detector.liveness.disputes.note_move(T, id, left);
         }
         for name in &names {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive(name, 2, 5));
         }
-        assert_eq!(swim.detector.membership.disputes.open.len(), 0);
+        assert_eq!(swim.detector.liveness.disputes.open.len(), 0);
     }
 
     #[test]
@@ -420,7 +415,7 @@ mod tests {
         for (answers, incarnation, conflicts) in [(false, 10, 0), (true, 1, 1)] {
             let (mut swim, mut lab) = start(1);
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("me", 9, 9));
             assert_eq!(lab.sent, ["10.0.0.9:7946".parse().expect("an address")]);
             after_the_look(&mut swim, &mut lab, answers);
@@ -435,7 +430,7 @@ mod tests {
         for is_stream in [false, true] {
             let (mut swim, mut lab) = start(1);
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("me", 9, 9));
             let own = lab.shared.config.facts.clone();
             let (from, ping) = (own.socket(), own.ping("me", 1));
@@ -445,7 +440,7 @@ mod tests {
                 swim.handle_message(&mut lab.at(T), from, &Message::Ping(ping));
             }
             let mut packet = PacketBuilder::new(1400, 0);
-            let queue = &mut swim.detector.membership.roster.sender.queue;
+            let queue = &mut swim.detector.liveness.view.sender.queue;
             queue.fill(&mut packet, 4, Pace::ALL);
             let (incarnation, node) = (9, "me");
             let left = Dead {
@@ -465,14 +460,14 @@ mod tests {
         for (name, said) in [("me", 5), ("b", 3)] {
             let (mut swim, mut lab) = start(1);
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
             for incarnation in 6..11 {
                 swim.detector
-                    .membership
+                    .liveness
                     .handle_alive(&mut lab.at(T), &alive(name, 9, incarnation));
                 after_the_look(&mut swim, &mut lab, true);
-                swim.detector.membership.disputes.open.clear();
+                swim.detector.liveness.disputes.open.clear();
             }
             assert_eq!(lab.conflicts.len(), said, "{name}");
         }
@@ -483,14 +478,14 @@ mod tests {
         for name in ["b", "me"] {
             let (mut swim, mut lab) = start(1);
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive(name, 9, u32::MAX - 1));
             assert_eq!(
                 (
-                    swim.detector.membership.disputes.open.len(),
+                    swim.detector.liveness.disputes.open.len(),
                     lab.sent.len(),
                     lab.shared.troubles.refused
                 ),
@@ -503,27 +498,27 @@ mod tests {
     fn claims_that_repeat_cost_one_look_and_a_storm_of_names_is_bounded() {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
         for host in 3..100 {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", host, 6));
         }
         assert_eq!(
-            (swim.detector.membership.disputes.open.len(), lab.sent.len()),
+            (swim.detector.liveness.disputes.open.len(), lab.sent.len()),
             (1, 1)
         );
         for i in 0..2 * MAX_LOOKS {
             let name = format!("n{i}");
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive(&name, 2, 5));
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive(&name, 3, 6));
         }
-        assert_eq!(swim.detector.membership.disputes.open.len(), MAX_LOOKS);
+        assert_eq!(swim.detector.liveness.disputes.open.len(), MAX_LOOKS);
     }
 
     #[test]
@@ -536,7 +531,7 @@ mod tests {
                 lab.shared.config.profile.evidence_looks = 0;
                 for i in 0..members - 1 {
                     swim.detector
-                        .membership
+                        .liveness
                         .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), 10 + i as u8, 2));
                 }
                 let suspect = Suspect {
@@ -549,7 +544,7 @@ mod tests {
                 swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
                 assert_eq!(lab.sent, [], "nobody has moved");
                 let id = swim.members().find("n0").expect("a member");
-                swim.detector.membership.disputes.moved.insert(id, (T, from));
+                swim.detector.liveness.disputes.moved.insert(id, (T, from));
                 swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
                 told += lab.sent.len();
                 assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.11"));
@@ -563,15 +558,15 @@ mod tests {
     fn the_two_forms_of_an_address_are_no_contradiction() {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
         let long = RawAddr::mapped("10.0.0.2".parse().expect("an address"));
         for incarnation in [5, 6] {
             let mut claim = alive("b", 2, incarnation);
             claim.addr = long.as_bytes();
-            swim.detector.membership.handle_alive(&mut lab.at(T), &claim);
+            swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
         }
-        assert!(swim.detector.membership.disputes.open.is_empty());
+        assert!(swim.detector.liveness.disputes.open.is_empty());
         assert_eq!(
             swim.members().by_name("b").map(|record| record.facts.addr),
             Some(long)
@@ -579,8 +574,8 @@ mod tests {
         let long = RawAddr::mapped("10.0.0.1".parse().expect("an address"));
         let mut claim = alive("me", 1, 5);
         claim.addr = long.as_bytes();
-        swim.detector.membership.handle_alive(&mut lab.at(T), &claim);
-        assert!(swim.detector.membership.disputes.open.is_empty());
+        swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
+        assert!(swim.detector.liveness.disputes.open.is_empty());
         assert_eq!(
             swim.incarnation(),
             6,

@@ -350,18 +350,11 @@ mod tests {
             let mut member = alive(name, number, 5);
             let meta = meta(tags);
             member.meta = &meta;
-            swim.detector.membership.handle_alive(cx, &member);
+            swim.detector.liveness.handle_alive(cx, &member);
         }
-        let roster = &mut swim.detector.membership.roster;
-        roster
-            .sites
-            .update(&mut roster.members, &mut roster.sender.crossing);
-        let is_near = |name: &&str| {
-            roster
-                .members
-                .find(name)
-                .is_some_and(|id| roster.sites.is_near(id))
-        };
+        let view = &mut swim.detector.liveness.view;
+        view.sites.update(&mut view.members, &mut view.sender.crossing);
+        let is_near = |name: &&str| view.members.find(name).is_some_and(|id| view.sites.is_near(id));
         let near: Vec<&str> = ["b", "c", "guest", "far", "without"]
             .into_iter()
             .filter(is_near)

@@ -29,11 +29,11 @@ use crate::bounds::MAX_WITNESSES;
 use crate::swim::failure::Cause;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::questions::{Answer, Purpose};
-use crate::swim::roster::Roster;
 use crate::swim::sites::fast_time::FastTime;
 use crate::swim::suspects::observers::Observers;
 use crate::swim::suspects::suspicion::{Asked, Evidence, Neighbours, Recheck, Suspicion};
 use crate::swim::timers::Timer;
+use crate::swim::view::View;
 use crate::swim::{Context, encoded};
 use crate::time::Time;
 use crate::timers::Backoff;
@@ -126,7 +126,7 @@ impl Suspects {
     pub fn hear(
         &mut self,
         cx: &mut Context<'_>,
-        roster: &mut Roster,
+        view: &mut View,
         id: NodeId,
         suspect: &Suspect<'_>,
         passed_on: bool,
@@ -136,16 +136,16 @@ impl Suspects {
         };
         if suspect.refused && evidence.add_witness(suspect.from) {
             if !passed_on {
-                roster.broadcast_suspect(id, suspect);
+                view.broadcast_suspect(id, suspect);
             }
             if evidence.is_first_hand() {
                 // The queue keeps only the newest message about a member, so gossip could lose a witness.
                 // That is why the witnesses also tell each other directly.
-                testify_to(cx, &roster.members, id, suspect.from);
+                testify_to(cx, &view.members, id, suspect.from);
             }
         }
-        self.draw(cx, &mut roster.members, id);
-        self.weigh(cx, &roster.members, id)
+        self.draw(cx, &mut view.members, id);
+        self.weigh(cx, &view.members, id)
     }
 
     /// Call this when a peer lists a member as failed in a push/pull. For this node, that is only a
@@ -155,18 +155,18 @@ impl Suspects {
     /// connection, this node says so in an accusation, and a peer that knows of the death repeats it
     /// ([`repeat_death`]). If there are many suspects, a partition has probably just healed. Then most of
     /// them are alive, and this node checks none.
-    pub fn check_death(&mut self, cx: &mut Context<'_>, roster: &mut Roster, name: &str) {
+    pub fn check_death(&mut self, cx: &mut Context<'_>, view: &mut View, name: &str) {
         if !cx.minds_evidence() || self.open.len() > CROWD {
             return;
         }
-        let Some(id) = roster.members.find(name) else {
+        let Some(id) = view.members.find(name) else {
             return;
         };
         match self.evidence(id) {
             // This node has reported a refusal already, but no peer knew of the death then. So it reports the
             // refusal again.
-            Some(evidence) if evidence.is_first_hand() => self.testify(cx, roster, id),
-            Some(evidence) if evidence.look.is_none() => self.recheck(cx, &roster.members, id),
+            Some(evidence) if evidence.is_first_hand() => self.testify(cx, view, id),
+            Some(evidence) if evidence.look.is_none() => self.recheck(cx, &view.members, id),
             _ => {}
         }
     }
@@ -275,7 +275,7 @@ impl Suspects {
     }
 
     /// Takes the next step in gathering evidence about a suspect. Called when the timer for that fires.
-    pub fn tick(&mut self, cx: &mut Context<'_>, roster: &mut Roster, id: NodeId) -> bool {
+    pub fn tick(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) -> bool {
         let Some(evidence) = self.evidence(id) else {
             return false;
         };
@@ -284,20 +284,20 @@ impl Suspects {
         }
         evidence.due = None;
         if let Some(at) = evidence.look.take().and_then(|look| look.refused) {
-            return self.note_refusal(cx, roster, id, at);
+            return self.note_refusal(cx, view, id, at);
         }
         if evidence.is_first_hand() {
-            self.recheck(cx, &roster.members, id);
-            self.ask_neighbours(cx, &roster.members, id);
+            self.recheck(cx, &view.members, id);
+            self.ask_neighbours(cx, &view.members, id);
         } else {
-            self.draw(cx, &mut roster.members, id);
+            self.draw(cx, &mut view.members, id);
         }
         false
     }
 
     /// Notes that a suspect's host has refused this node at the time `at`. Call this only if the suspect has
     /// shown no sign of life since.
-    pub fn note_refusal(&mut self, cx: &mut Context<'_>, roster: &mut Roster, id: NodeId, at: Time) -> bool {
+    pub fn note_refusal(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId, at: Time) -> bool {
         let profile = &cx.config.profile;
         let Some(evidence) = self.evidence(id) else {
             return false;
@@ -320,32 +320,32 @@ impl Suspects {
             false => evidence.witnesses.len() < profile.evidence_confirmations,
         };
         if is_first {
-            self.testify(cx, roster, id);
+            self.testify(cx, view, id);
         }
         if asks {
-            self.ask_others(cx, roster, id);
+            self.ask_others(cx, view, id);
         }
-        self.weigh(cx, &roster.members, id)
+        self.weigh(cx, &view.members, id)
     }
 
     /// Broadcasts that this node was refused, and tells the other witnesses directly.
-    fn testify(&self, cx: &mut Context<'_>, roster: &mut Roster, id: NodeId) {
-        let Some(record) = roster.members.get(id) else {
+    fn testify(&self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
+        let Some(record) = view.members.get(id) else {
             return;
         };
         let facts = Arc::clone(&record.facts);
         let suspect = refusal(&cx.config.facts, &facts, record.incarnation);
-        roster.broadcast_suspect(id, &suspect);
+        view.broadcast_suspect(id, &suspect);
         let witnesses = self.open.get(&id).map(|suspicion| &suspicion.evidence.witnesses);
         for witness in witnesses.into_iter().flatten() {
-            testify_to(cx, &roster.members, id, witness);
+            testify_to(cx, &view.members, id, witness);
         }
     }
 
     /// Asks some members to ping a suspect whose host has refused this node. This is not necessary if all
     /// members check suspects themselves.
-    fn ask_others(&mut self, cx: &mut Context<'_>, roster: &mut Roster, id: NodeId) {
-        let Some(record) = roster.members.get(id).filter(|_| !self.observers.are_all()) else {
+    fn ask_others(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
+        let Some(record) = view.members.get(id).filter(|_| !self.observers.are_all()) else {
             return;
         };
         let facts = Arc::clone(&record.facts);
@@ -353,7 +353,7 @@ impl Suspects {
         let asked = self.evidence(id).and_then(|evidence| evidence.asked.as_ref());
         let seq_no = asked.map(|asked| asked.seq_no);
         let seq_no = seq_no.unwrap_or_else(|| cx.questions.ask(Purpose::Suspect(id)));
-        let (peers, _) = roster.ask_relays(cx, id, &facts, seq_no);
+        let (peers, _) = view.ask_relays(cx, id, &facts, seq_no);
         if let Some(evidence) = self.evidence(id) {
             let new = || Asked {
                 seq_no,

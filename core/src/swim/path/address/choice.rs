@@ -247,7 +247,7 @@ impl Address {
         let is_port_lost = self.is_port_lost();
         let is_news = (is_missed || is_port_lost) && self.watch.note_miss(cx);
         if is_news && is_missed {
-            detector.membership.accusations.add(cx.now, None);
+            detector.liveness.accusations.add(cx.now, None);
         }
         if is_news && self.watch.misses() == 1 && !is_merged && !is_port_lost && !self.is_unreachable() {
             // After a partition, a refutation is all that is needed.

@@ -80,7 +80,7 @@ impl Address {
             _ => Some(cx.now + SEARCH_TIME),
         };
         self.enter(State::Unreachable { obstacle, tell_at }, Reason::Failed);
-        detector.membership.withdraw(cx);
+        detector.liveness.withdraw(cx);
         self.wake_at(cx, cx.now + interval(cx));
     }
 
@@ -94,7 +94,7 @@ impl Address {
             }
             self.cancel_check(cx);
             self.via.take_if(|via| via.is_waiting());
-            detector.membership.rejoin(cx);
+            detector.liveness.rejoin(cx);
             let peer = self.watch.fresh_contact(cx);
             sync(cx, detector.members(), SyncReason::Reachable, peer.into());
         }

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::swim::Swim;
 use crate::swim::failure::Failure;
-use crate::swim::membership::Membership;
+use crate::swim::liveness::Liveness;
 use crate::swim::questions::Exchange;
 use crate::swim::suspects::evidence::*;
 use crate::swim::testing::{Lab, alive, start};
@@ -77,7 +77,7 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
     }
     // Nothing else is of interest; all look.
@@ -187,9 +187,9 @@ fn an_accuser_that_has_missed_the_refutation_is_told_again_if_it_speaks_for_itse
     for (source, incarnation, told) in [("10.0.0.2", 1, 1), ("10.0.0.3", 1, 0), ("10.0.0.2", 2, 0)] {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
-        swim.detector.membership.roster.refute(&mut lab.at(Time::ZERO), 1);
+        swim.detector.liveness.view.refute(&mut lab.at(Time::ZERO), 1);
         assert_eq!(swim.incarnation(), 2);
         let suspect = Suspect {
             from: "b",
@@ -211,7 +211,7 @@ fn so_many_look_on_average_however_many_hear() {
             let (mut swim, mut lab) = start(seed);
             for host in 2..2 + members {
                 swim.detector
-                    .membership
+                    .liveness
                     .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
             }
             accuse(&mut swim, Time::ZERO, "n2", "n3", false, &mut lab);
@@ -228,7 +228,7 @@ fn a_nack_of_a_member_that_was_asked_confirms_a_refusal_and_an_ack_refutes_it() 
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
     }
     let suspect = Suspect {
@@ -237,16 +237,16 @@ fn a_nack_of_a_member_that_was_asked_confirms_a_refusal_and_an_ack_refutes_it() 
         node: "b",
         refused: false,
     };
-    swim.detector.membership.accuse(&mut lab.at(Time::ZERO), &suspect);
+    swim.detector.liveness.accuse(&mut lab.at(Time::ZERO), &suspect);
     let b = swim.members().find("b").unwrap();
     let now = Time::ZERO + Duration::from_millis(300);
-    let Membership { suspects, roster, .. } = &mut swim.detector.membership;
-    assert!(!suspects.note_refusal(&mut lab.at(now), roster, b, now));
+    let Liveness { suspects, view, .. } = &mut swim.detector.liveness;
+    assert!(!suspects.note_refusal(&mut lab.at(now), view, b, now));
     let evidence = |swim: &Swim| {
-        let evidence = &swim.detector.membership.suspects.open[&b].evidence;
+        let evidence = &swim.detector.liveness.suspects.open[&b].evidence;
         (evidence.witnesses.len(), evidence.is_first_hand())
     };
-    let asked = swim.detector.membership.suspects.open[&b]
+    let asked = swim.detector.liveness.suspects.open[&b]
         .evidence
         .asked
         .as_ref()

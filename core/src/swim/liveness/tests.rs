@@ -48,25 +48,25 @@ fn a_suspicion_that_is_confirmed_late_ends_at_once_and_delays_no_other() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e"]) {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive(name, host, 1));
     }
     // Only the suspicions are of interest, and there is no silence.
     lab.shared.timers = Default::default();
     lab.shared.config.profile.refinements.minds_silence = false;
-    swim.detector.membership.suspect(&mut lab.at(T), "b", 1, "c");
+    swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "c");
     swim.detector
-        .membership
+        .liveness
         .suspect(&mut lab.at(T + Duration::from_secs(2)), "d", 1, "c");
     let now = T + Duration::from_secs(10);
-    let others_end = swim.detector.membership.suspects.deadlines().into_iter().max();
+    let others_end = swim.detector.liveness.suspects.deadlines().into_iter().max();
     for from in ["d", "e"] {
-        swim.detector.membership.suspect(&mut lab.at(now), "b", 1, from);
+        swim.detector.liveness.suspect(&mut lab.at(now), "b", 1, from);
     }
     swim.handle_tick(&mut lab.at(now));
     assert_eq!(state(&swim, "b"), Some((State::Dead, 1)));
     assert_eq!(state(&swim, "d"), Some((State::Suspect, 1)));
-    let left = swim.detector.membership.suspects.deadlines();
+    let left = swim.detector.liveness.suspects.deadlines();
     assert_eq!(Some(left), others_end.map(|end| vec![end]));
 }
 
@@ -96,15 +96,15 @@ fn a_node_that_hears_no_other_waits_with_its_verdict_for_a_limited_time() {
         let names = ["b", "c", "d", "e"];
         for (host, name) in (2..).zip(names) {
             swim.detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive(name, host, 1));
         }
         for name in &names[1 + others..] {
-            swim.detector.membership.dead(&mut lab.at(T), name, 1, "me");
+            swim.detector.liveness.dead(&mut lab.at(T), name, 1, "me");
         }
         // Only the suspicion is of interest.
         lab.shared.timers = Default::default();
-        swim.detector.membership.suspect(&mut lab.at(T), "b", 1, "me");
+        swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "me");
         if let Some(at) = hears_at {
             run_suspicions(&mut swim, &mut lab, secs(at));
             // A datagram whose messages are all known.
@@ -116,7 +116,7 @@ fn a_node_that_hears_no_other_waits_with_its_verdict_for_a_limited_time() {
         for second in 1..100 {
             run_suspicions(&mut swim, &mut lab, secs(second));
             if second > first {
-                swim.detector.membership.hear(&mut lab.at(secs(second)), None);
+                swim.detector.liveness.hear(&mut lab.at(secs(second)), None);
             }
             if ended.is_none() && state(&swim, "b") == Some((State::Dead, 1)) {
                 ended = Some(second);
@@ -131,7 +131,7 @@ fn what_a_node_sends_to_itself_ends_no_silence() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d"]) {
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive(name, host, 1));
     }
     let own = lab.shared.config.facts.socket();
@@ -140,7 +140,7 @@ fn what_a_node_sends_to_itself_ends_no_silence() {
         swim.note_arrival(&mut lab.at(now), from, 100);
         assert_eq!(
             swim.detector
-                .membership
+                .liveness
                 .cut_off
                 .is_silent(&lab.at(now), Duration::from_secs(1)),
             is_silent,
@@ -190,16 +190,16 @@ fn claims_follow_the_table() {
         match say {
             Say::Alive(i) => swim
                 .detector
-                .membership
+                .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", 2, i)),
-            Say::Suspect(i) => swim.detector.membership.suspect(&mut lab.at(T), "b", i, "x"),
+            Say::Suspect(i) => swim.detector.liveness.suspect(&mut lab.at(T), "b", i, "x"),
             Say::Dead(i) => {
                 let dead = dead("b", "x", i);
                 swim.detector
-                    .membership
+                    .liveness
                     .dead(&mut lab.at(T), dead.node, dead.incarnation, dead.from);
             }
-            Say::Left(i) => swim.detector.membership.dead(&mut lab.at(T), "b", i, "b"),
+            Say::Left(i) => swim.detector.liveness.dead(&mut lab.at(T), "b", i, "b"),
         }
         assert_eq!(state(&swim, "b"), held, "step {i}");
     }
@@ -212,17 +212,17 @@ fn a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner
     for (from, moves) in [("x", false), ("b", true)] {
         let (mut swim, mut lab) = start(1);
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
-        swim.detector.membership.dead(&mut lab.at(T), "b", 5, from);
+        swim.detector.liveness.dead(&mut lab.at(T), "b", 5, from);
         // The new owner starts at incarnation 1 and need not know the old one's.
         swim.detector
-            .membership
+            .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 3, 1));
         let moved =
             swim.members().by_name("b").map(|record| record.facts.addr) == Some(RawAddr::V4([10, 0, 0, 3]));
         assert_eq!(moved, moves, "after a death from {from}");
-        assert_eq!(swim.detector.membership.disputes.len().0, usize::from(!moves));
+        assert_eq!(swim.detector.liveness.disputes.len().0, usize::from(!moves));
     }
 }
 
@@ -231,20 +231,20 @@ fn an_address_is_judged_again_when_its_member_is_back() {
     let (mut swim, mut lab) = start(1);
     // At the address of this node.
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 1));
     lab.shared.troubles.repeats.over(Trouble::Address, "b");
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 2));
     assert_eq!(
         lab.shared.troubles.repeats.remembered(),
         0,
         "nothing is new about it"
     );
-    swim.detector.membership.dead(&mut lab.at(T), "b", 2, "x");
+    swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "x");
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 3));
     assert_eq!(lab.shared.troubles.repeats.remembered(), 1);
 }
@@ -258,14 +258,14 @@ fn what_was_accepted_is_an_echo_until_its_member_moves() {
     let (mut swim, mut lab) = start(1);
     let (here, there) = (alive("b", 2, 5), alive("b", 3, 4));
     assert!(!swim.recognise(&mut lab.at(T), &bytes(here)));
-    swim.detector.membership.handle_alive(&mut lab.at(T), &here);
+    swim.detector.liveness.handle_alive(&mut lab.at(T), &here);
     assert!(swim.recognise(&mut lab.at(T), &bytes(here)));
     assert!(!swim.recognise(&mut lab.at(T), &bytes(there)));
     // Once a member has left, its name may go anywhere, and come back.
     for (old, new) in [(here, there), (there, here), (here, there)] {
-        swim.detector.membership.dead(&mut lab.at(T), "b", 9, "b");
+        swim.detector.liveness.dead(&mut lab.at(T), "b", 9, "b");
         assert!(swim.recognise(&mut lab.at(T), &bytes(old)));
-        swim.detector.membership.handle_alive(&mut lab.at(T), &new);
+        swim.detector.liveness.handle_alive(&mut lab.at(T), &new);
         assert_eq!(state(&swim, "b"), Some((State::Alive, new.incarnation)));
         assert!(swim.recognise(&mut lab.at(T), &bytes(new)));
         assert!(!swim.recognise(&mut lab.at(T), &bytes(old)));
@@ -277,18 +277,18 @@ fn an_echo_counts_as_a_copy_of_what_waits() {
     let (mut swim, mut lab) = start(1);
     lab.shared.config.profile.gossip_least = 1;
     let (old, new) = (alive("b", 2, 1), alive("b", 2, 2));
-    swim.detector.membership.handle_alive(&mut lab.at(T), &old);
-    swim.detector.membership.handle_alive(&mut lab.at(T), &new);
+    swim.detector.liveness.handle_alive(&mut lab.at(T), &old);
+    swim.detector.liveness.handle_alive(&mut lab.at(T), &new);
     // Each is sent once, and four times without copies.
     let limit = swim
         .detector
-        .membership
-        .roster
+        .liveness
+        .view
         .sender
         .retransmit_limit(&lab.at(Time::ZERO), swim.members());
     swim.detector
-        .membership
-        .roster
+        .liveness
+        .view
         .sender
         .queue
         .fill(&mut PacketBuilder::new(1400, 0), limit, Pace::ALL);
@@ -296,31 +296,31 @@ fn an_echo_counts_as_a_copy_of_what_waits() {
         for _ in 1..limit {
             assert!(swim.recognise(&mut lab.at(T), &bytes(message)));
         }
-        assert_eq!(swim.detector.membership.roster.sender.queue.len(), waiting);
+        assert_eq!(swim.detector.liveness.view.sender.queue.len(), waiting);
     }
 }
 
 #[test]
 fn accusations_of_ourselves_are_refuted_until_we_leave() {
     let (mut swim, mut lab) = start(1);
-    swim.detector.membership.suspect(&mut lab.at(T), "me", 50, "x");
+    swim.detector.liveness.suspect(&mut lab.at(T), "me", 50, "x");
     assert_eq!(swim.incarnation(), 51);
-    swim.detector.membership.dead(&mut lab.at(T), "me", 60, "me");
+    swim.detector.liveness.dead(&mut lab.at(T), "me", 60, "me");
     assert_eq!(swim.incarnation(), 61);
     assert_eq!(lab.shared.health_score(), 2);
-    swim.detector.membership.suspect(&mut lab.at(T), "me", 60, "x");
+    swim.detector.liveness.suspect(&mut lab.at(T), "me", 60, "x");
     assert_eq!(swim.incarnation(), 61, "old news");
     // The address of this claim is still being asked when the node leaves.
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(T), &alive("me", 9, 70));
     swim.leave(&mut lab.at(T), Token(1));
     run_suspicions(&mut swim, &mut lab, T + Duration::from_secs(1));
-    swim.detector.membership.suspect(&mut lab.at(T), "me", 61, "x");
+    swim.detector.liveness.suspect(&mut lab.at(T), "me", 61, "x");
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(T), &alive("me", 1, 99));
-    swim.detector.membership.dead(&mut lab.at(T), "me", 61, "x");
+    swim.detector.liveness.dead(&mut lab.at(T), "me", 61, "x");
     assert_eq!(state(&swim, "me"), Some((State::Left, 61)));
 }
 
@@ -330,10 +330,10 @@ fn a_suspicion_that_begins_on_waking_is_not_drawn_out_by_the_sleep_before() {
     // hour.
     let (mut swim, mut lab) = start(1);
     swim.detector
-        .membership
+        .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 2, 1));
     let woke = T + Duration::from_secs(300);
-    swim.detector.membership.suspect(&mut lab.at(woke), "b", 1, "x");
+    swim.detector.liveness.suspect(&mut lab.at(woke), "b", 1, "x");
     for step in 0..=40 {
         assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)), "step {step}");
         swim.handle_tick(&mut lab.at(woke + step * Duration::from_millis(100)));

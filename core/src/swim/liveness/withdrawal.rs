@@ -1,19 +1,19 @@
 //! A node that no member reaches withdraws. It cannot hear refutations, so its accusations would harm healthy members,
 //! and its own refutations would make it flap in their lists.
 
-use super::Membership;
+use super::Liveness;
 use crate::swim::Context;
 use crate::swim::members::State;
 
-impl Membership {
+impl Liveness {
     /// Stops probes, accusations and refutations, and drops all suspicions.
     pub fn withdraw(&mut self, cx: &mut Context<'_>) {
-        if std::mem::replace(&mut self.roster.members.is_withdrawn, true) {
+        if std::mem::replace(&mut self.view.members.is_withdrawn, true) {
             return;
         }
         for id in self.suspects.ids().collect::<Vec<_>>() {
             self.suspects.remove(id);
-            if let Some(record) = self.roster.members.get_mut(id) {
+            if let Some(record) = self.view.members.get_mut(id) {
                 record.state = State::Alive;
             }
         }
@@ -24,7 +24,7 @@ impl Membership {
 
     /// Ends a withdrawal. The caller must announce this node.
     pub fn end_withdrawal(&mut self, cx: &mut Context<'_>) {
-        if std::mem::take(&mut self.roster.members.is_withdrawn) && !self.cut_off.is_told() {
+        if std::mem::take(&mut self.view.members.is_withdrawn) && !self.cut_off.is_told() {
             cx.above.isolation_changed(cx.now, false);
         }
     }
@@ -32,9 +32,9 @@ impl Membership {
     /// Ends a withdrawal, and refutes the failure that members have declared meanwhile.
     pub fn rejoin(&mut self, cx: &mut Context<'_>) {
         self.end_withdrawal(cx);
-        let me = self.roster.members.own().filter(|me| me.state == State::Alive);
+        let me = self.view.members.own().filter(|me| me.state == State::Alive);
         if let Some(incarnation) = me.map(|me| me.incarnation) {
-            self.roster.refute(cx, incarnation);
+            self.view.refute(cx, incarnation);
         }
     }
 }

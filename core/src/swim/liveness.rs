@@ -17,8 +17,8 @@ use super::local_health::cut_off::{self, CutOff};
 use super::members::near::is_same_host;
 use super::members::{Facts, Members, NodeId, Record, State, may_accuse, may_claim};
 use super::questions::Answer;
-use super::roster::{Roster, refuse_incarnation};
 use super::timers::Timer;
+use super::view::{View, refuse_incarnation};
 use super::{Context, Trouble, encoded};
 use crate::bounds::MAX_MEMBERS;
 use crate::swim::members::claim::Claim;
@@ -33,10 +33,10 @@ use crate::wire::message::{Alive, Dead, Suspect};
 /// Decides in which state each member is: alive, suspect, dead or left.
 ///
 /// Every message about a member ends here, whether it comes from a datagram, a push/pull or this node's own
-/// probes. [`Roster`] carries out the decisions. The other fields hold the evidence for them.
+/// probes. [`View`] carries out the decisions. The other fields hold the evidence for them.
 #[derive(Debug)]
-pub struct Membership {
-    pub roster: Roster,
+pub struct Liveness {
+    pub view: View,
     pub suspects: Suspects,
     pub disputes: Disputes,
     pub returns: Returns,
@@ -49,10 +49,10 @@ pub struct Membership {
     pub is_catching_up: bool,
 }
 
-impl Membership {
-    pub fn new(cx: &Context<'_>, members: Members) -> Membership {
-        Membership {
-            roster: Roster::new(cx, members),
+impl Liveness {
+    pub fn new(cx: &Context<'_>, members: Members) -> Liveness {
+        Liveness {
+            view: View::new(cx, members),
             suspects: Suspects::default(),
             disputes: Disputes::default(),
             returns: Returns::default(),
@@ -66,18 +66,18 @@ impl Membership {
 
     /// Returns true if this node has announced its leave. After that, it no longer refutes accusations.
     fn has_left(&self) -> bool {
-        let me = self.roster.members.own();
+        let me = self.view.members.own();
         me.is_some_and(|me| me.state == State::Left)
     }
 
     /// Handles an encoded alive message without decoding it, if it repeats what is known of a member or only
     /// raises its incarnation. Returns true if the message was handled.
     pub fn recognise(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
-        let recognised = self.roster.sender.recognise(cx, &self.roster.members, message);
+        let recognised = self.view.sender.recognise(cx, &self.view.members, message);
         if let Recognised::Raised(id, incarnation) = recognised
             && self.raise(cx, id, incarnation) == Some(State::Suspect)
         {
-            self.roster.press(id);
+            self.view.press(id);
         }
         recognised != Recognised::New
     }
@@ -91,7 +91,7 @@ impl Membership {
         let Some(claim) = Claim::read(cx, alive) else {
             return;
         };
-        match self.roster.members.find(claim.name) {
+        match self.view.members.find(claim.name) {
             Some(id) => self.alive_known(cx, id, &claim),
             None => self.alive_new(cx, &claim),
         }
@@ -102,7 +102,7 @@ impl Membership {
 
     /// Handles the news from a peer that a member has answered in this incarnation.
     fn hear_of_answer(&mut self, cx: &mut Context<'_>, name: &str, incarnation: u32) {
-        let members = &self.roster.members;
+        let members = &self.view.members;
         let is_meant = |id: &NodeId| {
             let record = members.get(*id);
             record.is_some_and(|record| record.incarnation == incarnation && record.state == State::Alive)
@@ -115,19 +115,19 @@ impl Membership {
     /// Call this when a member has answered this node or a peer. If the member had failed and returned,
     /// listeners are told of its return.
     pub fn answered(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        self.returns.answered(cx, &mut self.roster, id);
+        self.returns.answered(cx, &mut self.view, id);
     }
 
     /// Call this when a node has answered on a stream that this node opened to `addr`.
     pub fn answered_at(&mut self, cx: &mut Context<'_>, addr: SocketAddr) {
-        if let Some(id) = self.returns.at(&self.roster.members, addr) {
+        if let Some(id) = self.returns.at(&self.view.members, addr) {
             self.answered(cx, id);
         }
     }
 
     /// Lists a node that is not known yet, and reports its join.
     fn alive_new(&mut self, cx: &mut Context<'_>, claim: &Claim<'_>) {
-        let (incarnation, members) = (claim.incarnation, &self.roster.members);
+        let (incarnation, members) = (claim.incarnation, &self.view.members);
         // With memberlist, a new record begins with incarnation 0, and only a higher incarnation makes the
         // node alive.
         if incarnation == 0 || !may_claim(0, incarnation) || members.len() >= MAX_MEMBERS {
@@ -137,20 +137,20 @@ impl Membership {
         let facts = cx.config.pool.share(claim.to_facts());
         judge_address(cx, &facts);
         let is_news = members.is_restarted(claim.name, incarnation);
-        let id = self.roster.list(cx, &facts, incarnation);
+        let id = self.view.list(cx, &facts, incarnation);
         cx.measures.alive += 1;
         if !self.is_catching_up {
-            self.roster.broadcast_alive(id, false);
+            self.view.broadcast_alive(id, false);
         }
         if cx.above.member_joined(cx.now, &facts, is_news) {
-            self.returns.begin(cx, &self.roster.members, id);
+            self.returns.begin(cx, &self.view.members, id);
         }
     }
 
     /// Compares a claim about a listed member with its record, and accepts, refutes or ignores the claim.
     fn alive_known(&mut self, cx: &mut Context<'_>, id: NodeId, claim: &Claim<'_>) {
-        let me = self.roster.members.me();
-        let Some(record) = self.roster.members.get(id) else {
+        let me = self.view.members.me();
+        let Some(record) = self.view.members.get(id) else {
             return;
         };
         // Most alive messages repeat what is known. They end here, before anything is copied.
@@ -159,7 +159,7 @@ impl Membership {
                 return;
             }
             if claim.says(&record.facts) {
-                return self.roster.note_copy(cx, id);
+                return self.view.note_copy(cx, id);
             }
             // The member has restarted and used an incarnation twice. Digests do not show that, and only the member
             // knows which tags are right. It refutes this node's record if that is the wrong one.
@@ -169,7 +169,7 @@ impl Membership {
         let (known, current, incarnation) = (&record.facts, record.incarnation, claim.incarnation);
         let mut reclaimed = false;
         let is_elsewhere = !claim.is_from(known) && known.socket() != claim.socket();
-        let own = self.roster.members.own().filter(|_| is_elsewhere && id != me);
+        let own = self.view.members.own().filter(|_| is_elsewhere && id != me);
         let has_moved = own.is_some_and(|own| is_same_host(&own.facts, known, claim.meta));
         if is_elsewhere && (!has_moved || may_reclaim(cx, record)) {
             reclaimed = may_reclaim(cx, record);
@@ -180,16 +180,14 @@ impl Membership {
                     return refuse_incarnation(cx, claim.name, current, incarnation);
                 }
                 let claimed = claim.to_facts();
-                return self
-                    .disputes
-                    .claim(cx, &mut self.roster, id, claimed, incarnation);
+                return self.disputes.claim(cx, &mut self.view, id, claimed, incarnation);
             }
             info!(target: "memberlist", "Updating address for left or failed node {} from {}:{} to {}:{}",
                 known.name, known.addr, known.port, claim.addr, claim.port);
         }
         if id == me {
             if incarnation > current || (incarnation == current && !claim.says(known)) {
-                self.roster.refute(cx, incarnation);
+                self.view.refute(cx, incarnation);
             }
             return;
         }
@@ -227,24 +225,24 @@ impl Membership {
         // A restart is routine, unlike a refutation, or a change of tags or address.
         let is_pressing = matches!(state, State::Suspect | State::Dead) || news.is_some() && !is_back;
         if news.is_none() && !is_back {
-            return self.roster.broadcast_alive(id, is_pressing);
+            return self.view.broadcast_alive(id, is_pressing);
         }
-        let Some(record) = self.roster.members.get_mut(id) else {
+        let Some(record) = self.view.members.get_mut(id) else {
             return;
         };
         let facts = news.unwrap_or_else(|| Arc::clone(&record.facts));
         let known = std::mem::replace(&mut record.facts, Arc::clone(&facts));
         judge_address(cx, &facts);
-        self.roster.changed.push_back(Arc::clone(&facts));
+        self.view.changed.push_back(Arc::clone(&facts));
         if *known != *facts {
             // The member may return to the facts that it announced before. Messages with these facts must
             // then count as news.
-            self.roster.sender.forget(&known);
+            self.view.sender.forget(&known);
         }
-        self.roster.broadcast_alive(id, is_pressing);
+        self.view.broadcast_alive(id, is_pressing);
         if is_back {
             if cx.above.member_joined(cx.now, &facts, true) {
-                self.returns.begin(cx, &self.roster.members, id);
+                self.returns.begin(cx, &self.view.members, id);
             }
         } else if updated {
             cx.above.member_updated(cx.now, &facts);
@@ -255,20 +253,20 @@ impl Membership {
     /// member's former state.
     fn raise(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32) -> Option<State> {
         self.suspects.remove(id);
-        self.roster.raise(cx, id, incarnation)
+        self.view.raise(cx, id, incarnation)
     }
 
     /// Continues the check of an address that another node claims for this member. If no node with the name
     /// answers at the address in question, the new address is accepted.
     pub fn tick_dispute(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let unanswered = self.disputes.tick(cx, &mut self.roster, id);
+        let unanswered = self.disputes.tick(cx, &mut self.view, id);
         let Some((claimed, incarnation)) = unanswered else {
             return;
         };
-        if id == self.roster.members.me() {
+        if id == self.view.members.me() {
             if !self.has_left() {
                 debug!(target: "memberlist", "No member at {} answers to this node's name", claimed.socket());
-                self.roster.refute(cx, incarnation);
+                self.view.refute(cx, incarnation);
                 self.vacated = Some(claimed.socket());
             }
             return;
@@ -277,7 +275,7 @@ impl Membership {
         // record and refute it.
         let is_older =
             |record: &&Record| record.facts.name == claimed.name && record.incarnation < incarnation;
-        let Some(record) = self.roster.members.get(id).filter(is_older) else {
+        let Some(record) = self.view.members.get(id).filter(is_older) else {
             return;
         };
         info!(target: "memberlist", "Updating address for {} from {}:{}, where it does not answer, to {}:{}",
@@ -293,7 +291,7 @@ impl Membership {
     /// host: the node's last run announced it. Other members would keep that address, because this node
     /// answers there. So this node announces that it has left there, and its name may move.
     pub fn leave_old_address(&mut self, cx: &mut Context<'_>) {
-        let me = self.roster.members.me();
+        let me = self.view.members.me();
         if let Some(incarnation) = self.disputes.claimed(me).filter(|_| !self.has_left()) {
             let name = &cx.config.facts.name;
             let left = Dead {
@@ -301,7 +299,7 @@ impl Membership {
                 node: name,
                 from: name,
             };
-            let sender = &mut self.roster.sender;
+            let sender = &mut self.view.sender;
             sender.broadcast(Subject::Member(me), None, |out| left.encode(out));
         }
     }
@@ -309,8 +307,8 @@ impl Membership {
     /// Finds the accused member. Returns its id and its state, or `None` if the accusation is outdated, or if
     /// its incarnation is too high to be refuted.
     fn accused_member(&self, cx: &mut Context<'_>, node: &str, incarnation: u32) -> Option<(NodeId, State)> {
-        let id = self.roster.members.find(node)?;
-        let record = self.roster.members.get(id)?;
+        let id = self.view.members.find(node)?;
+        let record = self.view.members.get(id)?;
         let current = record.incarnation;
         if incarnation < current {
             return None;
@@ -325,7 +323,7 @@ impl Membership {
     /// Handles an accusation from a datagram. The accusation may show more than a suspicion: the accuser was
     /// refused a connection, or has missed a refutation or a death.
     pub fn hear_accusation(&mut self, cx: &mut Context<'_>, source: SocketAddr, suspect: &Suspect<'_>) {
-        let members = &self.roster.members;
+        let members = &self.view.members;
         let is_old = members
             .own()
             .is_some_and(|me| suspect.incarnation < me.incarnation);
@@ -339,14 +337,14 @@ impl Membership {
         if !cx.minds_evidence() || cx.is_me(suspect.from) {
             return;
         }
-        let members = &self.roster.members;
+        let members = &self.view.members;
         evidence::repeat_death(cx, members, source, suspect);
         let is_current = |id: &NodeId| {
             let record = members.get(*id);
             record.is_some_and(|record| record.incarnation == suspect.incarnation)
         };
         if let Some(id) = members.find(suspect.node).filter(is_current)
-            && self.suspects.hear(cx, &mut self.roster, id, suspect, passed_on)
+            && self.suspects.hear(cx, &mut self.view, id, suspect, passed_on)
         {
             self.declare_failed(cx, id);
         }
@@ -372,7 +370,7 @@ impl Membership {
             node,
             ..
         } = suspect;
-        if self.roster.members.is_withdrawn {
+        if self.view.members.is_withdrawn {
             return false;
         }
         let Some((id, state)) = self.accused_member(cx, node, incarnation) else {
@@ -385,21 +383,21 @@ impl Membership {
                 // this process, so the timer is set to the present.
                 let deadline = suspicion.deadline().max(cx.now);
                 cx.timers.set(deadline, Timer::Suspicion(id));
-                self.roster.broadcast_suspect(id, suspect);
+                self.view.broadcast_suspect(id, suspect);
                 return true;
             }
-            self.roster.note_copy(cx, id);
+            self.view.note_copy(cx, id);
             return false;
         }
         if state != State::Alive {
             return false;
         }
-        if id == self.roster.members.me() {
+        if id == self.view.members.me() {
             self.refute_accusation(cx, "suspect", incarnation, from);
             return false;
         }
         cx.measures.suspect += 1;
-        self.roster.broadcast_suspect(id, suspect);
+        self.view.broadcast_suspect(id, suspect);
         self.start_suspicion(cx, id, incarnation, from);
         if !cx.is_me(from) {
             self.hurry(cx, id, from);
@@ -413,7 +411,7 @@ impl Membership {
         let Some(suspicion) = self.suspects.get_mut(id) else {
             return false;
         };
-        let Roster { sites, members, .. } = &self.roster;
+        let View { sites, members, .. } = &self.view;
         let Some(time) = sites.fast_time(cx, members, id, from) else {
             return false;
         };
@@ -435,22 +433,22 @@ impl Membership {
         cx.timers
             .set(suspicion.deadline().max(cx.now), Timer::Suspicion(id));
         if is_news && !is_told {
-            self.roster.broadcast_suspect(id, suspect);
+            self.view.broadcast_suspect(id, suspect);
         }
     }
 
     /// Refutes an accusation against this node. `kind` is the kind of the message, for the log.
     fn refute_accusation(&mut self, cx: &mut Context<'_>, kind: &str, incarnation: u32, from: &str) {
-        if !self.has_left() && !self.roster.members.is_withdrawn {
+        if !self.has_left() && !self.view.members.is_withdrawn {
             warn!(target: "memberlist", "Refuting a {kind} message (from: {from})");
-            self.accusations.note(cx, self.roster.members.len() - 1, from);
-            self.roster.refute(cx, incarnation);
+            self.accusations.note(cx, self.view.members.len() - 1, from);
+            self.view.refute(cx, incarnation);
         }
     }
 
     /// Begins a suspicion of a member, which from then on has limited time to refute.
     fn start_suspicion(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32, from: &str) {
-        let (profile, n) = (&cx.config.profile, self.roster.members.len());
+        let (profile, n) = (&cx.config.profile, self.view.members.len());
         let k = expected_confirmations(profile.suspicion_mult, n);
         // On hosts that are short of processor time, a refutation takes longer as well. Without probes,
         // suspicions have no time at all.
@@ -467,7 +465,7 @@ impl Membership {
         let suspicion = Suspicion::new(cx.now, k, min, max, from);
         cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
         self.suspects.insert(id, suspicion);
-        if let Some(record) = self.roster.members.get_mut(id) {
+        if let Some(record) = self.view.members.get_mut(id) {
             record.incarnation = incarnation;
             record.state = State::Suspect;
             record.changed = cx.now;
@@ -484,16 +482,16 @@ impl Membership {
             return cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
         }
         let patience_ends = suspicion.deadline() + suspicion.patience();
-        let interval = self.roster.sites.pace(cx.config).interval;
+        let interval = self.view.sites.pace(cx.config).interval;
         let is_refused = suspicion.evidence.is_first_hand() && self.suspects.is_refused_by_several();
-        if cx.now < patience_ends && self.cut_off.is_deaf(cx, interval, &self.roster.members) && !is_refused {
+        if cx.now < patience_ends && self.cut_off.is_deaf(cx, interval, &self.view.members) && !is_refused {
             let look_again = cx.now + interval;
             cx.timers.set(look_again.min(patience_ends), Timer::Suspicion(id));
             return;
         }
         let confirmations = suspicion.confirmations();
         cx.measures.degraded_timeouts += u64::from(confirmations < suspicion.hoped_for());
-        if let Some(record) = self.roster.members.get(id) {
+        if let Some(record) = self.view.members.get(id) {
             let name = &record.facts.name;
             info!(target: "memberlist", "Marking {name} as failed, suspect timeout reached ({confirmations} peer confirmations)");
             self.declare_failed(cx, id);
@@ -502,7 +500,7 @@ impl Membership {
 
     /// Declares a member failed in its current incarnation.
     fn declare_failed(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if let Some(record) = self.roster.members.get(id) {
+        if let Some(record) = self.view.members.get(id) {
             let (name, incarnation) = (Arc::clone(&record.facts.name), record.incarnation);
             self.dead(cx, &name, incarnation, &cx.config.facts.name);
         }
@@ -514,7 +512,7 @@ impl Membership {
         let Some((id, state)) = self.accused_member(cx, node, incarnation) else {
             return;
         };
-        if id == self.roster.members.me() {
+        if id == self.view.members.me() {
             return self.refute_accusation(cx, "dead", incarnation, from);
         }
         self.suspects.remove(id);
@@ -525,25 +523,25 @@ impl Membership {
         if state.is_gone() && !is_late {
             // The member is gone already. Its record gets the incarnation of this death, so that no older
             // alive message brings it back.
-            self.roster.note_copy(cx, id);
-            if let Some(record) = self.roster.members.get_mut(id) {
+            self.view.note_copy(cx, id);
+            if let Some(record) = self.view.members.get_mut(id) {
                 record.incarnation = incarnation;
             }
             return;
         }
         cx.measures.dead += 1;
-        self.roster.repair.note_change(cx.now);
+        self.view.repair.note_change(cx.now);
         let message = Dead {
             incarnation,
             node,
             from,
         };
-        let queue = &mut self.roster.sender.queue;
+        let queue = &mut self.view.sender.queue;
         let spot = queue.write(Subject::Member(id), None, |out| message.encode(out));
         if gone == State::Dead {
             queue.press(spot);
         }
-        let Some(record) = self.roster.members.get_mut(id) else {
+        let Some(record) = self.view.members.get_mut(id) else {
             return;
         };
         record.incarnation = incarnation;
@@ -558,7 +556,7 @@ impl Membership {
 
     /// Takes the next step in gathering evidence about a suspect. Called when the timer for it fires.
     pub fn tick_evidence(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if self.suspects.tick(cx, &mut self.roster, id) {
+        if self.suspects.tick(cx, &mut self.view, id) {
             self.declare_failed(cx, id);
         }
     }
@@ -573,9 +571,8 @@ impl Membership {
         asked: Asked,
         nacks: &[SocketAddr],
     ) {
-        let (suspects, roster) = (&mut self.suspects, &mut self.roster);
-        if suspects.keep_asked(cx, &roster.members, id, asked, nacks)
-            || suspects.note_refusal(cx, roster, id, at)
+        let (suspects, view) = (&mut self.suspects, &mut self.view);
+        if suspects.keep_asked(cx, &view.members, id, asked, nacks) || suspects.note_refusal(cx, view, id, at)
         {
             self.declare_failed(cx, id);
         }
@@ -583,17 +580,14 @@ impl Membership {
 
     /// Handles a nack about a suspect: a member that was asked to ping the suspect got no answer either.
     pub fn hear_nack(&mut self, cx: &mut Context<'_>, id: NodeId, from: SocketAddr, seq_no: u32) {
-        if self
-            .suspects
-            .hear_nack(cx, &self.roster.members, id, from, seq_no)
-        {
+        if self.suspects.hear_nack(cx, &self.view.members, id, from, seq_no) {
             self.declare_failed(cx, id);
         }
     }
 
     /// Handles the end of a stream that this node has opened to a neighbour of a suspect.
     pub fn neighbour_ended(&mut self, cx: &mut Context<'_>, id: NodeId, round: u32, answer: &Answer) {
-        let members = &self.roster.members;
+        let members = &self.view.members;
         if self.suspects.neighbour_ended(cx, members, id, round, answer) {
             self.declare_failed(cx, id);
         }
@@ -608,7 +602,7 @@ impl Membership {
         if let Some(from) = from {
             self.note_heard(cx, from);
         }
-        let interval = self.roster.sites.pace(cx.config).interval;
+        let interval = self.view.sites.pace(cx.config).interval;
         if self.suspects.is_empty() || !cut_off::is_long(cx, interval, silence) {
             return;
         }
@@ -643,8 +637,7 @@ impl Membership {
     /// Call this when a direct ping to this member has brought no ack in time. After several such members, this node
     /// seems to be isolated.
     pub fn note_silence(&mut self, cx: &mut Context<'_>, target: NodeId) {
-        if self.cut_off.note_silent(cx.now, &self.roster.members, target) && !self.roster.members.is_withdrawn
-        {
+        if self.cut_off.note_silent(cx.now, &self.view.members, target) && !self.view.members.is_withdrawn {
             cx.above.isolation_changed(cx.now, true);
         }
     }
@@ -652,23 +645,23 @@ impl Membership {
     /// Begins to ping the members that failed during a cut, and those that are about to be declared failed.
     fn begin_recall(&mut self, cx: &mut Context<'_>, since: Time) {
         let judged = self.suspects.ids().chain(self.returns.ids());
-        let judged = judged.filter_map(|id| self.roster.members.get(id));
+        let judged = judged.filter_map(|id| self.view.members.get(id));
         let judged = judged.map(|record| Arc::clone(&record.facts)).collect();
-        let (roster, returns) = (&mut self.roster, &mut self.returns);
-        let is_over = self.after_cut.begin(cx, roster, returns, since, judged);
+        let (view, returns) = (&mut self.view, &mut self.returns);
+        let is_over = self.after_cut.begin(cx, view, returns, since, judged);
         self.end_cut(cx, is_over);
     }
 
     /// Continues to ping the members that failed during a partition. Called when the timer for it fires.
     pub fn tick_recall(&mut self, cx: &mut Context<'_>) {
-        let is_over = self.after_cut.tick(cx, &mut self.roster, &mut self.returns);
+        let is_over = self.after_cut.tick(cx, &mut self.view, &mut self.returns);
         self.end_cut(cx, is_over);
     }
 
     /// Ends the cut if `is_over` is true: each member that failed during the cut has answered, or has had
     /// enough time.
     fn end_cut(&mut self, cx: &mut Context<'_>, is_over: bool) {
-        if is_over && self.cut_off.end() && !self.roster.members.is_withdrawn {
+        if is_over && self.cut_off.end() && !self.view.members.is_withdrawn {
             cx.above.isolation_changed(cx.now, false);
         }
     }
@@ -684,13 +677,13 @@ impl Membership {
             return;
         };
         let is_last = |record: &&Record| !record.state.is_gone() && record.facts.socket() == last;
-        let found = self.roster.members.iter().find(is_last);
+        let found = self.view.members.iter().find(is_last);
         let Some(facts) = found.map(|record| Arc::clone(&record.facts)) else {
             return;
         };
         // The ping only has to make the member send something, so nothing waits for its ack.
         let seq_no = cx.questions.next();
-        self.roster.ping(cx, &facts, seq_no);
+        self.view.ping(cx, &facts, seq_no);
     }
 }
 

@@ -20,9 +20,9 @@ use crate::wire::message::{Dead, IndirectPing, Suspect};
 const PMAX_NACK: u8 = 4;
 
 /// Holds the list of members, and sends the messages about them.
-/// [`Membership`](super::membership::Membership) decides about states and calls these methods.
+/// [`Liveness`](super::liveness::Liveness) decides about states and calls these methods.
 #[derive(Debug)]
-pub struct Roster {
+pub struct View {
     pub members: Members,
     pub sender: Sender,
     pub repair: Repair,
@@ -32,9 +32,9 @@ pub struct Roster {
     pub changed: Outbox<Arc<Facts>>,
 }
 
-impl Roster {
-    pub fn new(cx: &Context<'_>, members: Members) -> Roster {
-        Roster {
+impl View {
+    pub fn new(cx: &Context<'_>, members: Members) -> View {
+        View {
             members,
             sender: Sender::new(cx.config),
             repair: Repair::new(cx.now),
