@@ -274,7 +274,7 @@ fn a_host_that_falls_back_just_as_its_firewall_opens_returns_in_time() {
     let blocked_after_return = |seed| {
         let mut config = WorldConfig::new(seed);
         config.profile = Profile::builtin("local").expect("a profile that is compiled in");
-        config.link = Link::steady(Duration::from_millis(50));
+        config.link = Link::steady(Duration::from_millis(100));
         let (mut world, hosts) = cluster_of(config, 1);
         let (host, floating) = member_with(&mut world, &hosts, Fallback::Floating, false);
         world.set_online(host, false);
@@ -299,7 +299,7 @@ fn a_host_that_falls_back_just_as_its_firewall_opens_returns_in_time() {
         let blocked = world.now();
         falls_back(&mut world, host, floating, 60);
         let outage = world.now().since(blocked);
-        for early in (1..12).map(|step| Duration::from_millis(100 * step)) {
+        for early in (1..12).map(|step| Duration::from_millis(300 * step)) {
             let (mut world, hosts, ..) = blocked_after_return(seed);
             world.run_for(outage - early);
             world.net.links.close_main_address(host, false);
