@@ -61,7 +61,9 @@ fn pointers_in_comments_lead_somewhere() {
     let mut documents = Documents::default();
     let mut dead = Vec::new();
     let mut pointers = 0;
-    for path in files().into_iter().filter(|path| !ends(path, "md")) {
+    // Files of released versions stay as they were, and point into their own manual.
+    let is_current = |path: &PathBuf| !ends(path, "md") && !path.starts_with("tests/released");
+    for path in files().into_iter().filter(is_current) {
         for (number, line) in read(&path).lines().enumerate() {
             let comment = comment_of(&path, line);
             let found = pointers_of(comment);
@@ -94,7 +96,7 @@ fn what_leads_nowhere_is_noticed() {
     assert!(!missing("#turns"));
     assert!(missing("#no-such-heading"));
     assert!(!missing("protocol.md#a17-state-machine"));
-    assert!(!missing("../core/src/bounds.rs"));
+    assert!(!missing("../../core/src/bounds.rs"));
     assert!(missing("protocol.md#a17-no-such-heading"));
     assert!(missing("no-such-file.md"));
     assert!(missing("../../../fyrd-outside/README.md"));
