@@ -3,13 +3,13 @@
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The time after which a flush may be stuck, and is repeated.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
 
-/// The store whose flush is under way.
-type Flushing = Mutex<Option<sled::Db>>;
+/// The store whose flush is under way, and the time at which that began.
+type Flushing = Option<(sled::Db, Instant)>;
 
 /// Ends flushes that are stuck.
 ///
@@ -18,7 +18,7 @@ type Flushing = Mutex<Option<sled::Db>>;
 /// returns the error.
 #[derive(Debug)]
 pub(super) struct Watchdog {
-    flushing: Arc<Flushing>,
+    flushing: Arc<Mutex<Flushing>>,
     begun: SyncSender<()>,
 }
 
@@ -34,7 +34,7 @@ impl Watchdog {
 
     /// Makes sled write its buffers to the file.
     pub fn flush(&self, db: &sled::Db) -> Result<(), sled::Error> {
-        *lock(&self.flushing) = Some(db.clone());
+        *lock(&self.flushing) = Some((db.clone(), Instant::now()));
         let _ = self.begun.try_send(());
         let result = db.flush();
         *lock(&self.flushing) = None;
@@ -50,19 +50,21 @@ impl Drop for Watchdog {
 }
 
 /// Sleeps through a series of flushes, and waits for the next one after it.
-fn watch(flushing: &Flushing, begins: &Receiver<()>) {
+fn watch(flushing: &Mutex<Flushing>, begins: &Receiver<()>) {
     while begins.recv().is_ok() {
         loop {
             thread::sleep(FLUSH_PATIENCE);
             match &*lock(flushing) {
-                Some(db) => drop(db.flush()),
+                // A second flush that began before the failure would be stuck as well.
+                Some((_, begun)) if begun.elapsed() < FLUSH_PATIENCE / 2 => {}
+                Some((db, _)) => drop(db.flush()),
                 None => break,
             }
         }
     }
 }
 
-fn lock(flushing: &Flushing) -> MutexGuard<'_, Option<sled::Db>> {
+fn lock(flushing: &Mutex<Flushing>) -> MutexGuard<'_, Flushing> {
     flushing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
