@@ -1,6 +1,6 @@
 //! `query`: sends a query to the cluster and prints the answers.
 
-mod roll;
+mod respondents;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -20,7 +20,7 @@ use crate::go::printable::word;
 use crate::rpc::client::{Client, Record};
 use crate::rpc::types::{MembersFilteredRequest, QueryRequest};
 use crate::rpc::types::{QueryRecord, QueryRecordKind};
-use roll::Roll;
+use respondents::Respondents;
 
 /// Once `-require` cannot be met, the query ends after this time without a reply. If it ended at the first failure,
 /// the members that are a moment slower would be listed without their reasons.
@@ -123,8 +123,8 @@ async fn ask(
 ) -> Result<(), Failure> {
     let mut printer = Printer::new(format, query.request_ack)?;
     let is_required = required != Wait::Time;
-    let mut roll = match (wait, required) {
-        (Wait::Time, Wait::Time) => Roll::default(),
+    let mut respondents = match (wait, required) {
+        (Wait::Time, Wait::Time) => Respondents::default(),
         // Here the members are only needed for stderr.
         (Wait::Some(_), Wait::Time) => expected(&mut client, &query).await.unwrap_or_default(),
         _ => expected(&mut client, &query).await?,
@@ -141,23 +141,24 @@ async fn ask(
     // If the agent dies, the query ends with the answers that have arrived.
     let progress = Progress::start();
     loop {
-        let has_waited = wait.is_over(&roll.responded, &roll.live) || is_required && wait == Wait::Time;
-        if has_waited && roll.meets(required) {
-            roll.excuse_open();
+        let has_waited =
+            wait.is_over(&respondents.responded, &respondents.live) || is_required && wait == Wait::Time;
+        if has_waited && respondents.meets(required) {
+            respondents.excuse_open();
             break;
         }
-        let patience = match has_waited && !roll.can_meet(required) {
-            true if roll.is_complete() => break,
+        let patience = match has_waited && !respondents.can_meet(required) {
+            true if respondents.is_complete() => break,
             true => LAST_REASONS,
             false => Duration::MAX,
         };
-        let so_far = format!("responses: {}", roll.responded.len());
+        let so_far = format!("responses: {}", respondents.responded.len());
         let record = progress.wait(terminal, &so_far, timeout(patience, client.next_record()));
         let Ok(Ok((_, record))) = record.await else { break };
         match record {
             Record::Query(answer) if answer.r#type == QueryRecordKind::Done => break,
             Record::Query(answer) => {
-                roll.note(&answer);
+                respondents.note(&answer);
                 printer.show(terminal, answer);
             }
             _ => {}
@@ -167,12 +168,12 @@ async fn ask(
         }
     }
     if let Some(json) = &mut printer.json {
-        json.missing = is_required.then(|| roll.missing().clone());
+        json.missing = is_required.then(|| respondents.missing().clone());
     }
     printer.finish(terminal)?;
-    terminal.help(&roll.summary());
+    terminal.help(&respondents.summary());
     let incomplete = may_miss_members.then(|| "this agent may not know all members".to_owned());
-    let Some(error) = roll.shortfall(required).or(incomplete) else {
+    let Some(error) = respondents.shortfall(required).or(incomplete) else {
         return Ok(());
     };
     // Other errors go to stdout, as Serf's do. This one would break the JSON there.
@@ -180,10 +181,10 @@ async fn ask(
     Err(Failure::Exit(FAILED))
 }
 
-async fn expected(client: &mut Client, query: &QueryRequest) -> Result<Roll, Failure> {
+async fn expected(client: &mut Client, query: &QueryRequest) -> Result<Respondents, Failure> {
     const FAILURE: &str = "Error getting members";
     let members = client.counted_members(MembersFilteredRequest::default()).await;
-    Roll::new(&members.map_err(rpc::failed(FAILURE))?, query).map_err(rpc::failed(FAILURE))
+    Respondents::new(&members.map_err(rpc::failed(FAILURE))?, query).map_err(rpc::failed(FAILURE))
 }
 
 /// Prints each answer at once as text, or all answers together as JSON.

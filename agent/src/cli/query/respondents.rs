@@ -13,7 +13,7 @@ use fyrd_runtime::problem::Problem;
 const NAMES_SHOWN: usize = 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Roll {
+pub(super) struct Respondents {
     pub responded: BTreeSet<String>,
     /// The members that matched and were alive when the query began.
     pub live: BTreeSet<String>,
@@ -23,17 +23,18 @@ pub(super) struct Roll {
     open: BTreeSet<String>,
 }
 
-impl Roll {
+impl Respondents {
     /// Fails for a malformed tag filter.
-    pub fn new(members: &CountedMembers, query: &QueryRequest) -> Result<Roll, Problem> {
+    pub fn new(members: &CountedMembers, query: &QueryRequest) -> Result<Respondents, Problem> {
         let mut present: Vec<_> = members.all().collect();
         present.retain(|member| member.status == "alive" || member.status == "failed");
-        let mut roll = Roll::default();
+        let mut respondents = Respondents::default();
         if !query.filter_nodes.is_empty() {
             present.retain(|member| query.filter_nodes.contains(&member.name));
             let mut absent = query.filter_nodes.clone();
             absent.retain(|name| present.iter().all(|member| member.name != *name));
-            roll.missing
+            respondents
+                .missing
                 .extend(absent.into_iter().map(|name| (name, "not a member".into())));
         }
         for (key, pattern) in &query.filter_tags {
@@ -43,15 +44,15 @@ impl Roll {
         }
         for member in present {
             let reason = if member.status == "alive" {
-                roll.live.insert(member.name.clone());
+                respondents.live.insert(member.name.clone());
                 NoAnswer::Silent.to_string()
             } else {
                 "member failed".to_owned()
             };
-            roll.missing.insert(member.name.clone(), reason);
+            respondents.missing.insert(member.name.clone(), reason);
         }
-        roll.open = roll.live.clone();
-        Ok(roll)
+        respondents.open = respondents.live.clone();
+        Ok(respondents)
     }
 
     pub fn note(&mut self, record: &QueryRecord) {
@@ -148,7 +149,7 @@ mod tests {
     use QueryRecordKind::{Finished, Pending, Response};
 
     /// Members of these names and statuses. The first letter of the name is the role.
-    fn roll(members: &[(&str, &str)], nodes: &[&str], role: &str) -> Roll {
+    fn respondents(members: &[(&str, &str)], nodes: &[&str], role: &str) -> Respondents {
         let member = |(name, status): &(&str, &str)| Member {
             name: name.to_string(),
             status: status.to_string(),
@@ -164,11 +165,11 @@ mod tests {
             filter_tags: [("role".to_owned(), role.to_owned())].into(),
             ..QueryRequest::default()
         };
-        Roll::new(&members, &query).unwrap()
+        Respondents::new(&members, &query).unwrap()
     }
 
-    fn note(roll: &mut Roll, kind: QueryRecordKind, from: &str, payload: &str) {
-        roll.note(&QueryRecord {
+    fn note(respondents: &mut Respondents, kind: QueryRecordKind, from: &str, payload: &str) {
+        respondents.note(&QueryRecord {
             from: from.to_owned(),
             payload: payload.into(),
             r#type: kind,
@@ -183,26 +184,26 @@ mod tests {
             ("w3", "left"),
             ("d1", "failed"),
         ];
-        let mut roll = roll(&members, &[], "w");
-        assert!(!roll.can_meet(Wait::All) && roll.can_meet(Wait::Some(1)));
-        note(&mut roll, Response, "w1", "");
-        assert_eq!(roll.summary(), "No response (member failed): w2\n");
+        let mut respondents = respondents(&members, &[], "w");
+        assert!(!respondents.can_meet(Wait::All) && respondents.can_meet(Wait::Some(1)));
+        note(&mut respondents, Response, "w1", "");
+        assert_eq!(respondents.summary(), "No response (member failed): w2\n");
         assert_eq!(
-            roll.shortfall(Wait::All).unwrap(),
+            respondents.shortfall(Wait::All).unwrap(),
             "got 1 of 2 required responses"
         );
-        note(&mut roll, Response, "w2", "");
-        assert_eq!(roll.shortfall(Wait::All), None);
+        note(&mut respondents, Response, "w2", "");
+        assert_eq!(respondents.shortfall(Wait::All), None);
     }
 
     #[test]
     fn a_misspelt_filter_or_node_does_not_pass() {
-        let nobody = roll(&[("w1", "alive")], &[], "x");
+        let nobody = respondents(&[("w1", "alive")], &[], "x");
         assert_eq!(
             nobody.shortfall(Wait::All).unwrap(),
             "no member matches the query"
         );
-        let mut named = roll(
+        let mut named = respondents(
             &[("w1", "alive"), ("w2", "alive"), ("d1", "alive")],
             &["w1", "d1", "w9"],
             "w",
@@ -214,15 +215,15 @@ mod tests {
 
     #[test]
     fn only_a_final_reason_decides_the_result() {
-        let mut roll = roll(&[("a", "alive"), ("b", "alive"), ("c", "alive")], &[], "");
-        note(&mut roll, Pending, "a", "exit status 1");
-        assert!(roll.can_meet(Wait::All));
-        note(&mut roll, Finished, "b", "no handler");
-        assert!(!roll.can_meet(Wait::All) && roll.can_meet(Wait::Some(2)));
-        note(&mut roll, Response, "a", "");
-        roll.excuse_open();
+        let mut respondents = respondents(&[("a", "alive"), ("b", "alive"), ("c", "alive")], &[], "");
+        note(&mut respondents, Pending, "a", "exit status 1");
+        assert!(respondents.can_meet(Wait::All));
+        note(&mut respondents, Finished, "b", "no handler");
+        assert!(!respondents.can_meet(Wait::All) && respondents.can_meet(Wait::Some(2)));
+        note(&mut respondents, Response, "a", "");
+        respondents.excuse_open();
         assert_eq!(
-            roll.summary(),
+            respondents.summary(),
             "No response (no handler): b\nNo response (not awaited): c\n"
         );
     }
@@ -231,7 +232,7 @@ mod tests {
     fn a_large_cluster_gets_one_short_line_for_each_reason() {
         let names: Vec<String> = (0..3000).map(|number| format!("w{number:04}")).collect();
         let members: Vec<_> = names.iter().map(|name| (name.as_str(), "alive")).collect();
-        let summary = roll(&members, &[], "").summary();
+        let summary = respondents(&members, &[], "").summary();
         assert!(
             summary.starts_with("No response (silent): w0000, w0001, "),
             "{summary}"
