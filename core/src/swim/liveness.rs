@@ -77,7 +77,7 @@ impl Liveness {
         if let Recognised::Raised(id, incarnation) = recognised
             && self.raise(cx, id, incarnation) == Some(State::Suspect)
         {
-            self.view.press(id);
+            self.view.mark_pressing(id);
         }
         recognised != Recognised::New
     }
@@ -539,7 +539,7 @@ impl Liveness {
         let queue = &mut self.view.sender.queue;
         let spot = queue.write(Subject::Member(id), None, |out| message.encode(out));
         if gone == State::Dead {
-            queue.press(spot);
+            queue.mark_pressing(spot);
         }
         let Some(record) = self.view.members.get_mut(id) else {
             return;

@@ -136,14 +136,14 @@ impl View {
     pub fn broadcast_alive(&mut self, id: NodeId, is_pressing: bool) {
         self.sender.broadcast_alive(&self.members, id);
         if is_pressing {
-            self.press(id);
+            self.mark_pressing(id);
         }
     }
 
     /// Marks the broadcast about a member as pressing.
-    pub fn press(&mut self, id: NodeId) {
+    pub fn mark_pressing(&mut self, id: NodeId) {
         if let Some(spot) = self.sender.queue.spot(Subject::Member(id)) {
-            self.sender.queue.press(spot);
+            self.sender.queue.mark_pressing(spot);
         }
     }
 

@@ -92,7 +92,7 @@ impl Sender {
         write: impl FnOnce(&mut Vec<u8>),
     ) {
         let spot = self.queue.write(subject, token, write);
-        self.queue.press(spot);
+        self.queue.mark_pressing(spot);
     }
 
     /// The tokens of the broadcasts that have ended since the last call.

@@ -361,7 +361,7 @@ impl GossipQueue {
     }
 
     /// Marks a waiting message as more than routine (docs/internals/design.md#eager-gossip).
-    pub(crate) fn press(&mut self, spot: Spot) {
+    pub(crate) fn mark_pressing(&mut self, spot: Spot) {
         self.pressing = Some(spot);
     }
 
