@@ -278,9 +278,10 @@ impl Exchange {
             is_busy: self.schedule.is_busy(cx.now),
             asker: self.peer(query.source_node).map(|peer| peer.key),
         };
-        if let Some(open) = OpenQuery::new(cx, query, (query.ltime, query.id), None) {
-            // This fails only if the asker is listed at another address. It asks again.
-            let _ = open.respond(cx, members, &answer.encode());
+        // This fails only if the asker is listed at another address. It asks again.
+        if let Some(open) = OpenQuery::new(cx, query, (query.ltime, query.id), None)
+            && open.respond(cx, members, &answer.encode()).is_ok()
+        {
             cx.share_datagram();
         }
         self.schedule.end_long_pause(cx, members, name);

@@ -173,11 +173,12 @@ pub fn encode_compound(bodies: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
     }
 }
 
-/// Makes a compound of a ping, an ack or a compound, and one more message. Returns `None` for other datagrams.
+/// Makes a compound of a ping, an ack or a compound, and a user message. Returns `None` for anything else.
 pub(crate) fn with_message(plain: &[u8], message: &[u8]) -> Option<Vec<u8>> {
     let length = |bytes: &[u8]| u16::try_from(bytes.len()).ok().map(u16::to_be_bytes);
     let whole = length(plain)?;
     let (count, (lengths, bodies)) = match plain {
+        _ if message.first() != Some(&kind::USER) => return None,
         [kind::PING | kind::ACK, ..] => (1, (&whole[..], plain)),
         [kind::COMPOUND, count, rest @ ..] => (*count, rest.split_at_checked(2 * usize::from(*count))?),
         _ => return None,
@@ -235,6 +236,15 @@ mod tests {
         let mut out = Vec::new();
         encode_compound(bodies, &mut out);
         out
+    }
+
+    #[test]
+    fn only_a_user_message_is_added_to_a_datagram() {
+        let (nack, user) = (encoded(NACK), encoded(Message::User(b"answer")));
+        let datagram = compound(std::slice::from_ref(&nack));
+        assert_eq!(with_message(&datagram, &datagram), None);
+        assert_eq!(with_message(&user, &user), None);
+        assert_eq!(with_message(&datagram, &user), Some(compound(&[nack, user])));
     }
 
     /// Messages, number of refusals, first fault.
