@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use fyrd_core::node::SiteSettings;
+use fyrd_core::serf::Command;
 use fyrd_core::swim::profile::Profile;
 use fyrd_sim::trial::{Churn, ChurnReport, Network, Report, Trial};
+use fyrd_sim::{HostId, World, WorldConfig};
 
 fn trial(nodes: usize, has_sites: bool) -> Trial {
     let profile = Profile::builtin("lan").unwrap();
@@ -56,4 +58,25 @@ fn churn_causes_no_false_failure_loses_no_event_and_hardly_delays_any() {
         );
         assert!(churn.longest_queues.values().all(|&len| len <= 70), "{churn:?}");
     }
+}
+
+#[test]
+fn an_event_does_not_wait_while_its_sender_learns_of_new_members() {
+    let mut world = World::new(WorldConfig::new(1));
+    let hosts = world.acquainted(20);
+    let sender = world.add("sender");
+    world.join(sender, hosts[0]);
+    assert!(
+        world.run_until(Duration::from_secs(1), |world| world.node(sender).members().len()
+            == 21)
+    );
+    let event = Command::UserEvent {
+        name: "deploy".to_owned(),
+        payload: Vec::new(),
+        coalesce: false,
+    };
+    world.command(sender, event);
+    world.run_for(Duration::from_millis(10));
+    let has_event = |host: &&HostId| world.node(**host).stats().event_time > 1;
+    assert_eq!(hosts.iter().filter(has_event).count(), 20);
 }

@@ -42,8 +42,9 @@ pub const RATE: usize = 60;
 /// The number of packets that may go out in waves at once after a quiet time. They hold some hundred events.
 pub const BURST: usize = 200;
 
-/// The allowance for routine updates: packets a second in the long run, and at once.
-const ALLOWANCE: Limit = Limit { rate: 2, burst: 36 };
+/// The allowance for routine updates: packets a second in the long run, and at once. It covers the waves of one join,
+/// which is an alive message and an intent, in a cluster of up to 10,000 members.
+const ALLOWANCE: Limit = Limit { rate: 2, burst: 24 };
 
 /// A cluster is forming if more than 1/`FORMING` of its members are new.
 const FORMING: usize = 10;
@@ -170,17 +171,15 @@ impl Waves {
 
     /// Sets the timer of the next wave. Call this after each input.
     pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: Waiting) {
-        let held = self.routine.has(cx, ALLOWANCE);
-        self.flows = self.not_before(cx, members, &self.all).max(held) <= cx.now;
-        let any = waiting
-            .any
-            .map(|is_repeated| self.earliest(cx, members, &self.all, is_repeated).max(held));
-        let pressing = waiting
-            .pressing
-            .map(|is_repeated| self.earliest(cx, members, &self.all, is_repeated));
-        let urgent = waiting
-            .urgent
-            .map(|is_repeated| self.earliest(cx, members, &self.urgent, is_repeated));
+        let not_before = self.not_before(cx, members);
+        let allowed = self.routine.has(cx, ALLOWANCE).max(not_before);
+        self.flows = allowed <= cx.now;
+        let any = self.all.earliest(cx, waiting.any).map(|at| at.max(allowed));
+        let pressing = self
+            .all
+            .earliest(cx, waiting.pressing)
+            .map(|at| at.max(not_before));
+        let urgent = self.earliest_urgent(cx, members, waiting);
         let Some(at) = [any, pressing, urgent].into_iter().flatten().min() else {
             return;
         };
@@ -198,31 +197,39 @@ impl Waves {
         }
     }
 
-    /// The time from which the bucket has enough packets, and the cluster is not forming.
-    fn not_before(&self, cx: &Context<'_>, members: &Members, throttle: &Throttle) -> Time {
-        let paid = throttle.bucket.has(cx, Limit::of(cx));
+    /// The time from which updates about members may have waves: the bucket has enough packets, and the cluster is not
+    /// forming.
+    fn not_before(&self, cx: &Context<'_>, members: &Members) -> Time {
+        let paid = self.all.bucket.has(cx, Limit::of(cx));
         let grown = self.growth.ends(cx, members.len());
         grown.map_or(paid, |grown| grown.max(paid))
     }
 
-    /// The earliest time at which this throttle allows a wave.
-    fn earliest(&self, cx: &Context<'_>, members: &Members, throttle: &Throttle, is_repeated: bool) -> Time {
-        let at = throttle.next.max(self.not_before(cx, members, throttle));
-        if is_repeated { at.max(throttle.repeats) } else { at }
+    /// The earliest time for a wave with events or queries.
+    ///
+    /// In a small cluster they wait until it has formed. Otherwise an event from the time when this node was alone would
+    /// overtake the answer that tells a joining member to skip it. In a larger one they do not: during a rolling
+    /// restart, a restarted node keeps finding new members for seconds.
+    fn earliest_urgent(&self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<Time> {
+        let at = self.urgent.earliest(cx, waiting.urgent)?;
+        match self.growth.ends(cx, members.len()) {
+            Some(formed) if members.len() <= FORMING => Some(at.max(formed)),
+            _ => Some(at),
+        }
     }
 
     /// Called when the timer of a wave fires. Returns `None` if no wave may leave, and otherwise whether it may have
     /// messages that were sent in a wave before.
     pub fn begin(&mut self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<bool> {
-        let is_due = |is_repeated| self.earliest(cx, members, &self.urgent, is_repeated) <= cx.now;
-        if waiting.urgent.is_some_and(is_due) {
+        let urgent = self.earliest_urgent(cx, members, waiting);
+        if urgent.is_some_and(|at| at <= cx.now) {
             return Some(cx.now >= self.urgent.repeats);
         }
         let is_held = self.routine.has(cx, ALLOWANCE) > cx.now;
         let due = if is_held { waiting.pressing } else { waiting.any };
         let may_repeat = cx.now >= self.all.repeats;
         due.filter(|is_repeated| may_repeat || !is_repeated)?;
-        let not_before = self.not_before(cx, members, &self.all);
+        let not_before = self.not_before(cx, members);
         if not_before > cx.now {
             self.all.next = not_before;
         }
@@ -246,6 +253,12 @@ impl Waves {
 }
 
 impl Throttle {
+    /// The earliest time for a wave with these messages of [`Waiting`].
+    fn earliest(&self, cx: &Context<'_>, waiting: Option<bool>) -> Option<Time> {
+        let at = self.next.max(self.bucket.has(cx, Limit::of(cx)));
+        waiting.map(|is_repeated| if is_repeated { at.max(self.repeats) } else { at })
+    }
+
     /// Ends a wave of this number of packets. `is_short` is true if the packets could not hold all due
     /// messages.
     ///
@@ -572,7 +585,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(at), &alive(&name, host, 2 + number));
             let view = &mut swim.detector.liveness.view;
-            view.press(view.members.find(&name).unwrap());
+            view.mark_pressing(view.members.find(&name).unwrap());
             swim.spread(&mut lab.at(at));
             let before = lab.sent.len();
             swim.handle_tick(&mut lab.at(at));
