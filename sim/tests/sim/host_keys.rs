@@ -129,10 +129,32 @@ fn in_a_mass_start_most_requests_and_answers_travel_with_the_probes() {
 }
 
 #[test]
+fn hosts_that_start_one_after_the_other_leave_most_requests_to_the_probes() {
+    let mut world = World::new(WorldConfig::new(1));
+    world.tap();
+    let mut hosts = Vec::new();
+    for number in 0..100 {
+        let host = world.add(&format!("host{number}"));
+        world.install_host_key(host);
+        if let Some(&seed) = hosts.first() {
+            world.join(host, seed);
+        }
+        hosts.push(host);
+        world.run_for(Duration::from_millis(100));
+    }
+    assert!(world.run_until(MINUTE * 10, |world| is_idle(world, &hosts)));
+    assert!(hosts.iter().all(|host| is_acquainted(&world, *host, &hosts)));
+    let per_host = own_datagrams(&mut world) / hosts.len();
+    // Without the probes, there would be 198.
+    assert!(per_host <= 50, "{per_host}");
+}
+
+#[test]
 fn members_that_no_probe_reaches_in_ten_minutes_are_asked_at_two_requests_a_second() {
     let (mut world, hosts) = fleet(250, 0.0);
     hosts.iter().for_each(|host| world.install_host_key(*host));
-    world.run_for(MINUTE * 10 + Duration::from_secs(10));
+    // The first requests were spread over 25 s, and so are the ends of their waits.
+    world.run_for(MINUTE * 10 + Duration::from_secs(25));
     world.tap();
     world.run_for(Duration::from_secs(20));
     let most = requests(&mut world).into_iter().max();

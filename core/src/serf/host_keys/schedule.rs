@@ -21,8 +21,9 @@ use crate::timers::Backoff;
 pub(super) const FIRST_PAUSE: Duration = Duration::from_secs(3);
 const LONGEST_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
-/// First requests are spread over this time for each member of the cluster, because all members ask a new host.
-const SPREAD_PER_MEMBER: Duration = Duration::from_millis(8);
+/// First requests are spread over this time for each member of the cluster, because all members ask a new host. It
+/// also keeps hosts that start one after the other busy for long enough that they notice each other.
+const SPREAD_PER_MEMBER: Duration = Duration::from_millis(100);
 const LONGEST_SPREAD: Duration = Duration::from_secs(30);
 
 /// The shortest time between two requests.
