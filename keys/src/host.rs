@@ -59,7 +59,8 @@ impl HostId {
             .chain_update(b"fyrd host fingerprint\0")
             .chain_update(self.0)
             .finalize();
-        digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+        let head = std::array::from_fn(|index| digest[index]);
+        format!("{:032x}", u128::from_be_bytes(head))
     }
 }
 

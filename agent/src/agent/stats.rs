@@ -8,6 +8,7 @@ use std::time::Duration;
 use chrono::{DateTime, SecondsFormat, Utc};
 
 use super::Shared;
+use super::encryption::warning_for;
 use crate::agent::partial_view::Outlook;
 use crate::checks::{self, State as CheckState};
 use crate::rpc::server::{Group, Pairs, Text};
@@ -15,7 +16,7 @@ use fyrd_core::node::{Node, Reach, Reachability};
 use fyrd_core::serf::Stats;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{DriverCounters, Handle, ROTATE, SEALED_BY_ONE_KEY};
+use fyrd_runtime::driver::{DriverCounters, Handle, KeyStatus, KeySummary, ROTATE, SEALED_BY_ONE_KEY};
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
@@ -37,52 +38,24 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let (outlook, tags, (gateway, site_links), restarting) = read.unwrap_or_default();
     let stats = outlook.stats;
     let keys = keys.unwrap_or_default();
-    let unfinished = super::encryption::warning_for(keys);
+    let is_encrypted = keys.is_some() && warning_for(keys).is_none();
     let mut groups = Pairs::from_iter([
         ("agent", group([("name", agent.name.clone().into())])),
         ("runtime", runtime()),
-        ("serf", serf(&stats, keys.is_some() && unfinished.is_none())),
+        ("serf", serf(&stats, is_encrypted)),
         ("tags", texts(tags)),
         ("event_handlers", texts(handlers.scripts())),
         ("fyrd", fyrd(agent, outlook.reachability.as_ref())),
     ]);
     let status = driver.key_store().status().await;
-    if let Some(keys) = keys {
-        let mut group = encryption(driver.sealed_by_primary(), driver.sealed_by_all());
-        group.add("cipher", text(keys.cipher));
-        group.add("primary_key", text(keys.fingerprint));
-        group.add("held_back", held.into());
-        group.add("source", status.source.into());
-        for (name, text) in [
-            ("step_warning", unfinished.map(str::to_owned)),
-            ("stored_keyring", status.stored),
-            ("restart_warning", status.warning),
-            ("key_warning", status.danger),
-            ("restarting", restarting),
-            (
-                "host_key",
-                agent.hosts.as_ref().map(|hosts| hosts.own().fingerprint()),
-            ),
-            (
-                "missed_key",
-                outlook.missed_switch.map(|missed| missed.key.to_string()),
-            ),
-            (
-                "missed_key_at",
-                outlook.missed_switch.map(|missed| missed.member.to_string()),
-            ),
-        ] {
-            if let Some(text) = text {
-                group.add(name, text.into());
-            }
-        }
-        if let Some(warning) = &agent.rpc_warning {
-            group.add("rpc_warning", warning.clone().into());
-        }
-        groups.add("encryption", group);
-    } else if let Some(warning) = status.danger {
-        groups.add("encryption", group([("key_warning", warning.into())]));
-    }
+    let encryption = match keys {
+        Some(keys) => keyring(agent, keys, status, &outlook, held, restarting),
+        None => Group::from_iter(
+            status
+                .danger
+                .map(|warning| ("key_warning".into(), warning.into())),
+        ),
+    };
     let counters = driver.counters();
     // Adds a group unless it is empty, because Serf does not have these groups.
     let mut add_filled = |name, group: Group| {
@@ -90,6 +63,7 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
             groups.add(name, group);
         }
     };
+    add_filled("encryption", encryption);
     add_filled("gateway", gateway);
     add_filled("handlers", texts(handlers.figures()));
     add_filled("checks", agent.checks.reports().iter().map(check).collect());
@@ -127,6 +101,39 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         groups.add("snapshot", snapshot(&watch.status()));
     }
     groups
+}
+
+/// The keys of an agent that has some, and the warnings about them.
+fn keyring(
+    agent: &Shared,
+    keys: KeySummary,
+    status: KeyStatus,
+    outlook: &Outlook,
+    held: String,
+    restarting: Option<String>,
+) -> Group {
+    let mut group = encryption(agent.driver.sealed_by_primary(), agent.driver.sealed_by_all());
+    group.add("cipher", text(keys.cipher));
+    group.add("primary_key", text(keys.fingerprint));
+    group.add("held_back", held.into());
+    group.add("source", status.source.into());
+    let (hosts, missed) = (agent.hosts.as_ref(), outlook.missed_switch);
+    for (name, text) in [
+        ("step_warning", warning_for(Some(keys)).map(str::to_owned)),
+        ("stored_keyring", status.stored),
+        ("restart_warning", status.warning),
+        ("key_warning", status.danger),
+        ("restarting", restarting),
+        ("host_key", hosts.map(|hosts| hosts.own().fingerprint())),
+        ("missed_key", missed.map(|missed| missed.key.to_string())),
+        ("missed_key_at", missed.map(|missed| missed.member.to_string())),
+        ("rpc_warning", agent.rpc_warning.clone()),
+    ] {
+        if let Some(text) = text {
+            group.add(name, text.into());
+        }
+    }
+    group
 }
 
 /// The sites that this host reaches only through relays.
