@@ -7,14 +7,13 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from .network import Network
 from .rpc import COLLECTOR, Caller, Listener, packed
 
 RPC_PORT = 10_000
 KEY = base64.b64encode(bytes(range(32))).decode()
-# In production each host has its own disk. On one shared disk, the agents' syncs would wait for each other.
-STATE = "/dev/shm"
 # Events are read once no data has arrived for this time.
 QUIET_S = 0.15
 STREAM = {"Type": "member-failed,member-leave,user"}
@@ -49,13 +48,16 @@ class Agent:
     the agent fails, the end of the file is shown. `gate` is the reading end of a pipe: the agent starts when the other
     end is closed."""
 
+    # In production each host has its own disk. On one shared disk, the agents' syncs wait for each other.
+    state = Path("/dev/shm")
+
     def __init__(
         self, binary: str, name: str, network: Network, place: int, options: Iterable[str], gate: int | None = None
     ):
         self.name, self.network = name, network
         self.bind = f"{network.address(place)}:7946"
         self.rpc = (network.rpc_address, RPC_PORT + place)
-        self.folder = tempfile.TemporaryDirectory(dir=STATE)
+        self.folder = tempfile.TemporaryDirectory(dir=Agent.state)
         keyring = f"{self.folder.name}/keyring"
         with open(os.open(keyring, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
             json.dump([KEY], file)

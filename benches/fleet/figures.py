@@ -54,10 +54,7 @@ FIGURES = [
     Figure("alone", "alone_private", "its private memory", "MB", same("lan")),
     Figure("alone", "alone_cpu", "its idle CPU", "ms/s", {"lan": Wanted(at_most=0.2)}),
     Figure("form", "form", "all started, all see all", "s", same("lan", "wan", ratio=NOT_WORSE)),
-    Figure(
-        "rest", "rest_cpu", "CPU of a node at rest", "ms/s",
-        {"lan": Wanted(at_most=0.35), "wan": Wanted(at_most=0.15)},
-    ),
+    Figure("rest", "rest_cpu", "CPU of a node at rest", "ms/s", {"lan": Wanted(4), "wan": Wanted(5)}),
     Figure("rest", "rest_bytes", "bytes a node sends at rest", "B/s", same("lan", "wan")),
     Figure("rest", "rest_packets", "packets a node sends at rest", "1/s", same("lan", "wan")),
     Figure("rest", "rest_rss", "RSS of a node", "MB"),
