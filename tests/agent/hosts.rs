@@ -82,7 +82,10 @@ fn agents_learn_host_keys_and_report_a_changed_one() {
     );
     assert!(hosts(&n1)["n2"].contains(&old) && has_problems(1));
     assert_eq!(n1.times_said("The host key of n2 has changed"), 1);
-    assert_eq!(n1.cli(&["keys", "trust", &old]).code, Some(1));
+    let refused = n1.cli(&["keys", "trust", &old]);
+    assert_eq!(refused.code, Some(1));
+    let said = refused.stdout + &refused.stderr;
+    assert!(said.contains("Error trusting the host key: no changed"), "{said}");
     n1.cli(&["keys", "trust", &new]).success();
     assert!(hosts(&n1)["n2"].contains(&new) && has_problems(0));
     let secret = n1.read("ring.host-key");

@@ -204,7 +204,8 @@ impl Hosts {
             }
             if claims.is_empty() {
                 return Err(format!(
-                    "no changed or revoked host key has the fingerprint '{fingerprint}': see 'fyrd keys hosts'"
+                    "no changed or revoked host key has the fingerprint '{fingerprint}'. If the host has just \
+                     started, try again in a minute. If 'fyrd keys hosts' lists the key, it needs no confirmation"
                 )
                 .into());
             }

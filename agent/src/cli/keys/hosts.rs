@@ -55,6 +55,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, flags: &Flags, request: HostsRequ
     let failed = match &request {
         HostsRequest { renew: true, .. } => "Error renewing the host key",
         HostsRequest { tokens, .. } if !tokens.is_empty() => "Error creating a recovery token",
+        HostsRequest { trust, .. } if !trust.is_empty() => "Error trusting the host key",
         _ => "Error reading host keys",
     };
     rpc::with_agent(flags, terminal, async |terminal, mut client| {
