@@ -321,31 +321,20 @@ impl Driver {
                 ));
             }
             Wake::Store(news) => self.feed(Input::Store(news)),
-            Wake::Request(Some(request)) => {
-                self.request(request);
-                self.take_waiting_requests();
-            }
+            Wake::Request(Some(request)) => self.request(request),
             Wake::Request(None) => self.ended = Some(Ended::Stopped),
             Wake::Event(WaitingEvent { event, caller, until }) => {
                 // Requests come by another channel. One that was sent before the event, such as a subscription, must
                 // not come after it.
-                self.take_waiting_requests();
+                while let Ok(request) = self.requests.try_recv() {
+                    self.request(request);
+                }
                 if until.is_none_or(|until| Instant::now() < until) {
                     self.command(event, caller, None);
                 }
             }
         }
         Fullness::Drained
-    }
-
-    /// Handles the requests that wait now, which saves a turn of the loop for each.
-    fn take_waiting_requests(&mut self) {
-        for _ in 0..self.requests.len() {
-            let Ok(request) = self.requests.try_recv() else {
-                break;
-            };
-            self.request(request);
-        }
     }
 
     /// Passes an input to the node and carries out all outputs.
