@@ -33,7 +33,7 @@ use crate::scripts::shell::Shell;
 use crate::scripts::survivor::{self, LAST_WORDS};
 use fyrd_runtime::snapshot;
 pub(crate) use system::text;
-use system::{Child, Output, as_text, command, signal_name, signal_of};
+use system::{Child, Output, as_text, command, filled_pipe, signal_name, signal_of};
 
 /// The time to read the rest of a script's output after the script has ended, while its children keep the output open.
 /// On Windows a thread reads the output, and on a busy machine it runs late.
@@ -358,6 +358,7 @@ fn judge(status: io::Result<ExitStatus>) -> Result<(), Failure> {
 /// A running script.
 struct Process {
     child: Child,
+    /// `None` if the script already has its input.
     stdin: Option<ChildStdin>,
     output: Output,
     /// See [`survivor::keep_open`].
@@ -375,9 +376,12 @@ impl Process {
         for own in SECRET_VARIABLES.iter().chain(&SERVICE_VARIABLES) {
             command.env_remove(own);
         }
+        // A script that outlives the agent would take a part of its input for the whole. So the input is in the pipe
+        // before the script starts. Only input that is too long for that is written later, by `finish`.
+        let input = filled_pipe(&script.input).map_or_else(|_| Stdio::piped(), Stdio::from);
         command
             .envs(script.variables.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::piped())
+            .stdin(input)
             .stdout(writer.try_clone()?);
         if script.complaints_apart {
             drop(writer);
@@ -682,7 +686,7 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn the_end_of_a_long_output_is_kept_while_input_waits() {
         // Far more than a pipe holds, in both directions: neither side may wait for the other.
-        let input = vec![b'x'; 1 << 20];
+        let input = vec![b'x'; 4 << 20];
         let outcome = run_for("seq 200000; cat >/dev/null; echo end", &input, None).await;
         assert_eq!((outcome.output.len(), outcome.written), (KEPT, 1_288_899));
         assert_eq!(outcome.result, Ok(()));
@@ -692,6 +696,30 @@ mod tests {
             (outcome.output.as_slice(), outcome.result),
             (&b"unread\n"[..], Ok(()))
         );
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn a_handler_gets_its_whole_input_though_the_agent_does_nothing_after_starting_it() {
+        // The larger size is that of a member event about 3,000 hosts.
+        let sizes = [0, 3, if cfg!(target_os = "linux") { 300_000 } else { 4000 }];
+        for size in sizes {
+            let directory = tempfile::tempdir().unwrap();
+            let copy = directory.path().join("copy");
+            let command = format!("cat >{0}.part && mv {0}.part {0}", copy.display());
+            let script = Script {
+                input: vec![b'x'; size],
+                ..plain(&command, Keep::Last(KEPT))
+            };
+            let stall = |_| {
+                let deadline = Instant::now() + Duration::from_secs(20);
+                while !copy.exists() {
+                    assert!(Instant::now() < deadline, "the script waits for {size} bytes");
+                    std::thread::sleep(Duration::from_millis(5));
+                }
+            };
+            run_as_handler(&script, std::future::pending(), stall).await;
+            assert_eq!(std::fs::read(&copy).unwrap().len(), size);
+        }
     }
 
     #[tokio::test(flavor = "current_thread")]

@@ -1,11 +1,12 @@
 //! Scripts on Unix. Each script has a process group, which the agent terminates with signals.
 
 use std::borrow::Cow;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::io::AsyncReadExt;
@@ -54,6 +55,19 @@ impl Output {
         }
         Ok(())
     }
+}
+
+/// A pipe that holds the whole input, and ends there. Fails if the input does not fit.
+pub fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
+    let (reader, mut writer) = io::pipe()?;
+    // Linux allows 1 MiB by default. If it refuses, the usual size may still be enough.
+    #[cfg(target_os = "linux")]
+    if let Ok(size) = input.len().try_into() {
+        let _ = fcntl(&writer, FcntlArg::F_SETPIPE_SZ(size));
+    }
+    fcntl(&writer, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    writer.write_all(input)?;
+    Ok(reader)
 }
 
 /// The process to start for a command line.

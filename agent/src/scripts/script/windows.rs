@@ -1,7 +1,7 @@
 //! Scripts on Windows. Each script has a job object. When the job ends, all its processes end.
 
 use std::borrow::Cow;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::process::ExitStatus;
 
 use process_wrap::tokio::{ChildWrapper, CommandWrap, CreationFlags, JobObject};
@@ -12,6 +12,19 @@ use winsafe::{MultiByteToWideChar, co};
 
 use crate::scripts::script::{Keep, Kept};
 use crate::scripts::shell::{Shell, split};
+
+/// The bytes that a pipe takes without a reader. A longer write would block the agent.
+const PIPE_HOLDS: usize = 4000;
+
+/// A pipe that holds the whole input, and ends there. Fails if the input does not fit.
+pub fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
+    if input.len() > PIPE_HOLDS {
+        return Err(io::ErrorKind::WouldBlock.into());
+    }
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(input)?;
+    Ok(reader)
+}
 
 /// A script's output, with the thread that reads it.
 pub struct Output {

@@ -62,6 +62,14 @@ async fn outcomes() {
 }
 
 #[test]
+fn input_is_written_in_advance_only_if_it_fits_into_a_pipe() {
+    let fits = "x".repeat(4000);
+    let pipe = filled_pipe(fits.as_bytes()).unwrap();
+    assert_eq!(std::io::read_to_string(pipe).unwrap(), fits);
+    assert!(filled_pipe(&[b'x'; 5000]).is_err());
+}
+
+#[test]
 fn output_in_the_code_page_of_consoles_becomes_text() {
     let page = [
         b"\x81ber\r\n".to_vec(),
