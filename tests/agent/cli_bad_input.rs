@@ -130,7 +130,7 @@ const MISTAKES: &[Mistake] = &[
     mistake(
         &["-keyring-file=@zero.keys"],
         "==> Failed to setup the Serf agent: Failed to decode keyring file: ",
-        &["zero.keys"],
+        &["zero.keys is empty. Copy it from a running member"],
     ),
     mistake(
         &["-keyring-file=@object.keys"],

@@ -465,6 +465,11 @@ pub fn cause_in_keyring(path: &str) -> Option<String> {
     if path.is_empty() {
         return None;
     }
+    if fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == 0) {
+        return Some(format!(
+            "The keyring file {path} is empty. Copy it from a running member of the cluster."
+        ));
+    }
     let Err(error) = fs::File::open(path) else {
         return invalid_key_in(path);
     };
