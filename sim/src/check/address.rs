@@ -52,7 +52,8 @@ pub struct Returns {
 #[derive(Debug, Default)]
 pub struct StaysPut {
     settled: BTreeMap<HostId, (Circumstances, SocketAddr)>,
-    /// The last outage of each host's main address. A move that began then may end a little later.
+    /// The last outage of each host's main address, or its last time behind NAT. A move that began then may end a little
+    /// later.
     outages: BTreeMap<HostId, Time>,
 }
 
@@ -366,7 +367,7 @@ impl Checker for StaysPut {
         self.settled
             .retain(|&id, (then, _)| *then == Circumstances::of(sight, id));
         for (id, state) in watchers(sight) {
-            if !sight.world.net.is_main_open(id) {
+            if !sight.world.net.is_main_open(id) || sight.world.net.links.is_hidden(id) {
                 self.outages.insert(id, sight.now);
             }
             let is_recovering = self

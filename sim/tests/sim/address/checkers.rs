@@ -66,3 +66,28 @@ fn a_host_that_stays_on_its_fallback_is_found() {
         assert_eq!(is_late, has_bug.then_some(true));
     }
 }
+
+/// A host that has failed twice takes no ack as proof of its address. So a verdict from behind the NAT still stands
+/// when acks arrive again.
+#[test]
+fn a_host_that_withdraws_just_after_its_nat_has_gone_returns_within_a_minute() {
+    for hidden in (5000..25_000).step_by(500).map(Duration::from_millis) {
+        let (mut world, hosts) = cluster(1, 0);
+        let host = member(&mut world, &hosts, "server", false);
+        for _ in 0..2 {
+            world.net.links.partition(&[host], &hosts);
+            world.run_for(secs(15));
+            world.net.links.heal();
+            arrives(&mut world, &hosts, (host, host), 60);
+        }
+        let mut watch = Watch::with(vec![Box::new(StaysPut::default())]);
+        hide(&mut world, host);
+        watch.run_for(&mut world, hidden);
+        world.net.links.reveal(host);
+        watch.run_for(&mut world, secs(20));
+        let found = watch.findings().first().map(ToString::to_string);
+        assert_eq!(found, None, "behind NAT for {hidden:?}");
+        // The rest of the minute that docs/addresses.md promises.
+        arrives(&mut world, &hosts, (host, host), 40);
+    }
+}
