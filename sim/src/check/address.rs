@@ -43,6 +43,8 @@ pub struct Returns {
     first: BTreeMap<HostId, (u32, Option<LocalAddress>)>,
     /// The hosts that have lacked their main address since they last announced it, while the network was healthy otherwise.
     lost: BTreeSet<HostId>,
+    /// The hosts that ran at the last look.
+    running: BTreeSet<HostId>,
     late: Lasting<HostId>,
     late_after_loss: Lasting<HostId>,
 }
@@ -319,6 +321,9 @@ impl Checker for Returns {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         let net = &sight.world.net;
+        let before = std::mem::replace(&mut self.running, sight.citizens().collect());
+        // A host that stops fails the connectivity check that asks it. That is a further change, with the long deadline.
+        let has_stopped = !before.is_subset(&self.running);
         for (id, state) in watchers(sight) {
             let has_first = self.note_first(sight, id, &state);
             let main = net.addr(id).ip();
@@ -326,7 +331,7 @@ impl Checker for Returns {
             let is_away = state.address.ip() != main && sight.world.node(id).via().is_none();
             if !net.has_main_address(id) {
                 self.lost.insert(id);
-            } else if !is_away || sight.calm_since.is_none() || !net.links.is_healthy() {
+            } else if !is_away || has_stopped || sight.calm_since.is_none() || !net.links.is_healthy() {
                 self.lost.remove(&id);
             }
             let is_open = net.is_routable(id, main) && !net.links.is_hidden(id);

@@ -91,3 +91,21 @@ fn a_host_that_withdraws_just_after_its_nat_has_gone_returns_within_a_minute() {
         arrives(&mut world, &hosts, (host, host), 40);
     }
 }
+
+/// Each gateway that is asked must reach the address, in two checks in a row.
+#[test]
+fn a_host_returns_within_a_minute_if_a_gateway_loses_power_meanwhile() {
+    let (mut world, hosts) = cluster(1, 2);
+    let host = member(&mut world, &hosts, "server", false);
+    world.add_fallback(host, Fallback::Floating);
+    let mut watch = Watch::with(vec![Box::new(Returns::default())]);
+    watch.run_for(&mut world, secs(10));
+    world.set_online(host, false);
+    watch.run_for(&mut world, secs(20));
+    world.set_online(host, true);
+    watch.run_for(&mut world, Duration::from_millis(3500));
+    world.vanish(hosts[0]);
+    watch.run_for(&mut world, secs(20));
+    assert_eq!(watch.findings().first().map(ToString::to_string), None);
+    arrives(&mut world, &hosts[1..], (host, host), 40);
+}
