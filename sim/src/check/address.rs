@@ -209,8 +209,13 @@ impl Checker for KeepsAddress {
         sight.count(watchers(sight).count());
         for (id, _) in watchers(sight).filter(|(id, state)| !works(sight, *id, state)) {
             all_work = false;
-            // Without another host, nobody can test an address.
-            let has_witness = sight.world.node(id).known() > 1 && sight.citizens().any(|other| other != id);
+            // Only a member at an address that this host knows can test its own. Seeds are dialled less often.
+            let members = sight.world.node(id).members();
+            let is_known = |other| {
+                find(&members, sight.name(other))
+                    .is_some_and(|member| sight.world.net.is_routable(other, member.addr.ip()))
+            };
+            let has_witness = sight.citizens().filter(|other| *other != id).any(is_known);
             if sight.world.net.routed(id).is_some() && has_witness {
                 self.broken.note(id);
             }

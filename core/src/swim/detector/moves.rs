@@ -36,12 +36,12 @@ impl Detector {
     }
 
     fn tell_move(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_answers: bool) {
-        let asks = old_answers || !self.is_among_fyrd();
+        let may_have_serf = !self.is_among_fyrd();
         let members = &self.liveness.view.members;
         self.calls.note_left(left, old_answers);
         if members.has_others() {
             self.liveness.disputes.note_move(cx.now, members.me(), left);
-            self.calls.begin(cx, members, asks);
+            self.calls.begin(cx, members, may_have_serf);
             self.liveness.returns.ask_again(cx, members);
         }
     }

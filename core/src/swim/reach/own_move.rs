@@ -63,7 +63,8 @@ pub struct Calls {
     until: Time,
     /// The addresses that this node has left, the latest last.
     left: Vec<SocketAddr>,
-    /// True if this node still answers at the latest. Then members that do not confirm the move get the push/pull, too.
+    /// True if this node still answers at the latest, or at an earlier one that members have known. Then members that do
+    /// not confirm the move get the push/pull, too.
     old_answers: bool,
     /// In that case, the members that have answered a call. `None` if no member has known the old address.
     told: Option<BTreeSet<Arc<str>>>,
@@ -75,8 +76,8 @@ impl Calls {
         self.left.retain(|left| *left != addr);
         self.left.drain(..self.left.len().saturating_sub(LEFT_MAX - 1));
         self.left.push(addr);
-        self.old_answers = old_answers;
-        self.told = None;
+        let earlier_answers = self.told.take().is_some();
+        self.old_answers = old_answers || earlier_answers;
     }
 
     /// Returns true if no other agent can have this node's name at this address.
@@ -120,12 +121,12 @@ impl Calls {
         }
     }
 
-    /// Tells all members. With `asks`, those that run Serf get a push/pull.
-    pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, asks: bool) {
+    /// Tells all members. With `may_have_serf`, those that run Serf get a push/pull.
+    pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, may_have_serf: bool) {
         self.open.clear();
         self.refusing.clear();
         self.told = self.old_answers.then(BTreeSet::new);
-        (self.asks, self.until) = (asks, cx.now + PATIENCE);
+        (self.asks, self.until) = (self.old_answers || may_have_serf, cx.now + PATIENCE);
         let others = members
             .iter()
             .filter(|record| !record.state.is_gone() && !cx.config.facts.name.eq(&record.facts.name));

@@ -411,3 +411,26 @@ fn a_gateway_whose_address_is_gone_follows_the_route_once_a_host_connects_to_it(
         arrives(&mut world, &[gateway, laptop], (laptop, gateway), 60);
     }
 }
+
+/// The first address answers again, so the member takes the port for a name conflict until the host tells it.
+#[test]
+fn a_member_that_has_missed_two_moves_is_told_while_the_first_address_answers() {
+    for seed in 1..=4 {
+        let (mut world, hosts) = cluster(seed, 2);
+        let host = member(&mut world, &hosts, "server", false);
+        let absent = member(&mut world, &hosts, "absent", false);
+        world.set_online(absent, false);
+        world.run_for(secs(15));
+        world.net.links.close_main_address(host, true);
+        world.run_for(secs(200));
+        let is_first = |gateway: &HostId| is_at(&world, &hosts, host, *gateway);
+        let first = hosts[..2].iter().position(is_first).expect("it is a guest");
+        let second = hosts[1 - first];
+        world.crash(hosts[first]);
+        arrives(&mut world, &hosts[2..], (host, second), 15);
+        world.run_for(secs(5));
+        world.net.links.close_main_address(host, false);
+        world.set_online(absent, true);
+        arrives(&mut world, &[absent], (host, second), 15);
+    }
+}
