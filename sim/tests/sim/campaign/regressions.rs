@@ -338,3 +338,22 @@ fn an_asker_that_moves_during_its_query_gets_all_responses() {
     };
     assert_eq!(world.host(hosts[1]).responses(id).len(), hosts.len());
 }
+
+/// A host that has withdrawn its address accuses nobody, so it goes on listing the members that are gone.
+#[test]
+fn an_isolated_host_finds_the_few_members_that_are_left() {
+    for seed in 1..=20 {
+        let (mut world, hosts) = cluster(WorldConfig::new(seed), 9);
+        let (host, left) = (hosts[8], &hosts[6..8]);
+        world.net.links.partition(&[host], &hosts[..8]);
+        world.renumber(host, "wlan0");
+        world.run_for(secs(30));
+        for &gone in &hosts[..6] {
+            world.crash(gone);
+        }
+        world.run_for(secs(60));
+        world.net.links.heal();
+        let is_back = |world: &World| world.all_see(left, host, MemberStatus::Alive);
+        assert!(world.run_until(secs(60), is_back), "seed {seed}");
+    }
+}

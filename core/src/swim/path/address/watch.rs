@@ -28,6 +28,9 @@ const VERDICT: u32 = 4;
 /// After this many lists that could not be read, a member that is no witness will do, and this node reads less often.
 const UNREAD_MAX: u32 = 3;
 
+/// The members that an isolated node picks for each reading. Most of those that it lists as alive may be gone by now.
+const ISOLATED_PICKS: usize = 5;
+
 /// Two failures within this number of probe intervals show that too few members reach the address.
 const FLAPPING: u32 = 120;
 
@@ -236,10 +239,16 @@ impl Watch {
         {
             return Some(next);
         }
-        let peer = self.pick_peer(cx, members, witnesses)?;
+        let is_isolated = self.is_deaf(cx) && self.lacks_witness();
+        let picks = if is_isolated { ISOLATED_PICKS } else { 1 };
+        let mut peers: Vec<_> = (0..picks)
+            .map(|_| self.pick_peer(cx, members, witnesses))
+            .collect::<Option<_>>()?;
         // The last peer that has answered is asked, too, because many members may be down.
-        let contact = self.contact.filter(|contact| self.unread > 0 && *contact != peer);
-        for to in [peer].into_iter().chain(contact) {
+        peers.extend(self.contact.filter(|_| self.unread > 0));
+        peers.sort_unstable();
+        peers.dedup();
+        for to in peers {
             cx.dial(
                 Exchange::Survey(to),
                 to,
