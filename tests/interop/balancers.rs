@@ -25,8 +25,9 @@ def ask(port):
         link.close()
 
 end, results = time.monotonic() + float(sys.argv[1]), []
+# A busy machine needs longer for enough requests.
 with concurrent.futures.ThreadPoolExecutor(64) as pool:
-    while time.monotonic() < end:
+    while time.monotonic() < end or len(results) <= 100:
         results += [(port, time.monotonic(), pool.submit(ask, port)) for port in map(int, sys.argv[2:])]
         time.sleep(0.02)
         if len(results) == 20:
