@@ -207,7 +207,12 @@ impl Detector {
                 let (members, list) = (&self.liveness.view.members, push_pull::state_in(result).ok());
                 self.joins.identified(cx, members, (id, to), &name, list);
             }
-            Exchange::Call(to) => self.end_call(cx, to.zip(push_pull::state_in(result).ok())),
+            Exchange::Call(to) => {
+                if let Some(to) = to.filter(|_| result.is_err()) {
+                    self.calls.note_missed(&self.liveness.view.members, to);
+                }
+                self.end_call(cx, to.zip(push_pull::state_in(result).ok()));
+            }
             Exchange::UserMessage(to) => {
                 if let Err(reason) = result {
                     error!(target: "memberlist", "Failed to send a message to {to} over a stream: {reason}");

@@ -199,6 +199,15 @@ impl Calls {
         }
     }
 
+    /// The push/pull with this member has failed, so its next ping begins another call.
+    pub(crate) fn note_missed(&mut self, members: &Members, to: SocketAddr) {
+        if let Some(told) = &mut self.told
+            && let Some(record) = members.iter().find(|record| record.facts.socket() == to)
+        {
+            told.remove(&record.facts.name);
+        }
+    }
+
     /// A push/pull has ended.
     pub fn end_dial(&mut self, cx: &mut Context<'_>, members: &Members) {
         self.dialling = self.dialling.saturating_sub(1);

@@ -10,7 +10,7 @@ use fyrd_core::wire::{LeaveIntent, Message, SerfMessage};
 use fyrd_sim::check::{Gossips, KeepsWord, Watch};
 use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
-use fyrd_sim::{Disk, HostId, World, WorldConfig};
+use fyrd_sim::{Disk, Fallback, HostId, World, WorldConfig};
 
 fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
@@ -355,5 +355,30 @@ fn an_isolated_host_finds_the_few_members_that_are_left() {
         world.net.links.heal();
         let is_back = |world: &World| world.all_see(left, host, MemberStatus::Alive);
         assert!(world.run_until(secs(60), is_back), "seed {seed}");
+    }
+}
+
+/// The fallback still answers, so the member needs the push/pull that follows its ack.
+#[test]
+fn a_member_that_goes_offline_during_a_return_is_told_again() {
+    for delay in (0..3000).step_by(50).map(millis) {
+        let mut config = WorldConfig::new(1);
+        config.link = Link::steady(millis(50));
+        let (mut world, hosts) = cluster(config, 5);
+        let (mover, absent) = (hosts[1], hosts[2]);
+        let main = world.host(mover).addr();
+        world.add_fallback(mover, Fallback::Floating);
+        world.run_for(secs(10));
+        world.set_online(mover, false);
+        world.run_for(secs(20));
+        world.set_online(mover, true);
+        let has_returned = world.run_until(secs(15), |world| world.node(mover).address() == main);
+        assert!(has_returned, "{:?}", world.node(mover).reachability());
+        world.run_for(delay);
+        world.set_online(absent, false);
+        world.run_for(secs(30));
+        world.set_online(absent, true);
+        let follows = world.run_until(secs(15), |world| agrees(world, absent, mover));
+        assert!(follows, "offline {delay:?} after the return");
     }
 }
