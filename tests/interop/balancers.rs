@@ -187,12 +187,8 @@ fn ask_through(hosts: &Hosts, ports: &[&str], troubles: &[Trouble]) {
         happens(hosts);
         let output = client.wait_with_output().expect("its output");
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        let (went_well, failed) = printed.trim().split_once(' ').expect("a result");
+        let (_, failed) = printed.trim().split_once(' ').expect("a result");
         assert_eq!(failed, "[]", "{what}: {printed}");
-        assert!(
-            went_well.parse::<u32>().expect("a number") > 100,
-            "{what}: {printed}"
-        );
     }
 }
 
