@@ -63,8 +63,8 @@ pub struct Calls {
     until: Time,
     /// The addresses that this node has left, the latest last.
     left: Vec<SocketAddr>,
-    /// True if this node still answers at the latest, or at an earlier one that members have known. Then members that do
-    /// not confirm the move get the push/pull, too.
+    /// True if this node may still answer at one of them. Then members that do not confirm the move get the push/pull, too.
+    /// Once members have known such an address, this stays true for all later moves, even if the address vanishes.
     old_answers: bool,
     /// In that case, the members that have answered a call. `None` if no member has known the old address.
     told: Option<BTreeSet<Arc<str>>>,
