@@ -10,7 +10,7 @@ tests/downgrade.sh
 tests/upgrade_sites.sh
 tests/upgrade_state.sh
 
-releases=(97cc284 4861992 cddc54e 9f21adf1 ee3ba714)
+releases=(97cc284 4861992 cddc54e 9f21adf1 ee3ba714 674642a3)
 
 # The first host always has the new version.
 names=alpha
