@@ -136,7 +136,8 @@ impl LastCluster {
         if known > 0 {
             let live = listed.filter(|name| members.status_of(name) == Some(MemberStatus::Alive));
             let (old, new): (Vec<_>, Vec<_>) = live.partition(|name| self.names.contains(*name));
-            let knows_most = peer.is_whole && old.len() > new.len();
+            // A peer that has yet to refute its failure may bring no live member at all.
+            let knows_most = peer.is_whole && (new.is_empty() || old.len() > new.len());
             let history = events.compare(&peer.state.events);
             is_proved = self.shares_key && (knows_most || history == History::Same);
             is_home = match history {

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds};
+use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds, Tags};
 use fyrd_keys::{Cipher, Key};
-use fyrd_sim::{HostId, World, WorldConfig};
+use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
 const SEEDS: [u64; 4] = [61, 62, 63, 64];
 
@@ -348,6 +348,36 @@ fn a_cluster_whose_hosts_all_restart_passes_on_what_some_had_missed() {
         all.iter().for_each(|&host| world.start(host));
         world.run_for(secs(60));
         assert_heard(&world, &all, &["v1", "v2"], &format!("seed {seed}"));
+    }
+}
+
+/// With its full disk, `b` starts below the incarnation in which it has failed, so at first `a` sees no live member.
+#[test]
+fn a_host_that_first_meets_a_failed_member_passes_its_events_on_after_the_next_restart() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let all = cluster(&mut world, &["a", "b", "c"], &key(1));
+        let [a, b, c] = all[..] else { unreachable!() };
+        world.crash(c);
+        world.set_disk(b, Disk::Fails);
+        for role in ["web", "db"] {
+            let tags = Tags::from([("role".to_owned(), role.to_owned())]);
+            world.command(b, Command::SetTags(tags));
+            world.run_for(secs(5));
+        }
+        world.crash(b);
+        assert!(world.run_until(secs(30), |world| world.all_see(&[a], b, MemberStatus::Failed)));
+        send(&mut world, a, "v1");
+        for next in [b, c] {
+            world.run_for(secs(5));
+            world.crash(a);
+            world.crash(b);
+            world.start(a);
+            world.start(next);
+            join(&mut world, next, &[a]);
+        }
+        world.run_for(secs(60));
+        assert_eq!(heard(&world, c), ["v1"], "seed {seed}");
     }
 }
 
