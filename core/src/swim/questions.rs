@@ -99,9 +99,9 @@ pub enum Exchange {
     PortCheck(SocketAddr),
     /// The message of a stream to this node that waits at the gateway.
     Fetch(u64),
-    /// A push/pull that moves this node to its new address in a member's list. It has the member's address if another
-    /// one may have to follow.
-    Call(Option<SocketAddr>),
+    /// A push/pull that moves this node to its new address in a member's list. It has the member if another one may
+    /// have to follow.
+    Call(Option<Arc<Facts>>),
 }
 
 /// All questions that wait for an answer.

@@ -207,11 +207,8 @@ impl Detector {
                 let (members, list) = (&self.liveness.view.members, push_pull::state_in(result).ok());
                 self.joins.identified(cx, members, (id, to), &name, list);
             }
-            Exchange::Call(to) => {
-                if let Some(to) = to.filter(|_| result.is_err()) {
-                    self.calls.note_missed(&self.liveness.view.members, to);
-                }
-                self.end_call(cx, to.zip(push_pull::state_in(result).ok()));
+            Exchange::Call(member) => {
+                self.end_call(cx, member.as_deref().zip(push_pull::state_in(result).ok()));
             }
             Exchange::UserMessage(to) => {
                 if let Err(reason) = result {

@@ -68,7 +68,10 @@ impl Detector {
     }
 
     /// Handles the end of a push/pull that moves this node. The answer has the list from before the move.
-    pub(super) fn end_call(&mut self, cx: &mut Context<'_>, answer: Option<(SocketAddr, &PushPull<'_>)>) {
+    pub(super) fn end_call(&mut self, cx: &mut Context<'_>, answer: Option<(&Facts, &PushPull<'_>)>) {
+        if let Some((peer, _)) = answer {
+            self.calls.note_told(peer);
+        }
         let view = &mut self.liveness.view;
         if let Some((peer, list)) = answer
             && let Some((listed, incarnation, state)) = listed_elsewhere(cx, list)
@@ -83,7 +86,7 @@ impl Detector {
             {
                 view.refute(cx, incarnation.saturating_add(1));
             }
-            self.calls.revive(cx, &view.members, peer, &listed);
+            self.calls.revive(cx, &view.members, peer.socket(), &listed);
         }
         self.calls.end_dial(cx, &view.members);
     }

@@ -58,7 +58,7 @@ pub struct Calls {
     /// True if members are pinged.
     asks: bool,
     /// The members that still need the push/pull.
-    refusing: Vec<SocketAddr>,
+    refusing: Vec<Arc<Facts>>,
     dialling: usize,
     until: Time,
     /// The addresses that this node has left, the latest last.
@@ -66,7 +66,8 @@ pub struct Calls {
     /// True if this node may still answer at one of them. Then members that do not confirm the move get the push/pull, too.
     /// Once members have known such an address, this stays true for all later moves, even if the address vanishes.
     old_answers: bool,
-    /// In that case, the members that have answered a call. `None` if no member has known the old address.
+    /// In that case, the members that have confirmed the move or taken the push/pull. `None` if no member has known the
+    /// old address.
     told: Option<BTreeSet<Arc<str>>>,
 }
 
@@ -101,6 +102,7 @@ impl Calls {
     pub(crate) fn note_ping(&mut self, cx: &mut Context<'_>, members: &Members, name: &str) {
         if let Some(told) = &mut self.told
             && self.open.is_empty()
+            && self.dialling == 0
             && !told.contains(name)
             && let Some(record) = members.by_name(name).filter(|_| !cx.is_me(name))
         {
@@ -153,7 +155,7 @@ impl Calls {
         let silent = self
             .open
             .extract_if(.., |_, call| call.sent > PINGS && call.due <= now);
-        let silent: Vec<SocketAddr> = silent.map(|(_, call)| call.facts.socket()).collect();
+        let silent: Vec<Arc<Facts>> = silent.map(|(_, call)| call.facts).collect();
         if self.old_answers {
             self.refusing.splice(..0, silent);
             self.dial(cx, members);
@@ -190,21 +192,18 @@ impl Calls {
         let Some(call) = self.open.remove(&ack.seq_no) else {
             return;
         };
-        if let Some(told) = &mut self.told {
-            told.insert(Arc::clone(&call.facts.name));
-        }
-        if !lists_new {
-            self.refusing.push(call.facts.socket());
+        if lists_new {
+            self.note_told(&call.facts);
+        } else {
+            self.refusing.push(call.facts);
             self.dial(cx, members);
         }
     }
 
-    /// The push/pull with this member has failed, so its next ping begins another call.
-    pub(crate) fn note_missed(&mut self, members: &Members, to: SocketAddr) {
-        if let Some(told) = &mut self.told
-            && let Some(record) = members.iter().find(|record| record.facts.socket() == to)
-        {
-            told.remove(&record.facts.name);
+    /// Notes that a member lists the new address. Any other gets another call at its next ping.
+    pub(crate) fn note_told(&mut self, member: &Facts) {
+        if let Some(told) = &mut self.told {
+            told.insert(Arc::clone(&member.name));
         }
     }
 
@@ -222,11 +221,12 @@ impl Calls {
             return self.refusing.clear();
         };
         while self.dialling < MAX_PARALLEL_JOINS
-            && let Some(to) = self.refusing.pop()
+            && let Some(member) = self.refusing.pop()
         {
             self.dialling += 1;
+            let to = member.socket();
             cx.dial(
-                Exchange::Call(Some(to)),
+                Exchange::Call(Some(member)),
                 to,
                 move_list(me, None),
                 cx.config.profile.tcp_timeout,

@@ -358,27 +358,46 @@ fn an_isolated_host_finds_the_few_members_that_are_left() {
     }
 }
 
-/// The fallback still answers, so the member needs the push/pull that follows its ack.
+/// Returns a cluster in which the second host has just left a fallback. That address still answers, so members need the
+/// push/pull that follows their ack.
+fn cluster_after_return() -> (World, Vec<HostId>) {
+    let mut config = WorldConfig::new(1);
+    config.link = Link::steady(millis(50));
+    let (mut world, hosts) = cluster(config, 5);
+    let mover = hosts[1];
+    let main = world.host(mover).addr();
+    world.add_fallback(mover, Fallback::Floating);
+    world.run_for(secs(10));
+    world.set_online(mover, false);
+    world.run_for(secs(20));
+    world.set_online(mover, true);
+    let has_returned = world.run_until(secs(15), |world| world.node(mover).address() == main);
+    assert!(has_returned, "{:?}", world.node(mover).reachability());
+    (world, hosts)
+}
+
 #[test]
 fn a_member_that_goes_offline_during_a_return_is_told_again() {
     for delay in (0..3000).step_by(50).map(millis) {
-        let mut config = WorldConfig::new(1);
-        config.link = Link::steady(millis(50));
-        let (mut world, hosts) = cluster(config, 5);
+        let (mut world, hosts) = cluster_after_return();
         let (mover, absent) = (hosts[1], hosts[2]);
-        let main = world.host(mover).addr();
-        world.add_fallback(mover, Fallback::Floating);
-        world.run_for(secs(10));
-        world.set_online(mover, false);
-        world.run_for(secs(20));
-        world.set_online(mover, true);
-        let has_returned = world.run_until(secs(15), |world| world.node(mover).address() == main);
-        assert!(has_returned, "{:?}", world.node(mover).reachability());
         world.run_for(delay);
         world.set_online(absent, false);
         world.run_for(secs(30));
         world.set_online(absent, true);
         let follows = world.run_until(secs(15), |world| agrees(world, absent, mover));
         assert!(follows, "offline {delay:?} after the return");
+    }
+}
+
+#[test]
+fn a_member_that_moves_during_a_return_is_told_again() {
+    for delay in (0..3000).step_by(50).map(millis) {
+        let (mut world, hosts) = cluster_after_return();
+        let (mover, other) = (hosts[1], hosts[2]);
+        world.run_for(delay);
+        world.renumber(other, "eth0");
+        let follows = world.run_until(secs(20), |world| agrees(world, other, mover));
+        assert!(follows, "moved {delay:?} after the return");
     }
 }
