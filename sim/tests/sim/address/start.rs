@@ -155,6 +155,22 @@ fn pings_to_another_address_do_not_make_a_bridge_the_first_choice() {
     }
 }
 
+/// The NAT changes the source of the test's pings, so members echo neither address.
+#[test]
+fn a_bridge_that_no_packet_has_reached_is_left_at_the_first_suspicion() {
+    for seed in 1..9 {
+        let (mut world, hosts) = cluster_of(wan(seed), 0);
+        let host = add(&mut world, "server");
+        world.add_address(host, BRIDGE.into(), "docker0", false);
+        let source = SocketAddr::from(([198, 51, 100, 1], 40_000));
+        world.net.links.translate(host, source);
+        start(&mut world, host, &hosts[4..]);
+        world.run_for(secs(10));
+        assert_eq!(world.node(host).address().ip(), IpAddr::from(BRIDGE));
+        arrives(&mut world, &hosts, (host, host), 40);
+    }
+}
+
 /// A peer that dials is not always at this node's port, so the guess of its address can be this node itself.
 #[test]
 fn the_last_agent_on_a_machine_declares_the_others_failed() {

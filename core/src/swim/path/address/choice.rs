@@ -111,6 +111,12 @@ impl Address {
         self.relay().is_none() && self.candidates.is_replaced()
     }
 
+    /// Returns true if the announced address is off the route and no packet has come to it, as with `docker0` after a first
+    /// test without any answer. One list that misses this node then counts, because further ones can take minutes.
+    fn is_bad_guess(&self) -> bool {
+        self.relay().is_none() && self.candidates.is_unproven_off_route() && self.watch.confirmed().is_none()
+    }
+
     /// Returns true if the announced address is a port of a gateway that does not answer.
     fn is_port_lost(&self) -> bool {
         self.relay().is_some_and(|via| !via.is_ready())
@@ -271,7 +277,8 @@ impl Address {
         let has_changed =
             self.relay().is_none() && self.changed.is_some_and(|at| at + GRACE > self.watch.proof());
         let has_failed = self.watch.has_verdict() || self.is_unreachable() || self.is_renumbered();
-        if !self.is_testing() && (has_failed || is_port_lost || has_changed && is_missed) {
+        let is_suspect = is_missed && (has_changed || self.is_bad_guess());
+        if !self.is_testing() && (has_failed || is_port_lost || is_suspect) {
             self.plan(cx, Goal::Repair, survey);
         }
     }
@@ -466,7 +473,7 @@ impl Address {
             .or(by_route)
             .filter(|_| !asks_for_port && !expects_port);
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
-            if has_failed || evidence != Evidence::None {
+            if has_failed || evidence != Evidence::None || self.is_bad_guess() {
                 self.holds.place(now, addr.socket(port), evidence);
                 self.take(cx, detector, (addr, port), Reason::Failed);
             }
