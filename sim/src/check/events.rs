@@ -63,8 +63,9 @@ impl Joined {
             let ltime = if host.born.event > 1 { host.born.event } else { 0 };
             return Some(Joined { at, ltime });
         }
-        // The member clock moves with the first push/pull, whereas gossip alone may bring a member.
-        (stats.members > 1 && stats.member_time > host.born.member).then_some(Joined {
+        // Gossip may bring members before the first push/pull. One with the host itself does not move the member clock.
+        let has_merged = stats.has_merged && stats.member_time > host.born.member;
+        (stats.members > 1 && has_merged).then_some(Joined {
             at: sight.now,
             ltime: stats.event_time,
         })
