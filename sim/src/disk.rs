@@ -17,7 +17,7 @@ use super::net::Net;
 pub(super) use contents::CommonMembers;
 use contents::Contents;
 use fyrd_core::node::StoreNews;
-use fyrd_core::node::memory::{Commit, Marks, Memory, Record};
+use fyrd_core::node::memory::{Commit, Marks, MemberRecord, Memory, Record};
 use fyrd_core::time::Time;
 
 /// Shortest time between two flushes while no output waits for one.
@@ -46,6 +46,8 @@ pub(super) struct Store {
     flushed: Marks,
     /// True if the node was leaving at the last commit that was flushed.
     left: bool,
+    /// The members of a node that has left for good. They and the leave stay on the disk until it meets another member.
+    parked: Vec<MemberRecord>,
     /// The records since the last commit.
     open: Vec<Record>,
     /// The commits that are not on the disk yet, oldest first.
@@ -85,6 +87,7 @@ impl Default for Store {
             kept: Contents::default(),
             flushed: Marks::default(),
             left: false,
+            parked: Vec::new(),
             open: Vec::new(),
             waiting: VecDeque::new(),
             last: 0,
@@ -129,6 +132,12 @@ impl Store {
         std::mem::take(&mut self.left)
     }
 
+    /// Keeps these members although the node does not know them, as the agent's snapshot does.
+    pub fn park(&mut self, members: Vec<MemberRecord>) {
+        self.left = !members.is_empty();
+        self.parked = members;
+    }
+
     /// Takes the notifications that the node has not received yet.
     pub fn take_news(&mut self) -> VecDeque<StoreNews> {
         std::mem::take(&mut self.news)
@@ -141,6 +150,11 @@ impl Store {
     }
 
     pub fn note(&mut self, record: Record) {
+        if matches!(record, Record::Member(_)) {
+            for member in std::mem::take(&mut self.parked) {
+                self.note(Record::ForgetMember(member.facts.name.clone()));
+            }
+        }
         if self.disk != Disk::Fails {
             self.open.push(record);
         }
@@ -154,6 +168,9 @@ impl Store {
             self.waiting.clear();
             self.work = Work::Idle;
             self.whole = disk != Disk::Fails;
+            if self.whole {
+                self.open.extend(self.parked.iter().cloned().map(Record::Member));
+            }
             self.news.push_back(if self.whole {
                 StoreNews::WantsEverything
             } else {
@@ -172,10 +189,11 @@ impl Store {
 
     /// Takes a commit. `told` is the number of events that listeners have received. Returns true if the
     /// commit was stored at once.
-    pub fn take(&mut self, net: &mut Net, id: HostId, commit: Commit, told: usize) -> bool {
+    pub fn take(&mut self, net: &mut Net, id: HostId, mut commit: Commit, told: usize) -> bool {
         if self.disk == Disk::Fails {
             return false;
         }
+        commit.left |= !self.parked.is_empty();
         // A commit with a repeated number has no new records. It only says that output waits.
         if commit.number != self.last {
             self.last = commit.number;

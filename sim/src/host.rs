@@ -281,14 +281,22 @@ impl Host {
         let mut config = self.config.clone();
         config.memory = self.store.memory();
         change(&mut config);
-        let returns = !config.left || config.rejoin_after_leave;
+        let parked = match config.left && !config.rejoin_after_leave {
+            true => std::mem::take(&mut config.memory.members),
+            false => Vec::new(),
+        };
+        let former = parked
+            .iter()
+            .map(|member| Arc::clone(&member.facts.name))
+            .collect();
+        self.store.park(parked);
         let members = config.memory.members.iter();
-        let sought = members.filter(|member| returns && member.status == MemberStatus::Alive);
+        let sought = members.filter(|member| member.status == MemberStatus::Alive);
         self.remembered = sought.map(|member| Arc::clone(&member.facts.name)).collect();
         self.transport.life += 1;
         self.power = Power::Up;
         self.is_silent = false;
-        self.create_endpoint(net, config);
+        self.create_endpoint(net, config, former);
         self.load_host_keys(net);
         self.born = self.node().map(Node::marks).unwrap_or_default();
         net.trace
@@ -297,7 +305,7 @@ impl Host {
         self.tell_news(net);
     }
 
-    fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig) {
+    fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig, former: Vec<Arc<str>>) {
         let nat_mode = match (self.gateway.clone(), self.via) {
             (Some(limits), _) => NatMode::Gateway(limits),
             (None, Some(gateway)) => NatMode::Guest(Some(gateway)),
@@ -314,6 +322,7 @@ impl Host {
         let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
             .with_other_key(keys.is_some_and(|(ring, last)| !ring.contains(last)))
+            .with_former_members(former)
             .with_addresses(addresses)
             .with_keyring(self.keyring().cloned())
             .with_encryption_step(self.step)

@@ -142,7 +142,7 @@ pub(crate) fn plant(host: &mut Host, net: &mut Net, fault: Fault) {
 
 fn forget(host: &mut Host, net: &mut Net) {
     if host.endpoint.is_some() {
-        host.create_endpoint(net, host.config.clone());
+        host.create_endpoint(net, host.config.clone(), Vec::new());
         host.wake_at = None;
         host.drain_outputs(net);
     }

@@ -498,6 +498,28 @@ fn a_node_that_has_left_stays_away_unless_configured_to_rejoin() {
     }
 }
 
+#[test]
+fn a_node_that_has_left_lists_no_former_member_when_a_stranger_joins_it() {
+    let (mut world, hosts) = cluster(52, 3);
+    let away = hosts[2];
+    assert_eq!(world.ask(away, Command::Leave), Answer::Done);
+    // The leave outlasts a run in which the node meets nobody.
+    for _ in 0..2 {
+        world.crash(away);
+        world.start(away);
+        world.run_for(secs(60));
+    }
+    let stranger = world.add("stranger");
+    world.join(stranger, away);
+    world.run_for(secs(120));
+    assert_eq!(world.node(away).known(), 2);
+    world.crash(away);
+    world.start(away);
+    world.run_for(secs(120));
+    assert_eq!(world.node(away).known(), 2);
+    assert!(world.all_alive(&[away, stranger]));
+}
+
 /// Failed members are forgotten after a while, and each side of a long partition then knows its seeds alone.
 #[test]
 fn two_sides_that_forgot_each_other_meet_again_through_their_seeds() {
