@@ -281,7 +281,7 @@ impl Host {
         let mut config = self.config.clone();
         config.memory = self.store.memory();
         change(&mut config);
-        let parked = match config.left && !config.rejoin_after_leave {
+        let parked = match self.config.left && !config.rejoin_after_leave {
             true => std::mem::take(&mut config.memory.members),
             false => Vec::new(),
         };

@@ -52,7 +52,7 @@ fn cluster_of(mut config: WorldConfig, count: usize) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Starts a host whose node does not look for its old members, as after a leave.
+/// Starts a host whose node has its old members, but does not look for them.
 fn start_passive(world: &mut World, host: HostId) {
     world.start_with(host, |config| config.left = true);
 }
