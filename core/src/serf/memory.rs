@@ -37,7 +37,7 @@ impl Memory {
     }
 }
 
-/// The numbers of a node that must never become lower.
+/// The numbers of a node that must never become lower, except as described for `event_floor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// The incarnation that this node announces.
@@ -49,7 +49,8 @@ pub struct Marks {
     pub event: u64,
     /// The next stamp of the query clock.
     pub query: u64,
-    /// User events before this Lamport time are ignored.
+    /// User events before this Lamport time are ignored. A restarted node raises it when it meets strangers, and takes
+    /// that back if it then finds its cluster. A store that keeps the higher value only passes on fewer events.
     pub event_floor: u64,
     /// Queries before this Lamport time are ignored.
     pub query_floor: u64,

@@ -191,6 +191,7 @@ impl UserEvents {
     /// Call this when a peer has proved to be in the cluster of the last run.
     pub fn offer_restored(&mut self) {
         self.withheld.clear();
+        self.next_floor = 0;
     }
 
     /// Keeps the next run from offering the withheld events. It would take the members of this run for their cluster.

@@ -194,6 +194,7 @@ impl Recorder {
         self.mailbox.change(|parcel| {
             parcel.batch.left = self.leaves || !self.parked.is_empty();
             parcel.batch.marks = highest(parcel.batch.marks, commit.marks);
+            parcel.batch.marks.event_floor = commit.marks.event_floor;
             if !is_lost {
                 parcel.is_open = false;
                 parcel.number = commit.number;
@@ -427,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_never_run_backwards() {
+    fn clocks_never_run_backwards_but_the_event_floor_can() {
         let mut bench = bench();
         let all = |at: u32| Marks {
             incarnation: at,
@@ -442,7 +443,11 @@ mod tests {
                 marks: all(at),
                 ..commit(number)
             });
-            assert_eq!(bench.parcel().unwrap().batch.marks, all(5));
+            let expected = Marks {
+                event_floor: at.into(),
+                ..all(5)
+            };
+            assert_eq!(bench.parcel().unwrap().batch.marks, expected);
         }
     }
 }

@@ -253,6 +253,7 @@ impl Checker for Recorded {
                 }
                 let seen = (life, sight.now, marks);
                 let awaited = self.awaited.entry((id, with_members)).or_insert(seen);
+                awaited.2.event_floor = awaited.2.event_floor.min(marks.event_floor);
                 if awaited.0 != life || host.store.flushed().cover(&awaited.2) {
                     *awaited = seen;
                 } else if sight.now.since(awaited.1) > limit {

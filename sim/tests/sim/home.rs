@@ -382,6 +382,31 @@ fn a_host_that_first_meets_a_failed_member_passes_its_events_on_after_the_next_r
 }
 
 #[test]
+fn a_host_that_meets_a_new_one_before_its_cluster_passes_its_events_on_after_the_next_restart() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let all = cluster(&mut world, &["a", "b", "c"], &key(1));
+        let [a, b, c] = all[..] else { unreachable!() };
+        world.crash(c);
+        send_all(&mut world, a, &["v1"]);
+        world.crash(a);
+        world.crash(b);
+        world.start(a);
+        let new = world.add("new");
+        join(&mut world, new, &[a]);
+        world.start(b);
+        world.run_for(secs(10));
+        for host in [a, b, new] {
+            world.crash(host);
+        }
+        world.start(a);
+        world.start(c);
+        world.run_for(secs(60));
+        assert_eq!(heard(&world, c), ["v1"], "seed {seed}");
+    }
+}
+
+#[test]
 fn a_host_that_has_left_and_joins_again_passes_on_what_others_had_missed() {
     for seed in SEEDS {
         let mut world = encrypted(seed);

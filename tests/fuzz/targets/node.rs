@@ -370,6 +370,8 @@ impl Bench {
         assert!(self.node.stats().health_score <= 8);
 
         let marks = self.node.marks();
+        // A node that finds its cluster lowers the floor.
+        self.marks.event_floor = 0;
         assert!(marks.cover(&self.marks), "{:?}, then {marks:?}", self.marks);
         self.marks = marks;
         self.defers |= members.len() > FIRST_PEERS;
