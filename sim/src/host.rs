@@ -542,7 +542,10 @@ impl Host {
     pub(super) fn unblock(&mut self, net: &mut Net) {
         if self.is_blocked() {
             for stream in self.transport.unblock(net) {
-                self.receive(net, Link::Gossip, stream);
+                match self.power {
+                    Power::Up => self.receive(net, Link::Gossip, stream),
+                    Power::Frozen | Power::Down => self.arrive(net, stream),
+                }
             }
             self.read(net);
         }
