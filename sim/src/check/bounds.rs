@@ -44,6 +44,9 @@ const DIALLING: [&str; 3] = ["joins under way", "exchanges", "running joins"];
 /// of a stream or query in the profiles, and longer than a burst of broadcasts.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(300);
 
+/// A join, and the check of a suspect whose host refuses connections: it pings the suspect and eight other members.
+const STREAMS_PER_NAME: usize = 10;
+
 /// The number of streams that a gateway holds for one guest.
 const STREAMS_PER_GUEST: usize = 128;
 
@@ -73,8 +76,8 @@ fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
         "intent broadcasts" | "query broadcasts" | "event broadcasts" => queue,
         // One regular exchange and one ping over a stream, and the exchanges of joins, reconnects and large
         // answers. A guest also fetches and answers the streams that wait at its gateway.
-        "exchanges" if node.via().is_some() => 32 + names + 2 * STREAMS_PER_GUEST,
-        "exchanges" => 32 + names,
+        "exchanges" if node.via().is_some() => 32 + STREAMS_PER_NAME * names + 2 * STREAMS_PER_GUEST,
+        "exchanges" => 32 + STREAMS_PER_NAME * names,
         "streams to guests" => STREAMS_PER_GUEST * node.guest_ports().count(),
         // The timers of some ended relays and suspicions are still set.
         "swim timers" => 64 + 16 * names + MAX_RELAYS + MAX_LOOKS,

@@ -437,12 +437,12 @@ fn a_table_that_only_grows_is_noticed() {
     let (mut world, hosts) = cluster(None);
     let mut watch = Watch::with(vec![Box::new(WithinBounds::default())]);
     world.plant(Fault::SwallowResults(hosts[2]));
-    watch.run_for(&mut world, secs(1800));
+    watch.run_for(&mut world, secs(3600));
     let found: Vec<_> = watch.findings().iter().map(ToString::to_string).collect();
     assert!(
         found
             .iter()
-            .any(|found| found.contains("n2 holds 39 exchanges, at most 38 may be")),
+            .any(|found| found.contains("n2 holds 93 exchanges, at most 92 may be")),
         "{found:?}"
     );
 }
