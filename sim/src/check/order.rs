@@ -11,7 +11,8 @@ use fyrd_core::time::Time;
 /// Promises that a host delivers one sender's events in the order in which they were sent.
 ///
 /// An event may be late only if the host counts it, and if the host either waited the whole timeout for it or saw no
-/// gap, because another sender used the same Lamport time. Hosts that behave as Serf promise nothing.
+/// gap: another sender used the same Lamport time, or the host had sent a later event before it restarted. Hosts that
+/// behave as Serf promise nothing.
 #[derive(Debug, Default)]
 pub struct InOrder {
     /// The origin of each event, by Lamport time, name and payload.
@@ -71,16 +72,20 @@ impl InOrder {
     }
 
     /// Returns true if the host could not have delivered `late` in order.
-    fn is_excused(&self, id: HostId, late: &Delivery, timeout: Duration) -> bool {
+    fn is_excused(&self, (id, born): (HostId, Time), late: &Delivery, timeout: Duration) -> bool {
         let deliveries = &self.hosts[&id].deliveries;
         let is_later = |delivery: &&Delivery| delivery.ltime > late.ltime && delivery.origin.sender != id;
         let Some(released) = deliveries.iter().find(is_later) else {
             return false;
         };
         let later = self.origins.iter().filter(|((ltime, ..), _)| *ltime > late.ltime);
-        let first_sent = later.map(|(_, origin)| origin.sent).min();
+        let mut later = later.map(|(_, origin)| origin);
+        let first_sent = later.clone().map(|origin| origin.sent).min();
+        let has_restarted_past = later.any(|origin| origin.sender == id && origin.sent < born);
         let same_time = self.origins.keys().filter(|(ltime, ..)| *ltime == late.ltime);
-        same_time.count() > 1 || first_sent.is_some_and(|sent| released.at.since(sent) >= timeout)
+        has_restarted_past
+            || same_time.count() > 1
+            || first_sent.is_some_and(|sent| released.at.since(sent) >= timeout)
     }
 }
 
@@ -105,7 +110,8 @@ impl Checker for InOrder {
             if let (Some(overtaker), Some(node)) = (overtaker, node) {
                 // A clock that jumps ahead ends the timeout early.
                 let timeout = profile.gap_timeout(1).saturating_sub(host.clock_ahead);
-                if node.late_events() == receiver.counted || !self.is_excused(id, &delivery, timeout) {
+                let is_excused = self.is_excused((id, sight.standing(id).born), &delivery, timeout);
+                if node.late_events() == receiver.counted || !is_excused {
                     report.push(format!(
                         "{} got event '{name}' ({}) of {} after ({})",
                         host.name(),
