@@ -36,7 +36,7 @@ pub(crate) struct Detector {
     pub state_answers: StateAnswers,
     answers: Answers,
     pub joins: Joins,
-    calls: Calls,
+    pub calls: Calls,
     gaps: Gaps,
 }
 

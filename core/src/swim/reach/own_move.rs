@@ -81,6 +81,14 @@ impl Calls {
         self.old_answers = old_answers || earlier_answers;
     }
 
+    /// Call this when the host's addresses have changed. An address that this node has left may answer again.
+    pub(crate) fn note_addresses(&mut self, is_local: impl Fn(SocketAddr) -> bool) {
+        if self.left.iter().copied().any(is_local) {
+            self.old_answers = true;
+            self.told.get_or_insert_default();
+        }
+    }
+
     /// Returns true if no other agent can have this node's name at this address.
     pub(crate) fn has_left(&self, addr: SocketAddr) -> bool {
         self.left.contains(&addr)

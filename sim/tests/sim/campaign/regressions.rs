@@ -401,3 +401,28 @@ fn a_member_that_moves_during_a_return_is_told_again() {
         assert!(follows, "moved {delay:?} after the return");
     }
 }
+
+/// The restarted host knows no first choice to return to, so its old address answers for good.
+#[test]
+fn a_member_that_has_missed_a_move_is_told_when_the_old_address_comes_back() {
+    for seed in 1..=8 {
+        let (mut world, hosts) = cluster(WorldConfig::new(seed), 8);
+        let (mover, absent) = (hosts[1], hosts[2]);
+        world.add_fallback(mover, Fallback::Floating);
+        world.freeze(absent);
+        world
+            .net
+            .links
+            .partition(&[absent], &[&hosts[..2], &hosts[3..]].concat());
+        world.set_online(mover, false);
+        world.crash(mover);
+        world.start(mover);
+        world.run_for(secs(20));
+        world.set_online(mover, true);
+        world.net.links.heal();
+        world.thaw(absent);
+        // The host calls one member at a time.
+        let follows = world.run_until(secs(20), |world| agrees(world, absent, mover));
+        assert!(follows, "seed {seed}");
+    }
+}
