@@ -99,10 +99,11 @@ impl Run {
             &mut self.world,
             if self.rotation.has_begun { LEASE } else { rest },
         );
-        let Some(&leader) = running
-            .iter()
-            .find(|&&host| self.plan_of(host).role != Role::Serf)
-        else {
+        // A host without a working address accuses nobody, so it goes on listing the hosts that are down.
+        let can_lead = |&&host: &&HostId| {
+            self.plan_of(host).role != Role::Serf && self.world.node(host).reachability().obstacle().is_none()
+        };
+        let Some(&leader) = running.iter().find(can_lead) else {
             return;
         };
         self.start_rotation(leader, new, self.names_of_down_hosts(), 0);
