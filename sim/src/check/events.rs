@@ -1,6 +1,6 @@
 //! Checks that each user event reaches every connected node exactly once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::lasting::Lasting;
 use super::{Checker, Sight};
@@ -25,6 +25,8 @@ pub struct ExactlyOnce {
     events: Vec<(Key, Time)>,
     numbers: BTreeMap<Key, usize>,
     hosts: BTreeMap<HostId, Receiver>,
+    /// The events that were sent with a Lamport time below a host's stored floor, by a sender that had missed events.
+    outdated: BTreeSet<(usize, HostId)>,
     /// The last time at which a host was leaving, joining, or left with outdated keys.
     changed: Time,
     missing: Lasting<(usize, HostId)>,
@@ -91,8 +93,12 @@ impl ExactlyOnce {
             };
             let key = (*ltime, name.clone(), payload.clone());
             let number = *self.numbers.entry(key.clone()).or_insert_with(|| {
+                let number = self.events.len();
+                let skips = |id: &HostId| sight.world.host(*id).store.flushed().event_floor > *ltime;
+                self.outdated
+                    .extend(sight.world.hosts().filter(skips).map(|id| (number, id)));
                 self.events.push((key, *at));
-                self.events.len() - 1
+                number
             });
             if !host.has_forgotten(place) && receiver.heard.insert(number, place).is_some() {
                 report.push(format!("{} heard of event '{name}' ({ltime}) twice", host.name()));
@@ -148,7 +154,9 @@ impl Checker for ExactlyOnce {
                 .filter(|(_, host)| host.joined.is_some_and(is_owed) && !is_misled(host))
             {
                 sight.count(1);
-                if !host.heard.contains_key(&number) {
+                let is_skipped =
+                    sight.world.host(*id).born.event_floor > *ltime && self.outdated.contains(&(number, *id));
+                if !host.heard.contains_key(&number) && !is_skipped {
                     self.missing.note((number, *id));
                 }
             }
