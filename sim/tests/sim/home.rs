@@ -368,8 +368,9 @@ fn a_host_that_first_meets_a_failed_member_passes_its_events_on_after_the_next_r
         world.crash(b);
         assert!(world.run_until(secs(30), |world| world.all_see(&[a], b, MemberStatus::Failed)));
         send(&mut world, a, "v1");
+        world.run_for(secs(5));
+        // The second crash comes before `b` has refuted, which would prove the cluster after all.
         for next in [b, c] {
-            world.run_for(secs(5));
             world.crash(a);
             world.crash(b);
             world.start(a);
