@@ -49,8 +49,9 @@ pub struct Marks {
     pub event: u64,
     /// The next stamp of the query clock.
     pub query: u64,
-    /// User events before this Lamport time are ignored. A restarted node raises it when it meets strangers, and takes
-    /// that back if it then finds its cluster. A store that keeps the higher value only passes on fewer events.
+    /// User events before this Lamport time are ignored. A restarted node raises it when it meets unknown hosts, and
+    /// lowers it again if it then finds its cluster. If a store keeps the higher value, the next run neither passes on nor
+    /// accepts the events below it.
     pub event_floor: u64,
     /// Queries before this Lamport time are ignored.
     pub query_floor: u64,
