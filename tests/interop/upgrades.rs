@@ -1,4 +1,4 @@
-//! Upgrades of the Debian package on real hosts. `tests/upgrade.sh` begins with the packages of released versions.
+//! Upgrades of the Debian package on real hosts. `tests/upgrade/run` begins with the packages of released versions.
 
 use crate::support::hosts::Hosts;
 
@@ -82,6 +82,6 @@ fn a_handler_that_upgrades_the_package_finishes() {
     let Some(hosts) = Hosts::start(&["alpha"]) else {
         return;
     };
-    let script = include_str!("../upgrade_by_handler.sh");
+    let script = include_str!("../upgrade/by_handler.sh");
     hosts.succeed(0, &format!("set -- /tmp/package.deb /tmp/package.deb\n{script}"));
 }

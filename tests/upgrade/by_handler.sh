@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# On a host of hosts.sh: `upgrade_by_handler.sh OLD.deb NEW.deb` lets an event handler that runs as root install NEW.deb over
+# On a host of hosts.sh: `by_handler.sh OLD.deb NEW.deb` lets an event handler that runs as root install NEW.deb over
 # OLD.deb, by dpkg and by apt-get. The handler must finish, and the agent must be restarted.
 set -euo pipefail
 

@@ -2,9 +2,9 @@
 # A release without stored keyrings opens a snapshot of this version, with a stored keyring and waiting handler runs, and this version
 # continues from it afterwards.
 #
-#   tests/downgrade.sh [OLD_BINARY [NEW_BINARY]]    without arguments, both come from the packages of tests/deb
+#   tests/upgrade/downgrade.sh [OLD_BINARY [NEW_BINARY]]    without arguments, both come from the packages of tests/deb
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 release=cddc54e
 work=$(mktemp -d)
@@ -15,7 +15,7 @@ finish() {
     rm -rf "$work"
 }
 trap finish EXIT
-fail() { echo "tests/downgrade.sh: $*" >&2; tail -n 30 "$work"/*.log >&2; exit 1; }
+fail() { echo "tests/upgrade/downgrade.sh: $*" >&2; tail -n 30 "$work"/*.log >&2; exit 1; }
 trap 'fail "line $LINENO fails"' ERR
 
 # Prints the path of the binary in a package.
@@ -99,4 +99,4 @@ rm -r b b.events
 mv b.kept b
 start b "$new" "$first"
 eventually handled b 2
-echo "tests/downgrade.sh: $release opens the snapshot"
+echo "tests/upgrade/downgrade.sh: $release opens the snapshot"

@@ -3,8 +3,8 @@
 # step all hosts must be members, answer queries from both versions, and follow a key rotation.
 # shellcheck disable=SC2016 # The shells of the hosts expand these scripts.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-# shellcheck source=SCRIPTDIR/support/on_hosts.sh
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+# shellcheck source=SCRIPTDIR/../support/on_hosts.sh
 . tests/support/on_hosts.sh
 
 release=cddc54e
@@ -94,4 +94,4 @@ on 4 "grep -qF '$key' /var/lib/fyrd/keyring" || fail "delta has lost its key"
 has_one_new_key 1 2 3 5
 on 4 "! grep -qF '$key' /var/lib/fyrd/keyring" || fail "delta has the new key"
 tests/hosts.sh down "$hosts"
-echo "tests/upgrade_sites.sh: sites, the gateway and host keys survive the upgrade from $release"
+echo "tests/upgrade/sites.sh: sites, the gateway and host keys survive the upgrade from $release"

@@ -3,8 +3,8 @@
 # key, and run each queued event once and in order.
 # shellcheck disable=SC2016 # The shells of the hosts expand these scripts.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-# shellcheck source=SCRIPTDIR/support/on_hosts.sh
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+# shellcheck source=SCRIPTDIR/../support/on_hosts.sh
 . tests/support/on_hosts.sh
 
 release=9f21adf1
@@ -61,4 +61,4 @@ tests/hosts.sh reboot "$hosts" 2
 both_alive 'after another rotation and a reboot'
 on 2 'fyrd keys list | grep -qF "[2/2]"' || fail 'the hosts have different keys'
 tests/hosts.sh down "$hosts"
-echo "tests/upgrade_state.sh: the stored keyring and queued handler runs survive the upgrade from $release"
+echo "tests/upgrade/state.sh: the stored keyring and queued handler runs survive the upgrade from $release"
