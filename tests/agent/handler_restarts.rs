@@ -2,6 +2,9 @@
 
 use std::process::Command;
 
+use fyrd_agent::rpc::client::Client;
+use fyrd_agent::rpc::types::EventRequest;
+
 use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, side_by_side, until};
 
 /// Notes its start and its end. The run for the payload `slow` lasts until the file `go` exists.
@@ -475,4 +478,80 @@ fn a_host_that_has_left_for_good_and_joins_again_passes_on_its_events() {
     until("the event has run", || {
         behind.read("runs") == "begun v1\ndone v1\n"
     });
+}
+
+/// Sends the event `cron` with each payload, faster than commands could.
+fn flood(agent: &Agent, payloads: impl Iterator<Item = String>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("a runtime").block_on(async {
+        let address = format!("127.0.0.1:{}", agent.rpc_port());
+        let mut client = Client::connect(&address, None).await.expect("the agent");
+        for payload in payloads {
+            let (name, payload, coalesce) = ("cron".to_owned(), payload.into_bytes(), false);
+            client
+                .event(EventRequest {
+                    coalesce,
+                    name,
+                    payload,
+                })
+                .await
+                .expect("an accepted event");
+        }
+    });
+}
+
+/// Waits until the statistics of the only handler contain this text.
+fn counts(agent: &Agent, text: &str) {
+    until(text, || {
+        agent.info()["handlers"]
+            .values()
+            .any(|figures| figures.contains(text))
+    });
+}
+
+#[test]
+fn a_host_that_catches_up_handles_every_event_even_across_a_restart() {
+    const EVENTS: usize = 1100;
+    let plain = |name, config| plan(name, config).arg("-profile=wan").key(Some(KEY_32));
+    let sender = plain("sender", "{}").start();
+    let config = r#"{"event_handlers": ["user=. ./deploy"]}"#;
+    let mut agent = plain("a", config).join(&sender).start();
+    all_alive(&[&sender, &agent]);
+    agent.signal("TERM");
+    agent.ended();
+    let payloads = || std::iter::once("slow".to_owned()).chain((0..EVENTS).map(|number| number.to_string()));
+    flood(&sender, payloads());
+    agent.restart();
+    counts(&agent, &format!("queued={EVENTS} running=1"));
+    agent.signal("TERM");
+    agent.ended();
+    agent.restart();
+    agent.write("go", "");
+    // Each run waits for a flush, so on a busy disk all of them together can miss one deadline.
+    for done in (0..EVENTS).step_by(100) {
+        until("the runs go on", || agent.lines("runs").len() > 2 * done);
+    }
+    let expected = payloads().map(|payload| format!("begun {payload}\ndone {payload}\n"));
+    assert_eq!(runs(&agent), expected.collect::<Vec<_>>().concat());
+}
+
+#[test]
+fn a_full_queue_survives_a_restart_and_the_log_has_the_final_count_of_dropped_events() {
+    let config = r#"{"event_handlers": ["user=./deploy"], "user_event_size_limit": 9000}"#;
+    let mut agent = plan("a", config).start();
+    deploy(&agent, "slow");
+    counts(&agent, "running=1");
+    // Each of these counts as 8 KiB.
+    let large = |count| std::iter::repeat_n("x".repeat(8060), count);
+    flood(&agent, large(2048 + 5));
+    counts(&agent, "queued=2048 running=1 done=0 failed=0 ended=0 dropped=5");
+    agent.says("its queue of 2048 events is full (dropped so far: 1)");
+    agent.says("(dropped in total: 5)");
+    flood(&agent, large(3));
+    counts(&agent, "dropped=8");
+    agent.signal("TERM");
+    agent.ended();
+    assert_eq!(agent.times_said("(dropped in total: 8)"), 1);
+    agent.restart();
+    counts(&agent, "queued=2048 ");
 }

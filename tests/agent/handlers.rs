@@ -498,12 +498,9 @@ fn a_slow_handler_delays_no_query_and_no_gossip() {
 }
 
 #[test]
-fn events_come_in_order_and_dropped_ones_are_counted() {
+fn events_come_in_order() {
     let agent = plan(Kind::Fyrd, "n1")
-        .args([
-            "-event-handler=user:step=cat >> steps",
-            "-event-handler=user:flood=while ! test -e go; do sleep 0.05; done",
-        ])
+        .arg("-event-handler=user:step=cat >> steps")
         .start();
     let expected: Vec<String> = (0..30).map(|number| number.to_string()).collect();
     for number in &expected {
@@ -511,17 +508,6 @@ fn events_come_in_order_and_dropped_ones_are_counted() {
     }
     until("all steps ran", || agent.lines("steps").len() == 30);
     assert_eq!(agent.lines("steps"), expected);
-    // One script runs, and 1,024 events wait.
-    for _ in 0..1030 {
-        agent.cli(&["event", "-coalesce=false", "flood"]).success();
-    }
-    let counted = |counts: &str| {
-        until(counts, || agent.cli(&["info"]).success().contains(counts));
-    };
-    counted("queued=1024 running=1 done=0 failed=0 ended=0 dropped=5");
-    agent.says("events is full (dropped so far: 1)");
-    agent.write("go", "");
-    counted("queued=0 running=0 done=1025 failed=0 ended=0 dropped=5");
 }
 
 #[test]

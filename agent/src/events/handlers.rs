@@ -13,6 +13,7 @@
 mod queue;
 mod schedule;
 mod stored;
+mod waiting;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,11 +49,7 @@ pub use schedule::Readiness;
 use schedule::Schedule;
 pub use stored::Reserved;
 use stored::Stored;
-
-/// The maximum number of member and user events that wait for one event handler. The limit for queries is the
-/// same. Further events are dropped and counted. A full queue is some minutes' work for a script that takes a
-/// fraction of a second.
-const HANDLER_QUEUE: usize = 1024;
+use waiting::Waiting;
 
 /// The number of bytes that the log shows from the end of a script's output. Serf has the same limit. The
 /// answer to a query is the whole output, up to [`STREAM_ANSWER_MAX`].
@@ -138,8 +135,7 @@ struct Handler {
     query_turn: Rc<Mutex<()>>,
     /// Locked while the owner of an event is being determined.
     owner_turn: Mutex<()>,
-    events_waiting: Cell<usize>,
-    queries_waiting: Cell<usize>,
+    waiting: Waiting,
     running: Cell<u64>,
     done: Cell<u64>,
     failed: Cell<u64>,
@@ -149,6 +145,8 @@ struct Handler {
     failing_since: Cell<Option<Time>>,
     last_failure: RefCell<Option<(Time, String)>>,
     drops_told: Pace,
+    /// True if events were dropped since the last log line with their count.
+    has_unlogged_drops: Cell<bool>,
     /// Recent events that another host handles.
     left_to_others: LeftToOthers,
 }
@@ -353,8 +351,7 @@ impl Handlers {
             return;
         };
         let wanting = self.wanting(query).into_iter().map(|(handler, ..)| handler);
-        let (chain, full): (Vec<_>, Vec<_>) =
-            wanting.partition(|handler| handler.has_room_for(&handler.queries_waiting));
+        let (chain, full): (Vec<_>, Vec<_>) = wanting.partition(|handler| handler.admit(query));
         let mut reason = if full.is_empty() {
             NoAnswer::NoHandler
         } else {
@@ -365,7 +362,7 @@ impl Handlers {
             for handler in chain {
                 let _turn = handler.query_turn.lock().await;
                 let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
-                reason = reason.max(handler.run(&surroundings, job, &handler.queries_waiting).await);
+                reason = reason.max(handler.run(&surroundings, job).await);
             }
             // An error means that the node has stopped.
             let _ = surroundings
@@ -421,7 +418,11 @@ impl Handlers {
     }
 
     fn waiting(&self) -> u64 {
-        self.active.borrow().iter().map(|handler| handler.waiting()).sum()
+        self.active
+            .borrow()
+            .iter()
+            .map(|handler| handler.waiting.count())
+            .sum()
     }
 
     /// The definitions of all handlers in their order, each with its mistake if it has one, and the files that cannot
@@ -507,8 +508,7 @@ impl Handler {
             lane,
             query_turn: replaced.map(|old| Rc::clone(&old.query_turn)).unwrap_or_default(),
             owner_turn: Mutex::default(),
-            events_waiting: Cell::default(),
-            queries_waiting: Cell::default(),
+            waiting: Waiting::default(),
             running: Cell::default(),
             done: Cell::default(),
             failed: Cell::default(),
@@ -518,34 +518,53 @@ impl Handler {
             failing_since: Cell::default(),
             last_failure: RefCell::default(),
             drops_told: Pace::new(DROP_LOG_INTERVAL),
+            has_unlogged_drops: Cell::default(),
             left_to_others: LeftToOthers::default(),
         }
     }
 
     /// Reserves room for one more event. Returns false, and counts the event as dropped, if too many are waiting.
-    fn has_room_for(&self, waiting: &Cell<usize>) -> bool {
-        if waiting.get() < HANDLER_QUEUE {
-            waiting.update(|waiting| waiting + 1);
+    fn admit(self: &Rc<Self>, event: &Event) -> bool {
+        if self.waiting.add(event) {
             return true;
         }
         count(&self.dropped);
-        if self.drops_told.allows(Instant::now()) {
+        let logs = self.drops_told.allows(Instant::now());
+        self.has_unlogged_drops.set(!logs);
+        if logs {
             warn!(
                 target: "agent",
-                "Script '{}' is falling behind: its queue of {HANDLER_QUEUE} events is full (dropped so far: {})",
-                self.spec.script, self.dropped.get()
+                "Script '{}' is falling behind: its queue of {} events is full (dropped so far: {})",
+                self.spec.script, self.waiting.count(), self.dropped.get()
             );
+            let handler = Rc::clone(self);
+            spawn_local(async move {
+                sleep(DROP_LOG_INTERVAL).await;
+                handler.log_drops();
+            });
         }
         false
     }
 
-    fn waiting(&self) -> u64 {
-        (self.events_waiting.get() + self.queries_waiting.get()) as u64
+    /// Frees the room of an event that no longer waits.
+    fn dismiss(&self, event: &Event) {
+        self.waiting.remove(event);
+        // The shutdown empties the queue, too, and does not wait for the timer.
+        if self.waiting.count() == 0 {
+            self.log_drops();
+        }
+    }
+
+    fn log_drops(&self) {
+        if self.has_unlogged_drops.take() {
+            let (script, dropped) = (&self.spec.script, self.dropped.get());
+            warn!(target: "agent", "Script '{script}' has missed events because its queue was full (dropped in total: {dropped})");
+        }
     }
 
     fn figures(&self) -> HandlerFigures {
         HandlerFigures {
-            queued: self.waiting(),
+            queued: self.waiting.count(),
             running: self.running.get(),
             done: self.done.get(),
             failed: self.failed.get(),
@@ -579,14 +598,14 @@ impl Handler {
         }
     }
 
-    /// Runs the script if the event is still due. Until the script starts, the event counts as `waiting`. Returns the
+    /// Runs the script if the event is still due. Until the script starts, the event counts as waiting. Returns the
     /// reason to give if the event is a query and stays unanswered.
-    async fn run(&self, surroundings: &Surroundings, mut job: Job, waiting: &Cell<usize>) -> NoAnswer {
+    async fn run(&self, surroundings: &Surroundings, mut job: Job) -> NoAnswer {
         let is_due = self.is_due(surroundings, &job.event).await;
         if is_due {
             job.store_start_if_repeatable(surroundings).await;
         }
-        waiting.update(|waiting| waiting - 1);
+        self.dismiss(&job.event);
         if *surroundings.stop.borrow() {
             job.store(surroundings, Stage::Waiting);
             return NoAnswer::Failed;

@@ -36,7 +36,7 @@ impl Job {
 
     /// Queues the run, unless too many wait for its handler.
     pub fn enqueue(self, surroundings: &Rc<Surroundings>) {
-        if !self.handler.has_room_for(&self.handler.events_waiting) {
+        if !self.handler.admit(&self.event) {
             return surroundings.forget(self.stored);
         }
         let ticket = surroundings.schedule.borrow_mut().reserve(&self.handler.lane);
@@ -73,7 +73,7 @@ impl Job {
         if !is_left() {
             surroundings.forget(self.stored);
         }
-        handler.events_waiting.update(|waiting| waiting - 1);
+        handler.dismiss(&self.event);
         surroundings.change_schedule(|schedule| schedule.fill(&handler.lane, ticket, None));
     }
 
@@ -105,7 +105,7 @@ impl Surroundings {
         while let Some(step) = schedule.poll() {
             match step {
                 Step::Start(job) => self.spawn(Rc::clone(self).run(job)),
-                Step::Leave(job) => job.handler.events_waiting.update(|waiting| waiting - 1),
+                Step::Leave(job) => job.handler.dismiss(&job.event),
             }
         }
         result
@@ -113,7 +113,7 @@ impl Surroundings {
 
     async fn run(self: Rc<Self>, job: Job) {
         let handler = Rc::clone(&job.handler);
-        handler.run(&self, job, &handler.events_waiting).await;
+        handler.run(&self, job).await;
         self.change_schedule(|schedule| schedule.release(&handler.lane));
     }
 }
