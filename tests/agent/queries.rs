@@ -128,6 +128,28 @@ fn all_fails_for_a_failed_member_without_waiting_for_a_slow_one() {
 }
 
 #[test]
+fn a_member_that_has_left_is_named_and_only_a_number_requires_it() {
+    let agents = cluster(&[("a", "echo fine"), ("b", "echo fine")]);
+    agents[1].signal("INT");
+    all_see(&[&agents[0]], &[("a", "alive"), ("b", "left")]);
+    for (flags, code, is_named) in [
+        (&["-require=all"][..], 0, true),
+        (&["-require=2"], 1, true),
+        (&["-require=all", "-node=a"], 0, false),
+        (&["-require=all", "-node=b"], 1, false),
+        (&["-require=all", "-tag=role=web"], 1, false),
+    ] {
+        let finished = query(&agents[0], &[&[NEVER], flags].concat());
+        let names = finished.stderr.contains("Not counted (member left): b\n");
+        assert_eq!(
+            (finished.code, names),
+            (Some(code), is_named),
+            "{flags:?}: {finished:?}"
+        );
+    }
+}
+
+#[test]
 fn a_member_with_an_rpc_stream_gives_its_reason_and_is_still_awaited() {
     let agents = cluster(&[("a", "exit 3")]);
     let mut monitor = Command::new(Kind::Fyrd.program())

@@ -171,6 +171,9 @@ async fn ask(
         json.missing = is_required.then(|| respondents.missing().clone());
     }
     printer.finish(terminal)?;
+    if is_required {
+        terminal.help(&respondents.uncounted());
+    }
     terminal.help(&respondents.summary());
     let incomplete = may_miss_members.then(|| "this agent may not know all members".to_owned());
     let Some(error) = respondents.shortfall(required).or(incomplete) else {

@@ -21,16 +21,18 @@ pub(super) struct Respondents {
     missing: BTreeMap<String, String>,
     /// Those of them that may still respond.
     open: BTreeSet<String>,
+    /// The members that matched, but have left or are leaving.
+    left: BTreeSet<String>,
 }
 
 impl Respondents {
     /// Fails for a malformed tag filter.
     pub fn new(members: &CountedMembers, query: &QueryRequest) -> Result<Respondents, Problem> {
         let mut present: Vec<_> = members.all().collect();
-        present.retain(|member| member.status == "alive" || member.status == "failed");
+        let counts = |status: &str| status == "alive" || status == "failed";
         let mut respondents = Respondents::default();
         if !query.filter_nodes.is_empty() {
-            present.retain(|member| query.filter_nodes.contains(&member.name));
+            present.retain(|member| counts(&member.status) && query.filter_nodes.contains(&member.name));
             let mut absent = query.filter_nodes.clone();
             absent.retain(|name| present.iter().all(|member| member.name != *name));
             respondents
@@ -43,6 +45,10 @@ impl Respondents {
             present.retain(|member| pattern.is_match(member.tags.get(key).map_or("", String::as_str)));
         }
         for member in present {
+            if !counts(&member.status) {
+                respondents.left.insert(member.name.clone());
+                continue;
+            }
             let reason = if member.status == "alive" {
                 respondents.live.insert(member.name.clone());
                 NoAnswer::Silent.to_string()
@@ -118,18 +124,20 @@ impl Respondents {
         for (name, reason) in &self.missing {
             groups.entry(reason).or_default().push(name);
         }
-        let lines = groups.into_iter().map(|(reason, names)| {
-            let mut shown: Vec<_> = names
-                .iter()
-                .take(NAMES_SHOWN)
-                .map(|name| word(name).to_string())
-                .collect();
-            shown.extend(
-                (names.len() > NAMES_SHOWN).then(|| format!("and {} more", names.len() - NAMES_SHOWN)),
-            );
-            format!("No response ({reason}): {}\n", shown.join(", "))
-        });
+        let lines = groups
+            .into_iter()
+            .map(|(reason, names)| format!("No response ({reason}): {}\n", list(&names)));
         lines.collect()
+    }
+
+    /// A line with the members that have left, if there are any. A host that was shut down cleanly is one of them.
+    pub fn uncounted(&self) -> String {
+        let left = self.left.difference(&self.responded).map(String::as_str);
+        let names: Vec<_> = left.filter(|name| !self.missing.contains_key(*name)).collect();
+        match names.is_empty() {
+            true => String::new(),
+            false => format!("Not counted (member left): {}\n", list(&names)),
+        }
     }
 
     /// The error if the responses do not meet `-require`.
@@ -140,6 +148,12 @@ impl Respondents {
             _ => format!("got {responded} of {needed} required responses"),
         })
     }
+}
+
+fn list(names: &[&str]) -> String {
+    let shown = names.iter().take(NAMES_SHOWN).map(|name| word(name).to_string());
+    let rest = (names.len() > NAMES_SHOWN).then(|| format!("and {} more", names.len() - NAMES_SHOWN));
+    shown.chain(rest).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
