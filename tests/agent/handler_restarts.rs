@@ -80,7 +80,7 @@ fn waiting_runs_follow_the_restart_once_and_in_order_after_any_signal() {
         let figures = || agent.info()["handlers"]["user:deploy=./deploy s3cret"].clone();
         assert!(figures().contains("ended=1"), "{}", figures());
         agent.says("is still running as process");
-        until("both runs wait", || figures().starts_with("queued=2 running=0"));
+        until("both runs wait", || figures().starts_with("queued=2 running=1"));
         agent.write("go", "");
         assert_eq!(
             runs(&agent),
@@ -106,6 +106,71 @@ fn a_survivor_is_ended_at_the_handlers_timeout() {
     assert_eq!(runs(&agent), "begun slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n");
     agent.says("a handler of the last agent, timed out after 2s");
     assert!(!is_running(&agent.read("slow.pid")));
+}
+
+#[test]
+fn a_hanging_survivor_counts_as_running_and_the_command_in_the_warning_ends_it() {
+    let mut agent = with_backlog(HANDLER);
+    agent.kill();
+    agent.restart();
+    counts(&agent, "queued=2 running=1");
+    agent.says("', and set handler_timeout");
+    let log = agent.log();
+    let cure = log
+        .split("end it with '")
+        .nth(1)
+        .and_then(|rest| rest.split('\'').next());
+    let cured = Command::new("sh").args(["-c", cure.expect("a command")]).status();
+    assert!(cured.expect("a shell").success());
+    assert_eq!(runs(&agent), "begun slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n");
+    counts(&agent, "queued=0 running=0");
+    agent.says("(Lamport time 1) when the agent stopped, and has now exited");
+}
+
+#[test]
+fn a_surviving_query_handler_delays_nothing_and_is_ended_at_its_timeout() {
+    let config = r#"{"event_handlers": ["user:deploy=./deploy", {"on": "query", "command": "./deploy", "timeout": "1h"}]}"#;
+    side_by_side(&["TERM", "KILL"], |signal| {
+        let mut agent = plan("a", config).start();
+        agent.cli(&["query", "-timeout=100ms", "q", "slow"]).success();
+        until("the script runs", || agent.read("runs") == "begun slow\n");
+        flush(&agent);
+        agent.signal(signal);
+        agent.ended();
+        agent.restart();
+        assert_eq!(runs(&agent), "begun slow\n");
+        agent.cli(&["query", "-timeout=100ms", "q", "quick"]).success();
+        until("the next query runs", || {
+            agent.read("runs").ends_with("done quick\n")
+        });
+        assert!(is_running(&agent.read("slow.pid")));
+        agent.kill();
+        agent.write("agent.json", &config.replace("1h", "1s"));
+        agent.restart();
+        until("the script is ended", || !is_running(&agent.read("slow.pid")));
+    });
+}
+
+#[test]
+fn a_survivor_commands_the_next_agent_over_the_socket_but_not_over_tcp() {
+    let tags = format!("{} tags -set=by=survivor -rpc-addr", Kind::Fyrd.program());
+    let mut agent = plan("a", r#"{"rpc_socket": "rpc.sock"}"#)
+        .arg(format!(
+            "-event-handler=user=./deploy; {tags}=127.0.0.1:{{rpc}} >tcp; {tags}=unix:rpc.sock >socket"
+        ))
+        .start();
+    let socket = format!("-rpc-addr=unix:{}", agent.file("rpc.sock").display());
+    Kind::Fyrd
+        .run(&["event", &socket, "-coalesce=false", "deploy", "slow"])
+        .success();
+    until("the script runs", || agent.read("runs") == "begun slow\n");
+    agent.signal("TERM");
+    agent.ended();
+    agent.restart();
+    agent.write("go", "");
+    until("both commands have run", || agent.read("socket").ends_with('\n'));
+    assert_eq!(agent.read("socket"), "Successfully updated agent tags\n");
+    assert!(agent.read("tcp").contains("Invalid authentication token"));
 }
 
 #[test]
@@ -279,7 +344,7 @@ fn the_next_agent_waits_for_the_script_of_a_member_event() {
         agent.restart();
         agent.says("was running for event 'member-join' when the agent stopped, and is still running");
         until("the new join waits", || {
-            agent.info()["handlers"]["member-join=echo slow | ./deploy"].starts_with("queued=1 running=0")
+            agent.info()["handlers"]["member-join=echo slow | ./deploy"].starts_with("queued=1 running=1")
         });
         agent.write("go", "");
         until("both have run", || {

@@ -511,6 +511,31 @@ fn events_come_in_order() {
 }
 
 #[test]
+fn the_log_has_the_result_of_each_user_event_but_no_payload() {
+    let agent = plan(Kind::Fyrd, "n1")
+        .arg("-event-handler=user:deploy=grep -q good")
+        .start();
+    for (ltime, payload, result) in [
+        (1, "good-s3cret", "s: success"),
+        (2, "bad-s3cret", "s: exit status 1"),
+    ] {
+        agent
+            .cli(&["event", "-coalesce=false", "deploy", payload])
+            .success();
+        let start = format!(
+            "[INFO] agent: Handler 'user:deploy=grep' finished event 'deploy' (Lamport time {ltime}) in "
+        );
+        until(&start, || {
+            agent
+                .log()
+                .lines()
+                .any(|line| line.contains(&start) && line.ends_with(result))
+        });
+    }
+    assert_eq!(agent.times_said("s3cret"), 0);
+}
+
+#[test]
 fn a_time_limit_ends_a_script_with_all_it_started() {
     // Long enough for a script to begin in, on a busy machine too.
     let agent = plan(Kind::Fyrd, "n1")

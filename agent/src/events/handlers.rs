@@ -655,13 +655,20 @@ impl Handler {
             },
             complaints_apart: false,
         };
-        let started = |process| job.store(surroundings, Stage::Started(process));
+        let started = |process| {
+            // All that the next agent does for the script of a query is to enforce its timeout.
+            if script.time_limit.is_some() || !matches!(event, Event::Query { .. }) {
+                job.store(surroundings, Stage::Started(process));
+            }
+        };
+        let begun = Instant::now();
         let outcome = script::run_as_handler(&script, surroundings.stopped(), started).await;
         if outcome.result == Err(Failure::Stopped) {
             info!(target: "agent", "Script '{command}' is still running, and continues without the agent");
             return None;
         }
         self.log_output(event, &outcome);
+        self.log_result(event, &outcome, begun.elapsed());
         Some(match &outcome.result {
             Ok(()) => {
                 count(&self.done);
@@ -688,6 +695,18 @@ impl Handler {
                 }
             }
         })
+    }
+
+    /// Records that this host has handled a user event. The payload and the output may contain secrets.
+    fn log_result(&self, event: &Event, outcome: &Outcome, duration: Duration) {
+        if let Event::User { name, ltime, .. } = event {
+            let result = outcome
+                .result
+                .as_ref()
+                .map_or_else(Failure::to_string, |()| "success".to_owned());
+            let (label, seconds) = (&self.id.label, duration.as_secs_f64());
+            info!(target: "agent", "Handler '{label}' finished event '{name}' (Lamport time {ltime}) in {seconds:.3}s: {result}");
+        }
     }
 
     fn log_output(&self, event: &Event, outcome: &Outcome) {

@@ -58,13 +58,38 @@ pub fn lasting_tmpdir() -> Option<(String, String)> {
     let directories = std::env::var("CACHE_DIRECTORY").ok()?;
     let parent = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"));
     let parent = parent.filter(|_| std::env::var_os("TMPDIR").is_none())?;
-    // A handler that runs as root may switch to another user, so this is writable for all, like /tmp. Nobody else can
-    // list the parent, so the random name keeps it private.
     let directory = format!("{parent}/{:016x}", (*NAME)?);
     std::fs::create_dir_all(&directory).ok()?;
     #[cfg(unix)]
-    std::fs::set_permissions(&directory, std::os::unix::fs::PermissionsExt::from_mode(0o1777)).ok()?;
+    {
+        let chmod = |path: &str, mode| {
+            std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
+        };
+        if can_switch_users(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()) {
+            // The other user inherits the variable, and needs a directory like /tmp.
+            chmod(&directory, 0o1777).ok()?;
+        } else {
+            chmod(&directory, 0o700).ok()?;
+            // This also closes the directories that earlier agents have left open.
+            let _ = chmod(parent, 0o700);
+        }
+    }
     Some(("TMPDIR".to_owned(), directory))
+}
+
+/// True if the children of a process with this /proc/PID/status can become another user.
+#[cfg(unix)]
+fn can_switch_users(status: &str) -> bool {
+    const CAP_SETUID: u64 = 1 << 7;
+    let field = |name| {
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.split_whitespace().next())
+    };
+    let ambient = field("CapAmb:").and_then(|mask| u64::from_str_radix(mask, 16).ok());
+    field("Uid:") == Some("0")
+        || field("NoNewPrivs:") == Some("0")
+        || ambient.is_some_and(|mask| mask & CAP_SETUID != 0)
 }
 
 /// The variable with the token of the RPC port. Event handlers inherit it, as with Serf.
@@ -111,6 +136,22 @@ fn variable_name(tag: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(unix)]
+    #[test]
+    fn only_root_sudo_and_cap_setuid_can_switch_users() {
+        for (uid, no_new_privs, ambient, expected) in [
+            (999, 1, 0, false),
+            (999, 1, 0x400, false),
+            (0, 1, 0, true),
+            (999, 0, 0, true),
+            (999, 1, 0xc0, true),
+        ] {
+            let status =
+                format!("Uid:\t{uid}\t{uid}\nCapAmb:\t{ambient:016x}\nNoNewPrivs:\t{no_new_privs}\n");
+            assert_eq!(can_switch_users(&status), expected, "{status}");
+        }
+    }
 
     #[test]
     fn tag_names_become_variable_names() {

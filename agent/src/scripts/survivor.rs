@@ -4,6 +4,7 @@
 //! script that the agent lets go of is read by `cat >/dev/null`, which exits with the last writer. A killed agent cannot
 //! start it. On Linux the script's own descriptor then keeps the pipe open, until the next agent starts the reader.
 
+use std::convert::Infallible;
 use std::io::PipeWriter;
 use std::time::{Duration, SystemTime};
 
@@ -20,6 +21,12 @@ const SURVIVOR_POLL: Duration = Duration::from_millis(50);
 
 /// The longest wait for a survivor that the agent must not end.
 const SURVIVOR_WAIT: Duration = Duration::from_secs(60);
+
+/// The time until the first warning that a survivor still holds up other handlers.
+const FIRST_REMINDER: Duration = Duration::from_secs(5);
+
+/// The interval between further warnings.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Identifies a script that has just started; `None` if it has exited, or the system does not tell. `output` is the
 /// result of [`keep_open`].
@@ -55,6 +62,21 @@ pub(crate) async fn adopt(process: &Process, limit: Option<Duration>) {
     } else if !exits_within(process, limit.saturating_sub(age)).await {
         warn!(target: "agent", "Process {id}, a handler of the last agent, timed out after {limit:?}; ending it");
         end(process).await;
+    }
+}
+
+/// Keeps warning that handlers wait for a survivor, which `what` describes. Another restart would not end it.
+pub(crate) async fn remind(process: &Process, what: &str) -> Infallible {
+    let id = process.id;
+    let cure = match (cfg!(windows), may_end(process)) {
+        (true, _) => format!("taskkill /F /T /PID {id}"),
+        (false, true) => format!("kill -TERM -{id}"),
+        (false, false) => format!("kill {id}"),
+    };
+    sleep(FIRST_REMINDER).await;
+    loop {
+        warn!(target: "agent", "{what}, and later runs still wait for it. If it hangs, end it with '{cure}', and set handler_timeout");
+        sleep(REMINDER_INTERVAL).await;
     }
 }
 

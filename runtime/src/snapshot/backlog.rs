@@ -67,8 +67,8 @@ impl Edit<'_> {
 
     /// Replaces a run, which keeps its place in the order.
     pub fn replace(&mut self, id: RunId, run: Run) {
-        // A crash repeats a script whose start is not on the disk yet.
-        *self.hurry |= matches!(run.stage, Stage::Started(_));
+        // A crash repeats a script whose start is not on the disk yet. Queries are never resumed.
+        *self.hurry |= matches!(run.stage, Stage::Started(_)) && !run.is_query();
         let run = Arc::new(run);
         self.runs.bytes += run.size();
         let old = self.runs.all.insert(id, Arc::clone(&run));

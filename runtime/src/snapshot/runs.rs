@@ -19,7 +19,7 @@ pub struct Run {
     pub stage: Stage,
     /// The event's Lamport time; 0 unless it is a user event.
     pub ltime: u64,
-    /// The event's name.
+    /// The name of a user event, or the type of another event.
     pub name: String,
     /// The event's payload; empty once the script has started.
     #[serde(with = "serde_bytes")]
@@ -71,6 +71,11 @@ impl RunId {
 }
 
 impl Run {
+    /// True if the run's event is a query.
+    pub fn is_query(&self) -> bool {
+        self.ltime == 0 && self.name == "query"
+    }
+
     /// The approximate size in the store.
     pub(super) fn size(&self) -> usize {
         const OVERHEAD: usize = 192;

@@ -2,7 +2,7 @@
 //!
 //! A run is stored from the arrival of its event until its script has exited. The next agent queues the runs that
 //! had not started, and waits for the scripts that are still running. For that, the run of a member event is stored
-//! while its script runs.
+//! while its script runs. So is that of a query with a timeout, which the next agent enforces without waiting.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -172,8 +172,8 @@ impl Handlers {
         }
     }
 
-    /// Logs and counts a run that the last agent has started and not seen finish. If its script still runs, the
-    /// handler's queue waits for it.
+    /// Logs and counts a run that the last agent has started and not seen finish. If its script still runs, it
+    /// counts as running, and the handler's queue waits for it unless it handles a query.
     fn report_interrupted(&self, id: RunId, run: &Run) {
         let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
             return self.surroundings.forget(Some(id));
@@ -193,19 +193,33 @@ impl Handlers {
             counted.inspect(|handler| handler.failing_since.set(Some(clock::now())));
             return self.surroundings.forget(Some(id));
         };
-        warn!(target: "agent", "{what}, and is still running as process {}. Later runs wait for it", process.id);
+        let blocks = !run.is_query();
+        let effect = if blocks { ". Later runs wait for it" } else { "" };
+        warn!(target: "agent", "{what}, and is still running as process {}{effect}", process.id);
         let own_limit = found.as_ref().and_then(|handler| handler.spec.rule.timeout);
         let limit = own_limit.or(self.surroundings.time_limit.get());
-        let lane = found.map_or_else(|| (wanted.digest.clone(), 0), |handler| handler.lane.clone());
+        let lane = found
+            .as_ref()
+            .map_or_else(|| (wanted.digest.clone(), 0), |handler| handler.lane.clone());
         let surroundings = Rc::clone(&self.surroundings);
-        surroundings.change_schedule(|schedule| schedule.occupy(lane.clone()));
+        if blocks {
+            surroundings.change_schedule(|schedule| schedule.occupy(lane.clone()));
+        }
+        found.as_ref().inspect(|handler| count(&handler.running));
         self.surroundings.spawn(async move {
             tokio::select! {
                 () = survivor::adopt(&process, limit) => surroundings.forget(Some(id)),
+                never = survivor::remind(&process, &what), if blocks => match never {},
                 // The next agent takes over the wait.
                 () = surroundings.stopped() => {}
             }
-            surroundings.change_schedule(|schedule| schedule.release(&lane));
+            if !survivor::is_running(&process) {
+                info!(target: "agent", "{what}, and has now exited; its result is unknown");
+            }
+            found.inspect(|handler| handler.running.update(|running| running - 1));
+            if blocks {
+                surroundings.change_schedule(|schedule| schedule.release(&lane));
+            }
         });
     }
 
@@ -262,9 +276,7 @@ impl Handler {
                 },
                 _,
             ) => (*ltime, name.clone(), payload.clone()),
-            (Event::Member { .. } | Event::Isolation { .. }, Stage::Started(Some(_))) => {
-                (NO_LTIME, kind(event).to_owned(), Vec::new())
-            }
+            (_, Stage::Started(Some(_))) => (NO_LTIME, kind(event).to_owned(), Vec::new()),
             _ => return None,
         };
         Some(Run {

@@ -217,6 +217,10 @@ impl<B: Backend> Session<B> {
 
     /// Checks a token. If the agent has no token, the empty token is right, as in Serf.
     async fn auth(&mut self, reply: &Reply, body: &AuthRequest) -> Result<(), Problem> {
+        // This socket needs no token, and a handler that has outlived the last agent still sends that agent's.
+        if matches!(self.entrance, Entrance::Orders) {
+            return reply.acknowledge(Ok(())).await;
+        }
         let pause = self.guesses.pause(&self.source);
         if !pause.is_zero() {
             sleep(pause).await;
