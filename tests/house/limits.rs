@@ -8,14 +8,16 @@ use super::files::{files, read};
 
 const PAGE: &str = include_str!("../../docs/limits.md");
 
-/// The constants of the crates. Names that two modules use are left out.
+/// The constants of the crates. A name that two modules use is listed only as `module::NAME`.
 fn constants() -> BTreeMap<String, Expr> {
     let (mut constants, mut twice) = (BTreeMap::new(), Vec::new());
-    for path in files(&["core/src", "runtime/src", "agent/src", "src"]) {
+    for path in files(&["keys/src", "core/src", "runtime/src", "agent/src", "src"]) {
         let file = syn::parse_file(&read(&path)).expect("Rust");
         for item in file.items {
             if let Item::Const(item) = item {
                 let name = item.ident.to_string();
+                let module = std::path::Path::new(&path).file_stem().expect("a file").display();
+                constants.insert(format!("{module}::{name}"), (*item.expr).clone());
                 if constants.insert(name.clone(), *item.expr).is_some() {
                     twice.push(name);
                 }

@@ -9,8 +9,9 @@
 //! | comment | meaning |
 //! | --- | --- |
 //! | `<!-- cluster -->` | runs the steps of docs/first-cluster.md from the key to the start of all agents |
-//! | `<!-- then PAGE -->` | runs the steps of another page on the same hosts, so that it needs none of its own |
+//! | `<!-- then PAGE -->` | runs the steps of another page on the same hosts, so that it needs none of its own; `PAGE#Heading` runs one section |
 //! | `<!-- on HOSTS -->` | runs the block, which has to succeed |
+//! | `<!-- again -->` | repeats the last step, as a reader does who is not sure that it has run |
 //! | `<!-- fails HOSTS -->` | runs the block, which has to fail |
 //! | `<!-- start HOSTS NAME -->` | runs the block in a terminal of its own, which stays open: `systemctl stop NAME` closes it |
 //! | `<!-- until HOSTS -->` | runs the block again and again, until it succeeds and prints what the next block shows |
@@ -57,7 +58,7 @@ echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 const WARNING_AT_START: &str = "Warning: the member list may be incomplete: no seed has answered yet";
 
 /// What a document has for the test.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Step {
     /// Commands, on these hosts; whether they are tried again, whether they have to fail, and what they have to print.
     Run {
@@ -230,7 +231,14 @@ fn steps(text: &str) -> Vec<Step> {
                 continue;
             }
             "then" => {
-                steps.extend(self::steps(&read(comment)));
+                steps.extend(match comment.split_once('#') {
+                    Some((page, heading)) => self::steps(section(&read(page), heading)),
+                    None => self::steps(&read(comment)),
+                });
+                continue;
+            }
+            "again" => {
+                steps.extend(steps.last().cloned());
                 continue;
             }
             "power" => {
@@ -298,6 +306,13 @@ fn start_of_a_cluster(text: &str) -> &str {
         .split_once("<!-- the cluster has started -->")
         .expect("a mark");
     text
+}
+
+fn section<'a>(text: &'a str, heading: &str) -> &'a str {
+    let mut sections = text.split("\n## ");
+    sections
+        .find(|section| section.starts_with(heading))
+        .expect("the heading")
 }
 
 fn read(document: &str) -> String {
