@@ -62,16 +62,18 @@ pub fn lasting_tmpdir() -> Option<(String, String)> {
     std::fs::create_dir_all(&directory).ok()?;
     #[cfg(unix)]
     {
-        let chmod = |path: &str, mode| {
+        let chmod = |path: &std::path::Path, mode| {
             std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
         };
         if can_switch_users(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()) {
             // The other user inherits the variable, and needs a directory like /tmp.
-            chmod(&directory, 0o1777).ok()?;
+            chmod(directory.as_ref(), 0o1777).ok()?;
         } else {
-            chmod(&directory, 0o700).ok()?;
-            // This also closes the directories that earlier agents have left open.
-            let _ = chmod(parent, 0o700);
+            chmod(directory.as_ref(), 0o700).ok()?;
+            // Earlier agents may have left theirs open.
+            for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
+                let _ = chmod(&entry.path(), 0o700);
+            }
         }
     }
     Some(("TMPDIR".to_owned(), directory))
