@@ -132,3 +132,30 @@ CONF
         "0\n"
     );
 }
+
+#[test]
+#[ignore = "needs systemd and root (tests/run)"]
+fn from_serf_carries_everything_over_or_changes_nothing() {
+    if let Some(hosts) = Hosts::start(&["web"]) {
+        hosts.succeed(0, include_str!("../from_serf.sh"));
+    }
+}
+
+#[test]
+#[ignore = "needs systemd and root (tests/run)"]
+fn other_users_cannot_enter_the_tmpdir_of_handlers() {
+    let Some(hosts) = Hosts::start(&["web"]) else {
+        return;
+    };
+    hosts.succeed(
+        0,
+        r#"echo '{"event_handlers": ["member-join=mktemp >/run/fyrd/file"]}' >/etc/fyrd/agent.json
+        install -d -o fyrd -g fyrd -m 1777 /var/cache/fyrd-tmp /var/cache/fyrd-tmp/old
+        systemctl start fyrd"#,
+    );
+    until("the handler has run", || {
+        hosts.run(0, "test -s /run/fyrd/file").status.success()
+    });
+    let modes = hosts.succeed(0, "cd $(dirname $(cat /run/fyrd/file)); stat -c %a . ../old");
+    assert_eq!(modes, "700\n700\n");
+}
