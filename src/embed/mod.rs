@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use fyrd_core::serf::{self, Command, Tags};
+use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use tokio::sync::{mpsc, oneshot};
 
@@ -191,24 +192,17 @@ impl Agent {
     pub async fn owner(&self, job: impl Into<Job>) -> Result<Member, Error> {
         let job = job.into();
         let view = Arc::clone(&self.0.view);
-        let read = self.0.driver.read(move |node| {
+        let read = self.0.driver.read_outlook(move |node| {
             view.show(node);
-            let stats = node.stats();
-            let is_cut_off = stats.isolated || node.refusal().is_some();
-            let inherited: Vec<_> = fyrd_runtime::members::inherited(node)
-                .into_iter()
-                .map(Member::from)
-                .collect();
-            (is_cut_off, view.is_searching(&stats), view.members(), inherited)
+            let inherited = fyrd_runtime::members::inherited(node).into_iter();
+            (view.members(), inherited.map(Member::from).collect::<Vec<_>>())
         });
-        let (is_cut_off, is_searching, members, inherited) = self.explain(read.await).await?;
-        if is_cut_off {
-            return Err(Error::CutOff);
+        let (outlook, (members, inherited)) = self.explain(read.await).await?;
+        match outlook.objections(User::Library).next() {
+            Some((state, _)) if state.is_unmet() => Err(Error::Alone),
+            Some(_) => Err(Error::CutOff),
+            None => Ok(job.owner(&members, &inherited)?),
         }
-        if is_searching {
-            return Err(Error::Alone);
-        }
-        Ok(job.owner(&members, &inherited)?)
     }
 
     /// Changes or lists the keys of all members.

@@ -139,6 +139,7 @@ impl Running {
             keyring_file: settings.keyring_file,
             label: settings.label,
             past,
+            has_seeds: !settings.join.is_empty(),
             ..DriverConfig::new(node)
         };
         if settings.follow_network {
@@ -158,7 +159,7 @@ impl Running {
             home,
             resolve_seed: resolve_name,
         };
-        let view = Arc::new(View::new(seeks));
+        let view = Arc::new(View::new(Arc::clone(handle.search())));
         // Subscribes before the start, because the first event is the node's own join.
         let events = handle.subscribe(EVENT_QUEUE).await?;
         let look_ups = handle.subscribe_look_ups().await?;

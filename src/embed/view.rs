@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use fyrd_core::serf::{Event, INTERNAL_PREFIX, Stats};
+use fyrd_core::serf::{Event, INTERNAL_PREFIX};
 use tokio::sync::Notify;
 
 use super::{Member, Members};
 use fyrd_runtime::driver::{Handle, Node, Stopped};
+use fyrd_runtime::members::outlook::Search;
 use fyrd_runtime::members::reached;
-use fyrd_runtime::members::ready::Search;
 use fyrd_runtime::queue::{self, Receiver, Sender};
 
 /// The maximum size of the events that wait for a slow reader, for each [`Events`](super::Events).
@@ -24,7 +24,7 @@ pub(super) struct View {
     /// The version of the list `members`, from [`Node::members_version`].
     version: AtomicU64,
     listeners: Mutex<Listeners>,
-    search: Search,
+    search: Arc<Search>,
     /// Notified once another member has been seen.
     met: Notify,
     has_lost_name: AtomicBool,
@@ -39,8 +39,8 @@ struct Listeners {
 }
 
 impl View {
-    /// Creates a view without members. `seeks` is true if there are members to join.
-    pub fn new(seeks: bool) -> View {
+    /// Creates a view without members.
+    pub fn new(search: Arc<Search>) -> View {
         let (sender, first) = queue::weighed(EMBEDDED_EVENTS_WAITING, weigh);
         View {
             members: RwLock::default(),
@@ -50,7 +50,7 @@ impl View {
                 first: Some(first),
                 has_ended: false,
             }),
-            search: Search::new(seeks),
+            search,
             met: Notify::new(),
             has_lost_name: AtomicBool::new(false),
         }
@@ -61,11 +61,6 @@ impl View {
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
-    }
-
-    /// True if there are members to join, and no member has been seen yet.
-    pub fn is_searching(&self, stats: &Stats) -> bool {
-        self.search.is_open(stats)
     }
 
     /// Waits until another member has been seen.
@@ -104,8 +99,7 @@ impl View {
             let members = members.into_iter().map(Member::from).collect();
             *self.members.write().unwrap_or_else(PoisonError::into_inner) = members;
         }
-        // This call also notes that a member has been seen, even if that member is gone at the next call.
-        if !self.search.is_open(&node.stats()) {
+        if self.search.has_met(node) {
             self.met.notify_one();
         }
     }
@@ -163,7 +157,7 @@ mod tests {
 
     #[test]
     fn readers_that_are_gone_are_forgotten_without_an_event() {
-        let view = View::new(false);
+        let view = View::new(Arc::default());
         let _first = view.listen();
         for _ in 0..10 {
             drop(view.listen());

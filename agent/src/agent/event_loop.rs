@@ -21,6 +21,7 @@ use fyrd_core::swim::profile::SerfProfile;
 use fyrd_core::time::Time;
 use fyrd_core::wire::RING_EVENTS_MAX;
 use fyrd_runtime::hosts;
+use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::snapshot::{Run, RunId};
 
 /// The maximum number of events that wait for this loop. The loop only runs after an exchange of states, so the queue
@@ -166,12 +167,10 @@ impl EventLoop {
 /// Reports the agent's state to the handlers until it is ready. Call this once the start has succeeded.
 pub(super) async fn report_readiness(agent: Agent) {
     let (shared, run) = (&agent.0, &agent.0.this_run);
-    while let Ok((stats, is_seed)) = shared.driver.read(|node| (node.stats(), node.is_seed())).await {
-        // The first host of a cluster may be its own seed.
-        let expects_others = run.remembers || !(is_seed || stats.has_merged);
+    while let Ok((outlook, ())) = shared.driver.read_outlook(|_| ()).await {
         let readiness = Readiness {
             is_booting: shared.checks.is_booting(),
-            is_alone: run.search.is_open(&stats) && expects_others,
+            is_alone: !outlook.allows(User::Resumed),
             uptime: run.uptime(),
         };
         if shared.handlers.observe(readiness) {

@@ -5,7 +5,6 @@ use tracing::info;
 
 use crate::agent::config::files;
 use crate::agent::config::options::Options;
-use crate::agent::partial_view::Outlook;
 use crate::agent::{Agent, telemetry};
 use crate::http::{self, Figures, Gate};
 use crate::listen::Listener;
@@ -14,6 +13,7 @@ use fyrd_core::node::Node;
 use fyrd_runtime::address;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::SEALED_BY_ONE_KEY;
+use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::ready::{Reason, is_drained};
 use fyrd_runtime::problem::Problem;
 
@@ -83,19 +83,17 @@ impl http::Backend for Agent {
     async fn figures(&self) -> Option<Figures> {
         let shared = &*self.0;
         telemetry::fetch(&shared.telemetry, &shared.driver).await.ok()?;
-        let me = shared.name.clone();
         let read = move |node: &Node| {
             (
-                Outlook::of(node),
-                node.status_of(&me),
+                (node.stats(), node.reachability()),
                 is_drained(node.tags()),
                 (node.missed_events(), node.late_events()),
                 node.guest_counts(clock::now()),
             )
         };
-        let (outlook, status, is_drained, (missed_events, late_events), guests) =
-            shared.driver.read(read).await.ok()?;
-        let mut unready = outlook.unready(&shared.this_run, status);
+        let (outlook, ((stats, reachability), is_drained, (missed_events, late_events), guests)) =
+            shared.driver.read_outlook(read).await.ok()?;
+        let mut unready = outlook.reasons(User::Ready);
         if shared.checks.is_booting() {
             unready.push(Reason::Other("this host's web servers have not started yet"));
         }
@@ -107,8 +105,8 @@ impl http::Backend for Agent {
             profile: shared.this_run.profile.clone(),
             started: shared.this_run.at,
             uptime: shared.this_run.uptime(),
-            stats: outlook.stats,
-            reachability: outlook.reachability?,
+            stats,
+            reachability,
             missed_events,
             late_events,
             guests: (shared.guest_ports > 0).then_some(guests),

@@ -18,7 +18,6 @@ pub mod log;
 pub mod mdns;
 mod orders;
 mod own_address;
-mod partial_view;
 mod ping;
 mod profile_check;
 mod reload;

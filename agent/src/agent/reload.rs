@@ -246,9 +246,8 @@ impl Reload {
     fn replace_seeds(&self, agent: &Agent, options: &Options) {
         // While a node retries, it contacts no other seeds.
         let names = [&options.retry_join[..], &options.start_join].concat();
-        let run = &agent.0.this_run;
-        if names.is_empty() && options.discover.is_empty() && !run.remembers {
-            run.search.end();
+        if names.is_empty() {
+            agent.0.driver.search().forget_seeds();
         }
         let retry = Some(RetryJoin {
             names,

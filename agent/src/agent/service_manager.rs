@@ -7,11 +7,11 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::Agent;
-use crate::agent::partial_view::Outlook;
 use crate::checks::BOOTING;
 use crate::go::printable;
 use fyrd_core::serf::Tags;
 use fyrd_runtime::driver::Handle;
+use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::ready::{DRAIN, is_drained};
 
 /// The status of a running agent without trouble.
@@ -89,14 +89,11 @@ pub(super) fn show_trouble(agent: Agent) {
         let mut is_shown = false;
         loop {
             sleep(STATUS_INTERVAL).await;
-            let read = agent
-                .0
-                .driver
-                .read(|node| (Outlook::of(node), node.tags().clone()));
+            let read = agent.0.driver.read_outlook(|node| node.tags().clone());
             let Ok((outlook, tags)) = read.await else {
                 return;
             };
-            let doubts = outlook.doubts(&agent.0.this_run);
+            let doubts = outlook.doubts(User::Owner);
             let trouble = trouble(
                 &agent.0.checks.failing(),
                 &tags,

@@ -2,36 +2,35 @@
 
 use std::sync::Arc;
 
-use super::partial_view::Outlook;
 use super::{Agent, event_loop};
 use crate::events::hub::Subscription;
-use crate::events::source::{Details, Source, View};
+use crate::events::source::{Details, Source, Trust, View};
 use fyrd_core::node::Node;
 use fyrd_core::serf::Member;
 use fyrd_runtime::members::inherited;
+use fyrd_runtime::members::outlook::User;
 
 impl Source for Agent {
     async fn view(&self, known: Option<u64>) -> Option<View> {
-        let read = self.0.driver.read(move |node| {
+        let read = self.0.driver.read_outlook(move |node| {
             let version = node.members_version();
             let list = (known != Some(version)).then(|| (node.members(), node.nearby()));
-            (
-                Outlook::of(node),
-                node.status_of(node.local_name()),
-                version,
-                list.unwrap_or_default(),
-            )
+            (version, list.unwrap_or_default())
         });
-        let (outlook, status, version, (members, nearby)) = read.await.ok()?;
-        let run = &self.0.this_run;
+        let (outlook, (version, (members, nearby))) = read.await.ok()?;
         Some(View {
             me: self.0.name.clone(),
             version,
             members,
             nearby,
-            trust: outlook.trust(run),
-            doubts: outlook.doubts(run),
-            unwritable: outlook.unwritable(run, status),
+            trust: match outlook.objections(User::Dns).any(|(state, _)| state.is_unmet()) {
+                true => Trust::Unmet,
+                false if outlook.allows(User::Dns) => Trust::Full,
+                false => Trust::CutOff,
+            },
+            doubts: outlook.doubts(User::Http),
+            owner_doubts: outlook.doubts(User::Owner),
+            unwritable: Some(outlook.doubts(User::Templates).join("; ")).filter(|why| !why.is_empty()),
         })
     }
 

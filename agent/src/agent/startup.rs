@@ -218,15 +218,7 @@ async fn open(
         .map_err(|problem| problem.about("Error starting RPC listener"))?;
     let exposed = listen_for_http(setup, console).await?;
     let named = listen_for_dns(setup, console).await?;
-    let agent = make_agent(
-        setup,
-        &handle,
-        (has_keys, hosts),
-        checks,
-        watch,
-        remembers,
-        console,
-    )?;
+    let agent = make_agent(setup, &handle, (has_keys, hosts), checks, watch, console)?;
     Ok(Some(Parts {
         agent,
         driver,
@@ -384,6 +376,8 @@ async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), 
             messages (set -encrypt or -keyring-file)");
     }
     config.is_draining = is_drained(&config.node.tags);
+    config.has_seeds = !setup.start_join.is_empty() || !setup.retry_join.is_empty();
+    config.discovers = setup.discover.is_some();
     config.site = setup.site.clone();
     config.inside = setup.inside.take();
     config.nat_mode = match (&setup.gateway, setup.via.as_deref()) {
@@ -464,11 +458,8 @@ fn make_agent(
     (has_keys, hosts): (bool, Option<Arc<Hosts>>),
     checks: Checks,
     watch: Option<Watch>,
-    remembers: bool,
     console: &Console,
 ) -> Result<Agent, Problem> {
-    let named = !setup.start_join.is_empty() || !setup.retry_join.is_empty();
-    let seeks = named || setup.discover.is_some() || remembers;
     let socket = Some(&setup.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let token = setup
         .rpc_socket
@@ -504,8 +495,8 @@ fn make_agent(
         handlers_token: token,
         rpc_warning,
         this_run: ThisRun {
-            remembers,
-            ..ThisRun::now(seeks, named, node.profile.name.clone())
+            at: fyrd_runtime::clock::now(),
+            profile: node.profile.name.clone(),
         },
         places: Places {
             rpc: setup.rpc_addr.clone(),

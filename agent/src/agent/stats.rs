@@ -9,14 +9,15 @@ use chrono::{DateTime, SecondsFormat, Utc};
 
 use super::Shared;
 use super::encryption::warning_for;
-use crate::agent::partial_view::Outlook;
 use crate::checks::{self, State as CheckState};
 use crate::rpc::server::{Group, Pairs, Text};
 use fyrd_core::node::{Node, Reach, Reachability};
 use fyrd_core::serf::Stats;
+use fyrd_core::serf::keyring::MissedSwitch;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{DriverCounters, Handle, KeyStatus, KeySummary, ROTATE, SEALED_BY_ONE_KEY};
+use fyrd_runtime::members::outlook::{self, User};
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
@@ -25,9 +26,10 @@ use fyrd_runtime::snapshot::{State, Status};
 pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let Shared { driver, handlers, .. } = agent;
     let ports = agent.guest_ports;
-    let read = driver.read(move |node| {
+    let read = driver.read_outlook(move |node| {
         let groups = (gateway(node, ports), dead_links(node));
-        (Outlook::of(node), node.tags().clone(), groups, restarting(node))
+        let own = (node.stats(), Some(node.reachability()), node.missed_switch());
+        (own, node.tags().clone(), groups, restarting(node))
     });
     // Together, the requests wake the driver only once.
     let (read, keys, held) = tokio::join!(read, driver.installed_keys(), held_back(driver));
@@ -35,8 +37,8 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
         let _ = driver.settled().await;
     }
-    let (outlook, tags, (gateway, site_links), restarting) = read.unwrap_or_default();
-    let stats = outlook.stats;
+    let (outlook, (own, tags, (gateway, site_links), restarting)) = read.unwrap_or_default();
+    let (stats, reachability, missed) = own;
     let keys = keys.unwrap_or_default();
     let is_encrypted = keys.is_some() && warning_for(keys).is_none();
     let mut groups = Pairs::from_iter([
@@ -45,11 +47,11 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         ("serf", serf(&stats, is_encrypted)),
         ("tags", texts(tags)),
         ("event_handlers", texts(handlers.scripts())),
-        ("fyrd", fyrd(agent, outlook.reachability.as_ref())),
+        ("fyrd", fyrd(agent, reachability.as_ref())),
     ]);
     let status = driver.key_store().status().await;
     let encryption = match keys {
-        Some(keys) => keyring(agent, keys, status, &outlook, held, restarting),
+        Some(keys) => keyring(agent, keys, status, missed, held, restarting),
         None => Group::from_iter(
             status
                 .danger
@@ -74,17 +76,14 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     if !agent.label.is_empty() || others != [0, 0] {
         groups.add("label", label(&agent.label, others));
     }
-    let doubts = outlook.doubts(&agent.this_run);
+    let doubts = outlook.doubts(User::Owner);
     if !doubts.is_empty() {
         groups.add("doubts", group([("warning", doubts.join("; ").into())]));
     }
-    if stats.isolated
-        && outlook
-            .reachability
-            .as_ref()
-            .and_then(Reachability::obstacle)
-            .is_none()
-    {
+    if let Some(warning) = outlook.explain(outlook::State::NotRejoined) {
+        groups.add("not_rejoined", group([("warning", warning.into())]));
+    }
+    if stats.isolated && reachability.as_ref().and_then(Reachability::obstacle).is_none() {
         let warning = "several members do not answer, and few or no others are in contact: this host may be \
             isolated, and its member list out of date";
         groups.add("isolation", group([("warning", warning.into())]));
@@ -108,7 +107,7 @@ fn keyring(
     agent: &Shared,
     keys: KeySummary,
     status: KeyStatus,
-    outlook: &Outlook,
+    missed: Option<MissedSwitch>,
     held: String,
     restarting: Option<String>,
 ) -> Group {
@@ -117,7 +116,7 @@ fn keyring(
     group.add("primary_key", text(keys.fingerprint));
     group.add("held_back", held.into());
     group.add("source", status.source.into());
-    let (hosts, missed) = (agent.hosts.as_ref(), outlook.missed_switch);
+    let hosts = agent.hosts.as_ref();
     for (name, text) in [
         ("step_warning", warning_for(Some(keys)).map(str::to_owned)),
         ("stored_keyring", status.stored),

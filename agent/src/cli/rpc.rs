@@ -14,7 +14,6 @@ use zeroize::Zeroizing;
 
 use super::flags::{self, Flags};
 use super::{Failure, Terminal};
-use crate::go::printable;
 use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_LIMIT};
 use crate::rpc::dial::{ORDERS_SOCKET, SYSTEM_ORDERS_SOCKET, UNIX_PREFIX, dial};
 use fyrd_runtime::problem::Problem;
@@ -151,20 +150,20 @@ fn reachable(address: &str) -> String {
 }
 
 /// Warns on stderr if the agent may not know all members. Otherwise, an incomplete list could pass for a small cluster.
-/// Returns true if it has warned.
+/// Returns true if the agent expects members that it lacks.
 pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
     // Without statistics, there is nothing to warn of: the agent is Serf's, or about to end.
     let Ok(stats) = client.stats().await else {
         return false;
     };
-    let warning = stats.get("doubts").and_then(|doubts| doubts.get("warning"));
-    if let Some(warning) = warning {
-        let warning = printable::lines(warning);
-        terminal.help(&format!(
-            "Warning: the member list may be incomplete: {warning}\n"
-        ));
+    for group in ["doubts", "not_rejoined"] {
+        if let Some(warning) = stats.get(group).and_then(|group| group.get("warning")) {
+            terminal.help(&format!(
+                "Warning: the member list may be incomplete: {warning}\n"
+            ));
+        }
     }
-    warning.is_some()
+    stats.contains_key("doubts")
 }
 
 /// Returns a function that puts the command's text before an error: `PREFIX: ERROR`.

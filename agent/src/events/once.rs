@@ -15,6 +15,7 @@ use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::members::counted;
+use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::owner::{self, Candidate};
 
 /// The time for which events of other owners are remembered. If an owner is declared failed within this time after an
@@ -37,7 +38,7 @@ pub(super) struct View {
     members: Vec<(Arc<Member>, Option<Time>)>,
     /// The version of the list `members`; `None` before the first list.
     version: Option<u64>,
-    /// True if this host is isolated. It would otherwise own every handler.
+    /// True if the member list cannot be trusted. This host would otherwise own every handler.
     is_alone: bool,
     /// The other members have handled user events from before this Lamport time, while they took this host for failed.
     missed_before: u64,
@@ -55,18 +56,16 @@ impl View {
             let version = Some(node.members_version());
             // The list is read only after a change, because it takes milliseconds with thousands of members.
             let members = (version != known).then(|| counted(node).into_iter().map(with_time).collect());
-            let news = View {
-                members: Vec::new(),
-                version,
-                is_alone: node.stats().isolated || node.misses_all(),
-                missed_before: node.missed_before(),
-            };
-            (members, news)
+            (members, version, node.missed_before())
         };
-        if let Ok((members, news)) = node.read(read).await {
+        if let Ok((outlook, (members, version, missed_before))) = node.read_outlook(read).await {
             let mut view = view.borrow_mut();
-            let members = members.unwrap_or_else(|| std::mem::take(&mut view.members));
-            *view = View { members, ..news };
+            *view = View {
+                members: members.unwrap_or_else(|| std::mem::take(&mut view.members)),
+                version,
+                is_alone: !outlook.allows(User::Once),
+                missed_before,
+            };
         }
     }
 

@@ -37,6 +37,8 @@ pub struct View {
     pub trust: Trust,
     /// The reasons why the list may be incomplete; empty if it is reliable.
     pub doubts: Vec<String>,
+    /// The reasons why the list cannot name the owner of a job.
+    pub owner_doubts: Vec<String>,
     /// The reason why no file may be written from the list, if there is one.
     pub unwritable: Option<String>,
 }

@@ -203,7 +203,7 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
             let mut view = view(shared).await?;
             // Prometheus keeps its targets if the request fails, and drops targets that a successful answer
             // lacks.
-            refuse_doubts(&view)?;
+            refuse_doubts(&view.doubts)?;
             let members = filter.apply(view.take_reached());
             if let Some(line) = members::without_port(&members, &port)
                 && shared.warnings.allows(Instant::now().into_std())
@@ -307,7 +307,7 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
     })?;
     let filter = Filter::read(params).map_err(Failure::bad)?;
     let (figures, mut view) = (figures(shared).await?, view(shared).await?);
-    refuse_doubts(&view)?;
+    refuse_doubts(&view.owner_doubts)?;
     let members = filter.apply(std::mem::take(&mut view.members));
     let inherited = filter.apply(shared.backend.inherited_failures().await);
     let counted = members.iter().chain(&inherited);
@@ -323,11 +323,11 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
 }
 
 /// Fails if the member list may be incomplete. Clients that would act on a wrong list get this error instead.
-fn refuse_doubts(view: &View) -> Result<(), Failure> {
-    if view.doubts.is_empty() {
+fn refuse_doubts(doubts: &[String]) -> Result<(), Failure> {
+    if doubts.is_empty() {
         return Ok(());
     }
-    let reasons = view.doubts.join("; ");
+    let reasons = doubts.join("; ");
     Err(Failure(
         StatusCode::SERVICE_UNAVAILABLE,
         format!("the member list may be incomplete: {reasons}"),

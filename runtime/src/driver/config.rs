@@ -10,6 +10,7 @@ use super::HomeLink;
 use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
 use crate::clock;
 use crate::go;
+use crate::members::outlook::{LastRun, Search};
 use crate::problem::Problem;
 use crate::snapshot::{Past, Recorder};
 use fyrd_core::addr::{RawAddr, is_private};
@@ -49,6 +50,10 @@ pub struct DriverConfig {
     pub inside: Option<(SocketAddr, String)>,
     /// The state of the last run, from which the node continues.
     pub past: Past,
+    /// True if the configuration names members to join.
+    pub has_seeds: bool,
+    /// True if members are discovered with mDNS.
+    pub discovers: bool,
 }
 
 /// What a node does if its host has no private address at the start.
@@ -80,6 +85,8 @@ impl DriverConfig {
             site: None,
             inside: None,
             past: Past::default(),
+            has_seeds: false,
+            discovers: false,
         }
     }
 
@@ -148,6 +155,22 @@ impl DriverConfig {
     /// Checks the configuration like [`Driver::new`](super::Driver::new), but without any socket.
     pub fn check(mut self) -> Result<(), Problem> {
         self.create_endpoint().map(drop)
+    }
+
+    /// Begins the search for a first member. Call this before the endpoint takes the memory.
+    pub(super) fn search(&self) -> Search {
+        Search {
+            started: clock::now(),
+            has_seeds: self.has_seeds.into(),
+            discovers: self.discovers,
+            last_run: match self.past.remembers_living() {
+                true if self.past.left => LastRun::LeftToRejoin,
+                true => LastRun::Stopped,
+                false if self.past.stays_away => LastRun::LeftForGood,
+                false => LastRun::Alone,
+            },
+            met: false.into(),
+        }
     }
 
     /// Creates the endpoint, which takes the keys and continues from the last run.

@@ -15,8 +15,8 @@ use super::key_news::{KEY_NEWS_WAITING, KeyNews};
 use super::keyring::{KeyRequest, KeyStore, OwnKeys};
 use super::ledger::{DriverCounters, Ledger, Traffic};
 use super::{Node, OwnAddress};
+use crate::members::outlook::{Outlook, Search};
 use crate::members::probe_timing::ProbeTiming;
-use crate::members::ready::Search;
 use crate::members::report::Report;
 use crate::queue;
 use fyrd_core::endpoint::{PingError, PingReport, PingTarget};
@@ -108,6 +108,7 @@ pub struct Handle {
     ledger: Arc<Ledger>,
     key_store: KeyStore,
     address: watch::Receiver<OwnAddress>,
+    search: Arc<Search>,
 }
 
 impl Handle {
@@ -115,6 +116,7 @@ impl Handle {
         ledger: Arc<Ledger>,
         key_store: KeyStore,
         address: watch::Receiver<OwnAddress>,
+        search: Arc<Search>,
     ) -> (Handle, mpsc::Receiver<Request>, mpsc::Receiver<WaitingEvent>) {
         let (requests, receiver) = mpsc::channel(DRIVER_REQUESTS);
         let (events, waiting) = mpsc::channel(DRIVER_REQUESTS);
@@ -124,6 +126,7 @@ impl Handle {
             ledger,
             key_store,
             address,
+            search,
         };
         (handle, receiver, waiting)
     }
@@ -207,6 +210,20 @@ impl Handle {
         });
         self.send(Request::Read(look)).await?;
         self.answer(seen).await
+    }
+
+    /// Like [`Handle::read`], for callers that must know whether the member list can be trusted.
+    pub async fn read_outlook<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Result<(Outlook, T), Stopped> {
+        let search = Arc::clone(&self.search);
+        self.read(move |node| (search.outlook(node), look(node))).await
+    }
+
+    /// The search for a first member.
+    pub fn search(&self) -> &Arc<Search> {
+        &self.search
     }
 
     /// Answers a member that asks for this node's report. If this fails, the member does without the report.
@@ -319,8 +336,12 @@ impl Handle {
 
     /// Keeps the stored keyring up to date until the driver stops.
     pub async fn maintain_keys(self) {
-        let search = Search::new(true);
-        let has_met = || async { Some(!search.is_open(&self.read(Node::stats).await.ok()?)) };
+        let has_met = || async {
+            self.read(|_| ())
+                .await
+                .ok()
+                .map(|()| self.search.met.load(Relaxed))
+        };
         self.key_store.maintain(has_met).await;
     }
 
@@ -406,7 +427,12 @@ mod tests {
             announced: local,
             local,
         });
-        let (handle, requests, _events) = Handle::new(Arc::new(Ledger::new()), KeyStore::default(), address);
+        let (handle, requests, _events) = Handle::new(
+            Arc::new(Ledger::new()),
+            KeyStore::default(),
+            address,
+            Arc::default(),
+        );
         let (answer, answered) = oneshot::channel();
         // The driver ends between the two steps in which a request is sent.
         let room = handle.requests.reserve().await.unwrap();

@@ -45,6 +45,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clock;
+use crate::members::outlook::Search;
 use crate::problem::Problem;
 use crate::queue;
 use crate::snapshot::Recorder;
@@ -112,6 +113,7 @@ pub struct Driver {
     tunnels: Tunnels,
     interfaces: Option<Interfaces>,
     address: watch::Sender<OwnAddress>,
+    search: Arc<Search>,
     gate: Gate,
     /// Returns a new nonce.
     nonces: fn() -> Drawn,
@@ -179,9 +181,10 @@ impl Driver {
         // Guests accept datagrams only from the address at which they know their gateway.
         let is_gateway = matches!(config.nat_mode, NatMode::Gateway(_));
         let sources = is_gateway.then(|| source::Sources::of(&sockets.udp)).flatten();
+        let search = Arc::new(config.search());
         let endpoint = config.create_endpoint()?;
         let (address, addresses) = watch::channel(OwnAddress::of(endpoint.node()));
-        let (handle, requests, events) = Handle::new(ledger.clone(), keys.store(), addresses);
+        let (handle, requests, events) = Handle::new(ledger.clone(), keys.store(), addresses, search.clone());
         let reports = matches!(config.addresses, Addresses::Local(_));
         let tunnels = Tunnels::new(home, ledger.clone());
         let driver = Driver {
@@ -204,6 +207,7 @@ impl Driver {
                 .clone()
                 .map(|scope| Interfaces::new(scope, bound, reports)),
             address,
+            search,
             gate,
             nonces: system_nonce,
             keys,

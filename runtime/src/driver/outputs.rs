@@ -33,6 +33,7 @@ impl Driver {
         counters
             .guest_bytes
             .store(totals.bytes_relayed, Ordering::Relaxed);
+        self.search.has_met(self.endpoint.node());
         self.wake_subscribers();
     }
 

@@ -1,6 +1,7 @@
 //! Facts that follow from the members' tags: which members are ready for work, which member owns a job, and
 //! at which port a member serves.
 
+pub mod outlook;
 pub mod owner;
 pub mod probe_timing;
 pub mod reach;

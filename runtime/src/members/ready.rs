@@ -1,11 +1,11 @@
 //! Decides from the members' tags which members are ready for work.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::reach::UNREACHABLE;
 use fyrd_core::node::Obstacle;
-use fyrd_core::serf::{Member, MemberStatus, Refusal, Stats, Tags};
+use fyrd_core::serf::keyring::MissedSwitch;
+use fyrd_core::serf::{Member, MemberStatus, Refusal, Tags};
 
 /// The tag that lists the failing checks of a host. Only the host's own agent writes it.
 pub const UNREADY: &str = "unready";
@@ -19,13 +19,15 @@ pub const MAINTENANCE: &str = "maintenance";
 /// Values of the tag [`DRAIN`] that do not drain a host, because users already have tags such as `drain=no`.
 const NO_REASONS: [&str; 4] = ["", "no", "false", "0"];
 
-/// A reason why this host should get no work.
+/// A reason why this host should get no work, or may not know all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// All members refuse this host. The text contains the name of one of these members.
     Refused(Refusal),
     /// No member reaches this host. The text may contain an address of this host.
     Unreachable(Obstacle),
+    /// This host has missed a key change.
+    Behind(MissedSwitch),
     /// Another reason. The text contains no names.
     Other(&'static str),
 }
@@ -46,42 +48,9 @@ impl fmt::Display for Reason {
         match self {
             Reason::Refused(refusal) => refusal.fmt(f),
             Reason::Unreachable(obstacle) => write!(f, "{UNREACHABLE}: {obstacle}"),
+            Reason::Behind(missed) => missed.fmt(f),
             Reason::Other(text) => f.write_str(text),
         }
-    }
-}
-
-/// Tells whether the agent has found a first member. Until then, its member list is not reliable.
-#[derive(Debug)]
-pub struct Search {
-    /// True if there are members to join, from the settings or the last run.
-    seeks: bool,
-    /// True once another member has answered.
-    met: AtomicBool,
-}
-
-impl Search {
-    /// Begins the search. `seeks` is true if there are members to join.
-    pub fn new(seeks: bool) -> Search {
-        Search {
-            seeks,
-            met: AtomicBool::new(false),
-        }
-    }
-
-    /// Ends the search, because there are no members to join any more.
-    pub fn end(&self) {
-        self.met.store(true, Relaxed);
-    }
-
-    /// True if there are members to join and none of them has answered yet.
-    pub fn is_open(&self, stats: &Stats) -> bool {
-        // Gossip can name some members before a member has sent its whole list. Members that had failed or left in the
-        // last run are listed from the start, and do not count.
-        if stats.has_merged && stats.members.saturating_sub(stats.failed + stats.left) > 1 {
-            self.met.store(true, Relaxed);
-        }
-        self.seeks && !self.met.load(Relaxed)
     }
 }
 
@@ -140,26 +109,6 @@ pub fn parse_share(text: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_search_ends_when_a_living_member_has_answered() {
-        let search = Search::new(true);
-        for (has_merged, members, failed, is_open) in [
-            (false, 1, 0, true),
-            (false, 3, 0, true),
-            (true, 3, 2, true),
-            (true, 3, 1, false),
-            (true, 3, 2, false),
-        ] {
-            let stats = Stats {
-                has_merged,
-                members,
-                failed,
-                ..Stats::default()
-            };
-            assert_eq!(search.is_open(&stats), is_open, "{stats:?}");
-        }
-    }
 
     fn tags(pairs: &[(&str, &str)]) -> Tags {
         let pair = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::path::Path;
 
 use fyrd_core::node::NodeConfig;
-use fyrd_core::node::memory::{MemberRecord, Memory};
+use fyrd_core::node::memory::Memory;
 use fyrd_core::serf::MemberStatus;
 use fyrd_keys::Keyring;
 use tracing::{info, warn};
@@ -12,7 +12,8 @@ use tracing::{info, warn};
 use crate::clock;
 
 use crate::snapshot::codec::key_tag;
-use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, open};
+use crate::snapshot::serf_text::{self, Reading};
+use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, log, open};
 
 /// The state of the last run, and the recorder for this run. Without a snapshot, it is empty.
 #[derive(Debug, Default)]
@@ -21,6 +22,8 @@ pub struct Past {
     pub memory: Memory,
     /// True if the last run ended with a leave.
     pub left: bool,
+    /// True if the snapshot has members that the node does not rejoin after its leave.
+    pub stays_away: bool,
     /// True if the last run had another node name.
     pub is_foreign: bool,
     /// The [`key_tag`] of the last run's primary key, if the snapshot has it.
@@ -67,6 +70,7 @@ impl Past {
         Ok(Past {
             memory: loaded.memory,
             left: loaded.left,
+            stays_away: loaded.not_rejoined > 0,
             is_foreign: loaded.is_foreign,
             key: loaded.key,
             watch: Some(recorder.watch()),
@@ -74,10 +78,30 @@ impl Past {
         })
     }
 
-    /// True if there are members to rejoin: members were alive in the last run, and the node has not left since.
+    /// True if there are members to rejoin. After a leave, the memory has members only with `rejoin_after_leave`.
     pub fn remembers_living(&self) -> bool {
-        let lived = |member: &MemberRecord| member.status == MemberStatus::Alive;
-        !self.left && self.memory.members.iter().any(lived)
+        has_living(&self.memory)
+    }
+
+    /// Predicts [`Past::remembers_living`] without locking or changing the snapshot, which an agent may be using.
+    pub fn would_remember_living(path: &Path, node: &NodeConfig) -> bool {
+        let (now, rejoin_after_leave) = (clock::to_unix(clock::now()), node.rejoin_after_leave);
+        if path.is_file() {
+            let reading = Reading {
+                node: Some(&node.name),
+                rejoin_after_leave,
+                now,
+            };
+            return serf_text::read(path, reading).is_ok_and(|text| has_living(&text.memory));
+        }
+        log::read(path)
+            .ok()
+            .and_then(|log| log.image)
+            .is_some_and(|image| {
+                image.owner.node == node.name
+                    && (rejoin_after_leave || !image.left)
+                    && has_living(&image.memory(now).0)
+            })
     }
 
     /// True if this keyring lacks the primary key of the last run, or only one of the two runs encrypts.
@@ -87,4 +111,9 @@ impl Past {
             None => key_tag(None) != last,
         })
     }
+}
+
+fn has_living(memory: &Memory) -> bool {
+    let mut members = memory.members.iter();
+    members.any(|member| member.status == MemberStatus::Alive)
 }

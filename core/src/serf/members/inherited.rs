@@ -163,6 +163,12 @@ impl Inherited {
             .is_some_and(|failure| !failure.is_cleared())
     }
 
+    /// The Lamport time of this member's tombstone, if it has one.
+    pub fn tombstone(&self, name: &str) -> Option<u64> {
+        let failure = self.failures.get(name)?;
+        failure.is_cleared().then_some(failure.ltime)
+    }
+
     fn open(&self) -> impl Iterator<Item = &Failure> {
         self.failures.values().filter(|failure| !failure.is_cleared())
     }

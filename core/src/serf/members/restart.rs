@@ -122,14 +122,12 @@ impl MemberList {
             Some(intent) => (intent.leaves, intent.ltime),
             None => (record.status == MemberStatus::Leaving, record.status_ltime),
         };
-        (
-            if leaves {
-                MemberStatus::Left
-            } else {
-                MemberStatus::Failed
-            },
-            ltime,
-        )
+        // No peer lists a pruned member, so only its tombstone shows that it has left.
+        match self.inherited.tombstone(&record.facts.name) {
+            Some(removed) if removed > ltime => (MemberStatus::Left, removed),
+            _ if leaves => (MemberStatus::Left, ltime),
+            _ => (MemberStatus::Failed, ltime),
+        }
     }
 
     fn insert_gone(
