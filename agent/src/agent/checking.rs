@@ -34,11 +34,11 @@ pub(super) async fn start(
     let NodeConfig { name, tags, .. } = &mut setup.driver.node;
     let drain = setup.snapshot.as_deref().filter(|_| setup.tags_file.is_none());
     if let Some(reason) = drain.and_then(|path| snapshot::kept_drain(path, name)) {
-        add_drain(tags, reason, !setup.checks.is_empty());
+        add_drain(tags, reason, !setup.reloadable.checks.is_empty());
     }
     let socket = Some(&setup.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let checks = Checks::new(name.clone(), socket.cloned(), tags.clone());
-    let specs = std::mem::take(&mut setup.checks);
+    let specs = std::mem::take(&mut setup.reloadable.checks);
     boot::wait_for_web_servers(&checks, check_room(tags));
     if specs.is_empty() && !checks.is_booting() {
         return Ok(Some(checks));

@@ -52,11 +52,6 @@ impl Naming {
         })
     }
 
-    /// The address at which the server listens.
-    pub fn addr(&self) -> SocketAddr {
-        self.addr
-    }
-
     /// Opens the DNS port.
     pub async fn listen(self) -> Result<Named, Problem> {
         let sockets = Sockets::bind(self.addr).await?;

@@ -2,6 +2,7 @@
 
 use tracing::warn;
 
+use super::config::options::Options;
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_runtime::driver::{Handle, KeySummary};
 use fyrd_runtime::problem::Problem;
@@ -30,6 +31,23 @@ pub(super) fn warning_for(keys: Option<KeySummary>) -> Option<&'static str> {
 pub(super) async fn require_last_step(driver: &Handle) -> Result<(), Problem> {
     warning_for(driver.installed_keys().await.unwrap_or_default())
         .map_or(Ok(()), |warning| Err(warning.into()))
+}
+
+/// The step for these reloaded options. A key that they no longer name stays in use until the restart, so the defaults
+/// must not advance its step: that would isolate a host on which encryption is being turned off.
+pub(super) async fn step_after_reload(
+    driver: &Handle,
+    options: &mut Options,
+) -> Result<EncryptionStep, Problem> {
+    let keys = driver.installed_keys().await.unwrap_or_default();
+    match keys.filter(|_| !options.has_key()).map(|keys| keys.step) {
+        Some(EncryptionStep::Decrypts) => {
+            (options.encrypt_verify_outgoing, options.encrypt_verify_incoming) = (Some(false), Some(false));
+        }
+        Some(EncryptionStep::Encrypts) => options.encrypt_verify_incoming = Some(false),
+        Some(EncryptionStep::Done) | None => {}
+    }
+    options.encryption_step()
 }
 
 /// Applies the step of a reload.

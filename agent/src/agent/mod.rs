@@ -12,6 +12,7 @@ mod descriptors;
 mod dns_port;
 mod encryption;
 mod event_loop;
+pub mod findings;
 mod host_keys;
 mod http_port;
 pub mod log;
@@ -20,6 +21,7 @@ mod orders;
 mod own_address;
 mod ping;
 mod profile_check;
+mod rehearsal;
 mod reload;
 mod rotation;
 mod seeds;
@@ -115,6 +117,8 @@ struct Shared {
 /// The addresses at which the agent can be reached.
 #[derive(Debug)]
 struct Places {
+    /// The interface for gossip, as configured; empty if there is none.
+    interface: String,
     /// The address for RPC clients, as configured.
     rpc: String,
     /// The address for HTTP clients, as configured; empty if HTTP is off.

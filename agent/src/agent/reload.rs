@@ -12,13 +12,14 @@ use std::rc::Rc;
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
+use super::findings::{Findings, Occasion};
 use super::service_manager::{self, News, SERVING};
+use super::setup::Reloadable;
 use crate::agent::config::files;
 use crate::agent::config::files::Sources;
 use crate::agent::config::options::{Options, read_key};
-use crate::agent::log::console::{Console, Level};
-use crate::agent::{Agent, checking, encryption, setup};
-use crate::checks;
+use crate::agent::log::console::Console;
+use crate::agent::{Agent, checking, encryption, rehearsal};
 use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
 use fyrd_runtime::driver::KeyStore;
 use fyrd_runtime::problem::Problem;
@@ -163,20 +164,23 @@ impl Reload {
         let (mut options, sources) = read.inspect_err(log_causes)?;
         sources.remarks.iter().for_each(|remark| console.warning(remark));
         sources.can_follow(&self.sources.borrow())?;
-        setup::check(&mut options, console)?;
-        let level = Level::parse(&options.log_level)?;
-        // Refuses options with which the next start would fail, perhaps on all hosts at once.
-        options.check()?;
-        setup::profile(&options)?;
-        setup::site(&options)?;
-        let checks = checks::Spec::parse_all(&options.checks)?;
+        let mut found = Findings::new(Occasion::Reload);
+        let new = Reloadable::resolve(&mut options, &mut found);
+        found.warnings.iter().for_each(|warning| console.warning(warning));
+        found.verdict()?;
+        if self.secrets.by_flag.contains(&"encrypt_key") {
+            options.encrypt_key = rehearsal::placeholder_key();
+        }
+        let of_next_start = rehearse(options.clone(), new.clone()).await?;
         let tags = agent
             .0
             .tags
             .reload(Some(&options.tags))
             .await
             .inspect_err(log_causes)?;
-        self.check_room(&tags.tags, !checks.is_empty())?;
+        self.check_room(&tags.tags, !new.checks.is_empty())?;
+        of_next_start.iter().for_each(|warning| console.warning(warning));
+        let step = encryption::step_after_reload(&agent.0.driver, &mut options).await?;
         let secrets = self.secrets.changed(&options);
         let mut options = options.without_secrets();
         let stats = agent
@@ -198,20 +202,16 @@ impl Reload {
         }
         let mut next = self.in_force().clone();
         next.reload(options);
-        let handlers = setup::handlers(&next)?;
-        let order = setup::handler_order(&next)?;
-        let templates = setup::templates(&next)?;
-        let step = next.encryption_step()?;
 
-        console.set_level(level);
+        console.set_level(new.level);
         encryption::apply(&agent.0.driver, step).await;
-        let timeout = setup::handler_timeout(&next);
-        agent.0.handlers.replace(handlers, order, timeout);
+        let handlers = &agent.0.handlers;
+        handlers.replace(new.handlers, new.handler_order, new.handler_timeout);
         // The checks get the new tags first, because new checks run at once.
         agent.0.checks.learn_tags(&tags.tags);
-        agent.0.checks.replace(checks);
+        agent.0.checks.replace(new.checks);
         agent.0.checks.tell(agent);
-        agent.0.templates.replace(templates, agent);
+        agent.0.templates.replace(new.templates, agent);
         let before = self.in_force.replace(next);
         self.sources.replace(sources);
         agent.note_configuration(&self.in_force());
@@ -259,6 +259,16 @@ impl Reload {
             retry,
         });
     }
+}
+
+/// Returns the warnings about the next start. Another thread looks for them, because it may wait for a name server.
+async fn rehearse(options: Options, reloadable: Reloadable) -> Result<Vec<String>, Problem> {
+    let rehearsed = tokio::task::spawn_blocking(move || {
+        let mut found = Findings::new(Occasion::Reload);
+        rehearsal::rehearse(options, reloadable, &mut found);
+        found.verdict().map(|()| found.warnings)
+    });
+    rehearsed.await.map_err(|error| error.to_string())?
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! Checks the options before any socket is opened. The order is Serf's, so that the same invalid configuration causes
-//! the same error.
+//! Resolves the options into the values that an agent needs, for a start, a reload and `validate` alike. It reads files,
+//! but opens no socket. The order is Serf's, so that the same invalid configuration causes the same first error.
+//!
+//! `Reloadable::resolve` comes first, then `Setup::resolve`. Between them, a start opens its logs.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,6 +14,8 @@ use rand::rngs::SysRng;
 use crate::agent::config::files;
 use crate::agent::config::options::{self, Options, bytes, read_key};
 use crate::agent::dns_port::Naming;
+use crate::agent::findings::Fault::{Invalid, StopsStart};
+use crate::agent::findings::{Findings, Occasion};
 use crate::agent::http_port::Exposure;
 use crate::agent::log::console::{Console, Level};
 use crate::agent::log::form::Form;
@@ -33,12 +37,65 @@ use fyrd_runtime::driver::{DriverConfig, HomeLink};
 use fyrd_runtime::members::reserved;
 use fyrd_runtime::problem::Problem;
 
-pub(super) const KEY_AND_KEY_FILE: &str = "Encryption key not allowed while using an encryption key file";
-pub(super) const KEY_AND_KEYRING: &str = "Encryption key not allowed while using a keyring";
-pub(super) const REPLAY_WINDOW_WITHOUT_KEY: &str =
-    "replay_window requires encryption: configure a key, or remove replay_window";
+/// The settings that a reload can replace.
+#[derive(Clone, Debug)]
+pub(super) struct Reloadable {
+    pub level: Level,
+    pub handlers: Vec<HandlerSpec>,
+    pub handler_order: Order,
+    /// The timeout for a handler's script; `None` means no limit.
+    pub handler_timeout: Option<Duration>,
+    pub checks: Vec<checks::Spec>,
+    pub templates: Vec<Spec>,
+}
 
-pub(super) const REJOIN_WITHOUT_SNAPSHOT: &str = "Warning: 'RejoinAfterLeave' enabled without snapshot file";
+impl Reloadable {
+    /// Completes the options, and performs the first checks. The result leaves out what is invalid.
+    pub fn resolve(options: &mut Options, found: &mut Findings) -> Reloadable {
+        if options.node_name.is_empty() {
+            options.node_name = gethostname::gethostname().to_string_lossy().into_owned();
+        }
+        let shell = found.take(Invalid, Shell::parse(&options.handler_shell));
+        let parse = |text: &String| found.take(Invalid, HandlerSpec::parse(text, shell?));
+        let handlers = options.event_handlers.iter().filter_map(parse).collect();
+        let order = found.take(Invalid, Order::parse(&options.handler_order));
+        let checks = found.take(Invalid, checks::Spec::parse_all(&options.checks));
+        for name in reserved::take(&mut options.tags).keys() {
+            found.warn(reserved::refusal(name).map(|reason| format!("Warning: {reason}")));
+        }
+        if !options.interface.is_empty() && !may_wait(options) {
+            found.take(Invalid, address::interface_addresses(&options.interface));
+        }
+        found.take(Invalid, check_mdns(options));
+        if !options.role.is_empty() {
+            found.warn(["Deprecation warning: 'Role' has been replaced with 'Tags'"]);
+            let role = std::mem::take(&mut options.role);
+            options.tags.insert("role".to_string(), role);
+        }
+        options.lengthen(|name, least| {
+            let seconds = least.as_secs();
+            found.warn([format!("Warning: '{name}' is too low. Setting to {seconds}s")]);
+        });
+        if options.rejoin_after_leave && options.snapshot_path.is_empty() {
+            found.miss(Some("Warning: 'RejoinAfterLeave' enabled without snapshot file"));
+        }
+        let name = &options.node_name;
+        if address::is_of_each_host(name) {
+            found.warn([format!(
+                "Warning: the node name '{name}' is not unique to this host; set a unique name with -node (node_name)"
+            )]);
+        }
+        let level = found.take(Invalid, Level::parse(&options.log_level));
+        Reloadable {
+            level: level.unwrap_or(Level::Info),
+            handlers,
+            handler_order: order.unwrap_or_default(),
+            handler_timeout: Some(options.handler_timeout).filter(|limit| !limit.is_zero()),
+            checks: checks.unwrap_or_default(),
+            templates: templates(options, found),
+        }
+    }
+}
 
 /// The checked options, in the form that the start needs.
 #[derive(Debug)]
@@ -86,18 +143,9 @@ pub struct Setup {
     pub retry_interval: Duration,
     /// The maximum number of attempts after the first one; `None` means no limit.
     pub retry_max: Option<u64>,
-    /// The event handlers.
-    pub handlers: Vec<HandlerSpec>,
+    pub(super) reloadable: Reloadable,
     /// The folder with further event handlers, if there is one.
     pub handler_dir: Option<PathBuf>,
-    /// The order in which event handlers run.
-    pub handler_order: Order,
-    /// The time limit for a handler's script; `None` means no limit.
-    pub handler_timeout: Option<Duration>,
-    /// The commands that check whether this host is fit for work.
-    pub checks: Vec<checks::Spec>,
-    /// The templates.
-    pub templates: Vec<Spec>,
     /// The settings of mDNS, if it is on.
     pub discover: Option<mdns::Settings>,
     /// The settings of the HTTP port, if it is on.
@@ -109,87 +157,65 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Reads the files that the options name, and completes the checks. Writes no file. The headline "Starting" goes to
-    /// the console.
-    pub fn make(mut options: Options, console: &Console) -> Result<Setup, Problem> {
-        let invalid = |problem: Problem| problem.about("Invalid bind address");
-        let bind = address::parse_bind(&options.bind).map_err(invalid)?;
-        let advertise = advertise(&options)?;
-        if !options.encrypt_key_file.is_empty() {
-            if !options.encrypt_key.is_empty() {
-                return Err(KEY_AND_KEY_FILE.into());
-            }
-            options.encrypt_key = files::read_secret(&options.encrypt_key_file)?;
-        }
-        let key = encryption_key(&options)?;
-        let bind = address::with_scope(bind, &options.interface).map_err(invalid)?;
-        let interface =
-            Some(options.interface.clone()).filter(|name| !name.is_empty() && bind.ip().is_unspecified());
-        let bind = bind_to_interface(bind, &options, console)?;
-        let profile = profile(&options)?;
-        console.headline("Starting Serf agent...");
-        let setup = Setup::assemble(options, bind, advertise, key, profile)?;
-        Ok(Setup { interface, ..setup })
-    }
-
-    /// Performs the checks whose errors Serf reports after the headline "Starting".
-    fn assemble(
+    /// Reads the files that the options name, and completes the checks. `None` after an error.
+    pub(super) fn resolve(
         mut options: Options,
-        bind: SocketAddr,
-        advertise: Option<SocketAddr>,
-        key: Option<Result<Key, KeyError>>,
-        profile: Profile,
-    ) -> Result<Setup, Problem> {
-        let setup = |problem: Problem| problem.about("Failed to setup the Serf agent");
-        let create = |problem: Problem| problem.about("Failed to start the Serf agent: Error creating Serf");
-        let path = |text: String| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
-        let (tags, tag_layers) = starting_tags(&options).map_err(setup)?;
-        let stored = stored_keyring(&options, key.is_some()).map_err(setup)?;
-        options.check().map_err(create)?;
-        let key = key
-            .transpose()
-            .map_err(|e| create(Problem::from(e).about("Failed to create memberlist")))?;
-        let keyring = stored.or_else(|| key.map(Keyring::new));
-        let replay_window = Some(options.replay_window).filter(|window| !window.is_zero());
-        if replay_window.is_some() && keyring.is_none() {
-            return Err(create(REPLAY_WINDOW_WITHOUT_KEY.into()));
+        reloadable: Reloadable,
+        found: &mut Findings,
+    ) -> Option<Setup> {
+        let invalid = |problem: Problem| problem.about("Invalid bind address");
+        let bind = found.take(StopsStart, address::parse_bind(&options.bind).map_err(invalid));
+        let advertise = found.take(StopsStart, advertise(&options));
+        let key = found.take(StopsStart, encryption_key(&options));
+        let scoped = |bind| address::with_scope(bind, &options.interface).map_err(invalid);
+        let bind = bind.and_then(|bind| found.take(StopsStart, scoped(bind)));
+        let is_wildcard = bind.is_some_and(|bind| bind.ip().is_unspecified());
+        let bind = bind.and_then(|bind| bind_to_interface(bind, &options, found));
+        let profile = found.take(Invalid, profile(&options));
+        found.headline("Starting Serf agent...".to_owned());
+
+        found.context = Some("Failed to setup the Serf agent");
+        let tags = found.take(StopsStart, starting_tags(&options));
+        let stored = stored_keyring(&options, found);
+        found.context = Some("Failed to start the Serf agent: Error creating Serf");
+        for mistake in options.mistakes() {
+            found.add(Invalid, mistake);
         }
-        let protocol = limits::check_protocol(options.protocol).map_err(|e| create(e.into()))?;
-        let seed = SysRng.try_next_u64().map_err(|e| create(e.to_string().into()))?;
-        let node = NodeConfig {
-            tags,
-            protocol,
-            user_event_size_limit: bytes(options.user_event_size_limit),
-            query_size_limit: bytes(options.query_size_limit),
-            query_response_size_limit: bytes(options.query_response_size_limit),
-            resolve_name_conflicts: !options.disable_name_resolution,
-            disable_coordinates: options.disable_coordinates,
-            rejoin_after_leave: options.rejoin_after_leave,
-            replay: options.replay_on_join,
-            compress: options.enable_compression != Some(false),
-            ..NodeConfig::new(&options.node_name, bind, profile, seed)
-        };
-        let step = options.encryption_step()?;
+        let key = key.and_then(|key| check_key_size(key, found));
+        let replay_window = Some(options.replay_window).filter(|window| !window.is_zero());
+        if replay_window.is_some() && !options.has_key() && !found.is_partial {
+            let problem = "replay_window requires encryption: configure a key, or remove replay_window";
+            found.add(StopsStart, problem);
+        }
+        let seed = found.take(StopsStart, SysRng.try_next_u64().map_err(|e| e.to_string()));
+        found.context = None;
+        let site = found.take(Invalid, site(&options));
+        let port = bind.map_or(DEFAULT_PORT, |bind| bind.port());
+        let inside = found.take(StopsStart, inside(&options, port));
+        let exposure = found.take(StopsStart, Exposure::of(&options));
+        let naming = found.take(StopsStart, Naming::of(&options));
+        found.verdict().ok()?;
+
+        let (bind, advertise, (tags, tag_layers)) = (bind?, advertise?, tags?);
+        let node = node_config(&options, tags, bind, profile?, seed?)?;
+        let step = options.encryption_step().ok()?;
         let link = address::link_of(&options.interface);
-        Ok(Setup {
+        let path = |text: String| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
+        Some(Setup {
             rpc_socket: orders::socket(&options),
             gateway: options.gateway.then_some(GatewayLimits {
-                ports: options::guest_ports(&options.gateway_ports)?,
+                ports: options::guest_ports(&options.gateway_ports).ok()?,
                 rate: bytes(options.gateway_rate) as u64,
             }),
-            site: site(&options)?,
-            inside: inside(&options, bind.port())?,
+            site: site?,
+            inside: inside?,
             retry_max: u64::try_from(options.retry_max_attempts)
                 .ok()
                 .filter(|max| *max > 0),
-            handlers: handlers(&options)?,
-            handler_order: handler_order(&options)?,
-            handler_timeout: handler_timeout(&options),
-            checks: checks::Spec::parse_all(&options.checks)?,
-            templates: templates(&options)?,
+            reloadable,
             discover: discovery(&options),
-            exposure: Exposure::of(&options)?,
-            naming: Naming::of(&options)?,
+            exposure: exposure?,
+            naming: naming?,
             telemetry: telemetry::Sinks {
                 statsd: options.statsd_addr,
                 statsite: options.statsite_addr,
@@ -197,7 +223,7 @@ impl Setup {
             handler_dir: path(options.handler_dir),
             driver: DriverConfig {
                 home: HomeLink::of(std::iter::once(bind).chain(advertise).chain(link)),
-                keyring,
+                keyring: stored?.or(key?.map(Keyring::new)),
                 step,
                 keyring_file: path(options.keyring_file),
                 label: options.label,
@@ -205,7 +231,7 @@ impl Setup {
                 ..DriverConfig::new(node)
             },
             bind,
-            interface: None,
+            interface: Some(options.interface).filter(|name| !name.is_empty() && is_wildcard),
             advertise,
             snapshot: path(options.snapshot_path),
             tags_file: Some(options.tags_file).filter(|path| !path.is_empty()),
@@ -233,7 +259,6 @@ impl Setup {
 
 /// Opens the log outputs that the options name.
 pub(super) fn open_logs(options: &Options, console: &Console) -> Result<(), Problem> {
-    console.set_level(Level::parse(&options.log_level)?);
     // An agent that runs as a Windows service already has the system's log.
     let has_system_log = console.has_sinks();
     if !options.log_file.is_empty() {
@@ -265,92 +290,45 @@ pub(super) fn clean_up(options: &Options) {
     }
 }
 
-/// Completes and checks the options in Serf's order. This part also runs at each reload. The old option for the role
-/// becomes a tag.
-pub(super) fn check(options: &mut Options, console: &Console) -> Result<(), Problem> {
-    name_by_host(options);
-    handlers(options)?;
-    handler_order(options)?;
-    checks::Spec::parse_all(&options.checks)?;
-    for reason in reserved::take(&mut options.tags)
-        .keys()
-        .filter_map(|name| reserved::refusal(name))
-    {
-        console.warning(&format!("Warning: {reason}"));
-    }
-    if !options.interface.is_empty() && !may_wait(options) {
-        address::interface_addresses(&options.interface)?;
-    }
-    check_mdns(options)?;
-    if !options.role.is_empty() {
-        console.warning("Deprecation warning: 'Role' has been replaced with 'Tags'");
-        let role = std::mem::take(&mut options.role);
-        options.tags.insert("role".to_string(), role);
-    }
-    options.lengthen(|name, least| {
-        console.warning(&format!(
-            "Warning: '{name}' is too low. Setting to {}s",
-            least.as_secs()
-        ));
-    });
-    if options.rejoin_after_leave && options.snapshot_path.is_empty() {
-        console.warning(REJOIN_WITHOUT_SNAPSHOT);
-    }
-    Ok(())
-}
-
-/// Sets the host's name as the node's name if the options have none.
-pub(super) fn name_by_host(options: &mut Options) {
-    if options.node_name.is_empty() {
-        options.node_name = gethostname::gethostname().to_string_lossy().into_owned();
-    }
-}
-
-/// A warning if the node has a name that means the host itself on every host, such as `localhost`.
-pub(super) fn name_of_each_host(options: &Options) -> Option<String> {
-    address::is_of_each_host(&options.node_name).then(|| {
-        format!(
-            "Warning: the node name '{}' is not unique to this host; set a unique name with -node (node_name)",
-            options.node_name
-        )
+fn node_config(
+    options: &Options,
+    tags: Tags,
+    bind: SocketAddr,
+    profile: Profile,
+    seed: u64,
+) -> Option<NodeConfig> {
+    Some(NodeConfig {
+        tags,
+        protocol: limits::check_protocol(options.protocol).ok()?,
+        user_event_size_limit: bytes(options.user_event_size_limit),
+        query_size_limit: bytes(options.query_size_limit),
+        query_response_size_limit: bytes(options.query_response_size_limit),
+        resolve_name_conflicts: !options.disable_name_resolution,
+        disable_coordinates: options.disable_coordinates,
+        rejoin_after_leave: options.rejoin_after_leave,
+        replay: options.replay_on_join,
+        compress: options.enable_compression != Some(false),
+        ..NodeConfig::new(&options.node_name, bind, profile, seed)
     })
 }
 
-/// Parses the event handlers.
-pub(super) fn handlers(options: &Options) -> Result<Vec<HandlerSpec>, Problem> {
-    let shell = Shell::parse(&options.handler_shell)?;
-    let texts = options.event_handlers.iter();
-    texts.map(|text| HandlerSpec::parse(text, shell)).collect()
-}
-
-/// Parses the order of the event handlers.
-pub(super) fn handler_order(options: &Options) -> Result<Order, Problem> {
-    Order::parse(&options.handler_order)
-}
-
 /// Parses the templates. Two templates cannot have the same output file.
-pub(super) fn templates(options: &Options) -> Result<Vec<Spec>, Problem> {
+fn templates(options: &Options, found: &mut Findings) -> Vec<Spec> {
     let mut specs: Vec<Spec> = Vec::new();
     for text in &options.templates {
-        let spec = Spec::parse(text)?;
-        if specs.iter().any(|other| other.dst == spec.dst) {
-            return Err(format!(
-                "Invalid template: another template already writes {}",
-                spec.name()
-            )
-            .into());
+        match found.take(Invalid, Spec::parse(text)) {
+            Some(spec) if specs.iter().any(|other| other.dst == spec.dst) => {
+                let name = spec.name();
+                let problem = format!("Invalid template: another template already writes {name}");
+                found.add(Invalid, problem);
+            }
+            spec => specs.extend(spec),
         }
-        specs.push(spec);
     }
-    Ok(specs)
+    specs
 }
 
-/// The time limit for a handler's script; `None` means no limit.
-pub(super) fn handler_timeout(options: &Options) -> Option<Duration> {
-    Some(options.handler_timeout).filter(|limit| !limit.is_zero())
-}
-
-pub(super) fn check_mdns(options: &Options) -> Result<(), Problem> {
+fn check_mdns(options: &Options) -> Result<(), Problem> {
     if options.mdns_interface.is_empty() {
         return Ok(());
     }
@@ -383,7 +361,7 @@ pub(super) fn discovery(options: &Options) -> Option<mdns::Settings> {
     })
 }
 
-pub(super) fn advertise(options: &Options) -> Result<Option<SocketAddr>, Problem> {
+fn advertise(options: &Options) -> Result<Option<SocketAddr>, Problem> {
     if options.advertise.is_empty() {
         return Ok(None);
     }
@@ -393,7 +371,7 @@ pub(super) fn advertise(options: &Options) -> Result<Option<SocketAddr>, Problem
 }
 
 /// The address for hosts of the same site, and the tag that names the site. `port` is the one to announce by default.
-pub(super) fn inside(options: &Options, port: u16) -> Result<Option<(SocketAddr, String)>, Problem> {
+fn inside(options: &Options, port: u16) -> Result<Option<(SocketAddr, String)>, Problem> {
     if options.advertise_site.is_empty() {
         return Ok(None);
     }
@@ -402,13 +380,15 @@ pub(super) fn inside(options: &Options, port: u16) -> Result<Option<(SocketAddr,
     Ok(Some((addr, options.site_tag.clone())))
 }
 
-/// Parses the key of `-encrypt`. If the text is not base64, that is an error at once. A key of a wrong size is reported
-/// later, as in Serf.
-pub(super) fn encryption_key(options: &Options) -> Result<Option<Result<Key, KeyError>>, Problem> {
-    if options.encrypt_key.is_empty() {
-        return Ok(None);
-    }
-    match read_key(&options.encrypt_key) {
+/// Reads the key of `-encrypt` or `-encrypt-file`. A key of a wrong size is reported later, as in Serf.
+fn encryption_key(options: &Options) -> Result<Option<Result<Key, KeyError>>, Problem> {
+    let key = match (options.encrypt_key.is_empty(), options.encrypt_key_file.as_str()) {
+        (true, "") => return Ok(None),
+        (true, path) => read_key(&files::read_secret(path)?),
+        (false, "") => read_key(&options.encrypt_key),
+        (false, _) => return Err("Encryption key not allowed while using an encryption key file".into()),
+    };
+    match key {
         Err(e @ (KeyError::IllegalBase64 { .. } | KeyError::UnknownPrefix)) => {
             Err(Problem::from(e).about("Invalid encryption key"))
         }
@@ -416,20 +396,29 @@ pub(super) fn encryption_key(options: &Options) -> Result<Option<Result<Key, Key
     }
 }
 
+fn check_key_size(key: Option<Result<Key, KeyError>>, found: &mut Findings) -> Option<Option<Key>> {
+    let about = match found.occasion {
+        Occasion::Start => "Failed to create memberlist",
+        _ => "Invalid encryption key",
+    };
+    let key = key.transpose().map_err(|e| Problem::from(e).about(about));
+    found.take(StopsStart, key)
+}
+
 /// Applies the interface option: if no address is given, an address of the interface is chosen.
-fn bind_to_interface(bind: SocketAddr, options: &Options, console: &Console) -> Result<SocketAddr, Problem> {
+fn bind_to_interface(bind: SocketAddr, options: &Options, found: &mut Findings) -> Option<SocketAddr> {
     let name = &options.interface;
     if name.is_empty() {
-        return Ok(bind);
+        return Some(bind);
     }
     let (bind, chosen) = match address_on(bind, name) {
         Err(_) if bind.ip().is_unspecified() && may_wait(options) => (bind, false),
-        found => found?,
+        result => found.take(StopsStart, result)?,
     };
     if chosen {
-        console.headline(&format!("Using interface '{name}' address '{}'", bind.ip()));
+        found.headline(format!("Using interface '{name}' address '{}'", bind.ip()));
     }
-    Ok(bind)
+    Some(bind)
 }
 
 /// The address of an interface to bind to, and whether it replaces a wildcard.
@@ -444,7 +433,7 @@ fn may_wait(options: &Options) -> bool {
 }
 
 /// The timing profile, with the values that single options override.
-pub(super) fn profile(options: &Options) -> Result<Profile, Problem> {
+fn profile(options: &Options) -> Result<Profile, Problem> {
     let mut profile = files::read_profile(&options.profile)?;
     let serf = &mut profile.serf;
     for (place, said) in [
@@ -461,7 +450,7 @@ pub(super) fn profile(options: &Options) -> Result<Profile, Problem> {
 }
 
 /// The site of this host. `None` if no tag for sites is set.
-pub(super) fn site(options: &Options) -> Result<Option<SiteSettings>, Problem> {
+fn site(options: &Options) -> Result<Option<SiteSettings>, Problem> {
     let profile = files::read_profile(&options.site_profile);
     let profile = profile.map_err(|problem| problem.about("site_profile"))?;
     let tag = &options.site_tag;
@@ -472,7 +461,7 @@ pub(super) fn site(options: &Options) -> Result<Option<SiteSettings>, Problem> {
 fn starting_tags(options: &Options) -> Result<(Tags, Layers), Problem> {
     let (mut tags, mut layers, path) = (Tags::new(), Layers::default(), &options.tags_file);
     if !path.is_empty()
-        && let Some(file) = files::read_tags(path)?
+        && let Some(file) = files::read_tags(path).map_err(|e| e.with_causes(files::cause_in_tags(path)))?
     {
         layers.apply_file(path, file, &mut tags);
         tracing::info!(target: "agent", "Restored {} tag(s) from {path}", tags.len());
@@ -481,18 +470,21 @@ fn starting_tags(options: &Options) -> Result<(Tags, Layers), Problem> {
     Ok((tags, layers))
 }
 
-fn stored_keyring(options: &Options, has_key: bool) -> Result<Option<Keyring>, Problem> {
+/// The keyring of `-keyring-file`, if that is set. `None` after an error.
+fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyring>> {
     let path = &options.keyring_file;
     if path.is_empty() {
-        return Ok(None);
+        return Some(None);
     }
-    if has_key {
-        return Err(KEY_AND_KEYRING.into());
+    if !options.encrypt_key.is_empty() || !options.encrypt_key_file.is_empty() {
+        found.add(StopsStart, "Encryption key not allowed while using a keyring");
     }
-    let ring = fyrd_keys::file::load(Path::new(path))?;
+    let explain = |error| Problem::from(error).with_causes(files::cause_in_keyring(path));
+    let ring = fyrd_keys::file::load(Path::new(path)).map_err(explain);
+    let ring = found.take(StopsStart, ring)?;
     files::warn_if_exposed(path);
     tracing::info!(target: "agent", "Restored keyring with {} keys from {path}", ring.len());
-    Ok(Some(ring))
+    Some(Some(ring))
 }
 
 #[cfg(test)]
@@ -502,12 +494,15 @@ mod tests {
     use crate::agent::config::options::{Fallback, Kind, TABLE};
 
     fn make(json: &str) -> Result<Setup, Problem> {
-        let console = Console::new(Box::new(std::io::sink()));
         let mut options = Options::defaults()?;
         options.merge(decode::decode(json.as_bytes()).unwrap());
-        check(&mut options, &console)?;
-        open_logs(&options, &console)?;
-        Setup::make(options, &console)
+        resolve(options)
+    }
+
+    fn resolve(mut options: Options) -> Result<Setup, Problem> {
+        let mut found = Findings::new(Occasion::Start);
+        let reloadable = Reloadable::resolve(&mut options, &mut found);
+        Setup::resolve(options, reloadable, &mut found).ok_or_else(|| found.mistakes.remove(0))
     }
 
     #[test]
@@ -562,10 +557,8 @@ mod tests {
                 "broadcast_timeout"
             ]
         );
-        let console = Console::new(Box::new(std::io::sink()));
-        check(&mut given, &console).unwrap();
         assert_eq!(
-            Setup::make(given, &console).unwrap().node().profile,
+            resolve(given).unwrap().node().profile,
             Profile::builtin("lan").unwrap()
         );
     }

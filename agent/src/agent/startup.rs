@@ -12,12 +12,13 @@ use tokio::task::{JoinHandle, spawn_local};
 use tracing::{info, warn};
 
 use super::event_loop::EventLoop;
+use super::findings::{Findings, Occasion};
 use super::mdns::Discovery;
 use super::own_address::{self, Offline};
 use super::reload::Reload;
 use super::seeds::resolve_seed;
 use super::service_manager::{self, News, SERVING};
-use super::setup::{self, Setup};
+use super::setup::{self, Reloadable, Setup};
 use super::shutdown::{self, FAILED, Running};
 use super::signals::{Signal, Signals, Source};
 use super::tags::OwnTags;
@@ -103,23 +104,17 @@ fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -
     }
     let hidden = sources.hidden.clone();
     let explain = |problem: Problem| problem.with_causes(hidden.clone());
-    setup::check(&mut options, console).map_err(explain)?;
-    setup::name_of_each_host(&options)
-        .iter()
-        .for_each(|warning| console.warning(warning));
-    let in_force = options.clone();
-    let (tags_file, keyring_file) = (options.tags_file.clone(), options.keyring_file.clone());
+    let mut found = Findings::new(Occasion::Start);
+    let reloadable = Reloadable::resolve(&mut options, &mut found);
+    found.warnings.iter().for_each(|warning| console.warning(warning));
+    found.verdict().map_err(explain)?;
+    console.set_level(reloadable.level);
     setup::open_logs(&options, console).map_err(explain)?;
     setup::clean_up(&options);
-    let causes = || {
-        [
-            files::cause_in_tags(&tags_file),
-            files::cause_in_keyring(&keyring_file),
-        ]
-    };
-    let setup = Setup::make(options, console)
-        .map_err(|problem| explain(problem.with_causes(causes().into_iter().flatten())))?;
-    let reload = Reload::new(paths, sources, flags, in_force, setup.node().protocol);
+    let setup = Setup::resolve(options.clone(), reloadable, &mut found);
+    found.headlines.iter().for_each(|line| console.headline(line));
+    let setup = setup.ok_or_else(|| explain(found.verdict().err().unwrap_or_default()))?;
+    let reload = Reload::new(paths, sources, flags, options, setup.node().protocol);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // This runtime replaces a `LocalSet`, which costs two system calls each time that a task wakes up.
@@ -286,7 +281,7 @@ async fn launch(
     agent
         .0
         .templates
-        .replace(std::mem::take(&mut setup.templates), &agent);
+        .replace(std::mem::take(&mut setup.reloadable.templates), &agent);
     agent.0.checks.tell(&agent);
     service_manager::feed_watchdog(agent.0.driver.clone());
     service_manager::show_trouble(agent.clone());
@@ -422,20 +417,6 @@ async fn find_gateway(driver: Handle, gateway: String) {
     }
 }
 
-/// Performs a start up to the first socket, without writing any file. With this, a check of the configuration finds
-/// every error that a start would find.
-pub(super) fn rehearse(mut options: Options) -> Result<(), Problem> {
-    let console = Console::new(Box::new(io::sink()));
-    setup::check(&mut options, &console)?;
-    let mut setup = Setup::make(options, &console)?;
-    if !setup.checks.is_empty() {
-        checking::check_room(&setup.node().tags)?;
-    }
-    let may_remember = setup.snapshot.is_some();
-    own_address::choose(&mut setup, may_remember)?;
-    setup.driver.check()
-}
-
 /// Disables core dumps of the agent, because they would contain the keys. Scripts can raise the limit again for
 /// themselves.
 #[cfg(unix)]
@@ -478,9 +459,9 @@ fn make_agent(
         WayIn::new(socket.cloned(), token.clone()),
     );
     handlers.replace(
-        std::mem::take(&mut setup.handlers),
-        setup.handler_order,
-        setup.handler_timeout,
+        std::mem::take(&mut setup.reloadable.handlers),
+        setup.reloadable.handler_order,
+        setup.reloadable.handler_timeout,
     );
     let node = setup.node();
     Ok(Agent(Rc::new(Shared {
@@ -499,6 +480,7 @@ fn make_agent(
             profile: node.profile.name.clone(),
         },
         places: Places {
+            interface: setup.interface.clone().unwrap_or_default(),
             rpc: setup.rpc_addr.clone(),
             http: setup.http_addr.clone(),
             dns: setup.dns_addr.clone(),

@@ -158,6 +158,9 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
     if let Some(state) = reachability {
         group.add("reached", reach::describe(state, clock::now()).into());
     }
+    if !places.interface.is_empty() {
+        group.add("interface", places.interface.clone().into());
+    }
     if !places.http.is_empty() {
         group.add("http_addr", places.http.clone().into());
     }

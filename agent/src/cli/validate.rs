@@ -70,7 +70,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let paths = agent::paths(&flags, variable);
     let options = agent::options(&flags).map_err(rpc::failed("error"))?;
     let found = validate::validate(&paths, &environment, &options);
-    let warn = |terminal: &mut Terminal<'_>, warning| {
+    let warn = |terminal: &mut Terminal<'_>, warning: &str| {
+        let warning = warning.trim_start_matches("Warning: ");
         terminal.line(with_level(Level::Warn, &format!("warning: {warning}")));
     };
     found.of_files.iter().for_each(|warning| warn(terminal, warning));

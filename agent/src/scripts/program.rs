@@ -43,6 +43,15 @@ pub fn trouble_of(_path: &Path) -> Option<String> {
     None
 }
 
+/// The program of a Windows command line, if it is an absolute path at which no such program exists.
+pub fn missing(line: &str) -> Option<PathBuf> {
+    let path = PathBuf::from(shell::split(line).ok()?.0);
+    let is_literal = !path.to_str()?.contains(['%', '^', '&', '|', '<', '>', '"']);
+    let exists = |extension: &&str| Path::new(&format!("{}{extension}", path.display())).exists();
+    let is_found = ["", ".com", ".exe", ".bat", ".cmd"].iter().any(exists);
+    (path.is_absolute() && is_literal && !is_found).then_some(path)
+}
+
 /// Returns the reason if the program of a command line is there, but the system cannot read its first line.
 pub fn unreadable(line: &str, shell: Shell) -> Option<String> {
     #[cfg(unix)]
@@ -212,6 +221,22 @@ mod tests {
             assert_eq!(found.is_some(), expected.is_some(), "{text:?}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
         }
+    }
+
+    #[test]
+    fn only_a_literal_absolute_path_counts_as_missing_on_windows() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("a.cmd"), "").unwrap();
+        for (name, is_missing) in [
+            ("a.cmd x", false),
+            ("a", false),
+            ("%X%.cmd", false),
+            ("b.cmd x", true),
+        ] {
+            let line = format!("{}/{name}", folder.path().display());
+            assert_eq!(missing(&line).is_some(), is_missing, "{line}");
+        }
+        assert_eq!(missing("b.cmd"), None);
     }
 
     #[test]

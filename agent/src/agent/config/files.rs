@@ -46,6 +46,8 @@ pub struct Sources {
     has_variables: bool,
     /// The settings that look like a key but give none. Empty if the agent has a key.
     pub void_keys: Vec<String>,
+    /// The tags files, which are not configuration even if they are in one of the directories.
+    tags_files: Vec<PathBuf>,
 }
 
 impl Sources {
@@ -88,7 +90,7 @@ impl Sources {
     }
 
     /// Reads a configuration file or a directory. On failure, the result has an error for each faulty file.
-    pub fn read(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
+    fn read(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
         let unread = |e: io::Error| vec![unread(path, &e)];
         match fs::metadata(path).map_err(unread)?.is_dir() {
             true => self.directory(path),
@@ -110,6 +112,8 @@ impl Sources {
         for file in listed {
             match file {
                 Listed::Skipped(file, why) => self.remarks.push(format!("Skipping '{file}': {why}")),
+                Listed::File(file)
+                    if fs::canonicalize(&file).is_ok_and(|file| self.tags_files.contains(&file)) => {}
                 Listed::File(file) => {
                     let content = match read(&file) {
                         Ok(content) => content,
@@ -188,12 +192,31 @@ impl Sources {
 /// directories, the environment, and the flags. Later sources override earlier sources. If several files have
 /// errors, the first file's error is returned, as in Serf.
 pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, Sources), Problem> {
-    let (mut options, mut sources) = (Options::defaults()?, Sources::default());
-    for path in paths {
-        let read = sources.read(path);
-        options.merge(read.map_err(|mistakes| mistakes.into_iter().next().unwrap_or_default())?);
+    let (options, sources, mistakes) = read_all(paths, variable, flags);
+    mistakes.into_iter().next().map_or(Ok((options, sources)), Err)
+}
+
+/// Like [`read_options`], but leaves out the sources with errors, and returns all errors.
+pub fn read_all(
+    paths: &[String],
+    variable: impl Fn(&str) -> Option<String>,
+    flags: &Options,
+) -> (Options, Sources, Vec<Problem>) {
+    let (mut options, mut sources, mut mistakes) = (Options::default(), Sources::default(), Vec::new());
+    let environment = Options::from_environment(variable);
+    let others = environment.iter().chain([flags]);
+    let named = others.filter_map(|said| fs::canonicalize(&said.tags_file).ok());
+    sources.tags_files = named
+        .chain(paths.iter().flat_map(|path| tags_files_named_in(path)))
+        .collect();
+    let defaults = Options::defaults().map_err(|mistake| vec![mistake]);
+    for read in std::iter::once(defaults).chain(paths.iter().map(|path| sources.read(path))) {
+        match read {
+            Ok(said) => options.merge(said),
+            Err(more) => mistakes.extend(more),
+        }
     }
-    let environment = Options::from_environment(variable)?;
+    let environment = environment.map_err(|e| mistakes.push(e)).unwrap_or_default();
     sources.remarks.extend(options.other_key(&environment, flags));
     sources.has_variables = environment != Options::default();
     options.merge_last(environment, flags);
@@ -203,7 +226,19 @@ pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, Sourc
     if options.has_key() {
         sources.void_keys.clear();
     }
-    Ok((options, sources))
+    (options, sources, mistakes)
+}
+
+/// The existing tags files that a configuration file or directory names. A file that names itself stays configuration.
+fn tags_files_named_in(path: &str) -> impl Iterator<Item = PathBuf> {
+    let listed = files_in(path).unwrap_or_else(|_| vec![Listed::File(path.to_owned())]);
+    listed.into_iter().filter_map(|listed| {
+        let Listed::File(path) = listed else { return None };
+        // A pipe cannot be read twice.
+        let file = fs::canonicalize(&path).ok().filter(|file| file.is_file())?;
+        let said = decode::decode(read(&path).ok()?.as_str().as_bytes()).ok()?;
+        fs::canonicalize(said.tags_file).ok().filter(|tags| *tags != file)
+    })
 }
 
 /// Names the variables that are meant to give a key. Without a key, none of them has a valid name.

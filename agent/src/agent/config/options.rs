@@ -565,11 +565,6 @@ impl Options {
         *self != self.clone().without_secrets()
     }
 
-    /// Checks each option, and returns the first error.
-    pub fn check(&mut self) -> Result<(), Problem> {
-        self.mistakes().into_iter().next().map_or(Ok(()), Err)
-    }
-
     /// Checks each option, and returns all errors.
     pub fn mistakes(&mut self) -> Vec<Problem> {
         let mut mistakes = Vec::new();
@@ -606,7 +601,7 @@ impl Options {
     }
 
     /// Raises durations that are too short to the shortest useful value. `tell` is called for each of them.
-    pub fn lengthen(&mut self, tell: impl Fn(&str, Duration)) {
+    pub fn lengthen(&mut self, mut tell: impl FnMut(&str, Duration)) {
         for entry in TABLE {
             if let Kind::Time(place) = entry.kind
                 && (1..entry.least.as_nanos()).contains(&place(self).as_nanos())
@@ -767,7 +762,7 @@ pub fn read_key(text: &Secret) -> Result<Key, KeyError> {
     Key::parse(without_quotes(text.expose()))
 }
 
-/// Converts a limit in bytes. [`Options::check`] must have accepted it.
+/// Converts a limit in bytes. [`Options::mistakes`] must have accepted it.
 pub fn bytes(limit: i64) -> usize {
     usize::try_from(limit).unwrap_or_default()
 }

@@ -1,0 +1,192 @@
+//! Predicts whether an agent would start with a configuration, for `validate` and for a reload. It writes no file, and
+//! does not lock the snapshot.
+
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::path::Path;
+
+use tracing::subscriber::{NoSubscriber, with_default};
+
+use super::config::options::Options;
+use super::findings::Fault::StopsStart;
+use super::findings::Findings;
+use super::log::syslog;
+use super::setup::{self, Reloadable, Setup};
+use super::{checking, orders, own_address};
+use crate::go;
+use crate::rpc::dial::UNIX_PREFIX;
+use crate::secret::Secret;
+use fyrd_core::endpoint::Addresses;
+use fyrd_runtime::address;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::snapshot::Past;
+
+/// Performs a start up to the first socket, and probes the ports and directories that the rest of it needs. This
+/// blocks.
+pub(super) fn rehearse(mut options: Options, reloadable: Reloadable, found: &mut Findings) {
+    if found.is_for_running_agent() {
+        skip_pipes(&mut options);
+    }
+    // The log lines of a start would be misleading in the log of a running agent.
+    with_default(NoSubscriber::new(), || {
+        if let Some(setup) = Setup::resolve(options.clone(), reloadable, found) {
+            let created = create_node(setup, found);
+            found.take(StopsStart, created);
+        }
+    });
+    if options.enable_syslog {
+        found.take(StopsStart, syslog::parse_facility(&options.syslog_facility));
+    }
+    if let Some(settings) = setup::discovery(&options) {
+        found.take(StopsStart, settings.check());
+    }
+    probe_ports(&options, found);
+    probe_directories(&options, found);
+}
+
+/// Stands in for a key that the agent has accepted at its start, and cannot read again. It never encrypts anything.
+pub(super) fn placeholder_key() -> Secret {
+    Secret::new("AAAAAAAAAAAAAAAAAAAAAA==".to_owned())
+}
+
+/// The running agent has emptied the pipes with its secrets, and opening one again may block.
+fn skip_pipes(options: &mut Options) {
+    let is_pipe = |path: &str| std::fs::metadata(path).is_ok_and(|file| !file.is_file() && !file.is_dir());
+    for path in [&mut options.encrypt_key_file, &mut options.keyring_file] {
+        if is_pipe(path) {
+            path.clear();
+            options.encrypt_key = placeholder_key();
+        }
+    }
+    if is_pipe(&options.http_token_file) {
+        options.http_token_file.clear();
+    }
+}
+
+/// Chooses the address and creates the node, as a start does.
+fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
+    if !setup.reloadable.checks.is_empty() {
+        checking::check_room(&setup.node().tags)?;
+    }
+    // The snapshot may be large, and matters only on a host without an address.
+    if own_address::choose(&mut setup, false).is_err() {
+        let snapshot = setup.snapshot.as_deref();
+        let remembers = snapshot.is_some_and(|path| Past::would_remember_living(path, setup.node()));
+        own_address::choose(&mut setup, remembers)?;
+    }
+    let has_any = matches!(&setup.driver.addresses, Addresses::Local(list) if !list.is_empty());
+    let has_chosen = !setup.node().addr.ip().to_canonical().is_unspecified();
+    match &setup.interface {
+        Some(name) if setup.bind.ip().is_unspecified() => found.warn([format!(
+            "Warning: the interface '{name}' is missing or has no address; the agent will wait for one"
+        )]),
+        _ if has_chosen || has_any && setup.driver.is_encrypted() => {}
+        _ => found.warn([NO_ADDRESS]),
+    }
+    setup.driver.check()
+}
+
+const NO_ADDRESS: &str = "Warning: this host has no private IP address; the agent will wait for one, or for a \
+    public one if gossip is encrypted (or set -bind or -advertise)";
+
+/// Binds each port for a moment.
+fn probe_ports(options: &Options, found: &mut Findings) {
+    let interface = &options.interface;
+    let bind = address::parse_bind(&options.bind).and_then(|bind| address::with_scope(bind, interface));
+    let bind = bind.map(|bind| setup::address_on(bind, interface).map_or(bind, |(chosen, _)| chosen));
+    let mut ports = Vec::from_iter(bind.map(|addr| ("bind", addr)));
+    for (key, text) in [("rpc_addr", &options.rpc_addr), ("http_addr", &options.http_addr)] {
+        if !text.is_empty() && !text.starts_with(UNIX_PREFIX) {
+            let addr = found.take(StopsStart, address::parse(text, None).map_err(|e| e.about(key)));
+            ports.extend(addr.map(|addr| (key, addr)));
+        }
+    }
+    ports.extend(address::parse(&options.dns_addr, None).map(|addr| ("dns_addr", addr)));
+    for (place, &(key, addr)) in ports.iter().enumerate() {
+        if let Some((other, _)) = ports[..place].iter().find(|(_, other)| collide(addr, *other)) {
+            found.warn_of_start(format!("{key} and {other} both use port {}", addr.port()).into());
+        }
+        let udp = ["bind", "dns_addr"].contains(&key).then(|| UdpSocket::bind(addr));
+        let Err(error) = udp.transpose().and_then(|_| TcpListener::bind(addr)) else {
+            continue;
+        };
+        match error.kind() {
+            ErrorKind::AddrInUse if found.is_for_running_agent() => {}
+            ErrorKind::AddrInUse => found.warn([format!(
+                "{key}: {addr} is already in use; ignore this if it is used by this agent, or by the one it will \
+                 replace"
+            )]),
+            ErrorKind::AddrNotAvailable => {
+                let ip = addr.ip();
+                found.add(StopsStart, format!("{key}: {ip} is not an address of this host"));
+            }
+            _ => found.add(StopsStart, format!("{key}: {addr}: {}", go::os_error(&error))),
+        }
+    }
+}
+
+/// True if a process cannot listen on both addresses. Only on Linux does a wildcard exclude a specific address.
+fn collide(a: SocketAddr, b: SocketAddr) -> bool {
+    let covers = |a: SocketAddr, b: SocketAddr| a.ip().is_unspecified() && (a.is_ipv6() || b.is_ipv4());
+    let overlap = a.ip() == b.ip() || cfg!(target_os = "linux") && (covers(a, b) || covers(b, a));
+    overlap && a.port() == b.port() && a.port() != 0
+}
+
+/// Checks the directories in which a start creates files.
+fn probe_directories(options: &Options, found: &mut Findings) {
+    let socket = orders::socket(options);
+    let [rpc, http] = [&options.rpc_addr, &options.http_addr].map(|text| text.strip_prefix(UNIX_PREFIX));
+    if let Some(path) = http.filter(|_| http == rpc || http == socket.as_deref()) {
+        found.warn_of_start(format!("http_addr and RPC both use the socket {path}").into());
+    }
+    // Before the first start, the packaged service has no directory for its socket yet.
+    let socket = socket.as_deref().filter(|_| found.is_for_running_agent());
+    // An agent also starts from a snapshot that it cannot write.
+    let snapshot = Some(&*options.snapshot_path).filter(|path| !Path::new(path).exists());
+    for (key, path) in [
+        ("log_file", Some(&*options.log_file)),
+        ("snapshot_path", snapshot),
+        ("rpc_addr", rpc),
+        ("rpc_socket", socket),
+        ("http_addr", http),
+    ] {
+        found.take(StopsStart, can_write(key, path.unwrap_or_default()));
+    }
+}
+
+/// Checks that a file can be written. The folder must be writable, so that the file can be replaced. For an existing
+/// file, it also suffices that the file itself is writable.
+pub(super) fn can_write(key: &str, path: &str) -> Result<(), Problem> {
+    if path.is_empty() {
+        return Ok(());
+    }
+    let path = Path::new(path);
+    let folder = match path.parent() {
+        Some(folder) if !folder.as_os_str().is_empty() => folder,
+        _ => Path::new("."),
+    };
+    if !folder.is_dir() {
+        return Err(format!("{key}: the directory '{}' does not exist", folder.display()).into());
+    }
+    if !is_writable(folder) && !is_writable(path) {
+        return Err(format!(
+            "{key}: this user cannot write to '{}', the directory for {} (see {})",
+            folder.display(),
+            path.display(),
+            crate::sandbox::MANUAL
+        )
+        .into());
+    }
+    Ok(())
+}
+
+#[cfg(unix)]
+fn is_writable(path: &Path) -> bool {
+    nix::unistd::access(path, nix::unistd::AccessFlags::W_OK).is_ok()
+}
+
+/// Only checks that the path exists, because access lists of other systems are not checked.
+#[cfg(not(unix))]
+fn is_writable(path: &Path) -> bool {
+    path.exists()
+}
