@@ -74,6 +74,13 @@ groups:
         annotations:
           summary: Agents of {{ $labels.job }} encrypt with different keys
           description: A key rotation is unfinished. List the keys with `fyrd keys list`, then run `fyrd keys rotate KEY` with the key to keep.
+      - alert: FyrdEncryptionUnfinished
+        expr: fyrd_encryption_step < 3
+        for: 60m
+        labels: {severity: warning}
+        annotations:
+          summary: The agent at {{ $labels.instance }} has a key but still accepts plaintext
+          description: Anyone who can reach it can send events to the whole cluster. `fyrd info` names the next step.
       # One alert for the host that sends, however many agents reject it.
       - alert: FyrdPacketsRejected
         expr: count by (job, address) (fyrd_rejected_sender)

@@ -52,6 +52,15 @@ tests:
       - {expr: 'count(ALERTS{alertname="FyrdHostKeysNotReady",alertstate="firing"})', eval_time: 50m, exp_samples: []}
       - {expr: 'count(ALERTS{alertname="FyrdHostKeysNotReady",alertstate="firing"})', eval_time: 65m, exp_samples: [{value: 1}]}
 
+  - name: a host that has missed the last step of turning encryption on
+    interval: 1m
+    input_series:
+      - {series: 'fyrd_encryption_step{job="web",instance="a"}', values: '1x10 2x60'}
+      - {series: 'fyrd_encryption_step{job="web",instance="b"}', values: '1x10 2x10 3x50'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="FyrdEncryptionUnfinished",alertstate="firing"})', eval_time: 50m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertname="FyrdEncryptionUnfinished",alertstate="firing"})', eval_time: 65m, exp_samples: [{value: 1}]}
+
   - name: a drain that was forgotten
     interval: 1m
     input_series:

@@ -6,13 +6,19 @@ use fyrd_keys::Key;
 
 use super::{Agent, Error};
 
-/// Changes the keys of all members, like the command `fyrd keys`.
+/// Changes the keys of all live members.
 ///
-/// To replace a key, install the new key, use it, and then remove the old key. A step fails if a member has not
-/// confirmed it, so that no member is locked out. A failed step can be repeated.
+/// To replace a key, install the new key, use it, and then remove the old key. A step fails if a live member has not
+/// confirmed it, and can be repeated.
+///
+/// Members that are down are not asked, so **a rotation locks them out**. The check below catches only the failures
+/// that this agent has seen before the first step. Prefer `fyrd keys rotate`, which stops for any failed member.
 ///
 /// ```no_run
-/// # async fn run(agent: fyrd::Agent, old: fyrd::Key, new: fyrd::Key) -> Result<(), fyrd::Error> {
+/// # async fn run(agent: fyrd::Agent, old: fyrd::Key, new: fyrd::Key) -> Result<(), Box<dyn std::error::Error>> {
+/// if agent.members().iter().any(|member| member.status() == fyrd::MemberStatus::Failed) {
+///     return Err("a member has failed and would be locked out; use `fyrd keys rotate`".into());
+/// }
 /// agent.keys().install(&new).await?;
 /// agent.keys().use_key(&new).await?;
 /// agent.keys().remove(&old).await?;
@@ -39,7 +45,7 @@ impl<'a> Keys<'a> {
         Keys(agent)
     }
 
-    /// Installs a key on all members. They can then decrypt messages with it, but do not encrypt with it yet.
+    /// Installs a key on all live members. They can then decrypt messages with it, but do not encrypt with it yet.
     ///
     /// # Errors
     /// [`Error::Unconfirmed`] if some members have not confirmed the change.
@@ -47,7 +53,7 @@ impl<'a> Keys<'a> {
         self.change(KeyOp::Install, key).await
     }
 
-    /// Makes all members encrypt with this key. It must be installed.
+    /// Makes all live members encrypt with this key. It must be installed.
     ///
     /// # Errors
     /// Like [`install`](Keys::install).
@@ -55,7 +61,7 @@ impl<'a> Keys<'a> {
         self.change(KeyOp::Use, key).await
     }
 
-    /// Removes a key from all members. Members must not encrypt with it any more.
+    /// Removes a key from all live members. Members must not encrypt with it any more.
     ///
     /// # Errors
     /// Like [`install`](Keys::install). Also [`Error::Refused`] if some members, but not all, still encrypt with the
@@ -76,7 +82,7 @@ impl<'a> Keys<'a> {
         self.change(KeyOp::Remove, key).await
     }
 
-    /// Lists the keys of all members.
+    /// Lists the keys of all live members.
     ///
     /// # Errors
     /// Like [`install`](Keys::install).

@@ -205,7 +205,7 @@ impl Agent {
         }
     }
 
-    /// Changes or lists the keys of all members.
+    /// Changes or lists the keys of all live members.
     pub fn keys(&self) -> Keys<'_> {
         Keys::new(self)
     }

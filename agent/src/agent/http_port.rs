@@ -97,6 +97,7 @@ impl http::Backend for Agent {
         if shared.checks.is_booting() {
             unready.push(Reason::Other("this host's web servers have not started yet"));
         }
+        let installed = shared.driver.installed_keys().await.ok()?;
         Some(Figures {
             unready,
             checks: shared.checks.reports(),
@@ -114,7 +115,8 @@ impl http::Backend for Agent {
             counters: shared.driver.counters(),
             rejected_senders: shared.driver.rejected_senders(),
             keys: shared.driver.keys().await.ok()?,
-            encryption_warning: super::encryption::warning_for(shared.driver.installed_keys().await.ok()?),
+            encryption_warning: super::encryption::warning_for(installed),
+            encryption_step: installed.map(|keys| keys.step as u8),
             key_is_worn: shared.driver.sealed_by_all() >= SEALED_BY_ONE_KEY,
             host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),
             handlers: shared.handlers.figures().into_iter().collect(),

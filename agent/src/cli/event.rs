@@ -52,6 +52,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         terminal.line(format!(
             "Event '{name}' dispatched! Coalescing enabled: {coalesce}"
         ));
+        rpc::warn_of_doubts(terminal, &mut client).await;
         Ok(())
     })
 }

@@ -3,6 +3,7 @@
 //! The command has two forms. The form with flags and its output are Serf's. The form with subcommands is Fyrd's: it
 //! shows fingerprints, and accepts a fingerprint instead of a key if a member holds that key.
 
+mod action;
 mod guard;
 mod held;
 mod here;
@@ -28,11 +29,11 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::flags::Flags;
-use super::info::Format;
-use super::{FAILED, Failure, Terminal, WrongWord, flags, rpc, table};
+use super::{FAILED, Failure, Terminal, flags, rpc, table};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::{KeyResponse, Member};
+use action::{Action, Verb};
 use fyrd_runtime::problem::Problem;
 use survey::Survey;
 
@@ -182,109 +183,26 @@ fn serf_flags() -> [Arg; 4] {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let (flags, words) = read(words)?;
-    if let Some((operation, wording)) = operation(&flags)? {
-        return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            if let KeyOperation::Remove(word) = &operation
-                && withdraw::withdraw(terminal, &mut client, word, &flags).await?
-            {
-                return Ok(());
-            }
-            run_flag(terminal, &mut client, operation, &wording, flags.is_set("force")).await
-        });
-    }
-    if flags.is_set("here") {
-        return here::run(terminal, &flags, &words);
-    }
-    if let Some(request) = hosts::read(&words)? {
-        return hosts::run(terminal, &flags, request);
-    }
-    let (verb, key) = verb(&words)?;
-    if offline::duration(&flags)?.is_some() && (verb != Verb::Rotate || !flags.list("without").is_empty()) {
-        return Err(Failure::Usage(Some(
-            "-offline can only be used with 'rotate', and not with -without: an offline host may be the \
-             stolen one.",
-        )));
-    }
-    if let Some(wishes) = without::Wishes::of(&flags)? {
-        if verb != Verb::Rotate || key.is_some() {
-            return Err(Failure::Usage(Some(
-                "-without can only be used with 'rotate', and without a key argument: it generates the new \
-                 key.",
-            )));
-        }
-        return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            progress::require_encryption(&mut client).await?;
-            without::rotate(terminal, &mut client, &wishes).await
-        });
-    }
-    if verb == Verb::Rotate {
-        let wishes = rotate::Wishes::of(&flags, key)?;
-        return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            progress::require_encryption(&mut client).await?;
-            rotate::rotate(terminal, &mut client, &wishes).await
-        });
+    let (action, flags) = Action::parse(words)?;
+    for flag in action.ignored(&flags) {
+        terminal.help(&format!("Warning: -{flag} has no effect on this command\n"));
     }
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        run_word(terminal, &mut client, verb, key, &flags).await
+        let client = &mut client;
+        if !matches!(action, Action::Here(_)) {
+            rpc::warn_of_doubts(terminal, client).await;
+        }
+        match action {
+            Action::Serf(operation, wording) => run_flag(terminal, client, operation, &wording, &flags).await,
+            Action::Change(verb, key) => change(terminal, client, verb, &key, &flags).await,
+            Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
+            Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
+            Action::Rotate(wishes) => rotate::rotate(terminal, client, &wishes).await,
+            Action::LockOut(wishes) => without::rotate(terminal, client, &wishes).await,
+            Action::Hosts { request, json } => hosts::run(terminal, client, request, json).await,
+            Action::Here(request) => here::run(terminal, client, request).await,
+        }
     })
-}
-
-/// Splits the command line into flags and words. In Fyrd's form, flags may also stand after words.
-fn read(words: &[OsString]) -> Result<(Flags, Vec<OsString>), Failure> {
-    let is_serfs_form = operation(&flags::parse_front(define(), words)?)?.is_some();
-    let read = match is_serfs_form {
-        // Flags end at the first word.
-        true => (flags::parse(define(), words)?, Vec::new()),
-        false => flags::parse_between(define, words)?,
-    };
-    if read.0.is_set("here") && operation(&read.0)?.is_some() {
-        return Err(Failure::Usage(Some(
-            "-install, -use, -remove and -list apply to all members. Use -here with a subcommand, as in: \
-             keys install -here",
-        )));
-    }
-    Ok(read)
-}
-
-/// The first word of the command line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verb {
-    Install,
-    Use,
-    Remove,
-    List,
-    Rotate,
-}
-
-/// Reads the verb, and the key if one is given.
-fn verb(words: &[OsString]) -> Result<(Verb, Option<Zeroizing<String>>), Failure> {
-    const VERBS: &[&str] = &[
-        "install", "use", "remove", "list", "rotate", "hosts", "trust", "renew", "token",
-    ];
-    let first = words.first();
-    let mut words = words.iter();
-    let verb = match words.next().and_then(|word| word.to_str()) {
-        Some("install") => Verb::Install,
-        Some("use") => Verb::Use,
-        Some("remove") => Verb::Remove,
-        Some("list") => Verb::List,
-        Some("rotate") => Verb::Rotate,
-        _ => return Err(WrongWord::of(first, VERBS)),
-    };
-    let key = words.next().map(|word| rpc::text_word(word)).transpose()?;
-    let has_key = key.as_ref().is_some_and(|key| !key.is_empty());
-    match verb {
-        Verb::List if key.is_some() => return Err(Failure::Usage(Some("list takes no key."))),
-        Verb::Install | Verb::Use | Verb::Remove if !has_key => {
-            return Err(Failure::Usage(Some("A key must be specified.")));
-        }
-        _ if words.next().is_some() => {
-            return Err(Failure::Usage(Some("Too many command line arguments.")));
-        }
-        _ => {}
-    }
-    Ok((verb, key.filter(|key| !key.is_empty()).map(Zeroizing::new)))
 }
 
 /// The texts that the command prints before and after an operation.
@@ -322,15 +240,20 @@ async fn run_flag(
     client: &mut Client,
     operation: KeyOperation,
     wording: &Wording,
-    force: bool,
+    flags: &Flags,
 ) -> Result<(), Failure> {
+    if let KeyOperation::Remove(word) = &operation
+        && withdraw::withdraw(terminal, client, word, flags).await?
+    {
+        return Ok(());
+    }
     terminal.line(format!("==> {}", wording.start));
     let operation = with_key(client, operation).await.map_err(|problem| {
         terminal.line("");
         Failure::Error(problem.about(wording.failure))
     })?;
     if let KeyOperation::Remove(text) = &operation
-        && !force
+        && !flags.is_set("force")
         && let Ok(key) = Key::parse(text)
     {
         check_removal(terminal, client, &key).await?;
@@ -402,42 +325,30 @@ async fn perform(
     Err(rpc::failed(wording.failure)(ClientError::Refused(error)))
 }
 
-/// Runs the form with words.
-async fn run_word(
+/// Runs `install`, `use` or `remove`.
+async fn change(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     verb: Verb,
-    word: Option<Zeroizing<String>>,
+    word: &str,
     flags: &Flags,
 ) -> Result<(), Failure> {
     let wording = match verb {
         Verb::Install => &INSTALL,
         Verb::Use => &USE,
         Verb::Remove => &REMOVE,
-        Verb::List | Verb::Rotate => &LIST,
     };
-    if Format::of(flags)? == Format::Json {
-        if verb != Verb::List {
-            return Err(Failure::Usage(Some(
-                "-format can only be used with 'list' and 'hosts'.",
-            )));
-        }
-        return list_as_json(terminal, client, flags.is_set("print")).await;
-    }
-    if let (Verb::Remove, Some(word)) = (verb, &word)
-        && withdraw::withdraw(terminal, client, word, flags).await?
-    {
+    if verb == Verb::Remove && withdraw::withdraw(terminal, client, word, flags).await? {
         return Ok(());
     }
     terminal.line(format!("==> {}", wording.start));
-    let operation = match (verb, word) {
-        (Verb::List | Verb::Rotate, _) | (_, None) => KeyOperation::List,
-        (Verb::Install, Some(word)) => {
-            let key = Key::parse(&word).map_err(rpc::failed(wording.failure))?;
+    let operation = match verb {
+        Verb::Install => {
+            let key = Key::parse(word).map_err(rpc::failed(wording.failure))?;
             KeyOperation::Install(key.to_text())
         }
-        (_, Some(word)) => {
-            if verb == Verb::Use && rejoin::with_key(terminal, client, &word).await? {
+        Verb::Use | Verb::Remove => {
+            if verb == Verb::Use && rejoin::with_key(terminal, client, word).await? {
                 return Ok(());
             }
             if !flags.is_set("force") {
@@ -447,7 +358,7 @@ async fn run_word(
             let survey = Survey::take(client, KeyOperation::List)
                 .await
                 .map_err(rpc::failed(wording.failure))?;
-            let key = survey.find(&word).map_err(rpc::failed(wording.failure))?;
+            let key = survey.find(word).map_err(rpc::failed(wording.failure))?;
             if !flags.is_set("force") {
                 object(terminal, client, verb, &key, &survey).await?;
             }
@@ -462,12 +373,9 @@ async fn run_word(
             }
         }
     };
-    let is_list = verb == Verb::List;
     let response = perform(terminal, client, operation, wording).await?;
     terminal.line(format!("==> {}", wording.success));
-    if is_list {
-        list(terminal, response, flags.is_set("print"));
-    } else if verb != Verb::Install {
+    if verb != Verb::Install {
         missed::tell(terminal, client, &response).await;
     }
     tell_absent(terminal, client)
@@ -477,6 +385,15 @@ async fn run_word(
         restart::warn(terminal, client).await;
     }
     Ok(())
+}
+
+async fn list_as_text(terminal: &mut Terminal<'_>, client: &mut Client, print: bool) -> Result<(), Failure> {
+    terminal.line(format!("==> {}", LIST.start));
+    let response = perform(terminal, client, KeyOperation::List, &LIST).await?;
+    terminal.line(format!("==> {}", LIST.success));
+    list(terminal, response, print);
+    let told = tell_absent(terminal, client).await;
+    told.map_err(rpc::failed(LIST.failure))
 }
 
 /// The output of `keys list -format=json`.
@@ -647,12 +564,12 @@ async fn object(
     let (objections, advice, failure) = match verb {
         Verb::Use => (
             guard::objections_to_use(key, survey, &silent),
-            guard::use_advice(key),
+            guard::use_advice(key, survey),
             USE.failure,
         ),
         _ => (
             guard::objections_to_removal(key, survey, &silent),
-            guard::removal_advice(key),
+            guard::removal_advice(key, survey),
             REMOVE.failure,
         ),
     };
@@ -663,112 +580,4 @@ async fn object(
     terminal.line(table::columns(&objections));
     terminal.line("");
     Err(Failure::error(format!("{failure}: {advice}")))
-}
-
-/// The operation that the flags of Serf's form ask for, if any. A flag with an empty value counts as not given.
-fn operation(flags: &Flags) -> Result<Option<(KeyOperation, Wording)>, Failure> {
-    let key = |name| {
-        flags
-            .string(name)
-            .filter(|key| !key.is_empty())
-            .map(|key| Zeroizing::new(key.to_owned()))
-    };
-    let mut chosen = Vec::new();
-    chosen.extend(key("install").map(|key| (KeyOperation::Install(key), INSTALL)));
-    chosen.extend(key("use").map(|key| (KeyOperation::Use(key), USE)));
-    chosen.extend(key("remove").map(|key| (KeyOperation::Remove(key), REMOVE)));
-    chosen.extend(flags.is_set("list").then_some((KeyOperation::List, LIST)));
-    if chosen.len() > 1 {
-        return Err(Failure::error(
-            "Only one of -install, -use, -remove, or -list allowed".to_owned(),
-        ));
-    }
-    Ok(chosen.pop())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::flags::FlagError;
-    use super::*;
-
-    fn words(words: &[&str]) -> Vec<OsString> {
-        words.iter().map(OsString::from).collect()
-    }
-
-    fn choose(line: &[&str]) -> Result<Option<String>, Failure> {
-        let chosen = operation(&flags::parse(define(), &words(line)).unwrap())?;
-        Ok(chosen.map(|(operation, _)| format!("{operation:?}")))
-    }
-
-    #[test]
-    fn one_operation_at_most() {
-        assert_eq!(choose(&["-list"]), Ok(Some("List".into())));
-        assert_eq!(
-            choose(&["-use=abc", "-install="]),
-            Ok(Some("Use([hidden])".into()))
-        );
-        for line in [[].as_slice(), &["-install="], &["-list=false"]] {
-            assert_eq!(choose(line), Ok(None));
-            let (_, rest) = read(&words(line)).unwrap();
-            assert_eq!(verb(&rest).unwrap_err(), Failure::Usage(None));
-        }
-        let problem = "Only one of -install, -use, -remove, or -list allowed";
-        assert_eq!(
-            choose(&["-list", "-remove=x"]),
-            Err(Failure::Error(problem.into()))
-        );
-    }
-
-    #[test]
-    fn a_key_for_this_agent_alone_goes_to_no_other() {
-        for line in [
-            ["-install=abc", "-here"].as_slice(),
-            &["-here", "-list"],
-            &["list", "-here", "-install=abc"],
-        ] {
-            assert!(
-                matches!(read(&words(line)), Err(Failure::Usage(Some(_)))),
-                "{line:?}"
-            );
-        }
-        assert!(read(&words(&["install", "-here"])).is_ok());
-    }
-
-    #[test]
-    fn flags_may_stand_among_the_words() {
-        for line in [
-            ["-timeout=5s", "rotate", "abc"].as_slice(),
-            &["rotate", "-timeout=5s", "abc"],
-            &["rotate", "abc", "-timeout", "5s"],
-            &["-timeout=5s", "--", "rotate", "abc"],
-        ] {
-            let (flags, rest) = read(&words(line)).unwrap();
-            assert!(flags.duration("timeout").is_some(), "{line:?}");
-            let (found, key) = verb(&rest).unwrap();
-            assert_eq!((found, key.unwrap().as_str()), (Verb::Rotate, "abc"), "{line:?}");
-        }
-        // As with Serf, the words after the first one are ignored.
-        let (flags, rest) = read(&words(&["-list", "junk", "-nosuch"])).unwrap();
-        assert!(flags.is_set("list") && rest.is_empty());
-        assert!(matches!(
-            read(&words(&["rotate", "-nosuch"])),
-            Err(Failure::Flags(FlagError::Unknown(_)))
-        ));
-    }
-
-    #[test]
-    fn words_are_checked() {
-        for (line, problem) in [
-            (["list", "abc"].as_slice(), "list takes no key."),
-            (&["install"], "A key must be specified."),
-            (&["remove", ""], "A key must be specified."),
-            (&["use", "a", "b"], "Too many command line arguments."),
-            (&["rotate", "a", "b"], "Too many command line arguments."),
-        ] {
-            assert_eq!(verb(&words(line)).unwrap_err(), Failure::Usage(Some(problem)));
-        }
-        assert_eq!(verb(&words(&["rotate"])).unwrap(), (Verb::Rotate, None));
-        assert!(matches!(verb(&words(&["junk"])), Err(Failure::Word(_))));
-        assert_eq!(verb(&[]).unwrap_err(), Failure::Usage(None));
-    }
 }

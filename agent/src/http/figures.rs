@@ -46,6 +46,8 @@ pub struct Figures {
     pub keys: Option<KeySummary>,
     /// Set while encryption is being turned on.
     pub encryption_warning: Option<&'static str>,
+    /// The step of turning encryption on, from 1 to 3; `None` without a key.
+    pub encryption_step: Option<u8>,
     /// True if the members have encrypted so much with the primary key that operators should replace it.
     pub key_is_worn: bool,
     /// The number of problems that would spoil a rotation after a theft; `None` if this host has no host key.

@@ -166,6 +166,10 @@ impl Own {
             "Agent version and timing profile",
             &[("version", env!("CARGO_PKG_VERSION")), ("profile", profile)],
         )?;
+        if let Some(step) = self.figures.encryption_step {
+            let help = "Step of turning encryption on; below 3, the agent accepts plaintext";
+            page.gauge("encryption_step", help, f64::from(step))?;
+        }
         if let Some(keys) = keys {
             page.gauge(
                 "keyring_keys",

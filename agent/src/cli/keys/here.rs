@@ -9,10 +9,9 @@ use fyrd_keys::text::Text;
 use zeroize::Zeroizing;
 
 use super::progress;
-use crate::cli::flags::Flags;
-use crate::cli::info::Format;
 use crate::cli::{Failure, Terminal, WrongWord, rpc, table};
 use crate::go;
+use crate::rpc::client::Client;
 use crate::rpc::types::{OwnKeyReport, OwnKeysRequest};
 use fyrd_runtime::hosts::away;
 use fyrd_runtime::problem::Problem;
@@ -25,35 +24,38 @@ const REPEATED: &str =
 /// The maximum size of the input. It has room for a mail with the texts of a few hundred hosts.
 const INPUT_MAX: u64 = 128 << 10;
 
-pub(super) fn run(terminal: &mut Terminal<'_>, flags: &Flags, words: &[OsString]) -> Result<(), Failure> {
-    if Format::of(flags)? == Format::Json {
-        return Err(Failure::Usage(Some("-format cannot be used with -here.")));
-    }
-    let request = request(words, || read_key(std::io::stdin().lock()))?;
-    rpc::with_agent(flags, terminal, async |terminal, mut client| {
-        let help = match request.change.as_str() {
-            "install" => {
-                "The key was installed on this host only. Once all hosts have it, run on each: fyrd keys use \
+/// Reads the subcommand and its argument, and for `install` the standard input.
+pub(super) fn read(words: &[OsString]) -> Result<OwnKeysRequest, Failure> {
+    request(words, || read_key(std::io::stdin().lock()))
+}
+
+pub(super) async fn run(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    request: OwnKeysRequest,
+) -> Result<(), Failure> {
+    let help = match request.change.as_str() {
+        "install" => {
+            "The key was installed on this host only. Once all hosts have it, run on each: fyrd keys use \
                  -here\n"
-            }
-            "open" => "This host has the new key and will rejoin the cluster automatically.\n",
-            _ => "",
-        };
-        let is_early_round = ["install", "use"].contains(&request.change.as_str());
-        let keys = client
-            .own_keys(request)
-            .await
-            .map_err(rpc::failed("Error changing keys"))?;
-        show(terminal, &keys);
-        let is_repeated = is_early_round && keys.iter().all(|key| !key.held_back);
-        terminal.help(if is_repeated { REPEATED } else { help });
-        // The keys have changed already, so an error of this request does not fail the command.
-        if let Ok(Some(warning)) = progress::encryption(&mut client, "key_warning").await {
-            terminal.help(&format!("Warning: {warning}.\n"));
         }
-        super::hosts::tell_revocations(terminal, &mut client).await;
-        Ok(())
-    })
+        "open" => "This host has the new key and will rejoin the cluster automatically.\n",
+        _ => "",
+    };
+    let is_early_round = ["install", "use"].contains(&request.change.as_str());
+    let keys = client
+        .own_keys(request)
+        .await
+        .map_err(rpc::failed("Error changing keys"))?;
+    show(terminal, &keys);
+    let is_repeated = is_early_round && keys.iter().all(|key| !key.held_back);
+    terminal.help(if is_repeated { REPEATED } else { help });
+    // The keys have changed already, so an error of this request does not fail the command.
+    if let Ok(Some(warning)) = progress::encryption(client, "key_warning").await {
+        terminal.help(&format!("Warning: {warning}.\n"));
+    }
+    super::hosts::tell_revocations(terminal, client).await;
+    Ok(())
 }
 
 /// Builds the request from the words. The function `key` reads the key to install, or a text with a sealed one.

@@ -7,8 +7,6 @@ use serde::Serialize;
 
 use super::missed::some;
 use super::progress;
-use crate::cli::flags::Flags;
-use crate::cli::info::Format;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::go;
 use crate::go::printable::word;
@@ -45,60 +43,55 @@ pub(super) fn read(words: &[OsString]) -> Result<Option<HostsRequest>, Failure> 
     Ok(Some(request))
 }
 
-pub(super) fn run(terminal: &mut Terminal<'_>, flags: &Flags, request: HostsRequest) -> Result<(), Failure> {
-    let is_json = Format::of(flags)? == Format::Json;
-    if is_json && request != HostsRequest::default() {
-        return Err(Failure::Usage(Some(
-            "-format can only be used with 'list' and 'hosts'.",
-        )));
-    }
+pub(super) async fn run(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    request: HostsRequest,
+    is_json: bool,
+) -> Result<(), Failure> {
     let failed = match &request {
         HostsRequest { renew: true, .. } => "Error renewing the host key",
         HostsRequest { tokens, .. } if !tokens.is_empty() => "Error creating a recovery token",
         HostsRequest { trust, .. } if !trust.is_empty() => "Error trusting the host key",
         _ => "Error reading host keys",
     };
-    rpc::with_agent(flags, terminal, async |terminal, mut client| {
-        let mut answer = client.hosts(request.clone()).await.map_err(rpc::failed(failed))?;
-        let own = answer
-            .hosts
-            .iter()
-            .find(|host| host.is_own && !host.state.is_empty());
-        if request.renew || !request.tokens.is_empty() {
-            // An older agent ignores the fields that it does not know.
-            let own = own.ok_or_else(|| {
-                Failure::error(format!("{failed}: the agent is too old. Upgrade and restart it"))
-            })?;
-            if request.renew {
-                terminal.line(format!(
-                    "==> The new host key is {}. The agent will announce it to all other hosts.",
-                    own.fingerprint
-                ));
-            }
-            print_tokens(terminal, &answer.tokens);
-            return Ok(());
+    let mut answer = client.hosts(request.clone()).await.map_err(rpc::failed(failed))?;
+    let own = answer
+        .hosts
+        .iter()
+        .find(|host| host.is_own && !host.state.is_empty());
+    if request.renew || !request.tokens.is_empty() {
+        // An older agent ignores the fields that it does not know.
+        let own = own.ok_or_else(|| {
+            Failure::error(format!("{failed}: the agent is too old. Upgrade and restart it"))
+        })?;
+        if request.renew {
+            terminal.line(format!(
+                "==> The new host key is {}. The agent will announce it to all other hosts.",
+                own.fingerprint
+            ));
         }
-        if !is_json {
-            terminal.line(table::cells(&answer.hosts.iter().map(row).collect::<Vec<_>>()));
+        print_tokens(terminal, &answer.tokens);
+        return Ok(());
+    }
+    if !is_json {
+        terminal.line(table::cells(&answer.hosts.iter().map(row).collect::<Vec<_>>()));
+    }
+    if is_json || terminal.is_screen() {
+        let members = client.members().await.map_err(rpc::failed(failed))?;
+        let inspected = progress::report(client, RotateAction::Inspect).await;
+        let unable = inspected.map_err(rpc::failed(failed))?.cannot_save;
+        let problem = "cannot save its keyring: the directory is read-only, or the disk is full";
+        answer
+            .problems
+            .extend(unable.iter().map(|name| format!("{}: {problem}", word(name))));
+        let readiness = Readiness::of(&answer, &members);
+        match is_json {
+            true => terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?),
+            false => readiness.show(terminal),
         }
-        if is_json || terminal.is_screen() {
-            let members = client.members().await.map_err(rpc::failed(failed))?;
-            let inspected = progress::report(&mut client, RotateAction::Inspect).await;
-            let unable = inspected.map_err(rpc::failed(failed))?.cannot_save;
-            let problem = "cannot save its keyring: the directory is read-only, or the disk is full";
-            answer
-                .problems
-                .extend(unable.iter().map(|name| format!("{}: {problem}", word(name))));
-            let readiness = Readiness::of(&answer, &members);
-            match is_json {
-                true => {
-                    terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?)
-                }
-                false => readiness.show(terminal),
-            }
-        }
-        Ok(())
-    })
+    }
+    Ok(())
 }
 
 /// Prints recovery tokens, each below the name of its host.

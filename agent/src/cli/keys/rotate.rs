@@ -27,6 +27,7 @@ pub(super) async fn rotate(
     client: &mut Client,
     wishes: &Wishes,
 ) -> Result<(), Failure> {
+    progress::require_encryption(client).await?;
     let mut again = outcome::again(None, wishes, 0);
     let result = match progress::held_back(client).await {
         Ok(Some(_)) => lead(terminal, client, wishes, &mut again).await,

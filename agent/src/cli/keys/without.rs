@@ -63,6 +63,7 @@ pub(super) async fn rotate(
     client: &mut Client,
     wishes: &Wishes,
 ) -> Result<(), Failure> {
+    progress::require_encryption(client).await?;
     let can_lead = progress::held_back(client)
         .await
         .map_err(rpc::failed(FAILED))?
