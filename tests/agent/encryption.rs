@@ -1,5 +1,6 @@
 //! Running agents turn encryption on in three steps.
 
+use crate::support::http::{FLAG, get};
 use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, until};
 
 const FILE: &str = "encryption.json";
@@ -89,4 +90,29 @@ fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
         reload(&b, outgoing, false);
     }
     stranger.cli(&["join", &b.address()]).success();
+}
+
+#[test]
+fn removing_the_key_and_both_flags_keeps_the_step_until_the_restart() {
+    for (outgoing, step) in [(false, 1), (true, 2)] {
+        let plan = Plan::new(Kind::Fyrd, "a")
+            .arg(format!("-config-file={FILE}"))
+            .arg(FLAG);
+        let agent = plan
+            .with_file(FILE, &settings(outgoing, false))
+            .with_file("keyring", &format!("[\"{KEY_32}\"]"))
+            .start();
+        agent.write(FILE, "{}");
+        agent.signal("HUP");
+        agent.says("Configuration reloaded");
+        assert_eq!(agent.info()["serf"]["encrypted"], "false");
+        let is_at = |step| {
+            get(&agent, "/metrics")
+                .body
+                .contains(&format!("\nfyrd_encryption_step {step}"))
+        };
+        assert!(is_at(step));
+        reload(&agent, true, true);
+        assert!(is_at(3));
+    }
 }

@@ -2,10 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::{Agent, Kind, Plan, all_alive, until};
+use crate::support::network::Routed;
+use crate::support::port::Port;
+use crate::support::{Agent, Finished, KEY_16, KEY_32, Kind, Plan, all_alive, until};
 
 const SETTINGS: &str = "conf/10.json";
 const RELOADED: &str = "Configuration reloaded";
+const START_FAILS: &str = "the next start will fail";
 const REFUSED: &str = "==> Failed to reload configs";
 
 /// An agent that reads its settings from the folder `conf`. It has seen its own join, so from then on its log
@@ -148,7 +151,8 @@ fn a_mistake_changes_nothing_and_is_named() {
         agent
             .cli(&["event", "-coalesce=false", "e", &number.to_string()])
             .success();
-        until("the old handler runs", || agent.lines("old").len() == number + 1);
+        agent.says_times("finished event 'e'", number + 1);
+        assert_eq!(agent.lines("old").len(), number + 1);
     }
     assert!(agent.lines("new").is_empty());
     // The settings of the other file take effect once the error is gone.
@@ -320,61 +324,240 @@ fn the_meaning_of_signals_is_reloaded() {
     }
 }
 
-/// systemd checks the configuration before each reload. It names the agent, whose options count.
+/// Runs `validate` in the agent's directory: by hand, and as systemd does before a reload.
+fn validate(agent: &Agent) -> [Finished; 2] {
+    let here = ["env".to_owned(), format!("--chdir={}", agent.file("").display())];
+    let rpc = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
+    let by_hand = ["validate", "-bind=127.0.0.1:0", &rpc, "-config-dir=conf"];
+    [
+        Kind::Fyrd.run_with(&by_hand, &here, &[]),
+        validate_for_unit(agent, &[]),
+    ]
+}
+
+fn validate_for_unit(agent: &Agent, launcher: &[String]) -> Finished {
+    let here = ["env".to_owned(), format!("--chdir={}", agent.file("").display())];
+    let process = agent.pid().to_string();
+    Kind::Fyrd.run_with(
+        &["validate"],
+        &[launcher, &here].concat(),
+        &[("MAINPID", &process)],
+    )
+}
+
+/// Reloads, and tells how the agent takes it.
+fn hang_up(agent: &Agent) -> &'static str {
+    let before = agent.log().len();
+    let says = |text| agent.log()[before..].contains(text);
+    agent.signal("HUP");
+    until("the reload ends", || says(RELOADED) || says(REFUSED));
+    match (says(REFUSED), says(START_FAILS)) {
+        (true, _) => "refuses",
+        (false, true) => "warns",
+        (false, false) => "accepts",
+    }
+}
+
 #[test]
-fn a_reload_refuses_only_what_would_stop_the_next_start() {
-    // The configuration, whether an agent starts with it, and the exit code when people ask.
+fn a_start_a_reload_and_validate_agree_on_each_configuration() {
+    let port = Port::reserve();
+    let shared = format!(
+        r#"{{"http_addr":"127.0.0.1:{0}","dns_addr":"127.0.0.1:{0}"}}"#,
+        port.number()
+    );
+    // The configuration, the exit codes of `validate` by hand and in the unit, and the effect of SIGHUP. An agent
+    // starts with exactly those that SIGHUP accepts.
     #[rustfmt::skip]
     let table = [
-        ("{}", true, 0),
-        (r#"{"event_handlers":["user:deploy=/opt/no/such"]}"#, true, 1),
-        (r#"{"handler_dir":"none"}"#, true, 1),
-        (r#"{"checks":[{"name":"web","command":"/no/such"}]}"#, true, 1),
-        (r#"{"templates":["none.tmpl:none/out:/no/such"]}"#, true, 1),
-        (r#"{"tags_file":"none/tags"}"#, true, 1),
-        (r#"{"retry_join":["exec=/no/such"]}"#, true, 1),
-        (r#"{"retry_join":[":::","127.0.0.1:99999"]}"#, true, 0),
-        (r#"{"statsd_addr":"127.0.0.1:-1","statsite_addr":"x:y:z"}"#, true, 0),
-        (r#"{"log_level":"info"} {"log_level":"none"}"#, true, 0),
-        (r#"{"keyring_file":"none"}"#, false, 1),
-        (r#"{"replay_window":"30s"}"#, false, 1),
-        (r#"{"advertise":"0.0.0.0"}"#, false, 1),
-        (r#"{"discover":"c","mdns":{"disable_ipv4":true,"disable_ipv6":true}}"#, false, 1),
-        (r#"{"http_addr":"203.0.113.9:80"}"#, false, 1),
-        (r#"{"dns_addr":"x"}"#, false, 1),
-        (r#"{"log_file":"none/log"}"#, false, 1),
-        (r#"{"rpc_socket":"none/socket"}"#, false, 0),
-        (r#"{"snapshot_path":"none/snapshot"}"#, false, 1),
-        (r#"{"profile":"wam"}"#, false, 1),
+        ("{}", [0, 0], "accepts"),
+        (r#"{"event_handlers":["user:deploy=/opt/no/such"]}"#, [1, 0], "accepts"),
+        (r#"{"handler_dir":"none"}"#, [1, 0], "accepts"),
+        (r#"{"checks":[{"name":"web","command":"/no/such"}]}"#, [1, 0], "accepts"),
+        (r#"{"templates":["none.tmpl:none/out:/no/such"]}"#, [1, 0], "accepts"),
+        (r#"{"tags_file":"none/tags"}"#, [1, 0], "accepts"),
+        (r#"{"retry_join":["exec=/no/such"]}"#, [1, 0], "accepts"),
+        (r#"{"retry_join":[":::","127.0.0.1:99999"]}"#, [0, 0], "accepts"),
+        (r#"{"statsd_addr":"127.0.0.1:-1","statsite_addr":"x:y:z"}"#, [0, 0], "accepts"),
+        (r#"{"log_level":"info"} {"log_level":"none"}"#, [0, 0], "accepts"),
+        (r#"{"encrypt_key":"abc"}"#, [1, 1], "warns"),
+        (r#"{"encrypt_key":"YWJj"}"#, [1, 1], "warns"),
+        (r#"{"encrypt_key_file":"none"}"#, [1, 1], "warns"),
+        (r#"{"keyring_file":"none"}"#, [1, 1], "warns"),
+        (r#"{"replay_window":"30s"}"#, [1, 1], "warns"),
+        (r#"{"advertise":"0.0.0.0"}"#, [1, 1], "warns"),
+        (r#"{"discover":"c","mdns":{"disable_ipv4":true,"disable_ipv6":true}}"#, [1, 1], "warns"),
+        (r#"{"http_addr":"203.0.113.9:80"}"#, [1, 1], "warns"),
+        (r#"{"http_addr":"unix:http","http_token_file":"none"}"#, [1, 1], "warns"),
+        (r#"{"dns_addr":"x"}"#, [1, 1], "warns"),
+        (r#"{"log_file":"none/log"}"#, [1, 1], "warns"),
+        (r#"{"rpc_socket":"none/socket"}"#, [0, 1], "warns"),
+        (r#"{"snapshot_path":"none/snapshot"}"#, [1, 1], "warns"),
+        (r#"{"http_addr":"unix:socket","rpc_socket":"socket"}"#, [0, 0], "warns"),
+        (&shared, [0, 0], "warns"),
+        (r#"{"profile":"wam"}"#, [1, 1], "refuses"),
+        (r#"{"site_profile":"wam"}"#, [1, 1], "refuses"),
+        (r#"{"interface":"nosuch"}"#, [1, 1], "refuses"),
+        (r#"{"templates":["a:out","b:out"]}"#, [1, 1], "refuses"),
     ];
     let plan = |settings: &str| {
         let plan = Plan::new(Kind::Fyrd, "n1").with_file(SETTINGS, settings);
         plan.arg("-config-dir=conf")
     };
     let agent = plan("{}").start();
-    let here = format!("cd '{}' && exec \"$@\"", agent.file("").display());
-    let here = ["sh", "-c", &here, "sh"].map(str::to_owned);
-    let process = agent.pid().to_string();
-    for (settings, starts, code) in table {
+    for (settings, codes, effect) in table {
         let started = plan(settings).try_start();
-        assert_eq!(started.is_ok(), starts, "{settings}: {started:?}");
+        assert_eq!(started.is_ok(), effect == "accepts", "{settings}: {started:?}");
         configure(&agent, settings);
-        let asked = [
-            "validate",
-            "-bind=127.0.0.1:0",
-            "-rpc-addr=127.0.0.1:0",
-            "-config-dir=conf",
-        ];
-        let asked = Kind::Fyrd.run_with(&asked, &here, &[]);
-        assert_eq!(asked.code, Some(code), "{settings}: {asked:?}");
-        let checked = Kind::Fyrd.run_with(&["validate"], &here, &[("MAINPID", &process)]);
-        assert_eq!(checked.code, Some(i32::from(!starts)), "{settings}: {checked:?}");
-        if starts {
-            reload(&agent, RELOADED);
+        for (found, code) in validate(&agent).iter().zip(codes) {
+            assert_eq!(found.code, Some(code), "{settings}: {found:?}");
+            let must_warn = started.is_err() && codes == [0, 0];
+            assert_eq!(
+                found.stdout.contains(START_FAILS),
+                must_warn,
+                "{settings}: {found:?}"
+            );
+        }
+        assert_eq!(hang_up(&agent), effect, "{settings}");
+    }
+    configure(
+        &agent,
+        &format!(r#"{{"http_addr":"127.0.0.1:{}"}}"#, agent.rpc_port()),
+    );
+    for found in validate(&agent) {
+        assert!(found.success().contains("http_addr and rpc_addr both use port"));
+    }
+    assert_eq!(hang_up(&agent), "warns");
+    // A unit may start the agent by a shell, whose options say nothing.
+    let checked = Kind::Fyrd.run_with(&["validate"], &[], &[("MAINPID", "1")]);
+    assert!(checked.success().contains("nothing was checked"));
+}
+
+#[test]
+#[ignore = "needs network namespaces (tests/run)"]
+fn a_host_without_a_private_address_is_valid_if_its_agent_starts() {
+    let network = Routed::new(1).unwrap();
+    let (launcher, key) = (network.launcher(0), format!("-encrypt={KEY_32}"));
+    let (public, seed) = (Some("203.0.113.7"), "-retry-join=127.0.0.1:1");
+    for row @ (address, flags, starts, waits) in [
+        (public, &[&key, seed][..], true, false),
+        (public, &[seed], true, true),
+        (public, &[&key], false, false),
+        (None, &[&key, seed], true, true),
+        (None, &["-snapshot=snapshot"], false, false),
+        (None, &["-iface=wg0", seed], true, true),
+        (None, &["-iface=wg0", "-snapshot=snapshot"], false, false),
+    ] {
+        network.renumber(0, address);
+        let plan = Plan::new(Kind::Fyrd, "n1").host("0.0.0.0").launcher(&launcher);
+        let started = plan.args(flags.iter().copied()).try_start();
+        assert_eq!(started.is_ok(), starts, "{row:?}: {started:?}");
+        let found = Kind::Fyrd.run_with(&[&["validate"], flags].concat(), &launcher, &[]);
+        assert_eq!(found.code, Some(i32::from(!starts)), "{row:?}: {found:?}");
+        assert_eq!(found.stdout.contains("will wait"), waits, "{row:?}: {found:?}");
+        if let Ok(agent) = started {
+            validate_for_unit(&agent, &launcher).success();
+            assert_eq!(hang_up(&agent), "accepts", "{row:?}");
         }
     }
-    // A unit may start the agent by a shell, whose options say nothing.
-    let checked = Kind::Fyrd.run_with(&["validate"], &here, &[("MAINPID", "1")]);
-    assert_eq!(checked.code, Some(0), "{checked:?}");
-    assert!(checked.stdout.contains("nothing was checked"), "{checked:?}");
+}
+
+#[test]
+fn the_unit_refuses_only_a_change_to_a_missing_interface() {
+    let settings = |name| format!(r#"{{"interface":"{name}","retry_join":["127.0.0.1:1"]}}"#);
+    for first in ["lo", "nosuch0"] {
+        let agent = plan(Kind::Fyrd, &settings(first))
+            .host("0.0.0.0")
+            .arg("-config-dir=conf")
+            .start();
+        validate_for_unit(&agent, &[]).success();
+        configure(&agent, &settings("nosuch1"));
+        let found = validate_for_unit(&agent, &[]);
+        assert!(
+            found.code == Some(1) && found.stdout.contains("no such network interface"),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn members_in_a_snapshot_that_is_in_use_are_a_reason_to_wait_for_an_interface() {
+    let agent = plan(Kind::Fyrd, "{}").arg("-snapshot=snapshot").start();
+    let snapshot = format!("-snapshot={}", agent.file("snapshot").display());
+    let code = || {
+        Kind::Fyrd
+            .run(&[
+                "validate",
+                "-node=n1",
+                "-iface=nosuch",
+                "-bind=0.0.0.0:0",
+                "-rpc-addr=127.0.0.1:0",
+                &snapshot,
+            ])
+            .code
+    };
+    assert_eq!(code(), Some(1));
+    let _other = Plan::new(Kind::Fyrd, "n2").join(&agent).start();
+    until("the configuration is valid", || code() == Some(0));
+}
+
+#[test]
+fn a_key_that_cannot_be_read_again_is_no_fault() {
+    let piped = format!("mkfifo key; echo {KEY_32} >key & exec \"$@\"");
+    let piped = ["sh", "-c", &piped, "sh"].map(str::to_owned);
+    let plan = || plan(Kind::Fyrd, "{}").arg("-replay-window=30s");
+    let stdin = format!("echo {KEY_32} | \"$@\"");
+    let words = [
+        "validate",
+        "-bind=127.0.0.1:0",
+        "-rpc-addr=127.0.0.1:0",
+        "-encrypt-file=/dev/stdin",
+    ];
+    Kind::Fyrd
+        .run_with(&words, &["sh", "-c", &stdin, "sh"].map(str::to_owned), &[])
+        .success();
+    for plan in [
+        plan().key(Some(KEY_32)),
+        plan().launcher(&piped).arg("-encrypt-file=key"),
+    ] {
+        let agent = plan.start();
+        validate_for_unit(&agent, &[]).success();
+        assert_eq!(hang_up(&agent), "accepts");
+    }
+}
+
+#[test]
+fn a_tags_file_in_the_configuration_directory_is_not_configuration() {
+    for (settings, flag) in [
+        (r#"{"tags_file":"./conf/00.json"}"#, None),
+        ("{}", Some("-tags-file=conf/tags.json")),
+    ] {
+        let mut agent = plan(Kind::Fyrd, settings)
+            .arg("-config-dir=conf")
+            .args(flag)
+            .start();
+        agent.cli(&["tags", "-set=canary=1"]).success();
+        validate_for_unit(&agent, &[]).success();
+        assert_eq!(hang_up(&agent), "accepts");
+        agent.kill();
+        agent.restart();
+        assert_eq!(tags(&agent), "canary=1 flag=1");
+    }
+}
+
+#[test]
+fn a_new_key_is_reported_unless_the_command_line_overrides_it() {
+    let settings = |key| format!(r#"{{"encrypt_key":"{key}"}}"#);
+    for flag in [None, Some(KEY_32)] {
+        let agent = plan(Kind::Fyrd, &settings(KEY_32))
+            .arg("-config-dir=conf")
+            .key(flag)
+            .start();
+        reload(&agent, RELOADED);
+        configure(&agent, &settings(KEY_16));
+        reload(&agent, RELOADED);
+        assert_eq!(
+            agent.times_said("'encrypt_key' has changed"),
+            usize::from(flag.is_none())
+        );
+    }
 }

@@ -356,3 +356,23 @@ fn validate_says_on_stderr_that_it_has_read_no_file() {
     assert_eq!(with_file.stderr, "");
     assert_eq!(plain.success(), with_file.success());
 }
+
+#[test]
+fn handlers_that_would_miss_a_new_address_are_warned_about() {
+    let folder = tempfile::tempdir().unwrap();
+    for (events, warns) in [
+        (["member-join,member-leave", "user"], true),
+        (["member-join", "member-update"], false),
+        (["member-join", "*"], false),
+        (["member-failed", "user"], false),
+    ] {
+        let [first, second] = events.map(|events| format!("-event-handler={events}=true"));
+        let flags = ["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &first, &second];
+        let found = validate(folder.path(), &flags).success();
+        assert_eq!(
+            found.contains("none takes member-update"),
+            warns,
+            "{events:?}: {found}"
+        );
+    }
+}

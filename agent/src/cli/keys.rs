@@ -564,12 +564,12 @@ async fn object(
     let (objections, advice, failure) = match verb {
         Verb::Use => (
             guard::objections_to_use(key, survey, &silent),
-            guard::use_advice(key, survey),
+            guard::use_advice(key),
             USE.failure,
         ),
         _ => (
             guard::objections_to_removal(key, survey, &silent),
-            guard::removal_advice(key, survey),
+            guard::removal_advice(key),
             REMOVE.failure,
         ),
     };
