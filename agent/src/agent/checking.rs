@@ -36,7 +36,7 @@ pub(super) async fn start(
     if let Some(reason) = drain.and_then(|path| snapshot::kept_drain(path, name)) {
         add_drain(tags, reason, !setup.reloadable.checks.is_empty());
     }
-    let socket = Some(&setup.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
+    let socket = Some(&setup.options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let checks = Checks::new(name.clone(), socket.cloned(), tags.clone());
     let specs = std::mem::take(&mut setup.reloadable.checks);
     boot::wait_for_web_servers(&checks, check_room(tags));

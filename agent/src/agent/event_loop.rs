@@ -138,7 +138,7 @@ impl EventLoop {
     /// The answer to a question of another agent, if the event is such a question.
     fn answer(&self, event: &Event) -> Option<impl Future<Output = ()> + use<>> {
         let agent = &self.agent.0;
-        let (config, uptime) = (agent.configuration.get(), agent.this_run.uptime());
+        let (config, uptime) = (agent.configuration.get(), agent.uptime());
         hosts::answer(event, &agent.driver, agent.hosts.as_ref(), Some(config), uptime)
     }
 
@@ -166,12 +166,12 @@ impl EventLoop {
 
 /// Reports the agent's state to the handlers until it is ready. Call this once the start has succeeded.
 pub(super) async fn report_readiness(agent: Agent) {
-    let (shared, run) = (&agent.0, &agent.0.this_run);
+    let shared = &agent.0;
     while let Ok((outlook, ())) = shared.driver.read_outlook(|_| ()).await {
         let readiness = Readiness {
             is_booting: shared.checks.is_booting(),
             is_alone: !outlook.allows(User::Resumed),
-            uptime: run.uptime(),
+            uptime: shared.uptime(),
         };
         if shared.handlers.observe(readiness) {
             return;

@@ -38,7 +38,6 @@ mod survey;
 mod tag_layers;
 mod tags;
 pub mod telemetry;
-mod this_run;
 pub mod validate;
 
 use std::cell::{Cell, RefCell};
@@ -57,7 +56,8 @@ use crate::events::handlers::Handlers;
 use crate::events::hub::Hub;
 use crate::rpc::server::Limits;
 use crate::secret::Secret;
-use fyrd_core::serf::{Answer, Command, QueryParams, Tags};
+use fyrd_core::serf::{Answer, Command, QueryParams};
+use fyrd_core::time::Time;
 use fyrd_runtime::driver::{CommandError, Handle, QueryAnswers, Stopped};
 use fyrd_runtime::hosts::Hosts;
 use fyrd_runtime::members::sites::Sites;
@@ -89,8 +89,9 @@ struct Shared {
     handlers_token: Option<Secret>,
     /// A warning if strangers have rights at the RPC port.
     rpc_warning: Option<String>,
-    this_run: this_run::ThisRun,
-    places: Places,
+    started: Time,
+    /// The name of the timing profile.
+    profile: String,
     templates: crate::templates::Keeper,
     rpc_limits: Limits,
     tags: tags::OwnTags,
@@ -110,24 +111,15 @@ struct Shared {
     silent_sites: silence::SilentSites,
     /// The fingerprint of the options in force.
     configuration: Cell<u32>,
-    /// The tags of the options in force, which each start sets.
-    configured_tags: RefCell<Tags>,
-}
-
-/// The addresses at which the agent can be reached.
-#[derive(Debug)]
-struct Places {
-    /// The interface for gossip, as configured; empty if there is none.
-    interface: String,
-    /// The address for RPC clients, as configured.
-    rpc: String,
-    /// The address for HTTP clients, as configured; empty if HTTP is off.
-    http: String,
-    /// The address for DNS clients, as configured; empty if DNS is off.
-    dns: String,
+    /// The options in force, without secrets.
+    options: RefCell<config::options::Options>,
 }
 
 impl Shared {
+    fn uptime(&self) -> std::time::Duration {
+        fyrd_runtime::clock::now().since(self.started)
+    }
+
     /// The state and statistics of each template, by its output file.
     fn template_figures(&self) -> Vec<(String, crate::http::TemplateFigures)> {
         let reports = self.templates.reports().into_iter();
@@ -151,7 +143,7 @@ impl Agent {
     /// Updates the values that the agent derives from its options. Call this when the options in force have changed.
     fn note_configuration(&self, options: &config::options::Options) {
         self.0.configuration.set(config::fingerprint::of(options));
-        self.0.configured_tags.replace(options.tags.clone());
+        self.0.options.replace(options.clone());
     }
 
     /// Leaves the cluster. Returns when the node has left.

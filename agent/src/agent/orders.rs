@@ -23,14 +23,10 @@ pub(super) fn make_token() -> Result<Secret, Problem> {
 
 /// A warning if strangers have rights at the RPC port. `is_encrypted` is true if the agent has keys, because RPC
 /// clients can list them.
-pub(super) fn warning(
-    rpc_addr: &str,
-    socket: Option<&str>,
-    has_token: bool,
-    is_encrypted: bool,
-) -> Option<String> {
-    let addr = address::parse(rpc_addr, None).ok().filter(|_| !has_token)?;
-    match (addr.ip().is_loopback(), socket) {
+pub(super) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
+    let rpc_addr = Some(&options.rpc_addr).filter(|_| options.rpc_auth.is_empty())?;
+    let addr = address::parse(rpc_addr, None).ok()?;
+    match (addr.ip().is_loopback(), socket(options)) {
         (false, None) => Some(format!(
             "Anyone who can reach {rpc_addr} can control this agent and the cluster: set rpc_auth to require a token"
         )),
@@ -54,6 +50,16 @@ pub(super) fn warning(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn warning(addr: &str, socket: Option<&str>, has_token: bool, is_encrypted: bool) -> Option<String> {
+        let options = Options {
+            rpc_addr: addr.to_owned(),
+            rpc_socket: socket.unwrap_or_default().to_owned(),
+            rpc_auth: Secret::new(if has_token { "token" } else { "" }.to_owned()),
+            ..Options::default()
+        };
+        super::warning(&options, is_encrypted)
+    }
 
     #[test]
     fn a_socket_that_rpc_addr_names_is_no_second_one() {
@@ -90,8 +96,8 @@ mod tests {
             "Anyone who can reach 10.0.0.1"
         );
         assert_ne!(
-            super::warning("10.0.0.1:7373", None, false, true),
-            super::warning("10.0.0.1:7373", Some("/a"), false, true)
+            self::warning("10.0.0.1:7373", None, false, true),
+            self::warning("10.0.0.1:7373", Some("/a"), false, true)
         );
     }
 

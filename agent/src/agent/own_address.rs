@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::config::options::NO_GATEWAY;
 use super::setup::{self, Setup};
 use fyrd_runtime::address::local::Scope;
 use fyrd_runtime::driver::Patience;
@@ -17,10 +16,9 @@ const POLL: Duration = Duration::from_millis(250);
 /// Sets the address that the node announces first. `remembers` is true if the snapshot has members. Returns the address
 /// to bind to.
 pub(super) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, Problem> {
-    let has_gateway = setup.via.as_deref().is_some_and(|via| via != NO_GATEWAY);
-    let patience = if has_gateway || remembers || !setup.retry_join.is_empty() {
+    let patience = if remembers || setup::waits(&setup.options) {
         Patience::Waits
-    } else if setup.start_join.is_empty() {
+    } else if setup.options.start_join.is_empty() {
         Patience::None
     } else {
         Patience::Seeds
@@ -54,7 +52,7 @@ impl Offline {
                 warn!(target: "agent", "This host has no IP address yet; waiting for one (or set -bind or -advertise)")
             }
         }
-        setup.retry_join.append(&mut setup.start_join);
+        setup.options.retry_join.append(&mut setup.options.start_join);
         Some(offline)
     }
 

@@ -13,13 +13,15 @@ use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use super::findings::{Findings, Occasion};
+use super::rehearsal::{self, placeholder_key};
 use super::service_manager::{self, News, SERVING};
 use super::setup::Reloadable;
 use crate::agent::config::files;
 use crate::agent::config::files::Sources;
 use crate::agent::config::options::{Options, read_key};
 use crate::agent::log::console::Console;
-use crate::agent::{Agent, checking, encryption, rehearsal};
+use crate::agent::{Agent, checking, encryption};
+use fyrd_core::node::limits;
 use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
 use fyrd_runtime::driver::KeyStore;
 use fyrd_runtime::problem::Problem;
@@ -30,67 +32,33 @@ pub(super) struct Reload {
     paths: Vec<String>,
     /// The files of the last successful load.
     sources: RefCell<Sources>,
-    /// The options from the command line, without secrets.
+    /// The options from the command line, with a placeholder for the key.
     flags: Options,
     /// The options in force, without secrets. Their tags come from the configuration, not from commands.
     in_force: RefCell<Options>,
-    /// Hashes of the secrets that the agent started with.
-    secrets: Marks,
-    protocol: u8,
+    /// Hashes of the secrets that the agent started with. They show a change without keeping the secret in memory.
+    secrets: Vec<(&'static str, u64)>,
+    hasher: RandomState,
     wanted: Notify,
     /// The seeds for the node.
     pub seeds: watch::Sender<Seeds>,
 }
 
-/// Hashes of secrets. They show whether a secret has changed, without keeping it in memory.
-#[derive(Debug)]
-struct Marks {
-    hasher: RandomState,
-    marks: Vec<(&'static str, u64)>,
-    /// The keys of secrets from the command line. These override all other sources, so a reload cannot change them.
-    by_flag: Vec<&'static str>,
-}
-
-impl Marks {
-    fn of(options: &Options, flags: &Options) -> Marks {
-        let hasher = RandomState::new();
-        let marks = options.secret_marks(&hasher);
-        let none = Options::default().secret_marks(&hasher);
-        let by_flag = flags.secret_marks(&hasher).into_iter();
-        let by_flag = by_flag.filter(|mark| !none.contains(mark)).map(|(key, _)| key);
-        Marks {
-            by_flag: by_flag.collect(),
-            hasher,
-            marks,
-        }
-    }
-
-    /// The keys of secrets that differ from the secrets at the start.
-    fn changed(&self, options: &Options) -> Vec<&'static str> {
-        let now = options.secret_marks(&self.hasher);
-        let pairs = now.into_iter().zip(&self.marks);
-        let changed = pairs.filter(|(now, before)| now != *before);
-        let keys = changed.map(|((key, _), _)| key);
-        keys.filter(|key| !self.by_flag.contains(key)).collect()
-    }
-}
-
 impl Reload {
     /// Creates the value from the options with which the agent starts.
-    pub fn new(
-        paths: &[String],
-        sources: Sources,
-        flags: Options,
-        in_force: Options,
-        protocol: u8,
-    ) -> Reload {
+    pub fn new(paths: &[String], sources: Sources, mut flags: Options, mut in_force: Options) -> Reload {
+        // A key on the command line overrides all others, so a reload only needs to know that there is one.
+        if !flags.encrypt_key.is_empty() {
+            (flags.encrypt_key, in_force.encrypt_key) = (placeholder_key(), placeholder_key());
+        }
+        let hasher = RandomState::new();
         Reload {
             paths: paths.to_vec(),
             sources: RefCell::new(sources),
-            secrets: Marks::of(&in_force, &flags),
-            flags: flags.without_secrets(),
+            secrets: in_force.secret_marks(&hasher),
+            hasher,
+            flags,
             in_force: RefCell::new(in_force.without_secrets()),
-            protocol,
             wanted: Notify::new(),
             seeds: watch::Sender::default(),
         }
@@ -107,7 +75,7 @@ impl Reload {
         for setting in &self.sources.borrow().void_keys {
             store.warn_of_missing_key(setting);
         }
-        if self.secrets.by_flag.contains(&"encrypt_key") {
+        if !self.flags.encrypt_key.is_empty() {
             return;
         }
         let (paths, flags) = (self.paths.clone(), self.flags.clone());
@@ -168,9 +136,6 @@ impl Reload {
         let new = Reloadable::resolve(&mut options, &mut found);
         found.warnings.iter().for_each(|warning| console.warning(warning));
         found.verdict()?;
-        if self.secrets.by_flag.contains(&"encrypt_key") {
-            options.encrypt_key = rehearsal::placeholder_key();
-        }
         let of_next_start = rehearse(options.clone(), new.clone()).await?;
         let tags = agent
             .0
@@ -181,7 +146,8 @@ impl Reload {
         self.check_room(&tags.tags, !new.checks.is_empty())?;
         of_next_start.iter().for_each(|warning| console.warning(warning));
         let step = encryption::step_after_reload(&agent.0.driver, &mut options).await?;
-        let secrets = self.secrets.changed(&options);
+        let marks = options.secret_marks(&self.hasher).into_iter();
+        let secrets = marks.filter_map(|mark| (!self.secrets.contains(&mark)).then_some(mark.0));
         let mut options = options.without_secrets();
         let stats = agent
             .0
@@ -234,9 +200,10 @@ impl Reload {
     /// Fails if the tags are too large.
     fn check_room(&self, tags: &Tags, has_checks: bool) -> Result<(), Problem> {
         let tags = checking::without_unready(tags);
+        let protocol = limits::check_protocol(self.in_force().protocol)?;
         let room = match has_checks {
             true => checking::check_room(&tags),
-            false => tags::write(&tags, self.protocol).map(drop).map_err(Problem::from),
+            false => tags::write(&tags, protocol).map(drop).map_err(Problem::from),
         };
         room.map_err(|problem| problem.about("Failed to update tags"))
     }
@@ -269,29 +236,4 @@ async fn rehearse(options: Options, reloadable: Reloadable) -> Result<Vec<String
         found.verdict().map(|()| found.warnings)
     });
     rehearsed.await.map_err(|error| error.to_string())?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::secret::Secret;
-
-    #[test]
-    fn a_key_of_the_command_line_is_not_reported_as_changed() {
-        let key = |text: &str| Options {
-            encrypt_key: Secret::new(text.to_owned()),
-            ..Options::default()
-        };
-        let (none, a, b) = (key(""), key("a"), key("b"));
-        for (in_force, flags, now, changed) in [
-            (&a, &a, &none, false),
-            (&a, &a, &b, false),
-            (&a, &none, &a, false),
-            (&a, &none, &b, true),
-            (&none, &none, &a, true),
-        ] {
-            let expected: &[&str] = if changed { &["encrypt_key"] } else { &[] };
-            assert_eq!(Marks::of(in_force, flags).changed(now), expected);
-        }
-    }
 }

@@ -20,12 +20,11 @@ use crate::agent::http_port::Exposure;
 use crate::agent::log::console::{Console, Level};
 use crate::agent::log::form::Form;
 use crate::agent::log::syslog;
+use crate::agent::mdns;
 use crate::agent::tag_layers::Layers;
-use crate::agent::{mdns, orders, telemetry};
 use crate::checks;
 use crate::events::handlers::Order;
 use crate::events::spec::HandlerSpec;
-use crate::rpc::server::Limits;
 use crate::scripts::shell::Shell;
 use crate::secret::Secret;
 use crate::templates::Spec;
@@ -100,6 +99,8 @@ impl Reloadable {
 /// The checked options, in the form that the start needs.
 #[derive(Debug)]
 pub struct Setup {
+    /// The options, without the encryption key.
+    pub options: Options,
     /// The address to which the agent binds.
     pub bind: SocketAddr,
     /// The interface whose address the sockets follow. While it has none, `bind` is a wildcard.
@@ -108,9 +109,6 @@ pub struct Setup {
     pub advertise: Option<SocketAddr>,
     /// The address for hosts of the same site, if it differs, and the tag that names the site.
     pub inside: Option<(SocketAddr, String)>,
-    /// The gateway through which other hosts reach this host, or `none`. Without it, the node finds out whether
-    /// it needs a gateway.
-    pub via: Option<String>,
     /// The limits for guests, if this host is a gateway.
     pub gateway: Option<GatewayLimits>,
     /// The site of this host, if sites have a tag.
@@ -123,37 +121,13 @@ pub struct Setup {
     pub tags_file: Option<String>,
     /// The sources of the node's tags.
     pub(super) tag_layers: Layers,
-    /// The address for RPC clients, as configured.
-    pub rpc_addr: String,
-    /// The path of the socket for orders, if there is one.
-    pub rpc_socket: Option<String>,
-    /// The address for HTTP clients, as configured; empty if HTTP is off.
-    pub http_addr: String,
-    /// The address for DNS clients, as configured; empty if DNS is off.
-    pub dns_addr: String,
-    /// The token for RPC clients.
-    pub rpc_auth: Secret,
-    /// The limits for RPC clients.
-    pub rpc_limits: Limits,
-    /// The members to join at the start. If none answers, the agent ends.
-    pub start_join: Vec<String>,
-    /// The members to join. The agent repeats this until one answers.
-    pub retry_join: Vec<String>,
-    /// The time between two attempts to join.
-    pub retry_interval: Duration,
-    /// The maximum number of attempts after the first one; `None` means no limit.
-    pub retry_max: Option<u64>,
     pub(super) reloadable: Reloadable,
-    /// The folder with further event handlers, if there is one.
-    pub handler_dir: Option<PathBuf>,
     /// The settings of mDNS, if it is on.
     pub discover: Option<mdns::Settings>,
     /// The settings of the HTTP port, if it is on.
     pub exposure: Option<Exposure>,
     /// The settings of the DNS server, if it is on.
     pub naming: Option<Naming>,
-    /// The servers that get metrics.
-    pub telemetry: telemetry::Sinks,
 }
 
 impl Setup {
@@ -200,54 +174,35 @@ impl Setup {
         let node = node_config(&options, tags, bind, profile?, seed?)?;
         let step = options.encryption_step().ok()?;
         let link = address::link_of(&options.interface);
-        let path = |text: String| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
+        let path = |text: &str| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
+        options.encrypt_key = Secret::default();
         Some(Setup {
-            rpc_socket: orders::socket(&options),
             gateway: options.gateway.then_some(GatewayLimits {
                 ports: options::guest_ports(&options.gateway_ports).ok()?,
                 rate: bytes(options.gateway_rate) as u64,
             }),
             site: site?,
             inside: inside?,
-            retry_max: u64::try_from(options.retry_max_attempts)
-                .ok()
-                .filter(|max| *max > 0),
             reloadable,
             discover: discovery(&options),
             exposure: exposure?,
             naming: naming?,
-            telemetry: telemetry::Sinks {
-                statsd: options.statsd_addr,
-                statsite: options.statsite_addr,
-            },
-            handler_dir: path(options.handler_dir),
             driver: DriverConfig {
                 home: HomeLink::of(std::iter::once(bind).chain(advertise).chain(link)),
                 keyring: stored?.or(key?.map(Keyring::new)),
                 step,
-                keyring_file: path(options.keyring_file),
-                label: options.label,
+                keyring_file: path(&options.keyring_file),
+                label: options.label.clone(),
                 replay_window,
                 ..DriverConfig::new(node)
             },
             bind,
-            interface: Some(options.interface).filter(|name| !name.is_empty() && is_wildcard),
+            interface: Some(options.interface.clone()).filter(|name| !name.is_empty() && is_wildcard),
             advertise,
-            snapshot: path(options.snapshot_path),
-            tags_file: Some(options.tags_file).filter(|path| !path.is_empty()),
+            snapshot: path(&options.snapshot_path),
+            tags_file: Some(options.tags_file.clone()).filter(|path| !path.is_empty()),
             tag_layers,
-            via: Some(options.via).filter(|via| !via.is_empty()),
-            rpc_addr: options.rpc_addr,
-            http_addr: options.http_addr,
-            dns_addr: options.dns_addr,
-            rpc_auth: options.rpc_auth,
-            rpc_limits: Limits {
-                clients: bytes(options.rpc_max_clients),
-                subscriptions: bytes(options.rpc_max_subscriptions),
-            },
-            start_join: options.start_join,
-            retry_join: options.retry_join,
-            retry_interval: options.retry_interval,
+            options,
         })
     }
 
@@ -426,10 +381,13 @@ pub(super) fn address_on(bind: SocketAddr, interface: &str) -> Result<(SocketAdd
     address::bind_to_interface(bind, interface, &address::interface_addresses(interface)?)
 }
 
-/// Returns true if the agent may have a reason to wait for an address. A snapshot is one only if it has members.
+/// True if the agent waits for an address even without members in its snapshot.
+pub(super) fn waits(options: &Options) -> bool {
+    !["", options::NO_GATEWAY].contains(&&*options.via) || !options.retry_join.is_empty()
+}
+
 fn may_wait(options: &Options) -> bool {
-    let has_gateway = !options.via.is_empty() && options.via != options::NO_GATEWAY;
-    has_gateway || !options.retry_join.is_empty() || !options.snapshot_path.is_empty()
+    waits(options) || !options.snapshot_path.is_empty()
 }
 
 /// The timing profile, with the values that single options override.
@@ -511,12 +469,12 @@ mod tests {
         let node = setup.node();
         assert_eq!(setup.bind.to_string(), "0.0.0.0:7946");
         assert_eq!(
-            (setup.rpc_addr.as_str(), node.protocol, node.compress),
+            (setup.options.rpc_addr.as_str(), node.protocol, node.compress),
             ("127.0.0.1:7373", 5, true)
         );
         assert_eq!(
-            (setup.retry_interval, setup.retry_max),
-            (Duration::from_secs(30), None)
+            (setup.options.retry_interval, setup.options.retry_max_attempts),
+            (Duration::from_secs(30), 0)
         );
         assert_eq!(
             (
@@ -579,8 +537,8 @@ mod tests {
         assert_eq!(serf.reconnect_timeout, Duration::from_secs(3600));
         assert_eq!(serf.tombstone_timeout, Duration::from_secs(7200));
         assert_eq!(
-            (setup.retry_interval, setup.retry_max),
-            (Duration::from_secs(1), Some(3))
+            (setup.options.retry_interval, setup.options.retry_max_attempts),
+            (Duration::from_secs(1), 3)
         );
         assert_eq!(node.tags.get("role").map(String::as_str), Some("web"));
         assert!(node.disable_coordinates && !node.resolve_name_conflicts && !node.compress);

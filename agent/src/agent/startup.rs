@@ -23,13 +23,12 @@ use super::shutdown::{self, FAILED, Running};
 use super::signals::{Signal, Signals, Source};
 use super::tags::OwnTags;
 use crate::agent::config::files;
-use crate::agent::config::options::{NO_GATEWAY, Options};
+use crate::agent::config::options::{NO_GATEWAY, Options, bytes};
 use crate::agent::dns_port::Named;
 use crate::agent::http_port::Exposed;
 use crate::agent::log::console::Console;
 use crate::agent::log::form::Form;
-use crate::agent::this_run::ThisRun;
-use crate::agent::{Agent, Places, Shared, checking, descriptors, event_loop, orders, silence, telemetry};
+use crate::agent::{Agent, Shared, checking, descriptors, event_loop, orders, silence, telemetry};
 use crate::checks::Checks;
 use crate::events::folder::Folder;
 use crate::events::handlers::Handlers;
@@ -44,6 +43,7 @@ use fyrd_core::endpoint::NatMode;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{RetryJoin, Seeds};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
+use fyrd_runtime::clock;
 use fyrd_runtime::driver::{Driver, Handle, Sockets};
 use fyrd_runtime::hosts::{Hosts, Identity};
 use fyrd_runtime::members::ready::is_drained;
@@ -114,7 +114,7 @@ fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -
     let setup = Setup::resolve(options.clone(), reloadable, &mut found);
     found.headlines.iter().for_each(|line| console.headline(line));
     let setup = setup.ok_or_else(|| explain(found.verdict().err().unwrap_or_default()))?;
-    let reload = Reload::new(paths, sources, flags, options, setup.node().protocol);
+    let reload = Reload::new(paths, sources, flags, options);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // This runtime replaces a `LocalSet`, which costs two system calls each time that a task wakes up.
@@ -208,7 +208,7 @@ async fn open(
         .map(|settings| Discovery::open_or_wait(settings, &node.name, node.socket()))
         .transpose()
         .map_err(|problem| problem.about("Error starting mDNS listener"))?;
-    let rpc = listen_for_rpc(&setup.rpc_addr, setup.rpc_socket.as_deref())
+    let rpc = listen_for_rpc(&setup.options.rpc_addr, orders::socket(&setup.options).as_deref())
         .await
         .map_err(|problem| problem.about("Error starting RPC listener"))?;
     let exposed = listen_for_http(setup, console).await?;
@@ -242,9 +242,10 @@ async fn launch(
     } = parts;
     let handle = agent.0.driver.clone();
     agent.note_configuration(&reload.in_force());
-    if let Some(folder) = setup.handler_dir.take() {
+    let folder = &setup.options.handler_dir;
+    if !folder.is_empty() {
         // The path must be absolute, because commands show it to users in other working directories.
-        let folder = std::path::absolute(&folder).unwrap_or(folder);
+        let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.into());
         // The handlers are ready before the join, which causes the first events.
         let handlers = &agent.0.handlers;
         handlers.take_folder(&folder, Folder::read(&folder));
@@ -261,7 +262,7 @@ async fn launch(
         spawn_local(Arc::clone(hosts).serve_rotations());
     }
     console.headline("Starting Serf agent RPC...");
-    warn_of_strangers(&agent, &setup.rpc_addr);
+    warn_of_strangers(&agent, &setup.options.rpc_addr);
     let rpc = spawn_local(server::serve(rpc, agent.clone()));
     if let Some(exposed) = exposed {
         exposed.serve(&agent);
@@ -273,8 +274,8 @@ async fn launch(
         spawn_local(discovery.run(agent.clone()));
     }
     banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
-    let joining = format!("Serving; joining {}", setup.start_join.join(", "));
-    service_manager::tell(News::Ready(match setup.start_join.len() {
+    let joining = format!("Serving; joining {}", setup.options.start_join.join(", "));
+    service_manager::tell(News::Ready(match setup.options.start_join.len() {
         0 => SERVING,
         _ => &joining,
     }));
@@ -317,7 +318,7 @@ async fn join(
     {
         warn!(target: "agent", "This host has no {} tag, so it is not part of any site (-site-tag)", site.tag());
     }
-    running.reload.seeds.send_replace(seeds(setup));
+    running.reload.seeds.send_replace(seeds(&setup.options));
     let seeds = running.reload.seeds.subscribe();
     spawn_local(name_seeds(running.agent.0.driver.clone(), seeds, offline));
     spawn_local(Rc::clone(&running.reload).serve(running.agent.clone(), console.clone()));
@@ -371,19 +372,19 @@ async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), 
             messages (set -encrypt or -keyring-file)");
     }
     config.is_draining = is_drained(&config.node.tags);
-    config.has_seeds = !setup.start_join.is_empty() || !setup.retry_join.is_empty();
+    config.has_seeds = !setup.options.start_join.is_empty() || !setup.options.retry_join.is_empty();
     config.discovers = setup.discover.is_some();
     config.site = setup.site.clone();
     config.inside = setup.inside.take();
-    config.nat_mode = match (&setup.gateway, setup.via.as_deref()) {
+    config.nat_mode = match (&setup.gateway, setup.options.via.as_str()) {
         (Some(limits), _) => NatMode::Gateway(limits.clone()),
-        (None, None) => NatMode::Auto,
-        (None, Some(NO_GATEWAY)) => NatMode::Off,
-        (None, Some(_)) => NatMode::Guest(None),
+        (None, "") => NatMode::Auto,
+        (None, NO_GATEWAY) => NatMode::Off,
+        (None, _) => NatMode::Guest(None),
     };
     let (driver, handle) = Driver::new(sockets, config)?;
-    if let (NatMode::Guest(_), Some(gateway)) = (&config.nat_mode, setup.via.take()) {
-        spawn_local(find_gateway(handle.clone(), gateway));
+    if let NatMode::Guest(_) = config.nat_mode {
+        spawn_local(find_gateway(handle.clone(), setup.options.via.clone()));
     }
     Ok((driver, handle))
 }
@@ -441,18 +442,10 @@ fn make_agent(
     watch: Option<Watch>,
     console: &Console,
 ) -> Result<Agent, Problem> {
-    let socket = Some(&setup.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
-    let token = setup
-        .rpc_socket
-        .as_ref()
-        .map(|_| orders::make_token())
-        .transpose()?;
-    let rpc_warning = orders::warning(
-        &setup.rpc_addr,
-        setup.rpc_socket.as_deref(),
-        !setup.rpc_auth.is_empty(),
-        has_keys,
-    );
+    let options = &setup.options;
+    let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
+    let token = orders::socket(options).map(|_| orders::make_token());
+    let token = token.transpose()?;
     let handlers = Handlers::new(
         driver.clone(),
         setup.node().name.clone(),
@@ -470,23 +463,18 @@ fn make_agent(
         console: console.clone(),
         handlers: Rc::new(handlers),
         checks,
-        telemetry: telemetry::Metrics::new(&setup.telemetry),
+        telemetry: telemetry::Metrics::new(&options.statsd_addr, &options.statsite_addr),
         name: node.name.clone(),
-        rpc_auth: setup.rpc_auth.clone(),
+        rpc_auth: options.rpc_auth.clone(),
         handlers_token: token,
-        rpc_warning,
-        this_run: ThisRun {
-            at: fyrd_runtime::clock::now(),
-            profile: node.profile.name.clone(),
-        },
-        places: Places {
-            interface: setup.interface.clone().unwrap_or_default(),
-            rpc: setup.rpc_addr.clone(),
-            http: setup.http_addr.clone(),
-            dns: setup.dns_addr.clone(),
-        },
+        rpc_warning: orders::warning(options, has_keys),
+        started: clock::now(),
+        profile: node.profile.name.clone(),
         templates: Default::default(),
-        rpc_limits: descriptors::share(setup.rpc_limits),
+        rpc_limits: descriptors::share(server::Limits {
+            clients: bytes(options.rpc_max_clients),
+            subscriptions: bytes(options.rpc_max_subscriptions),
+        }),
         tags: OwnTags::new(
             driver.clone(),
             node.name.clone(),
@@ -508,7 +496,7 @@ fn make_agent(
         site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
         silent_sites: Default::default(),
         configuration: Default::default(),
-        configured_tags: Default::default(),
+        options: Default::default(),
     })))
 }
 
@@ -550,13 +538,14 @@ async fn name_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offline: 
 }
 
 /// The seeds that the node continues to join after the start.
-fn seeds(setup: &Setup) -> Seeds {
+fn seeds(options: &Options) -> Seeds {
+    let max = u64::try_from(options.retry_max_attempts).ok();
     Seeds {
-        joined: setup.start_join.clone(),
-        retry: (!setup.retry_join.is_empty()).then(|| RetryJoin {
-            names: setup.retry_join.clone(),
-            every: setup.retry_interval,
-            max: setup.retry_max,
+        joined: options.start_join.clone(),
+        retry: (!options.retry_join.is_empty()).then(|| RetryJoin {
+            names: options.retry_join.clone(),
+            every: options.retry_interval,
+            max: max.filter(|max| *max > 0),
         }),
     }
 }
@@ -622,7 +611,10 @@ fn banner(setup: &Setup, encrypted: bool, console: &Console) {
     if let Some(addr) = setup.advertise {
         console.detail(&format!("Advertise addr: '{addr}'"));
     }
-    console.detail(&format!("                   RPC addr: '{}'", setup.rpc_addr));
+    console.detail(&format!(
+        "                   RPC addr: '{}'",
+        setup.options.rpc_addr
+    ));
     console.detail(&format!("                  Encrypted: {encrypted}"));
     let label = &setup.driver.label;
     if !label.is_empty() {
@@ -642,13 +634,13 @@ fn banner(setup: &Setup, encrypted: bool, console: &Console) {
 /// Joins the members of `start_join`. Returns a result if the agent ends here, because the join failed or a signal
 /// came.
 async fn first_join(setup: &Setup, running: &mut Running, console: &Console) -> Option<Result<u8, Problem>> {
-    if setup.start_join.is_empty() {
+    if setup.options.start_join.is_empty() {
         return None;
     }
     let replay = setup.node().replay;
     console.headline(&format!("Joining cluster...(replay: {replay})"));
     let agent = running.agent.clone();
-    let joining = agent.0.seeker.join_seeds(&setup.start_join, replay);
+    let joining = agent.0.seeker.join_seeds(&setup.options.start_join, replay);
     tokio::pin!(joining);
     loop {
         tokio::select! {

@@ -147,25 +147,25 @@ fn dead_links(node: &Node) -> Group {
 
 /// The facts that matter most to operators and that Serf does not report.
 fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
-    let (run, places) = (&agent.this_run, &agent.places);
+    let options = agent.options.borrow();
     let mut group = group([
-        ("started", time_of_day(run.at)),
-        ("uptime", uptime(run.uptime()).into()),
-        ("profile", run.profile.clone().into()),
+        ("started", time_of_day(agent.started)),
+        ("uptime", uptime(agent.uptime()).into()),
+        ("profile", agent.profile.clone().into()),
         ("gossip_addr", text(agent.driver.address().local)),
-        ("rpc_addr", places.rpc.clone().into()),
+        ("rpc_addr", options.rpc_addr.clone().into()),
     ]);
     if let Some(state) = reachability {
         group.add("reached", reach::describe(state, clock::now()).into());
     }
-    if !places.interface.is_empty() {
-        group.add("interface", places.interface.clone().into());
+    if !options.interface.is_empty() {
+        group.add("interface", options.interface.clone().into());
     }
-    if !places.http.is_empty() {
-        group.add("http_addr", places.http.clone().into());
+    if !options.http_addr.is_empty() {
+        group.add("http_addr", options.http_addr.clone().into());
     }
-    if !places.dns.is_empty() {
-        group.add("dns_addr", places.dns.clone().into());
+    if !options.dns_addr.is_empty() {
+        group.add("dns_addr", options.dns_addr.clone().into());
     }
     if let Some(path) = agent.tags.file() {
         group.add("tags_file", path.to_owned().into());
@@ -173,12 +173,12 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
     if let Some(reason) = agent.tags.unsaved_drain() {
         group.add("drain_unsaved", reason.into());
     }
-    let configured = agent.configured_tags.borrow();
+    let configured = &options.tags;
     if agent.tags.file().is_some() && !configured.is_empty() {
         let names: Vec<&str> = configured.keys().map(String::as_str).collect();
         group.add("configured_tags", names.join(", ").into());
     }
-    if is_drained(&configured) {
+    if is_drained(configured) {
         group.add("starts_drained", "true".into());
     }
     #[cfg(unix)]

@@ -105,9 +105,7 @@ impl Findings {
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
         self.warn(secrets.filter_map(|path| files::exposed(path)));
-        let (socket, has_token) = (orders::socket(options), !options.rpc_auth.is_empty());
-        let rpc = orders::warning(&options.rpc_addr, socket.as_deref(), has_token, options.has_key());
-        self.miss(rpc);
+        self.miss(orders::warning(options, options.has_key()));
         if token_file.is_empty() {
             self.miss(Exposure::of(options).ok().and_then(|http| http?.warning()));
         }

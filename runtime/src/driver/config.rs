@@ -10,7 +10,7 @@ use super::HomeLink;
 use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
 use crate::clock;
 use crate::go;
-use crate::members::outlook::{LastRun, Search};
+use crate::members::outlook::Search;
 use crate::problem::Problem;
 use crate::snapshot::{Past, Recorder};
 use fyrd_core::addr::{RawAddr, is_private};
@@ -163,12 +163,9 @@ impl DriverConfig {
             started: clock::now(),
             has_seeds: self.has_seeds.into(),
             discovers: self.discovers,
-            last_run: match self.past.remembers_living() {
-                true if self.past.left => LastRun::LeftToRejoin,
-                true => LastRun::Stopped,
-                false if self.past.stays_away => LastRun::LeftForGood,
-                false => LastRun::Alone,
-            },
+            remembers: self.past.remembers_living(),
+            has_left: self.past.left,
+            stays_away: self.past.stays_away,
             met: false.into(),
         }
     }

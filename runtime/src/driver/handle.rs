@@ -336,12 +336,7 @@ impl Handle {
 
     /// Keeps the stored keyring up to date until the driver stops.
     pub async fn maintain_keys(self) {
-        let has_met = || async {
-            self.read(|_| ())
-                .await
-                .ok()
-                .map(|()| self.search.met.load(Relaxed))
-        };
+        let has_met = || async { (!self.requests.is_closed()).then(|| self.search.met.load(Relaxed)) };
         self.key_store.maintain(has_met).await;
     }
 

@@ -120,27 +120,18 @@ impl Outlook {
     }
 }
 
-/// How the last run ended.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LastRun {
-    /// There was none, or it had no other live member.
-    #[default]
-    Alone,
-    /// The node stopped without leaving.
-    Stopped,
-    /// The node left, and now rejoins.
-    LeftToRejoin,
-    /// The node left, and does not rejoin.
-    LeftForGood,
-}
-
 /// The search for a first member.
 #[derive(Debug, Default)]
 pub struct Search {
     pub(crate) started: Time,
     pub(crate) has_seeds: AtomicBool,
     pub(crate) discovers: bool,
-    pub(crate) last_run: LastRun,
+    /// True if there are members of the last run to rejoin.
+    pub(crate) remembers: bool,
+    /// True if the last run ended with a leave.
+    pub(crate) has_left: bool,
+    /// True if the node does not rejoin the members that it has left.
+    pub(crate) stays_away: bool,
     pub(crate) met: AtomicBool,
 }
 
@@ -160,21 +151,18 @@ impl Search {
 
     /// The states that the node is in now.
     pub fn outlook(&self, node: &Node) -> Outlook {
-        let (stats, is_first_minute) = (node.stats(), clock::now().since(self.started) < FIRST_MINUTE);
-        let mut states = Vec::new();
-        states.extend(
-            node.refusal()
-                .map(|by| (State::CutOff, Reason::Refused(by.clone()))),
-        );
+        let (stats, is_first_minute) = (node.stats(), self.is_first_minute());
+        let refusal = node.refusal().cloned().map(Reason::Refused);
+        let mut states = Vec::from_iter(refusal.map(|reason| (State::CutOff, reason)));
         let obstacle = node.reachability().obstacle().map(Reason::Unreachable);
         states.extend(match stats.isolated {
             true => Some((State::CutOff, obstacle.unwrap_or(Reason::Other(ISOLATED)))),
             false => obstacle.map(|reason| (State::Unreachable, reason)),
         });
         if !self.has_met(node) {
-            let unmet = self.unmet(&stats, node.is_seed(), node.misses_all(), is_first_minute);
+            let unmet = self.unmet(&stats, node.is_seed(), node.misses_all());
             states.extend(unmet.map(|(state, text)| (state, Reason::Other(text))));
-            if self.last_run == LastRun::LeftForGood {
+            if self.stays_away {
                 states.push((State::NotRejoined, Reason::Other(NOT_REJOINED)));
             }
         }
@@ -190,32 +178,25 @@ impl Search {
     }
 
     /// The state of a node that has met nobody; `None` if it expects nobody.
-    fn unmet(
-        &self,
-        stats: &Stats,
-        is_seed: bool,
-        misses_all: bool,
-        is_new: bool,
-    ) -> Option<(State, &'static str)> {
-        let (has_seeds, rejoins) = (
-            self.has_seeds.load(Relaxed),
-            self.last_run == LastRun::LeftToRejoin,
-        );
-        let has_stopped = self.last_run == LastRun::Stopped;
+    fn unmet(&self, stats: &Stats, is_seed: bool, misses_all: bool) -> Option<(State, &'static str)> {
+        let has_seeds = self.has_seeds.load(Relaxed);
+        if !(has_seeds || self.discovers || self.remembers && !self.has_left) {
+            return (self.remembers && misses_all).then_some((State::Rejoining, NO_MEMBER));
+        }
         // If a seed is another address of this node, the node has joined itself.
         let is_first = is_seed || stats.has_merged && stats.members == 1;
-        if !(has_seeds || self.discovers || has_stopped) {
-            (rejoins && misses_all)
-                .then_some((State::Rejoining, "no member of the last run has answered yet"))
-        } else if has_seeds && !is_first {
-            Some((State::Seeking, if is_new { NO_SEED } else { STILL_NO_SEED }))
-        } else if misses_all {
-            Some((State::Seeking, NO_SEED))
-        } else if has_stopped || rejoins || !is_first {
-            Some((State::Discovering, NO_SEED))
-        } else {
-            Some((State::First, NO_SEED))
-        }
+        let misses_seeds = has_seeds && !is_first;
+        let state = match misses_seeds || misses_all {
+            true => State::Seeking,
+            false if is_first && !self.remembers => State::First,
+            false => State::Discovering,
+        };
+        let is_overdue = misses_seeds && !self.is_first_minute();
+        Some((state, if is_overdue { STILL_NO_SEED } else { NO_SEED }))
+    }
+
+    fn is_first_minute(&self) -> bool {
+        clock::now().since(self.started) < FIRST_MINUTE
     }
 }
 
@@ -230,6 +211,7 @@ fn is_in_company(stats: &Stats) -> bool {
 const FIRST_MINUTE: Duration = Duration::from_secs(60);
 
 const ISOLATED: &str = "no other member is in contact, this host may be isolated";
+const NO_MEMBER: &str = "no member of the last run has answered yet";
 const NO_SEED: &str = "no seed has answered yet";
 const STILL_NO_SEED: &str = "no seed has answered yet (on the first host of a cluster, list the host itself as a \
     seed, or configure no seeds)";
@@ -259,24 +241,23 @@ mod tests {
 
     #[test]
     fn after_a_minute_a_lone_host_is_ready_and_has_an_owner_only_if_it_misses_nobody() {
-        use LastRun::{Alone, LeftForGood, LeftToRejoin, Stopped};
-        for row @ (has_seeds, is_seed, has_merged, last_run, has_owner, has_dns) in [
-            (true, false, false, Alone, false, false),
-            (true, true, false, Alone, true, false),
-            (true, false, true, Alone, true, false),
-            (true, true, false, LeftToRejoin, false, false),
-            (false, false, false, Alone, true, true),
-            (false, false, false, Stopped, false, false),
-            (false, false, false, LeftToRejoin, false, true),
-            (false, false, false, LeftForGood, true, true),
+        for row @ (has_seeds, is_seed, has_merged, remembers, has_left, has_owner, has_dns) in [
+            (true, false, false, false, false, false, false),
+            (true, true, false, false, false, true, false),
+            (true, false, true, false, false, true, false),
+            (true, true, false, true, true, false, false),
+            (false, false, false, false, false, true, true),
+            (false, false, false, true, false, false, false),
+            (false, false, false, true, true, false, true),
+            (false, false, false, false, true, true, true),
         ] {
             let search = Search {
                 has_seeds: has_seeds.into(),
-                last_run,
+                remembers,
+                has_left,
                 ..Search::default()
             };
-            let misses_all = [Stopped, LeftToRejoin].contains(&last_run);
-            let unmet = search.unmet(&stats(has_merged, 1, 0), is_seed, misses_all, false);
+            let unmet = search.unmet(&stats(has_merged, 1, 0), is_seed, remembers);
             let outlook = Outlook {
                 states: Vec::from_iter(unmet.map(|(state, text)| (state, Reason::Other(text)))),
                 is_first_minute: false,

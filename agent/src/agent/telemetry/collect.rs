@@ -265,7 +265,6 @@ impl Asked {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Sinks;
     use super::*;
     use fyrd_core::serf::{MemberStatus, RawAddr, Tags};
 
@@ -286,7 +285,7 @@ mod tests {
 
     #[test]
     fn events_are_counted_and_flapping_members_noticed() {
-        let metrics = Metrics::new(&Sinks::default());
+        let metrics = Metrics::new("", "");
         let member = Arc::new(Member {
             name: "n1".into(),
             addr: RawAddr::V4([10, 0, 0, 1]),

@@ -27,15 +27,6 @@ const SERVICE: &str = "serf-agent";
 /// The maximum length of a name in bytes. Users choose parts of the names, and a line must fit into a datagram.
 const NAME_MAX: usize = 256;
 
-/// The servers that get the metrics. An empty address means no server.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sinks {
-    /// The address of a statsd server, as `host:port`. It is reached by UDP.
-    pub statsd: String,
-    /// The address of a statsite server, as `host:port`. It is reached by TCP.
-    pub statsite: String,
-}
-
 /// The kind of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -61,14 +52,14 @@ struct Inner {
 
 impl Metrics {
     /// Creates empty metrics, and starts the tasks that send them. The addresses are not checked, because a server may
-    /// be started later.
-    pub fn new(sinks: &Sinks) -> Metrics {
+    /// be started later. An empty address means no server.
+    pub fn new(statsd: &str, statsite: &str) -> Metrics {
         let mut outlets = Vec::new();
-        if !sinks.statsite.is_empty() {
-            outlets.push(Outlet::statsite(&sinks.statsite));
+        if !statsite.is_empty() {
+            outlets.push(Outlet::statsite(statsite));
         }
-        if !sinks.statsd.is_empty() {
-            outlets.push(Outlet::statsd(&sinks.statsd));
+        if !statsd.is_empty() {
+            outlets.push(Outlet::statsd(statsd));
         }
         let host = (!outlets.is_empty()).then(|| gethostname::gethostname().to_string_lossy().into_owned());
         Metrics(Rc::new(RefCell::new(Inner {
@@ -175,7 +166,7 @@ mod tests {
 
     #[test]
     fn without_sinks_gauges_have_no_host() {
-        let metrics = Metrics::new(&Sinks::default());
+        let metrics = Metrics::new("", "");
         metrics.gauge("runtime.x", 1.0);
         metrics.count("c", &Tally::default());
         let inner = metrics.0.borrow();

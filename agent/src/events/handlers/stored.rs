@@ -24,6 +24,7 @@ use crate::scripts::survivor;
 use fyrd_core::node::Node;
 use fyrd_core::serf::Event;
 use fyrd_runtime::clock;
+use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{Backlog, Edit, HandlerId, Run, RunId, Stage, State, Watch};
 
@@ -250,7 +251,8 @@ impl Surroundings {
     /// Waits until the node has met the members of its last run. Alone, it would be its own quorum.
     pub(super) async fn has_rejoined(&self) -> bool {
         let rejoined = async {
-            while self.node.read(Node::misses_all).await.unwrap_or(true) {
+            while !matches!(self.node.read_outlook(|_| ()).await, Ok((outlook, ())) if outlook.allows(User::Once))
+            {
                 sleep(REJOIN_POLL).await;
             }
         };
