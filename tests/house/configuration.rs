@@ -36,7 +36,7 @@ For completion and validation in your editor, point the `$schema` key at the JSO
 ## Sources and precedence
 
 - **Config files** are JSON, in UTF-8 or UTF-16. `-config-file=PATH` loads one file. `-config-dir=PATH` loads all
-  `.json` files in a directory, in alphabetical order. Both flags accept a file or a directory.
+  `.json` files in a directory, in alphabetical order, except the `tags_file`. Both flags accept a file or a directory.
 - **Environment variables** are named after the flag, or after the key if there is no flag, in uppercase and with the
   prefix `FYRD_`: `FYRD_RETRY_JOIN`, `FYRD_RPC_AUTH`. The exception is `FYRD_ENCRYPT_KEY`. Separate multiple values
   with commas or newlines. Event handlers, checks and templates can contain commas, so they need newlines.
@@ -59,6 +59,24 @@ to the [tags file](members.md#set-tags), and reopens the log file.
 
 `retry_join` is applied only while the agent has no other live member, because new seeds could merge two clusters.
 `retry_max_attempts` does not apply to the new seeds.
+
+A key that is removed from the files stays in use until the restart, and its
+[encryption step](keys.md#encrypt-an-existing-cluster) does not advance.
+
+## Errors and warnings
+
+A start, a reload and `fyrd validate` share their checks. `systemctl reload` runs `fyrd validate` before it sends SIGHUP.
+
+| problem | start | `fyrd validate` | `systemctl reload` | SIGHUP |
+| --- | --- | --- | --- | --- |
+| invalid file, handler definition, profile or limit | fails | error | error | error |
+| unusable key, keyring file, address or log directory | fails | error | error | warning |
+| two listeners on one port or socket | fails | warning | warning | warning |
+| missing address or interface that the agent [waits for](address-rules.md) | waits | warning | warning, but an error if `interface` has changed | warning |
+| missing program or template | runs | error | warning | applied |
+
+Do not restart an agent after the warning `the next start will fail`. On Windows, a missing program is a warning, and
+only absolute paths are checked.
 "#;
 
 #[test]
