@@ -578,6 +578,10 @@ async fn object(
         return used.map_or(Ok(()), |why| Err(Failure::error(format!("\n{failure}: {why}"))));
     }
     terminal.line(table::columns(&objections));
+    // If all members have answered, the only objection is that some of them lack a key.
+    if survey.is_unanimous() {
+        terminal.help("A host may have joined after the new key was installed: repeat 'keys install'.\n");
+    }
     terminal.line("");
     Err(Failure::error(format!("{failure}: {advice}")))
 }
