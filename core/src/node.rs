@@ -184,6 +184,7 @@ impl Node {
     /// layer. Call this after each input.
     fn collect(&mut self, now: Time) {
         self.now = now;
+        self.serf.send_early_events(now);
         let mut finished = self.swim.take_finished();
         finished.extend(self.serf.take_finished());
         self.end_waits(now, &finished);

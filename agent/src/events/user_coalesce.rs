@@ -1,8 +1,8 @@
 //! Coalesces user events if their sender allows it. Events are held back for a while. Then, for each name, only the
 //! events with the highest Lamport time are delivered (docs/internals/protocol.md#b12-coalescing).
 //!
-//! Events leave in the order of Lamport time. An event that may not be coalesced, such as one from a push/pull, does
-//! not wait, and takes the older events with it.
+//! Events leave in the order of Lamport time, then of name and payload, so all hosts end on the same one. An event that
+//! may not be coalesced, such as one from a push/pull, does not wait, and takes the older events with it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -87,7 +87,17 @@ impl<T> UserCoalescer<T> {
             }
             released.push(first.remove());
         }
+        released.sort_by(|(one, _), (other, _)| rank(one).cmp(&rank(other)));
         released
+    }
+}
+
+fn rank(event: &Event) -> Option<(u64, &str, &[u8])> {
+    match event {
+        Event::User {
+            ltime, name, payload, ..
+        } => Some((*ltime, name, payload)),
+        _ => None,
     }
 }
 
@@ -147,7 +157,7 @@ mod tests {
             (&[(0, 5, "a", "1")], &[(1000, "a@5=1")]),
             (&[(0, 5, "a", "1"), (10, 6, "a", "2"), (20, 4, "a", "3")], &[(1020, "a@6=2")]),
             (&[(0, 5, "a", "1"), (10, 5, "a", "2"), (20, 5, "a", "1")],
-             &[(1020, "a@5=1"), (1020, "a@5=2"), (1020, "a@5=1")]),
+             &[(1020, "a@5=1"), (1020, "a@5=1"), (1020, "a@5=2")]),
             (&[(0, 5, "a", "1"), (10, 5, "a", "2"), (20, 6, "a", "3")], &[(1020, "a@6=3")]),
             (&[(0, 5, "b", "1"), (10, 3, "a", "2"), (20, 6, "b", "3")], &[(1020, "a@3=2"), (1020, "b@6=3")]),
             // A new window ignores the Lamport times of the last one.

@@ -8,6 +8,7 @@ use fyrd_keys::Keyring;
 
 use crate::envelope::{EncryptionStep, Envelope};
 use crate::node::{GatewayLimits, Input, LocalAddress, Node, NodeConfig, SiteSettings};
+use crate::serf::LastRun;
 use crate::swim::members::pool::FactsPool;
 use crate::time::Time;
 use crate::wire::LABEL_MAX;
@@ -20,8 +21,7 @@ pub struct Config {
     keyring: Option<Keyring>,
     step: EncryptionStep,
     manages_keys: bool,
-    has_other_key: bool,
-    former_members: Vec<Arc<str>>,
+    last_run: LastRun,
     label: Vec<u8>,
     replay_window: Option<Duration>,
     nat_mode: NatMode,
@@ -85,8 +85,7 @@ impl Config {
             keyring: None,
             step: EncryptionStep::Done,
             manages_keys: false,
-            has_other_key: false,
-            former_members: Vec::new(),
+            last_run: LastRun::default(),
             label: Vec::new(),
             replay_window: None,
             nat_mode: NatMode::Off,
@@ -122,7 +121,15 @@ impl Config {
     /// may then be in another cluster, so it passes on none of the user events in its memory.
     #[doc(hidden)]
     pub fn with_other_key(mut self, has_other_key: bool) -> Config {
-        self.has_other_key = has_other_key;
+        self.last_run.has_other_key = has_other_key;
+        self
+    }
+
+    /// Says whether the memory is this member's own, and is known to come from a run with a key of this keyring. Only then
+    /// does a member that remembers nobody pass on its user events.
+    #[doc(hidden)]
+    pub fn with_same_key(mut self, has_same_key: bool) -> Config {
+        self.last_run.has_same_key = has_same_key;
         self
     }
 
@@ -130,7 +137,7 @@ impl Config {
     /// them again, it passes on the user events that they have missed.
     #[doc(hidden)]
     pub fn with_former_members(mut self, names: Vec<Arc<str>>) -> Config {
-        self.former_members = names;
+        self.last_run.former_members = names;
         self
     }
 
@@ -209,7 +216,7 @@ impl Config {
         let mut node =
             Node::sharing(config, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
-        node.note_last_run(now, self.has_other_key, self.former_members);
+        node.note_last_run(now, self.last_run);
         let settings = [
             self.inside.map(|(addr, tag)| Input::Inside { addr, tag }),
             match self.nat_mode {

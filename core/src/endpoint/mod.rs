@@ -111,6 +111,20 @@ impl Endpoint {
         Ok(endpoint)
     }
 
+    /// Lets user events wait for the join, if the member `has_seeds` (or uses discovery), or remembers members to rejoin.
+    /// Call this right after [`Endpoint::new`], and [`Endpoint::flush_early_events`] before the member stops.
+    #[doc(hidden)]
+    pub fn queue_early_events(&mut self, has_seeds: bool) {
+        self.node.queue_early_events(has_seeds);
+    }
+
+    /// Stamps, records and sends the user events that wait for the join.
+    #[doc(hidden)]
+    pub fn flush_early_events(&mut self, now: Time) {
+        self.now = now;
+        self.node.flush_early_events(now);
+    }
+
     /// Handles the timers that are due. Call this at [`Endpoint::next_deadline`]; an earlier call does no harm.
     pub fn handle_timeout(&mut self, now: Time) {
         while let Some(id) = self.tunnels.deadlines.pop_due(now) {

@@ -31,6 +31,21 @@ impl Node {
         self.collect(now);
     }
 
+    pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
+        self.serf.queue_early_events(has_seeds);
+    }
+
+    pub(crate) fn flush_early_events(&mut self, now: Time) {
+        self.serf.flush_early_events(now);
+        self.collect(now);
+    }
+
+    /// The number of this node's user events that wait for its join.
+    #[doc(hidden)]
+    pub fn early_events(&self) -> usize {
+        self.serf.early_events()
+    }
+
     pub(super) fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {
         match command {
             Command::Join { targets, ignore_old } => self.serf.join(id, targets, ignore_old),
@@ -52,6 +67,7 @@ impl Node {
                 payload,
                 coalesce,
             } => {
+                self.serf.send_early_events(now);
                 let sent = self.serf.user_event(&name, &payload, coalesce);
                 self.answer(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
             }

@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use super::hold::Hold;
 use super::{Company, Node, NodeConfig, limits};
 use crate::serf::memory::MemberRecord;
-use crate::serf::{MemberStatus, Serf, tags};
+use crate::serf::{LastRun, MemberStatus, Serf, tags};
 use crate::swim::members::pool::FactsPool;
 use crate::swim::members::{Facts, State};
 use crate::swim::packet::PacketBuilder;
@@ -81,8 +81,8 @@ impl Node {
     }
 
     /// Tells a node that has just started what its memory does not say about its last run.
-    pub(crate) fn note_last_run(&mut self, now: Time, has_other_key: bool, former_members: Vec<Arc<str>>) {
-        self.serf.note_last_run(has_other_key, former_members);
+    pub(crate) fn note_last_run(&mut self, now: Time, last_run: LastRun) {
+        self.serf.note_last_run(last_run);
         self.collect(now);
     }
 

@@ -18,6 +18,7 @@ use super::types::{Answer, Event};
 use super::{Ask, NodeConfig, Timer};
 use crate::outbox::Outbox;
 use crate::swim::members::Facts;
+use crate::swim::packet::PacketBuilder;
 use crate::time::Time;
 use crate::timers::Timers;
 use crate::wire::with_message;
@@ -129,6 +130,11 @@ impl Context {
     fn datagram_room(&self) -> usize {
         let overhead = self.config.seal_overhead + self.config.label_overhead;
         self.config.profile.udp_buffer_size.saturating_sub(overhead)
+    }
+
+    /// The length of the longest message that gossip can carry.
+    pub fn gossip_room(&self) -> usize {
+        PacketBuilder::new(self.datagram_room(), 0).whole()
     }
 
     /// Sends a user message over a stream.

@@ -85,6 +85,7 @@ impl Delegate for Serf {
 
     fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_news: bool) -> bool {
         self.cx.now = now;
+        self.events.note_joined();
         let is_doubtful = self.members.joined(&mut self.cx, facts, is_news);
         self.dialer.note_company(&mut self.cx, &self.members);
         if let Some(exchange) = &mut self.host_keys {
@@ -294,7 +295,7 @@ impl Delegate for Serf {
     }
 
     fn is_exchange_due(&mut self) -> bool {
-        self.events.is_exchange_due()
+        self.events.is_exchange_due() || std::mem::take(&mut self.last_cluster.wants_exchange)
     }
 
     fn gap(&self) -> Option<u64> {
@@ -360,6 +361,17 @@ impl Delegate for Serf {
     }
 
     fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool) {
+        self.merge(now, state, ignore_old, false);
+    }
+
+    fn merge_request(&mut self, now: Time, state: &[u8]) {
+        self.merge(now, state, false, true);
+    }
+}
+
+impl Serf {
+    /// Merges Serf's part of a push/pull. [`Peer`] describes the flags.
+    fn merge(&mut self, now: Time, state: &[u8], ignore_old: bool, is_caller: bool) {
         self.cx.now = now;
         let remote = match SerfMessage::decode(state) {
             Ok(SerfMessage::PushPull(remote)) => remote,
@@ -410,6 +422,7 @@ impl Delegate for Serf {
             lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
             events_age: (age > 0).then(|| Duration::from_millis(age)),
             ignore_old,
+            is_caller,
         };
         self.last_cluster
             .meet(&self.cx, &self.members, &mut self.events, &peer);

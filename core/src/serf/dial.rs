@@ -65,6 +65,8 @@ pub(super) struct Dialer {
     reported: Option<Time>,
     /// True if this node is one of its own seeds, as the first node of a cluster is.
     is_seed: bool,
+    /// True if this node has started with members to rejoin.
+    pub rejoins: bool,
 }
 
 /// A contact that accepts any node at this address.
@@ -83,12 +85,18 @@ impl Dialer {
             last_join: 0,
             reported: None,
             is_seed: false,
+            rejoins: false,
         }
     }
 
     /// Returns true if this node is one of its own seeds.
     pub fn is_seed(&self) -> bool {
         self.is_seed
+    }
+
+    /// Returns true if an attempt to join has ended, and no other is under way.
+    pub fn has_tried(&self) -> bool {
+        (self.last_join > 0 || self.is_seed) && self.joins.is_empty()
     }
 
     /// Joins these nodes for a user. The command is answered once each node has answered or failed.
@@ -265,6 +273,7 @@ impl Dialer {
         if cx.config.left {
             info!(target: "serf", "Ignoring previous leave in snapshot");
         }
+        self.rejoins = true;
         self.targets.look_for(cx.now, peers);
         self.dial(cx, members);
     }

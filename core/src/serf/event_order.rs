@@ -2,6 +2,8 @@
 //!
 //! The event clock advances only when an event is sent, so every Lamport time has at least one event. An event above
 //! the next expected time therefore proves a gap, and is held until the gap closes or its timeout expires.
+//!
+//! Another sender's event with the same Lamport time hides a gap. So an event may also name its sender's previous one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,9 +12,13 @@ use tracing::{debug, warn};
 
 use super::memory::SeenEvent;
 use crate::time::Time;
+use crate::wire::previous::Previous;
 
 /// The limit for the size of the held events in bytes. Above it, the oldest gap is given up.
 pub const HELD_EVENT_BYTES_MAX: usize = 8 << 20;
+
+/// The longest time for which an event waits for the previous one of its sender.
+const PREVIOUS_WAIT: Duration = Duration::from_secs(1);
 
 /// The shortest time between two warnings about late events.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,6 +37,8 @@ pub(super) fn size(event: &SeenEvent) -> usize {
 pub(super) struct Held {
     pub event: SeenEvent,
     pub coalesce: bool,
+    /// The event that this one follows, and the time since which this one waits for it.
+    after: Option<(Previous, Time)>,
 }
 
 /// Decides when each event of a peer is delivered.
@@ -73,7 +81,13 @@ impl EventOrder {
 
     /// Takes a new event. Even one that is in order waits for [`EventOrder::pop`], which sorts the events of one
     /// datagram or push/pull.
-    pub fn push(&mut self, now: Time, held: Held) {
+    pub fn push(&mut self, now: Time, event: SeenEvent, coalesce: bool, previous: Option<Previous>) {
+        let after = previous.map(|previous| (previous, now));
+        let held = Held {
+            event,
+            coalesce,
+            after,
+        };
         let SeenEvent { ltime, place, .. } = held.event;
         if self.arrivals.back().is_none_or(|(_, highest)| *highest < ltime) {
             self.arrivals.push_back((now, ltime));
@@ -89,6 +103,9 @@ impl EventOrder {
 
     /// Gives up the gaps before all events that arrived at `until` or earlier.
     pub fn expire(&mut self, until: Time) {
+        for held in self.held.values_mut() {
+            held.after.take_if(|(_, arrived)| *arrived <= until);
+        }
         while let Some((_, ltime)) = self.arrivals.pop_front_if(|(arrived, _)| *arrived <= until) {
             self.skip_to(ltime.saturating_add(1));
             self.is_catching_up = false;
@@ -105,7 +122,14 @@ impl EventOrder {
         first.is_some()
     }
 
-    /// The next event that may be delivered.
+    /// The event that the first held one follows, and the end of the wait for it. `None` if that wait is over.
+    pub fn awaited(&self, now: Time) -> Option<(Previous, Time)> {
+        let (previous, arrived) = self.held.first_key_value()?.1.after?;
+        let deadline = arrived + PREVIOUS_WAIT;
+        (now < deadline && self.bytes <= HELD_EVENT_BYTES_MAX).then_some((previous, deadline))
+    }
+
+    /// The next event that is behind no gap.
     pub fn pop(&mut self, now: Time) -> Option<Held> {
         let first = self.held.first_entry()?;
         if self.is_catching_up || first.key().0 >= self.expected {

@@ -45,6 +45,12 @@ impl LamportClock {
         stamp
     }
 
+    /// Returns the newest time that a peer has used, as the stamp for a message of this node.
+    pub(crate) fn share_stamp(&mut self) -> u64 {
+        self.announced = self.time;
+        self.time - 1
+    }
+
     /// Advances the clock beyond the stamp of a peer's message.
     pub fn witness(&mut self, seen: u64) {
         self.time = self.time.max(seen.saturating_add(1));

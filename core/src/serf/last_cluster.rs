@@ -21,11 +21,16 @@ use crate::wire::PushPullState;
 pub(super) struct LastCluster {
     /// The members of the last run, until a peer has proved to be in that cluster. There are none if the node was in no
     /// cluster, or is a clone.
-    pub names: BTreeSet<Arc<str>>,
+    names: BTreeSet<Arc<str>>,
     /// True if the node has left that cluster for good. It has then missed nothing there.
     has_left: bool,
     /// False if the keyring lacks the primary key of the last run.
-    pub shares_key: bool,
+    shares_key: bool,
+    /// For a node that has outlived all its members, and so knows no name: those in the first push/pull, if a peer has
+    /// started it. `None` for other nodes, and once this node has contacted a stranger, as one does that was moved.
+    callers: Option<BTreeSet<Arc<str>>>,
+    /// True after the first caller. If it has restarted, it shows its events only in the next push/pull.
+    pub wants_exchange: bool,
     /// The time at which the node first met the cluster of its last run again.
     returned: Option<Time>,
     /// The highest event clock of the peers that the node has met in its first join, or just after its return.
@@ -35,6 +40,14 @@ pub(super) struct LastCluster {
     pub newcomer: Newcomer,
     /// A time by which the cluster's first event had been sent.
     first_event: Option<Time>,
+}
+
+/// What the memory does not say about the last run. [`Config`](crate::endpoint::Config) describes the fields.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LastRun {
+    pub has_other_key: bool,
+    pub has_same_key: bool,
+    pub former_members: Vec<Arc<str>>,
 }
 
 /// Whether a node without a last cluster still has to skip the events from before its join.
@@ -59,6 +72,8 @@ pub(super) struct Peer<'a> {
     pub events_age: Option<Duration>,
     /// True if the state answers a join that wants no events from before it.
     pub ignore_old: bool,
+    /// True if the peer has started the push/pull.
+    pub is_caller: bool,
 }
 
 impl LastCluster {
@@ -75,10 +90,22 @@ impl LastCluster {
             names,
             has_left,
             shares_key: true,
+            callers: None,
+            wants_exchange: false,
             returned: None,
             fetched_before: 0,
             has_joined: false,
             first_event: (memory.marks.event > 1).then_some(now),
+        }
+    }
+
+    pub fn note_last_run(&mut self, events: &mut UserEvents, last_run: LastRun) {
+        self.names.extend(last_run.former_members);
+        if last_run.has_other_key {
+            self.shares_key = false;
+            events.disown_restored();
+        } else if last_run.has_same_key && self.names.is_empty() && self.first_event.is_some() {
+            self.callers = Some(BTreeSet::new());
         }
     }
 
@@ -146,8 +173,19 @@ impl LastCluster {
                 // The sides of a partition use the same Lamport times, too.
                 History::Different => is_proved,
             };
+        } else if let Some(callers) = &mut self.callers {
+            if peer.is_caller && callers.is_empty() {
+                callers.extend(listed.clone().map(Arc::from));
+                self.wants_exchange = true;
+            }
+            if peer.is_caller || listed.clone().any(|name| callers.contains(name)) {
+                is_proved = events.compare(&peer.state.events) == History::Same;
+            } else if peer.is_whole {
+                self.callers = None;
+            }
         }
         if is_proved {
+            self.callers = None;
             self.names.clear();
             events.offer_restored();
         } else if peer.is_whole {

@@ -30,6 +30,7 @@ pub mod coordinate;
 mod delegate;
 #[doc(hidden)]
 pub mod dial;
+mod early_events;
 mod effect;
 mod event_order;
 mod host_key_events;
@@ -67,6 +68,7 @@ pub use effect::{CommandId, Effect, KeyringId};
 pub use event_order::HELD_EVENT_BYTES_MAX;
 pub use keyring::{INTERNAL_PREFIX, KeyReport};
 pub use keys::MAX_OPEN_QUERIES;
+pub(crate) use last_cluster::LastRun;
 pub use limits::USER_EVENT_HARD_LIMIT;
 pub use members::MAX_RECENT_INTENTS;
 pub(crate) use members::{MemberEntry, Members};
@@ -149,6 +151,8 @@ enum Timer {
     CheckQueues,
     /// Stop waiting for missing events, and deliver the later ones that were held.
     Gap,
+    /// Send the events that have waited for the join long enough.
+    EarlyEvents,
     /// Treat the events from before the timer was set as complete. They have had the time to reach all
     /// members.
     Settled,
@@ -219,13 +223,44 @@ impl Serf {
         &self.cx.config
     }
 
-    /// See [`Config::with_other_key`](crate::endpoint::Config::with_other_key) and the setter after it.
-    pub(crate) fn note_last_run(&mut self, has_other_key: bool, former_members: Vec<Arc<str>>) {
-        self.last_cluster.names.extend(former_members);
-        if has_other_key {
-            self.last_cluster.shares_key = false;
-            self.events.disown_restored();
+    pub(crate) fn note_last_run(&mut self, last_run: LastRun) {
+        self.last_cluster.note_last_run(&mut self.events, last_run);
+    }
+
+    /// See [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
+    pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
+        if (has_seeds || self.dialer.rejoins) && self.cx.repairs() {
+            self.events.early.open(self.cx.now);
         }
+    }
+
+    /// Sends the queued events that need not wait any longer. Call this after each input, and before each new event.
+    pub(crate) fn send_early_events(&mut self, now: Time) {
+        self.cx.now = now;
+        let has_peer = self.members.has_company();
+        // A node that has merged a state and is still alone has joined itself.
+        let is_founder = !self.dialer.rejoins && (self.is_seed() || self.members.has_merged());
+        let is_current = if has_peer {
+            !self.events.order.is_catching_up
+        } else {
+            is_founder
+        };
+        let has_joined = is_current && self.dialer.has_tried();
+        self.events.early.note_progress(now, has_peer, has_joined);
+        if self.early_events() > 0 {
+            self.deliver_events();
+            self.events.send_early(&mut self.cx);
+        }
+    }
+
+    /// Sends all queued events, because the node is about to stop.
+    pub(crate) fn flush_early_events(&mut self, now: Time) {
+        self.events.early.give_up();
+        self.send_early_events(now);
+    }
+
+    pub(crate) fn early_events(&self) -> usize {
+        self.events.early.len()
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {
@@ -263,6 +298,7 @@ impl Serf {
                         .check(&cx.config.profile, members.len(), &mut cx.measures);
                 }
                 Timer::Gap => self.events.handle_timeout(cx, members.len()),
+                Timer::EarlyEvents => self.send_early_events(now),
                 Timer::Settled => self.events.fade_settled(cx),
                 Timer::Dial => self.dialer.dial(cx, members),
                 Timer::Absent => members.list_absent(cx),
@@ -319,6 +355,7 @@ impl Serf {
     /// Begins to leave. From then on this node does not refute intents about its leave. Returns true if there
     /// is another member to receive the broadcast. Then `token` is reported when the broadcast has ended.
     pub fn begin_leave(&mut self, now: Time, token: Token) -> bool {
+        self.flush_early_events(now);
         self.cx.is_leaving = true;
         let name = Arc::clone(&self.cx.facts.name);
         self.force_leave(now, &name, false, token)

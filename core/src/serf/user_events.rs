@@ -17,13 +17,15 @@ use tracing::{debug, warn};
 use super::Timer;
 use super::broadcasts::{user_message, verbatim};
 use super::context::Context;
-use super::event_order::{EventOrder, Held, size};
+use super::early_events::{EarlyEvents, Unstamped};
+use super::event_order::{EventOrder, size};
 use super::lamport::LamportClock;
 use super::limits::USER_EVENT_HARD_LIMIT;
 use super::memory::{Memory, Record, SeenEvent};
 use super::types::Event;
 use crate::hash::stable_hash;
 use crate::time::Time;
+use crate::wire::previous::Previous;
 use crate::wire::{RING_EVENTS_MAX, RingEvent, SerfMessage, UserEvent, UserEvents as WireSlot};
 
 /// The number of Lamport times in the event ring of a push/pull. Serf has the same number.
@@ -49,6 +51,13 @@ pub const EVENT_HASHES_MAX: usize = RING_EVENTS_MAX;
 
 /// The number of Lamport times before a held event whose events are gossiped when a push/pull brings them.
 const REGOSSIPED: u64 = 32;
+
+/// The time for which coalescable events of one name share a Lamport time. Serf's gossip takes about as long, so its
+/// hosts share one too, and scripts rely on that.
+const TIE_WINDOW: Duration = Duration::from_millis(500);
+
+/// An event names its sender's previous one if that is at most this old. Gossip has delivered older ones.
+const SERIES_PAUSE: Duration = Duration::from_secs(5);
 
 /// The hash of an event. Half of its bits are enough, because nodes compare only half of the sum of these
 /// hashes.
@@ -109,6 +118,11 @@ pub(super) struct UserEvents {
     /// The least number of events that did not arrive.
     pub missed: u64,
     pub order: EventOrder,
+    pub early: EarlyEvents,
+    /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
+    tie: Option<(u64, Box<str>, Time)>,
+    /// The last event of this node, and when it was sent.
+    last_sent: Option<(Previous, Time)>,
     /// True if [`UserEvents::deliver`] may have work.
     has_changed: bool,
     /// True if the agent has left and is about to end. No event handler runs then, so the next run handles
@@ -143,6 +157,9 @@ impl UserEvents {
             accounted: marks.event,
             missed: 0,
             order: EventOrder::new(1, marks.event > 0),
+            early: EarlyEvents::default(),
+            tie: None,
+            last_sent: None,
             has_changed: false,
             has_ended: false,
         };
@@ -212,7 +229,7 @@ impl UserEvents {
         self.has_ended || queue.len() * limit as usize <= most || queue.sends_left(limit) <= most
     }
 
-    /// Sends a user event.
+    /// Sends a user event, or queues it until the join.
     ///
     /// # Errors
     /// When the event is too large, or this node has left. The messages are Serf's. After an error, nothing has
@@ -248,20 +265,89 @@ impl UserEvents {
         };
         let message = user_message(&SerfMessage::UserEvent(event));
         check(message.len() - 1, "encoded user event", "reasonable", "after")?;
-        self.clock.stamp();
+        if self.early.is_open(cx.now) {
+            let (name, payload) = (name.to_owned(), payload.to_vec());
+            self.early.push(
+                cx.now,
+                Unstamped {
+                    name,
+                    payload,
+                    coalesce,
+                },
+            );
+            return Ok(());
+        }
+        // This event must not overtake those that still wait.
+        self.early.give_up();
+        self.send_early(cx);
+        let ties = self.tie.take().is_some_and(|(opened, by, at)| {
+            let is_open = opened + 1 == self.clock.time() && opened >= self.floor.max(self.doubtful_before);
+            coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW
+        });
+        let ltime = if ties {
+            self.clock.share_stamp()
+        } else {
+            self.clock.stamp()
+        };
+        self.broadcast(cx, UserEvent { ltime, ..event });
+        Ok(())
+    }
+
+    /// Stamps and sends the queued events that are due.
+    pub fn send_early(&mut self, cx: &mut Context) {
+        while let Some(Unstamped {
+            name,
+            payload,
+            coalesce,
+        }) = &self.early.pop(cx)
+        {
+            let (ltime, coalesce) = (self.clock.stamp(), *coalesce);
+            self.broadcast(
+                cx,
+                UserEvent {
+                    ltime,
+                    name,
+                    payload,
+                    coalesce,
+                },
+            );
+        }
+    }
+
+    /// Handles and gossips an event of this node.
+    fn broadcast(&mut self, cx: &mut Context, event: UserEvent<'_>) {
+        let (ltime, hash) = (event.ltime, hash(event.ltime, event.name, event.payload) as u16);
+        let mut message = user_message(&SerfMessage::UserEvent(event));
+        if let Some((previous, sent)) = self.last_sent.replace((Previous { ltime, hash }, cx.now))
+            && cx.now.since(sent) <= SERIES_PAUSE
+            && cx.repairs()
+        {
+            previous.add_to(&mut message, ltime, cx.gossip_room());
+        }
         // The node's own event is never held: the caller is told that it was sent, so it has to be in the store.
-        if let Some(event) = self.accept(cx, &event, self.floor) {
-            self.tell(cx, Held { event, coalesce });
+        if let Some(seen) = self.accept(cx, &event, self.floor) {
+            self.tell(cx, seen, event.coalesce);
         }
         cx.broadcasts.events.push(None, message, None);
-        Ok(())
+    }
+
+    /// Call this when a member has joined. It skips the Lamport times that are in use, so the next event needs a new one.
+    pub fn note_joined(&mut self) {
+        self.tie = None;
     }
 
     /// Handles a user event that gossip has brought in `message`.
     pub fn receive(&mut self, cx: &mut Context, event: UserEvent<'_>, message: &[u8]) {
-        if self.hold(cx, &event, self.gossip_floor) {
-            cx.broadcasts.events.push(None, verbatim(message), None);
+        let opens = event.ltime >= self.clock.time();
+        let Some(seen) = self.accept(cx, &event, self.gossip_floor) else {
+            return;
+        };
+        if opens && event.coalesce && cx.repairs() {
+            self.tie = Some((event.ltime, event.name.into(), cx.now));
         }
+        let previous = Previous::of(message, event.ltime).filter(|_| cx.repairs());
+        self.order.push(cx.now, seen, event.coalesce, previous);
+        cx.broadcasts.events.push(None, verbatim(message), None);
     }
 
     /// Handles the ring of a push/pull. `clock` is the event clock of its sender.
@@ -282,7 +368,14 @@ impl UserEvents {
         let mut slots: Vec<_> = ring.iter().flatten().collect();
         slots.sort_by_key(|slot| slot.ltime);
         for slot in slots {
-            for &RingEvent { name, payload } in &slot.events {
+            // Tied events get the order in which coalescing has delivered them on the other hosts.
+            let mut events: Vec<_> = slot
+                .events
+                .iter()
+                .map(|event| (event.name, event.payload))
+                .collect();
+            events.sort_unstable();
+            for (name, payload) in events {
                 let (ltime, coalesce) = (slot.ltime, false);
                 let event = UserEvent {
                     ltime,
@@ -290,23 +383,17 @@ impl UserEvents {
                     payload,
                     coalesce,
                 };
+                let Some(seen) = self.accept(cx, &event, self.floor) else {
+                    continue;
+                };
+                self.order.push(cx.now, seen, coalesce, None);
                 let fits = name.len() + payload.len() <= cx.config.profile.udp_buffer_size / 2;
-                if self.hold(cx, &event, self.floor) && fits && awaited.contains(&ltime) {
+                if fits && awaited.contains(&ltime) {
                     let message = user_message(&SerfMessage::UserEvent(event));
                     cx.broadcasts.events.push(None, message, None);
                 }
             }
         }
-    }
-
-    /// Passes a peer's event to the order. Returns true if the event was new.
-    fn hold(&mut self, cx: &mut Context, event: &UserEvent<'_>, floor: u64) -> bool {
-        let coalesce = event.coalesce;
-        let Some(event) = self.accept(cx, event, floor) else {
-            return false;
-        };
-        self.order.push(cx.now, Held { event, coalesce });
-        true
     }
 
     /// Delivers the events that need not wait, and sets the timeout for the others.
@@ -316,8 +403,10 @@ impl UserEvents {
         }
         loop {
             self.order.skip_to(self.first_missing(cx));
-            while let Some(held) = self.order.pop(cx.now) {
-                self.tell(cx, held);
+            while !self.awaits_previous(cx)
+                && let Some(held) = self.order.pop(cx.now)
+            {
+                self.tell(cx, held.event, held.coalesce);
             }
             if !self.order.make_room() {
                 break;
@@ -327,6 +416,19 @@ impl UserEvents {
             cx.timers
                 .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
         }
+    }
+
+    /// Returns true if the first held event waits for the previous one of its sender, and then sets the timeout.
+    fn awaits_previous(&self, cx: &mut Context) -> bool {
+        let Some((Previous { ltime, hash }, deadline)) = self.order.awaited(cx.now) else {
+            return false;
+        };
+        let mut known = self.recent.range((ltime, 0)..=(ltime, u32::MAX));
+        let waits = ltime >= self.floor && !known.any(|(_, (_, known))| *known as u16 == hash);
+        if waits {
+            cx.timers.set_earliest(deadline, Timer::Gap);
+        }
+        waits
     }
 
     /// The first Lamport time whose event has not arrived, and is worth waiting for.
@@ -375,7 +477,7 @@ impl UserEvents {
     }
 
     /// Records an event as handled, and gives it to the listeners.
-    fn tell(&self, cx: &mut Context, Held { event, coalesce }: Held) {
+    fn tell(&self, cx: &mut Context, event: SeenEvent, coalesce: bool) {
         let ltime = event.ltime;
         if ltime >= self.stored_from && self.recent.contains_key(&(ltime, event.place)) {
             cx.record(|| Record::Event(event.clone()));

@@ -144,6 +144,11 @@ pub trait Delegate {
     /// Called with the peer's part of a push/pull. `ignore_old` is true if the push/pull is a join of this
     /// node that ignores older events.
     fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool);
+    /// Like [`Delegate::merge_state`], for a push/pull that the peer has started.
+    #[doc(hidden)]
+    fn merge_request(&mut self, now: Time, state: &[u8]) {
+        self.merge_state(now, state, false);
+    }
     /// The push/pull whose state is merged next lists a suspect that this node does not know, and will not list.
     fn unknown_suspect(&mut self, _facts: Facts) {}
     /// Called when this node has joined a peer that took it for gone, or did not know it.

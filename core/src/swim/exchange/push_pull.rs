@@ -107,7 +107,7 @@ pub fn merge_reply(
     result: Result<Option<&StreamMessage<'_>>, Failure>,
     ignore_old: bool,
 ) -> Result<(), Failure> {
-    merge(cx, liveness, state_in(result)?, ignore_old).map_err(Failure::protocol)
+    merge(cx, liveness, state_in(result)?, Side::Reply { ignore_old }).map_err(Failure::protocol)
 }
 
 /// The state in the answer to a push/pull.
@@ -129,7 +129,7 @@ pub fn state_in<'a>(
 /// Merges the state of a peer that has started a push/pull with this node.
 pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: SocketAddr, remote: &PushPull<'_>) {
     let peer = from.ip().to_string();
-    match merge(cx, liveness, remote, false) {
+    match merge(cx, liveness, remote, Side::Request) {
         Ok(()) => cx.troubles.repeats.over(Trouble::PushPull, &peer),
         Err(reason) if cx.troubles.repeats.again(Trouble::PushPull, &peer) => {
             error!(target: "memberlist", "Failed push/pull merge: {reason} from={from}");
@@ -138,12 +138,18 @@ pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: Socket
     }
 }
 
+/// The message of a push/pull that a peer's state comes from.
+enum Side {
+    Request,
+    Reply { ignore_old: bool },
+}
+
 /// Merges the state of a peer. If the versions of any node do not fit, nothing is merged.
 fn merge(
     cx: &mut Context<'_>,
     liveness: &mut Liveness,
     remote: &PushPull<'_>,
-    ignore_old: bool,
+    side: Side,
 ) -> Result<(), String> {
     let theirs = remote.nodes.iter().map(|node| Speaker {
         name: node.name,
@@ -168,8 +174,10 @@ fn merge(
         merge_node(cx, liveness, node);
     }
     liveness.is_catching_up = false;
-    if !remote.user_state.is_empty() {
-        cx.above.merge_state(cx.now, remote.user_state, ignore_old);
+    match side {
+        _ if remote.user_state.is_empty() => {}
+        Side::Request => cx.above.merge_request(cx.now, remote.user_state),
+        Side::Reply { ignore_old } => cx.above.merge_state(cx.now, remote.user_state, ignore_old),
     }
     Ok(())
 }

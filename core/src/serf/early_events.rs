@@ -1,0 +1,96 @@
+//! Queues the events that a node is asked to send before it has joined (docs/internals/design.md#events-at-the-start).
+//!
+//! Until then its clock is behind the cluster's, and members would take an event with that stamp for an old one.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tracing::warn;
+
+use super::Timer;
+use super::context::Context;
+use crate::time::Time;
+
+/// The time after the start in which events are queued.
+const START: Duration = Duration::from_secs(60);
+
+/// The longest time for which an event waits for the join.
+const EARLY_EVENT_WAIT: Duration = Duration::from_secs(10);
+
+/// The number of events that may wait for the join.
+const EARLY_EVENTS_MAX: usize = 256;
+
+/// The longest wait after the first peer has answered. A silent seed keeps a join open until its timeout.
+const AFTER_FIRST_PEER: Duration = Duration::from_secs(1);
+
+/// An event of this node that has no Lamport time yet.
+#[derive(Debug)]
+pub(super) struct Unstamped {
+    pub name: String,
+    pub payload: Vec<u8>,
+    pub coalesce: bool,
+}
+
+/// The events that wait for the join. The default queues nothing.
+#[derive(Debug, Default)]
+pub(super) struct EarlyEvents {
+    /// The end of the time in which events are queued; `None` once the wait is over.
+    until: Option<Time>,
+    first_peer: Option<Time>,
+    /// The events in the order of their commands, each with its deadline.
+    queue: VecDeque<(Time, Unstamped)>,
+    /// True if the wait has ended without a join.
+    has_given_up: bool,
+}
+
+impl EarlyEvents {
+    pub fn open(&mut self, now: Time) {
+        self.until = Some(now + START);
+    }
+
+    pub fn is_open(&self, now: Time) -> bool {
+        self.until.is_some_and(|until| now < until)
+    }
+
+    pub fn push(&mut self, now: Time, event: Unstamped) {
+        self.queue.push_back((now + EARLY_EVENT_WAIT, event));
+    }
+
+    /// Call this after each input.
+    pub fn note_progress(&mut self, now: Time, has_peer: bool, has_joined: bool) {
+        self.first_peer = self.first_peer.or(has_peer.then_some(now));
+        if has_joined || self.first_peer.is_some_and(|met| met + AFTER_FIRST_PEER <= now) {
+            self.until = None;
+        }
+    }
+
+    /// Makes all events due, and queues no more.
+    pub fn give_up(&mut self) {
+        (self.until, self.has_given_up) = (None, true);
+    }
+
+    /// The next event that is due. If it is not due yet, this sets the timer.
+    pub fn pop(&mut self, cx: &mut Context) -> Option<Unstamped> {
+        let &(deadline, _) = self.queue.front()?;
+        let waits = self.until.is_some();
+        if waits && cx.now < deadline && self.len() <= EARLY_EVENTS_MAX {
+            let joined = self.first_peer.map_or(deadline, |met| met + AFTER_FIRST_PEER);
+            cx.timers.set_earliest(deadline.min(joined), Timer::EarlyEvents);
+            return None;
+        }
+        let (_, event) = self.queue.pop_front()?;
+        if waits || self.has_given_up {
+            warn!(
+                target: "serf",
+                "Sending user event '{}' before this agent has joined its cluster: members may skip it as old, so \
+                 send it again after the join",
+                event.name.escape_debug()
+            );
+        }
+        Some(event)
+    }
+
+    pub fn len(&self) -> usize {
+        self.queue.len()
+    }
+}
