@@ -6,6 +6,7 @@
 //! is some more load, and the key rotation begins or continues. In some worlds, a host is then stolen.
 
 mod encryption;
+mod events;
 mod journal;
 mod networks;
 mod plain;
@@ -58,6 +59,8 @@ pub struct Outcome {
     pub findings: Vec<Finding>,
     /// The number of cases that the checkers have judged, by promise.
     pub obligations: BTreeMap<&'static str, u64>,
+    /// The number of cases that the checkers have excused, by reason.
+    pub exemptions: BTreeMap<&'static str, u64>,
     /// What happened, in the order of time. Only [`run_with_journal`] fills this.
     pub journal: Vec<String>,
     /// The fingerprint of the whole run.
@@ -148,6 +151,7 @@ impl Run {
 
     fn complete(mut self) -> Outcome {
         self.form();
+        self.send_history();
         self.trouble();
         self.calm();
         self.talk();
@@ -163,6 +167,7 @@ impl Run {
             plan: self.plan,
             findings: [self.watch.findings(), &self.findings].concat(),
             obligations: self.watch.obligations().clone(),
+            exemptions: self.watch.exemptions,
             journal: self
                 .journal
                 .map_or_else(Vec::new, |journal| journal.finish(&self.world)),

@@ -5,6 +5,8 @@ pub mod fault;
 mod host_keys;
 mod io;
 pub mod keys;
+#[cfg(feature = "campaign")]
+pub(crate) mod sent;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -60,6 +62,10 @@ pub struct Host {
     /// True if the host's node is told of the host's addresses, as an agent without `-bind` is. A change counts from
     /// the next start.
     pub follows_addresses: bool,
+    /// True if the host's agent has seeds in its configuration, so that its first events wait for its join. A change counts
+    /// from the next start.
+    #[doc(hidden)]
+    pub has_seeds: bool,
     /// The ports that the host keeps for guests. A change counts from the next start.
     pub gateway: Option<GatewayLimits>,
     /// The site of the host. A change counts from the next start.
@@ -71,6 +77,8 @@ pub struct Host {
     id: HostId,
     #[cfg(feature = "campaign")]
     faults: fault::Faults,
+    #[cfg(feature = "campaign")]
+    pub(super) sent: sent::Log,
     pub(super) endpoint: Option<Endpoint>,
     /// The keyring while the host is down.
     keyring_file: Option<Keyring>,
@@ -115,6 +123,7 @@ impl Host {
             via: None,
             may_need_gateway: false,
             follows_addresses: false,
+            has_seeds: false,
             gateway: None,
             site: None,
             keys: keys::Keys::default(),
@@ -122,6 +131,8 @@ impl Host {
             id,
             #[cfg(feature = "campaign")]
             faults: fault::Faults::default(),
+            #[cfg(feature = "campaign")]
+            sent: sent::Log::default(),
             endpoint: None,
             keyring_file: cluster.key.clone().map(Keyring::new),
             last_primary: None,
@@ -297,12 +308,25 @@ impl Host {
         self.power = Power::Up;
         self.is_silent = false;
         self.create_endpoint(net, config, former);
+        self.queue_early_events(net);
         self.load_host_keys(net);
         self.born = self.node().map(Node::marks).unwrap_or_default();
         net.trace
             .note(net.now, "start", self.id.0, self.config.name.as_bytes());
         self.drain_outputs(net);
         self.tell_news(net);
+    }
+
+    fn queue_early_events(&mut self, net: &Net) {
+        #[cfg(feature = "campaign")]
+        {
+            self.sent.starts.push((net.now, self.clock(net)));
+            if self.faults.has(fault::Fault::SendBeforeJoin(self.id)) {
+                return;
+            }
+        }
+        let has_seeds = self.has_seeds;
+        self.call(net, |endpoint, _| endpoint.queue_early_events(has_seeds));
     }
 
     fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig, former: Vec<Arc<str>>) {
@@ -322,6 +346,7 @@ impl Host {
         let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
             .with_other_key(keys.is_some_and(|(ring, last)| !ring.contains(last)))
+            .with_same_key(keys.is_some_and(|(ring, last)| ring.contains(last)))
             .with_former_members(former)
             .with_addresses(addresses)
             .with_keyring(self.keyring().cloned())
@@ -343,6 +368,8 @@ impl Host {
 
     /// Ends the host's node without a leave.
     pub(super) fn crash(&mut self, net: &mut Net) {
+        #[cfg(feature = "campaign")]
+        self.sent.note_crash();
         self.store.crash(net);
         if self.config.records {
             self.forgotten.push(self.store.told()..self.events.len());
@@ -394,6 +421,8 @@ impl Host {
     pub(super) fn command(&mut self, net: &mut Net, command: Command) -> CommandId {
         assert_eq!(self.power, Power::Up, "only a running host takes commands");
         let id = net.next_command();
+        #[cfg(feature = "campaign")]
+        self.sent.note_command(self.clock(net), id, &command);
         self.call(net, |endpoint, now| endpoint.handle_command(now, id, command));
         self.drain_outputs(net);
         id
@@ -434,6 +463,8 @@ impl Host {
             }
             self.carry_out_all(net);
         }
+        #[cfg(feature = "campaign")]
+        self.note_sent(net);
         let deadline = self.endpoint.as_ref().and_then(Endpoint::next_deadline);
         if let Some(deadline) = deadline.map(|deadline| deadline - self.clock_ahead)
             && self.wake_at.is_none_or(|wake_at| deadline < wake_at)

@@ -57,6 +57,7 @@ const FEATURES: &[(f64, Feature)] = &[
     (0.3, |plan, _| plan.troubles.push(Trouble::ForceLeaves)),
     (0.4, |plan, _| plan.has_host_keys = true),
     (0.35, draw_fallbacks),
+    (0.4, draw_events),
 ];
 
 /// The same for the worlds with the plain set-up.
@@ -67,6 +68,7 @@ const PLAIN_FEATURES: &[(f64, Feature)] = &[
     (1.0, |plan, rng| {
         plan.draw_troubles(rng, &[Trouble::Crashes, Trouble::Restarts])
     }),
+    (0.6, draw_events),
 ];
 
 /// A kind of fault that is injected into a world.
@@ -123,6 +125,8 @@ pub enum Trouble {
     ForceLeaves,
     /// A host loses its main address, or a firewall closes it.
     AddressOutages,
+    /// Several hosts send events at the same time, some of them equal.
+    EventBursts,
 }
 
 /// The faults that need no feature.
@@ -253,6 +257,10 @@ pub struct Plan {
     pub overlapping: bool,
     /// True if the networks of hosts change one at a time after the faults.
     pub changes_networks: bool,
+    /// True if hosts send an event as soon as they have started.
+    pub has_boot_scripts: bool,
+    /// True if the cluster has had more events before the faults than a push/pull carries.
+    pub has_history: bool,
     /// The duration of the faults.
     pub trouble_for: Duration,
 }
@@ -317,6 +325,8 @@ impl Plan {
             troubles,
             overlapping: false,
             changes_networks: false,
+            has_boot_scripts: false,
+            has_history: false,
             trouble_for: Duration::from_secs(rng.random_range(seconds)),
         };
         let seed: u64 = rng.random();
@@ -352,6 +362,8 @@ impl std::fmt::Display for Plan {
             (self.theft.is_some(), "theft"),
             (self.rotates_before_theft, "rotation before the theft"),
             (self.has_host_keys, "host keys"),
+            (self.has_boot_scripts, "boot scripts"),
+            (self.has_history, "long history"),
             (self.compress, "compressed"),
             (self.labelled, "label"),
             (self.remembers, "snapshots"),
@@ -413,6 +425,13 @@ fn draw_nat(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     }
     let troubles = [Trouble::Restarts, Trouble::GatewayOutages, Trouble::Roaming];
     plan.draw_troubles(rng, &troubles);
+}
+
+fn draw_events(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+    plan.has_boot_scripts = rng.random_bool(0.7);
+    // A full ring makes each push/pull expensive.
+    plan.has_history = plan.nodes <= 6 && rng.random_bool(0.4);
+    plan.draw_troubles(rng, &[Trouble::EventBursts]);
 }
 
 fn draw_serf_members(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {

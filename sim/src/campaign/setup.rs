@@ -70,6 +70,7 @@ impl Run {
             self.world.install_host_key(id);
         }
         let host = self.world.host_mut(id);
+        host.has_seeds = true;
         host.keys.is_stored = self.plan.is_plain;
         host.keys.is_as_serf = planned.role == Role::Serf;
         host.responder = Some(format!("{MARK} answer").into_bytes());
@@ -130,6 +131,7 @@ impl Run {
             self.world.bind_to_interface(id);
         }
         self.world.start(id);
+        self.run_boot_script(id);
     }
 
     /// The tags of a host: this one, and the tag of its site.

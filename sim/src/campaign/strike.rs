@@ -33,6 +33,7 @@ impl Run {
                     .unwrap_or(&usize::MAX);
                 self.world.net.links.change_all(|link| link.mtu = mtu);
             }
+            Trouble::EventBursts => self.send_together(),
             Trouble::OneWayCuts => self.cut_one_way(),
             Trouble::Partition => self.partition(),
             Trouble::Stalls => self.toggle_stall(),

@@ -5,31 +5,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::lasting::Lasting;
 use super::{Checker, Sight};
 use crate::HostId;
+use crate::host::sent::{JOIN_WAIT, Key, Sent};
 use fyrd_core::serf::{Answer, Event};
 use fyrd_core::time::Time;
 
-/// Identifies an event: Lamport time, name and payload.
-type Key = (u64, String, Vec<u8>);
+/// The number of Lamport times whose events members keep for others.
+const KEPT: u64 = 512;
 
 /// Promises that every event reaches every connected node exactly once.
 ///
-/// An event exists once any node has announced it to its listeners. This is usually the sender. A node may
-/// get an event again after a restart if it has no store, or if it had not stored the event.
+/// An event exists once its command is accepted. A node may get an event again after a restart if it has no store, or if
+/// it had not stored the event.
 ///
 /// A host is owed the events that were sent after it joined. That includes those sent while it was down, if its snapshot
 /// led it back to the cluster. A host that has the event only in its snapshot has to pass it on if hosts have done nothing
 /// but restart since. After other changes, it may not recognise its cluster (docs/events.md#old-events).
 #[derive(Debug, Default)]
 pub struct ExactlyOnce {
-    /// All events. Each has the time when a node first announced it.
-    events: Vec<(Key, Time)>,
+    /// All events in the order in which they were sent.
+    events: Vec<Sent>,
     numbers: BTreeMap<Key, usize>,
+    /// Each event that had a higher Lamport time than all before it: that time, and when it was sent.
+    newest: BTreeMap<u64, Time>,
     hosts: BTreeMap<HostId, Receiver>,
-    /// The events that were sent with a Lamport time below a host's stored floor, by a sender that had missed events.
-    outdated: BTreeSet<(usize, HostId)>,
     /// The last time at which a host was leaving, joining, or left with outdated keys.
     changed: Time,
     missing: Lasting<(usize, HostId)>,
+    excused: BTreeSet<(usize, HostId, &'static str)>,
+    /// The hosts that have accepted an event and not sent it, each with the number of events before that.
+    unsent: Lasting<(HostId, usize)>,
 }
 
 #[derive(Debug, Default)]
@@ -38,43 +42,74 @@ struct Receiver {
     /// The number of the host's events that have been read, now and at the beginning of this life.
     read: usize,
     read_before: usize,
+    /// The number of the events that it has sent, and lost before it could send them, that have been read.
+    read_sent: usize,
+    read_lost: usize,
     /// The events that it has announced, each with its place in the host's list. Those of earlier lives count if the host
     /// has stored them.
     heard: BTreeMap<usize, usize>,
-    joined: Option<Joined>,
+    /// The beginning of the host's membership.
+    joined: Option<Time>,
     /// The number of the operator's joins that have ended.
     joins: usize,
 }
 
-/// The beginning of a host's membership.
-#[derive(Clone, Copy, Debug)]
-struct Joined {
-    at: Time,
-    /// The host's event clock. Without `-replay` it skips lower Lamport times, which a sender may still use if it has
-    /// missed events itself.
-    ltime: u64,
-}
-
-impl Joined {
-    fn of(sight: &Sight<'_>, id: HostId) -> Option<Joined> {
-        let host = sight.world.host(id);
-        let stats = host.node()?.stats();
-        if host.config.replay {
-            let at = sight.standing(id).born;
-            // A host that had left may skip the Lamport times of its stored events.
-            let ltime = if host.born.event > 1 { host.born.event } else { 0 };
-            return Some(Joined { at, ltime });
-        }
-        // Gossip may bring members before the first push/pull. One with the host itself does not move the member clock.
-        let has_merged = stats.has_merged && stats.member_time > host.born.member;
-        (stats.members > 1 && has_merged).then_some(Joined {
-            at: sight.now,
-            ltime: stats.event_time,
-        })
+/// The time since which a host is owed events, if it is by now.
+fn joined(sight: &Sight<'_>, id: HostId) -> Option<Time> {
+    let host = sight.world.host(id);
+    let stats = host.node()?.stats();
+    if host.config.replay {
+        return Some(sight.standing(id).born);
     }
+    // Gossip may bring members before the first push/pull. One with the host itself does not move the member clock.
+    let has_merged = stats.has_merged && stats.member_time > host.born.member;
+    (stats.members > 1 && has_merged).then_some(sight.now)
 }
 
 impl ExactlyOnce {
+    /// Reads the events that hosts have sent since the last look.
+    fn read_commands(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+        let mut new = Vec::new();
+        for id in sight.world.hosts() {
+            let (log, receiver) = (&sight.world.host(id).sent, self.hosts.entry(id).or_default());
+            new.extend(&log.events[std::mem::replace(&mut receiver.read_sent, log.events.len())..]);
+            for _ in std::mem::replace(&mut receiver.read_lost, log.lost)..log.lost {
+                sight.excuse("lost: the sender crashed before its join");
+            }
+            if log.has_unsent() && sight.calm_since.is_some() {
+                self.unsent.note((id, log.events.len() + log.lost));
+            }
+        }
+        for (id, _) in self.unsent.end_glance(sight.now, JOIN_WAIT) {
+            report.push(format!(
+                "{} has accepted an event, and not sent it",
+                sight.name(id)
+            ));
+        }
+        new.sort_by_key(|event| event.at);
+        for event in new {
+            let ((ltime, name, _), sender) = (&event.key, sight.name(event.sender));
+            if self.newest.range(ltime..).next().is_none() {
+                self.newest.insert(*ltime, event.at);
+            }
+            if !self.numbers.contains_key(&event.key) {
+                self.numbers.insert(event.key.clone(), self.events.len());
+                self.events.push(event.clone());
+                if !event.is_handled {
+                    report.push(format!(
+                        "{sender} has not handled its own event '{name}' ({ltime})"
+                    ));
+                }
+            } else if event.is_hasty || !(event.is_handled || event.coalesce) {
+                report.push(format!(
+                    "event '{name}' ({ltime}) of {sender} has merged with an earlier one"
+                ));
+            } else {
+                sight.excuse("merged: equal to a concurrent event");
+            }
+        }
+    }
+
     fn read_host(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) {
         let (host, standing) = (sight.world.host(id), sight.standing(id));
         let receiver = self.hosts.entry(id).or_default();
@@ -84,22 +119,20 @@ impl ExactlyOnce {
             receiver.read_before = receiver.read;
             receiver.joined.take_if(|_| host.remembered.is_empty());
         }
-        for (place, (at, event)) in host.events.iter().enumerate().skip(receiver.read) {
+        for (place, (_, event)) in host.events.iter().enumerate().skip(receiver.read) {
             let Event::User {
                 ltime, name, payload, ..
             } = &**event
             else {
                 continue;
             };
-            let key = (*ltime, name.clone(), payload.clone());
-            let number = *self.numbers.entry(key.clone()).or_insert_with(|| {
-                let number = self.events.len();
-                let skips = |id: &HostId| sight.world.host(*id).store.flushed().event_floor > *ltime;
-                self.outdated
-                    .extend(sight.world.hosts().filter(skips).map(|id| (number, id)));
-                self.events.push((key, *at));
-                number
-            });
+            let Some(&number) = self.numbers.get(&(*ltime, name.clone(), payload.clone())) else {
+                report.push(format!(
+                    "{} heard of event '{name}' ({ltime}), which nobody sent",
+                    host.name()
+                ));
+                continue;
+            };
             if !host.has_forgotten(place) && receiver.heard.insert(number, place).is_some() {
                 report.push(format!("{} heard of event '{name}' ({ltime}) twice", host.name()));
             }
@@ -115,7 +148,35 @@ impl ExactlyOnce {
         if is_changing && host.node().is_some() {
             self.changed = sight.now;
         }
-        receiver.joined = receiver.joined.or_else(|| Joined::of(sight, id));
+        receiver.joined = receiver.joined.or_else(|| joined(sight, id));
+    }
+
+    /// The documented reason why a host that has `joined` at this time may miss an event.
+    fn excuse(&self, sight: &Sight<'_>, number: usize, id: HostId, joined: Time) -> Option<&'static str> {
+        let (event, world) = (&self.events[number], sight.world);
+        let ltime = event.key.0;
+        let offers = |host: &Receiver| {
+            let place = host.heard.get(&number);
+            place.is_some_and(|place| *place >= host.read_before || self.changed < event.at)
+        };
+        // Since then, the sender has missed what others have sent.
+        let (_, &behind_since) = self.newest.range(ltime..).next()?;
+        let starts = world.host(id).sent.starts.iter().map(|(at, _)| *at);
+        let mut arrivals = starts.chain([joined]);
+        // A founder knows the cluster's first events from older ones by their age, which a jump of a peer's clock falsifies.
+        let has_jumped = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());
+        let lacks_first = joined < self.events[0].at && !self.hosts[&id].heard.contains_key(&0);
+        if !sight.citizens().any(|id| offers(&self.hosts[&id])) {
+            Some("missed: no running host offers it")
+        } else if event.is_hasty {
+            None
+        } else if arrivals.any(|at| (behind_since..event.at).contains(&at)) {
+            Some("missed: the host arrived while the sender was out of touch")
+        } else if self.newest.range(ltime + KEPT..).next().is_some() {
+            Some("missed: no longer among the last 512")
+        } else {
+            (has_jumped && lacks_first).then_some("missed: a clock jump misled a founder")
+        }
     }
 }
 
@@ -125,55 +186,58 @@ impl Checker for ExactlyOnce {
     }
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+        self.read_commands(sight, report);
         for id in sight.world.hosts() {
             self.read_host(sight, id, report);
         }
         if sight.calm_since.is_none() {
             return self.missing.clear();
         }
-        let citizens: Vec<(HostId, &Receiver)> = sight.citizens().map(|id| (id, &self.hosts[&id])).collect();
-        // A founder knows the cluster's first events from older ones by their age, which a jump of a peer's clock falsifies.
-        let has_jumped = sight
-            .world
-            .hosts()
-            .any(|id| !sight.world.host(id).clock_ahead.is_zero());
-        let is_misled = |host: &Receiver| {
-            has_jumped && host.joined.is_some_and(|it| it.ltime == 1) && !host.heard.contains_key(&0)
-        };
-        for (number, ((ltime, ..), told)) in self.events.iter().enumerate() {
-            let offers = |(_, host): &(HostId, &Receiver)| {
-                let place = host.heard.get(&number);
-                place.is_some_and(|place| *place >= host.read_before || self.changed < *told)
-            };
-            if !citizens.iter().any(offers) {
-                continue;
-            }
-            let is_owed = |joined: Joined| joined.at < *told && joined.ltime <= *ltime;
-            for (id, host) in citizens
-                .iter()
-                .filter(|(_, host)| host.joined.is_some_and(is_owed) && !is_misled(host))
-            {
-                sight.count(1);
-                let is_skipped =
-                    sight.world.host(*id).born.event_floor > *ltime && self.outdated.contains(&(number, *id));
-                if !host.heard.contains_key(&number) && !is_skipped {
-                    self.missing.note((number, *id));
+        for id in sight.citizens() {
+            let host = &self.hosts[&id];
+            let Some(joined) = host.joined else { continue };
+            let mut heard = host.heard.keys().peekable();
+            for (number, event) in self.events.iter().enumerate() {
+                let has_heard = heard.next_if_eq(&&number).is_some();
+                let owed_until = if event.is_hasty {
+                    event.at + JOIN_WAIT
+                } else {
+                    event.at
+                };
+                if joined >= owed_until {
+                    continue;
                 }
+                if !has_heard {
+                    if let Some(reason) = self.excuse(sight, number, id, joined) {
+                        if self.excused.insert((number, id, reason)) {
+                            sight.excuse(reason);
+                        }
+                        continue;
+                    }
+                    self.missing.note((number, id));
+                }
+                sight.count(1);
             }
         }
         // After a partition the lists of members heal first. Only then can the other side send its events.
         let bound = sight.patience.recover + sight.patience.spread;
         for (number, host) in self.missing.end_glance(sight.now, bound) {
-            let ((ltime, name, _), told) = &self.events[number];
+            let Sent {
+                key: (ltime, name, _),
+                at,
+                sender,
+                ..
+            } = &self.events[number];
             report.push(format!(
-                "{} has not heard of event '{name}' ({ltime}), {:?} after others had",
+                "{} has not heard of event '{name}' ({ltime}), {:?} after {} sent it",
                 sight.name(host),
-                sight.now.since(*told)
+                sight.now.since(*at),
+                sight.name(*sender)
             ));
         }
     }
 
     fn is_waiting(&self) -> bool {
-        self.missing.is_waiting()
+        self.missing.is_waiting() || self.unsent.is_waiting()
     }
 }

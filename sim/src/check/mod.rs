@@ -34,7 +34,7 @@ pub use secrecy::Sealed;
 pub use stored::{HandledOnce, KeepsWord, Recorded};
 pub use theft::{HandWins, TrueSuccess};
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -92,12 +92,18 @@ pub struct Sight<'a> {
     /// The number of suspicions that have begun at each host since the last look.
     pub suspicions: &'a [u64],
     obligations: Cell<u64>,
+    exemptions: RefCell<Vec<&'static str>>,
 }
 
 impl Sight<'_> {
     /// Counts cases that the checker has judged, after all its exemptions. The campaign asserts a floor for each sum.
     pub fn count(&self, obligations: usize) {
         self.obligations.update(|sum| sum + obligations as u64);
+    }
+
+    /// Counts a case that breaks the promise for a documented reason. The campaign asserts a ceiling for each reason.
+    fn excuse(&self, reason: &'static str) {
+        self.exemptions.borrow_mut().push(reason);
     }
 
     /// The time for which the network has been calm.
@@ -173,6 +179,7 @@ pub struct Watch {
     glances: u32,
     findings: Vec<Finding>,
     obligations: BTreeMap<&'static str, u64>,
+    pub(crate) exemptions: BTreeMap<&'static str, u64>,
 }
 
 impl Watch {
@@ -211,6 +218,7 @@ impl Watch {
             glances: 0,
             findings: Vec::new(),
             obligations: BTreeMap::new(),
+            exemptions: BTreeMap::new(),
         }
     }
 
@@ -271,12 +279,16 @@ impl Watch {
             packets: &packets,
             suspicions: &suspicions,
             obligations: Cell::new(0),
+            exemptions: RefCell::default(),
         };
         for checker in &mut self.checkers {
             let mut report = Vec::new();
             checker.look(&sight, &mut report);
             let promise = checker.promise();
             *self.obligations.entry(promise).or_default() += sight.obligations.take();
+            for reason in sight.exemptions.take() {
+                *self.exemptions.entry(reason).or_default() += 1;
+            }
             let findings = report.into_iter().map(|what| Finding {
                 at: sight.now,
                 promise,

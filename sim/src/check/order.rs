@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Checker, Sight};
 use crate::HostId;
+use crate::host::sent::Key;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 
@@ -15,12 +16,11 @@ use fyrd_core::time::Time;
 /// behave as Serf promise nothing.
 #[derive(Debug, Default)]
 pub struct InOrder {
-    /// The origin of each event, by Lamport time, name and payload.
-    origins: BTreeMap<(u64, String, Vec<u8>), Origin>,
+    /// The origins of each event. Equal events with the same Lamport time have several.
+    origins: BTreeMap<Key, Vec<Origin>>,
     hosts: BTreeMap<HostId, Receiver>,
 }
 
-/// A sender delivers its own event at once, so the first host to deliver an event has sent it.
 #[derive(Clone, Copy, Debug)]
 struct Origin {
     sender: HostId,
@@ -32,6 +32,8 @@ struct Receiver {
     life: u32,
     /// The number of the host's events that have been read.
     read: usize,
+    /// The same for the events that it has sent.
+    read_sent: usize,
     /// The late events that the host had counted at the last look.
     counted: u64,
     /// The deliveries of this life, in order.
@@ -50,6 +52,15 @@ impl InOrder {
     fn read(&mut self, sight: &Sight<'_>) -> Vec<(HostId, String, Delivery)> {
         let mut new = Vec::new();
         for id in sight.world.hosts() {
+            let sent = &sight.world.host(id).sent.events;
+            let read = std::mem::replace(&mut self.hosts.entry(id).or_default().read_sent, sent.len());
+            for event in &sent[read..] {
+                let (sender, sent) = (id, event.at);
+                self.origins
+                    .entry(event.key.clone())
+                    .or_default()
+                    .push(Origin { sender, sent });
+            }
             let events = &sight.world.host(id).events;
             let read = std::mem::replace(&mut self.hosts.entry(id).or_default().read, events.len());
             let unread = events.iter().skip(read);
@@ -63,29 +74,31 @@ impl InOrder {
             else {
                 return None;
             };
-            let origin = self.origins.entry((*ltime, name.clone(), payload.clone()));
-            let origin = *origin.or_insert(Origin { sender: id, sent: at });
+            let origins = self.origins.get(&(*ltime, name.clone(), payload.clone()))?;
+            let origin = *origins.iter().min_by_key(|origin| origin.sender != id)?;
             let ltime = *ltime;
             Some((id, name.clone(), Delivery { ltime, at, origin }))
         };
         new.into_iter().filter_map(delivery).collect()
     }
 
-    /// Returns true if the host could not have delivered `late` in order.
-    fn is_excused(&self, (id, born): (HostId, Time), late: &Delivery, timeout: Duration) -> bool {
+    /// The reason why the host could not have delivered `late` in order.
+    fn excuse(&self, (id, born): (HostId, Time), late: &Delivery, timeout: Duration) -> Option<&'static str> {
         let deliveries = &self.hosts[&id].deliveries;
         let is_later = |delivery: &&Delivery| delivery.ltime > late.ltime && delivery.origin.sender != id;
-        let Some(released) = deliveries.iter().find(is_later) else {
-            return false;
-        };
+        let released = deliveries.iter().find(is_later)?;
         let later = self.origins.iter().filter(|((ltime, ..), _)| *ltime > late.ltime);
-        let mut later = later.map(|(_, origin)| origin);
+        let mut later = later.flat_map(|(_, origins)| origins);
         let first_sent = later.clone().map(|origin| origin.sent).min();
         let has_restarted_past = later.any(|origin| origin.sender == id && origin.sent < born);
         let same_time = self.origins.keys().filter(|(ltime, ..)| *ltime == late.ltime);
-        has_restarted_past
-            || same_time.count() > 1
-            || first_sent.is_some_and(|sent| released.at.since(sent) >= timeout)
+        if first_sent.is_some_and(|sent| released.at.since(sent) >= timeout) {
+            Some("late: after the timeout")
+        } else if has_restarted_past {
+            Some("late: below an own event of an earlier run")
+        } else {
+            (same_time.count() > 1).then_some("late: another sender hid the gap")
+        }
     }
 }
 
@@ -110,8 +123,10 @@ impl Checker for InOrder {
             if let (Some(overtaker), Some(node)) = (overtaker, node) {
                 // A clock that jumps ahead ends the timeout early.
                 let timeout = profile.gap_timeout(1).saturating_sub(host.clock_ahead);
-                let is_excused = self.is_excused((id, sight.standing(id).born), &delivery, timeout);
-                if node.late_events() == receiver.counted || !is_excused {
+                let excuse = self.excuse((id, sight.standing(id).born), &delivery, timeout);
+                if let Some(reason) = excuse.filter(|_| node.late_events() > receiver.counted) {
+                    sight.excuse(reason);
+                } else {
                     report.push(format!(
                         "{} got event '{name}' ({}) of {} after ({})",
                         host.name(),

@@ -76,6 +76,8 @@ pub enum Fault {
     MissAddresses(HostId),
     /// The node is told that the host's address was replaced by one that it does not have.
     InventAddress(HostId),
+    /// From its next start on, the host stamps its events at once, even before it has joined.
+    SendBeforeJoin(HostId),
 }
 
 impl Fault {
@@ -84,6 +86,7 @@ impl Fault {
         match self {
             Fault::SwallowEvent(id)
             | Fault::RepeatEvent(id)
+            | Fault::SendBeforeJoin(id)
             | Fault::DelayEvent(id)
             | Fault::MissAddresses(id)
             | Fault::InventAddress(id)
@@ -113,7 +116,7 @@ impl Fault {
 pub(super) struct Faults(Vec<Fault>, Option<Arc<Event>>);
 
 impl Faults {
-    fn has(&self, fault: Fault) -> bool {
+    pub fn has(&self, fault: Fault) -> bool {
         self.0.contains(&fault)
     }
 

@@ -38,6 +38,13 @@ const FEATURES: &[(&str, HasFeature)] = &[
     ("force-leave", |plan| {
         plan.troubles.contains(&Trouble::ForceLeaves)
     }),
+    ("the plain set-up and boot scripts", |plan| {
+        plan.is_plain && plan.has_boot_scripts
+    }),
+    ("concurrent events", |plan| {
+        plan.troubles.contains(&Trouble::EventBursts)
+    }),
+    ("an event clock past 512", |plan| plan.has_history),
     ("host keys", |plan| plan.has_host_keys),
     ("a rotation that a theft interrupts", |plan| {
         plan.rotates_before_theft
@@ -116,6 +123,20 @@ const FLOORS: &[(&str, u64)] = &[
     ("what was stored", 25_000),
 ];
 
+/// The greatest number of cases that each exemption may excuse in the fixed seeds. These are about one and a half times
+/// the actual numbers, and at least 10.
+const CEILINGS: &[(&str, u64)] = &[
+    ("late: after the timeout", 360),
+    ("late: another sender hid the gap", 320),
+    ("late: below an own event of an earlier run", 10),
+    ("lost: the sender crashed before its join", 80),
+    ("merged: equal to a concurrent event", 560),
+    ("missed: a clock jump misled a founder", 55),
+    ("missed: no longer among the last 512", 10),
+    ("missed: no running host offers it", 1100),
+    ("missed: the host arrived while the sender was out of touch", 240),
+];
+
 fn has(plan: &Plan, fits: impl Fn(&HostPlan) -> bool) -> bool {
     plan.hosts[..plan.nodes].iter().any(fits)
 }
@@ -190,6 +211,20 @@ fn assert_no_checker_is_idle(outcomes: &[Outcome]) {
     assert!(sums.is_empty(), "too few cases, or no floor: {sums:#?}");
 }
 
+fn assert_exemptions_are_rare(outcomes: &[Outcome]) {
+    let mut sums = BTreeMap::new();
+    for (&reason, count) in outcomes.iter().flat_map(|outcome| &outcome.exemptions) {
+        *sums.entry(reason).or_insert(0) += count;
+    }
+    println!("excused: {sums:#?}");
+    sums.retain(|reason, sum| {
+        !CEILINGS
+            .iter()
+            .any(|(known, ceiling)| known == reason && *sum <= *ceiling)
+    });
+    assert!(sums.is_empty(), "too many cases, or no ceiling: {sums:#?}");
+}
+
 #[test]
 fn no_promise_is_broken_in_200_worlds() {
     let outcomes = run_seeds(FIXED_SEEDS);
@@ -201,6 +236,7 @@ fn no_promise_is_broken_in_200_worlds() {
     assert!(plans().filter(|plan| plan.troubles.len() > 2).count() > 60);
     assert!(plans().filter(|plan| plan.is_plain).count() > 50);
     assert_no_checker_is_idle(&outcomes);
+    assert_exemptions_are_rare(&outcomes);
     let crash_over_bad_disks = |plan: &&Plan| {
         let has = |trouble| plan.troubles.contains(&trouble);
         has(Trouble::Crashes)

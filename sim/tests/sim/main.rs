@@ -29,6 +29,7 @@ mod repair;
 mod replay;
 mod restarts;
 mod rotation;
+mod senders;
 mod serf;
 mod silence;
 mod sites;

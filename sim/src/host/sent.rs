@@ -1,0 +1,113 @@
+//! The user events that a host was asked to send. Checkers start from these, so that an event which nobody delivers counts.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::Host;
+use crate::HostId;
+use crate::net::Net;
+use fyrd_core::node::CommandId;
+use fyrd_core::serf::{Answer, Command, Event, MemberStatus};
+use fyrd_core::time::Time;
+
+/// The longest time for which an event waits for its sender's join (docs/guarantees.md#events-at-boot).
+pub(crate) const JOIN_WAIT: Duration = Duration::from_secs(10);
+
+/// The time after a start in which events wait.
+const BOOT: Duration = Duration::from_secs(60);
+
+/// What a listener sees of an event: Lamport time, name and payload.
+pub(crate) type Key = (u64, String, Vec<u8>);
+
+/// An accepted command whose event has got its Lamport time.
+#[derive(Clone, Debug)]
+pub(crate) struct Sent {
+    pub key: Key,
+    pub coalesce: bool,
+    pub sender: HostId,
+    pub at: Time,
+    /// True if the sender's listeners got the event at that time.
+    pub is_handled: bool,
+    /// True if the sender should have waited for its join.
+    pub is_hasty: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Log {
+    pub events: Vec<Sent>,
+    /// The number of events that were still waiting when the host crashed.
+    pub lost: usize,
+    /// The host's starts, by the world's clock and by its own.
+    pub starts: Vec<(Time, Time)>,
+    /// The commands whose events have no Lamport time yet, each with the time on the host's clock.
+    unsent: VecDeque<(CommandId, Time, Command)>,
+}
+
+impl Log {
+    pub fn note_command(&mut self, now: Time, id: CommandId, command: &Command) {
+        if matches!(command, Command::UserEvent { .. }) {
+            self.unsent.push_back((id, now, command.clone()));
+        }
+    }
+
+    pub fn note_crash(&mut self) {
+        self.lost += self.unsent.drain(..).len();
+    }
+
+    pub fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+}
+
+impl Host {
+    /// Logs the events that the last input has sent. They have the last Lamport times that the node has used.
+    pub(super) fn note_sent(&mut self, net: &Net) {
+        let is_refused = |id: &CommandId| matches!(self.answers.get(id), Some((_, Answer::Failed(_))));
+        self.sent.unsent.retain(|(id, ..)| !is_refused(id));
+        let Some(node) = self.node().filter(|_| self.sent.has_unsent()) else {
+            return;
+        };
+        let (stats, now) = (node.stats(), self.clock(net));
+        let count = (self.sent.unsent.len() - node.early_events()) as u64;
+        let expects_company = (self.has_seeds && !node.is_seed()) || !self.remembered.is_empty();
+        let should_wait = expects_company
+            && !stats.has_merged
+            && !self.config.profile.behaves_as_serf()
+            && self.status_of(self.name()) == Some(MemberStatus::Alive)
+            && self
+                .sent
+                .starts
+                .last()
+                .is_some_and(|(_, start)| now.since(*start) < BOOT);
+        for ltime in stats.event_time.saturating_sub(count)..stats.event_time {
+            let Some((
+                _,
+                accepted,
+                Command::UserEvent {
+                    name,
+                    payload,
+                    coalesce,
+                },
+            )) = self.sent.unsent.pop_front()
+            else {
+                unreachable!("only user events are logged")
+            };
+            let key = (ltime, name.clone(), payload.clone());
+            let own = Event::User {
+                ltime,
+                name,
+                payload,
+                coalesce,
+            };
+            let mut told = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
+            self.sent.events.push(Sent {
+                key,
+                coalesce,
+                sender: self.id,
+                at: net.now,
+                is_handled: told.any(|(_, event)| **event == own),
+                is_hasty: should_wait && now.since(accepted) < JOIN_WAIT,
+            });
+        }
+    }
+}

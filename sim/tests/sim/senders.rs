@@ -1,0 +1,316 @@
+//! An accepted event is handled, whenever it is sent: at boot, together with others, or while the only other host is off.
+
+use std::time::Duration;
+
+use fyrd_core::serf::{Answer, Command, Event, RetryJoin, Seeds};
+use fyrd_core::swim::profile::Profile;
+use fyrd_keys::{Cipher, Key};
+use fyrd_sim::check::{ExactlyOnce, Watch};
+use fyrd_sim::fault::Fault;
+use fyrd_sim::link::Link;
+use fyrd_sim::{HostId, World, WorldConfig};
+
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// A cluster with the plain set-up.
+fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
+    let mut world = World::new(WorldConfig {
+        key: Key::from_bytes(Cipher::Aes256Gcm, &[1; 32]).ok(),
+        profile: Profile::builtin("wan").unwrap(),
+        ..WorldConfig::new(seed)
+    });
+    let hosts: Vec<HostId> = (0..count).map(|_| add(&mut world)).collect();
+    for &host in &hosts {
+        world.start(host);
+    }
+    for &host in &hosts[1..] {
+        seed_with(&mut world, host, &hosts[..1]);
+    }
+    world.run_for(ms(70_000));
+    (world, hosts)
+}
+
+/// A new host that is down.
+fn add(world: &mut World) -> HostId {
+    let host = world.add_with(&format!("n{}", world.hosts().count()), |config| {
+        (config.records, config.rejoin_after_leave) = (true, true);
+        config.profile.serf.tombstone_timeout = ms(60_000);
+    });
+    world.crash(host);
+    host
+}
+
+fn seed_with(world: &mut World, host: HostId, seeds: &[HostId]) {
+    let retry = Some(RetryJoin {
+        names: seeds
+            .iter()
+            .map(|&seed| world.host(seed).name().to_owned())
+            .collect(),
+        every: ms(30_000),
+        max: None,
+    });
+    let joined = Vec::new();
+    world.seeds(host, Seeds { joined, retry });
+}
+
+fn boot(world: &mut World, host: HostId) {
+    world.host_mut(host).has_seeds = true;
+    world.start(host);
+}
+
+fn event(name: &str, payload: &str, coalesce: bool) -> Command {
+    let (name, payload) = (name.to_owned(), payload.into());
+    Command::UserEvent {
+        name,
+        payload,
+        coalesce,
+    }
+}
+
+fn send(world: &mut World, host: HostId, name: &str) {
+    let id = world.command(host, event(name, "", false));
+    assert_eq!(world.host(host).answers[&id].1, Answer::Done);
+}
+
+fn heard(world: &World, host: HostId) -> Vec<String> {
+    let events = world.host(host).user_events();
+    events.into_iter().map(|(name, _)| name).collect()
+}
+
+#[test]
+fn the_checker_notices_each_loss_that_a_stamp_before_the_join_causes() {
+    for (size, earlier, finding) in [
+        (1, &[][..], "n0 has not heard of event 'up' (1)"),
+        (2, &["up"], "event 'up' (1) of n2 has merged"),
+    ] {
+        for has_bug in [false, true] {
+            let (mut world, hosts) = cluster(1, size);
+            let mut watch = Watch::with(vec![Box::new(ExactlyOnce::default())]);
+            earlier.iter().for_each(|name| send(&mut world, hosts[0], name));
+            watch.run_for(&mut world, ms(6000));
+            let new = add(&mut world);
+            if has_bug {
+                world.plant(Fault::SendBeforeJoin(new));
+            }
+            boot(&mut world, new);
+            send(&mut world, new, "up");
+            seed_with(&mut world, new, &hosts);
+            watch.run_for(&mut world, ms(1_500_000));
+            let found = format!("{:?}", watch.findings());
+            assert!(found.contains(if has_bug { finding } else { "[]" }), "{found}");
+            assert_eq!(
+                heard(&world, hosts[0]).len(),
+                earlier.len() + usize::from(!has_bug)
+            );
+        }
+    }
+}
+
+#[test]
+fn an_event_at_boot_follows_those_that_the_host_has_missed() {
+    let (mut world, hosts) = cluster(1, 3);
+    world.crash(hosts[2]);
+    ["v2", "v3"]
+        .iter()
+        .for_each(|name| send(&mut world, hosts[0], name));
+    world.run_for(ms(60_000));
+    world.start(hosts[2]);
+    ["v4", "v5"]
+        .iter()
+        .for_each(|name| send(&mut world, hosts[2], name));
+    world.run_for(ms(900));
+    for host in hosts {
+        assert_eq!(heard(&world, host), ["v2", "v3", "v4", "v5"]);
+    }
+}
+
+#[test]
+fn an_event_waits_no_longer_than_the_join_can_help() {
+    let [live, silent, refusing, itself] = [0, 1, 2, 3].map(HostId);
+    for (seeds, wait) in [
+        (&[live][..], 0),
+        (&[live, silent], 1000),
+        (&[refusing], 10_000),
+        (&[itself], 0),
+        (&[itself, refusing], 0),
+    ] {
+        let (mut world, _) = cluster(1, 3);
+        world.vanish(silent);
+        world.crash(refusing);
+        assert_eq!(add(&mut world), itself);
+        boot(&mut world, itself);
+        send(&mut world, itself, "up");
+        assert!(heard(&world, itself).is_empty());
+        let start = world.now();
+        seed_with(&mut world, itself, seeds);
+        world.run_until(ms(20_000), |world| heard(world, itself) == ["up"]);
+        let waited = world.now().since(start);
+        assert!(
+            (ms(wait)..=ms(wait + 100)).contains(&waited),
+            "{seeds:?}: {waited:?}"
+        );
+    }
+}
+
+#[test]
+fn a_full_queue_a_leave_and_the_end_of_the_first_minute_keep_all_events_in_order() {
+    for leaves in [false, true] {
+        let (mut world, _) = cluster(1, 1);
+        let host = add(&mut world);
+        boot(&mut world, host);
+        world.run_for(ms(55_000));
+        let too_large = world.ask(host, event("large", &"x".repeat(500), false));
+        assert!(matches!(too_large, Answer::Failed(_)));
+        let mut names: Vec<String> = (0..258).map(|number| number.to_string()).collect();
+        names.iter().for_each(|name| send(&mut world, host, name));
+        world.run_for(ms(6000));
+        assert_eq!(heard(&world, host), names[..2]);
+        if leaves {
+            world.command(host, Command::Leave);
+        } else {
+            send(&mut world, host, "late");
+            names.push("late".to_owned());
+        }
+        assert_eq!(heard(&world, host), names);
+    }
+}
+
+#[test]
+fn a_host_that_expects_nobody_sends_at_once() {
+    let (mut world, hosts) = cluster(1, 1);
+    world.crash(hosts[0]);
+    world.start(hosts[0]);
+    send(&mut world, hosts[0], "up");
+    assert_eq!(heard(&world, hosts[0]), ["up"]);
+}
+
+#[test]
+fn only_prompt_coalescable_events_of_one_name_and_different_hosts_tie() {
+    // Each event has the pause before it, its sender, its name, whether it is coalescable, and its Lamport time.
+    for events in [
+        [
+            (0, 0, "a", true, 1),
+            (200, 1, "a", true, 1),
+            (200, 2, "a", true, 1),
+        ],
+        [
+            (0, 0, "a", true, 1),
+            (300, 1, "a", true, 1),
+            (300, 2, "a", true, 2),
+        ],
+        [(0, 0, "a", true, 1), (50, 1, "a", true, 1), (50, 1, "a", true, 2)],
+        [(0, 0, "a", true, 1), (50, 1, "a", true, 1), (50, 0, "a", true, 2)],
+        [
+            (0, 0, "a", true, 1),
+            (50, 1, "b", true, 2),
+            (50, 2, "b", false, 3),
+        ],
+        [
+            (0, 0, "a", true, 1),
+            (50, 1, "a", false, 2),
+            (50, 2, "a", true, 3),
+        ],
+    ] {
+        let (mut world, hosts) = cluster(1, 3);
+        for (number, (pause, sender, name, coalesce, _)) in events.into_iter().enumerate() {
+            world.run_for(ms(pause));
+            world.command(hosts[sender], event(name, &number.to_string(), coalesce));
+        }
+        world.run_for(ms(500));
+        for host in hosts {
+            let ltimes = world
+                .host(host)
+                .events
+                .iter()
+                .filter_map(|(_, event)| match **event {
+                    Event::User { ltime, .. } => Some(ltime),
+                    _ => None,
+                });
+            assert_eq!(Vec::from_iter(ltimes), events.map(|event| event.4), "{events:?}");
+        }
+    }
+}
+
+#[test]
+fn concurrent_senders_keep_their_own_order_over_slow_lossy_links() {
+    let (mut late, mut all) = (0, 0);
+    for seed in 0..40 {
+        let (mut world, hosts) = cluster(seed, 10);
+        world.net.links.set_usual(Link {
+            latency_min: ms(20),
+            latency_max: ms(120),
+            loss: 0.05,
+            ..Link::default()
+        });
+        for number in 0..3 {
+            for &sender in &hosts[..3] {
+                world.command(sender, event(&sender.0.to_string(), &number.to_string(), false));
+            }
+            world.run_for(ms(20));
+        }
+        world.run_for(ms(30_000));
+        for &host in &hosts {
+            let events = world.host(host).user_events();
+            assert_eq!((events.len(), world.node(host).missed_events()), (9, 0));
+            for (place, (sender, number)) in events.iter().enumerate() {
+                all += 1;
+                late += usize::from(
+                    events[..place]
+                        .iter()
+                        .any(|earlier| earlier.0 == *sender && earlier.1 > *number),
+                );
+            }
+        }
+    }
+    assert!(late * 200 <= all, "{late} of {all} are late");
+}
+
+/// A host that has forgotten its only peer, has sent `deploy`, and has restarted. Both have handled `first`.
+fn survivor(seed: u64) -> (World, HostId, HostId) {
+    let (mut world, hosts) = cluster(seed, 2);
+    let [a, b] = hosts[..] else { unreachable!() };
+    send(&mut world, a, "first");
+    world.run_for(ms(1000));
+    world.ask(b, Command::Leave);
+    world.crash(b);
+    assert!(world.run_until(ms(200_000), |world| world.node(a).known() == 1));
+    send(&mut world, a, "deploy");
+    world.crash(a);
+    world.start(a);
+    world.run_for(ms(5000));
+    (world, a, b)
+}
+
+#[test]
+fn a_host_that_its_only_peer_has_forgotten_catches_up() {
+    for seed in 0..8 {
+        let (mut world, a, b) = survivor(seed);
+        world.start(b);
+        world.run_for(ms(seed * 3000 + 500));
+        send(&mut world, a, "next");
+        world.run_until(ms(20_000), |world| heard(world, b).len() == 3);
+        assert_eq!(heard(&world, b), ["first", "deploy", "next"], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_lone_host_that_joins_a_cluster_with_the_same_key_and_first_event_brings_no_events() {
+    for was_called in [false, true] {
+        let (mut world, moved, _) = survivor(1);
+        let [caller, production] = [(); 2].map(|()| add(&mut world));
+        world.start(production);
+        send(&mut world, production, "first");
+        if was_called {
+            world.start(caller);
+            seed_with(&mut world, caller, &[moved]);
+            world.run_for(ms(20_000));
+        }
+        seed_with(&mut world, moved, &[production]);
+        world.run_for(ms(10_000));
+        world.join(production, moved);
+        world.run_for(ms(300_000));
+        assert_eq!(heard(&world, production), ["first"]);
+    }
+}
