@@ -211,6 +211,7 @@ fn the_banner_is_serfs_and_logs_wait_for_it() {
     );
     assert_eq!(agent.said, expected);
     agent.wait_for("[INFO] agent: Serf agent starting");
+    agent.wait_for(concat!("[INFO] agent: Fyrd version ", env!("CARGO_PKG_VERSION")));
     agent.wait_for("[INFO] serf: EventMemberJoin: n1 127.0.0.1");
     agent.wait_for("[INFO] agent: Received event: member-join");
 }

@@ -2,6 +2,7 @@
 //! tests that are marked with what else they need.
 #![cfg(target_os = "linux")]
 
+mod accepted_events;
 mod announced;
 mod back_to_serf;
 mod boot;

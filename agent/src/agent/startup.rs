@@ -151,6 +151,7 @@ async fn begin(
     let mut signals =
         Signals::new(signals).map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
     info!(target: "agent", "Serf agent starting");
+    info!(target: "agent", "Fyrd version {}", env!("CARGO_PKG_VERSION"));
     let Some(parts) = open(&mut setup, &reload, &mut signals, console).await? else {
         return Ok(Started::Ended(FAILED));
     };
@@ -382,7 +383,8 @@ async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), 
         (None, NO_GATEWAY) => NatMode::Off,
         (None, _) => NatMode::Guest(None),
     };
-    let (driver, handle) = Driver::new(sockets, config)?;
+    let (mut driver, handle) = Driver::new(sockets, config)?;
+    driver.queue_early_events(config.has_seeds || config.discovers);
     if let NatMode::Guest(_) = config.nat_mode {
         spawn_local(find_gateway(handle.clone(), setup.options.via.clone()));
     }

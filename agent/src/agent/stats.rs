@@ -27,7 +27,7 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let Shared { driver, handlers, .. } = agent;
     let ports = agent.guest_ports;
     let read = driver.read_outlook(move |node| {
-        let groups = (gateway(node, ports), dead_links(node));
+        let groups = (gateway(node, ports), dead_links(node), node.early_events());
         let own = (node.stats(), Some(node.reachability()), node.missed_switch());
         (own, node.tags().clone(), groups, restarting(node))
     });
@@ -37,7 +37,7 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
         let _ = driver.settled().await;
     }
-    let (outlook, (own, tags, (gateway, site_links), restarting)) = read.unwrap_or_default();
+    let (outlook, (own, tags, (gateway, site_links, early_events), restarting)) = read.unwrap_or_default();
     let (stats, reachability, missed) = own;
     let keys = keys.unwrap_or_default();
     let is_encrypted = keys.is_some() && warning_for(keys).is_none();
@@ -75,6 +75,9 @@ pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let others = [counters.datagrams_mislabelled, counters.streams_mislabelled];
     if !agent.label.is_empty() || others != [0, 0] {
         groups.add("label", label(&agent.label, others));
+    }
+    if early_events > 0 {
+        groups.add("events", group([("waiting_for_join", text(early_events))]));
     }
     let doubts = outlook.doubts(User::Owner);
     if !doubts.is_empty() {

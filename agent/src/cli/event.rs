@@ -52,7 +52,17 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         terminal.line(format!(
             "Event '{name}' dispatched! Coalescing enabled: {coalesce}"
         ));
-        rpc::warn_of_doubts(terminal, &mut client).await;
+        let stats = client.stats().await.unwrap_or_default();
+        rpc::show_doubts(terminal, &stats);
+        if stats
+            .get("events")
+            .is_some_and(|events| events.contains_key("waiting_for_join"))
+        {
+            terminal.help(
+                "Note: the event waits for the agent to join its cluster, for at most 10 s. If the agent crashes \
+                 before that, the event is lost.\n",
+            );
+        }
         Ok(())
     })
 }

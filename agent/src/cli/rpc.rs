@@ -1,6 +1,7 @@
 //! The parts that all commands for an agent share: flags, environment variables, the connection, and small pieces of
 //! output.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -153,9 +154,14 @@ fn reachable(address: &str) -> String {
 /// Returns true if the agent expects members that it lacks.
 pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
     // Without statistics, there is nothing to warn of: the agent is Serf's, or about to end.
-    let Ok(stats) = client.stats().await else {
-        return false;
-    };
+    show_doubts(terminal, &client.stats().await.unwrap_or_default())
+}
+
+/// Like [`warn_of_doubts`], for a command that has the statistics.
+pub(super) fn show_doubts(
+    terminal: &mut Terminal<'_>,
+    stats: &BTreeMap<String, BTreeMap<String, String>>,
+) -> bool {
     for group in ["doubts", "not_rejoined"] {
         if let Some(warning) = stats.get(group).and_then(|group| group.get("warning")) {
             terminal.help(&format!(

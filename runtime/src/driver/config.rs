@@ -180,8 +180,11 @@ impl DriverConfig {
         };
         // A node that accepts plaintext is still in the cluster of a last run without a key.
         let was_plain = !self.is_encrypted() && !self.past.had_other_key(None);
+        let has_other_key = self.past.had_other_key(self.keyring.as_ref());
         let mut config = Config::new(node)
-            .with_other_key(self.past.had_other_key(self.keyring.as_ref()) && !was_plain)
+            // A clone disowns its events at once, because its next run takes the snapshot for its own.
+            .with_other_key((has_other_key && !was_plain) || self.past.is_foreign)
+            .with_same_key(self.is_encrypted() && self.past.key.is_some() && !has_other_key)
             .with_encryption_step(self.step)
             .with_former_members(self.past.recorder.iter().flat_map(Recorder::parked).collect())
             .with_keyring(self.keyring.take())

@@ -228,6 +228,11 @@ impl Driver {
         Ok((driver, handle))
     }
 
+    /// Lets user events wait for the join. See [`Endpoint::queue_early_events`].
+    pub fn queue_early_events(&mut self, has_seeds: bool) {
+        self.endpoint.queue_early_events(has_seeds);
+    }
+
     /// Runs until it is stopped, all handles are gone, or the node has lost its name.
     pub async fn run(mut self) -> Ended {
         self.streams.accept();
@@ -484,6 +489,8 @@ impl Driver {
     /// Closes the streams, then the socket, and last the channel for requests. The end of that channel tells
     /// [`Handle::stop`] that everything is closed.
     async fn close(mut self) {
+        self.endpoint.flush_early_events(clock::now());
+        self.flush();
         // The node commits the changes to other members that it has deferred.
         self.command(Command::Settle, oneshot::channel().0, None);
         self.datagrams.finish().await;
