@@ -28,7 +28,7 @@ fn main() -> std::io::Result<()> {
             page(&Page::of(command)),
         )?;
     }
-    let schema = serde_json::to_string_pretty(&fyrd_agent::agent::config::schema::schema())?;
+    let schema = serde_json::to_string_pretty(&fyrd_agent::daemon::config::schema::schema())?;
     fs::write(folder.join("fyrd.schema.json"), schema + "\n")?;
     manual::install(Path::new("."), &folder.join("doc"))?;
     let scripts = folder.join("completions");

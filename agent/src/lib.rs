@@ -2,9 +2,9 @@
 //!
 //! This crate has no stable API: programs use `fyrd`.
 
-pub mod agent;
 pub mod checks;
 pub mod cli;
+pub mod daemon;
 pub mod definition;
 pub mod dns;
 pub mod events;

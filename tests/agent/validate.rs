@@ -330,7 +330,7 @@ print(json.dumps([valid(config) for config in json.load(open(folder + '/configs'
     let judged: Vec<bool> = serde_json::from_slice(&judged.stdout).expect("a judgement of each");
     for ((config, is_valid), judged) in table.iter().zip(judged) {
         assert_eq!(judged, *is_valid, "{config}");
-        let decoded = fyrd_agent::agent::config::decode::decode(config.to_string().as_bytes());
+        let decoded = fyrd_agent::daemon::config::decode::decode(config.to_string().as_bytes());
         assert_eq!(decoded.is_ok(), *is_valid, "{config}: {decoded:?}");
     }
 }

@@ -1,14 +1,14 @@
 //! docs/configuration.md is generated from the option table. FYRD_WRITE_DOCS=1 rewrites it.
 
-use fyrd_agent::agent::config::groups;
-use fyrd_agent::agent::config::options::{Entry, Fallback, Kind};
+use fyrd_agent::daemon::config::groups;
+use fyrd_agent::daemon::config::options::{Entry, Fallback, Kind};
 
 use super::generated::{assert_current, markdown};
 
 /// The text before the tables.
 const INTRODUCTION: &str = r#"# Configuration
 
-<!-- Generated from agent/src/agent/config. To update: FYRD_WRITE_DOCS=1 cargo test --test house configuration -->
+<!-- Generated from agent/src/daemon/config. To update: FYRD_WRITE_DOCS=1 cargo test --test house configuration -->
 
 This page lists all options of [`fyrd agent`](commands.md#agent). You can set them in config files, in environment
 variables, or with flags. A typical config file:

@@ -164,7 +164,7 @@ fn bash_completes_flags_with_one_dash_or_two_and_their_values() {
 /// The completions name values of their own, which the program has to take.
 #[test]
 fn completed_values_are_taken() {
-    use fyrd_agent::agent::{config::options::Options, validate::validate};
+    use fyrd_agent::daemon::{config::options::Options, validate::validate};
     for (flag, values) in [
         ("log_level", "trace debug info warn err"),
         ("log_format", "text json"),

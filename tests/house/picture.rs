@@ -25,7 +25,7 @@ const ORDER: &[&str] = &[
     "main",
     "fyrd",
     "fyrd_agent::cli",
-    "fyrd_agent::agent",
+    "fyrd_agent::daemon",
     "fyrd_agent::http",
     "fyrd_agent::dns",
     "fyrd_agent::rpc",
@@ -120,8 +120,8 @@ fn planted_circles_and_upward_arrows_are_noticed() {
         ["fyrd_agent::rpc -> fyrd_agent::cli"]
     );
     assert_eq!(
-        upward("", "mod new { use super::agent; } mod agent {}"),
-        ["fyrd_agent::new -> fyrd_agent::agent"]
+        upward("", "mod new { use super::daemon; } mod daemon {}"),
+        ["fyrd_agent::new -> fyrd_agent::daemon"]
     );
 }
 

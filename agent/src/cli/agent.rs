@@ -6,10 +6,10 @@ use clap::{Arg, Command};
 
 use super::flags::{self, Flags};
 use super::{Failure, Terminal, correct_flag, usage_after};
-use crate::agent;
-use crate::agent::config::groups;
-use crate::agent::config::options::{self, Entry, Kind, Options};
-use crate::agent::log::console::{Level, with_level};
+use crate::daemon;
+use crate::daemon::config::groups;
+use crate::daemon::config::options::{self, Entry, Kind, Options};
+use crate::daemon::log::console::{Level, with_level};
 use fyrd_runtime::problem::Problem;
 
 pub(super) fn define() -> Command {
@@ -81,12 +81,12 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             "Warning: '{word}' is not a flag; ignoring it and all later arguments\n"
         ));
     }
-    let paths = paths(&flags, agent::config::files::variable);
+    let paths = paths(&flags, daemon::config::files::variable);
     let options = options(&flags)
         .map_err(|line| Failure::error(with_level(Level::Err, &format!("==> Error: {line}"))))?;
     // An agent runs for long and no longer needs the flags.
     drop(flags);
-    match agent::run(&paths, options) {
+    match daemon::run(&paths, options) {
         0 => Ok(()),
         code => Err(Failure::Exit(code)),
     }

@@ -6,7 +6,7 @@ use clap::Command;
 
 use super::progress::Progress;
 use super::{Failure, Terminal, flags, rpc};
-use crate::agent::config::seeds;
+use crate::daemon::config::seeds;
 
 pub(super) fn define() -> Command {
     Command::new("join")

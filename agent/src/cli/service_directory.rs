@@ -7,9 +7,9 @@ use std::{env, fs, io};
 use fyrd_keys::{Key, access};
 use zeroize::Zeroizing;
 
-use crate::agent::config::decode::decode;
-use crate::agent::config::files::SERVICE_TOKEN_FILE;
-use crate::agent::config::permissions::writable_in;
+use crate::daemon::config::decode::decode;
+use crate::daemon::config::files::SERVICE_TOKEN_FILE;
+use crate::daemon::config::permissions::writable_in;
 use crate::secret::Secret;
 use fyrd_runtime::problem::Problem;
 

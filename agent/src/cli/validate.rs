@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use clap::Command;
 
 use super::{Failure, Terminal, agent, flags, rpc};
-use crate::agent::config::schema::schema;
-use crate::agent::log::console::{Level, with_level};
-use crate::agent::validate;
+use crate::daemon::config::schema::schema;
+use crate::daemon::log::console::{Level, with_level};
+use crate::daemon::validate;
 
 pub(super) fn define() -> Command {
     Command::new("validate")

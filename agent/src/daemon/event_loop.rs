@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 use tracing::info;
 
 use super::Agent;
-use super::profile_check::ProfileCheck;
-use super::service_log::ServiceLog;
+use super::status::profile_check::ProfileCheck;
+use super::status::service_log::ServiceLog;
 use crate::events::coalesce::MemberCoalescer;
 use crate::events::filter;
 use crate::events::handlers::{Readiness, Reserved};

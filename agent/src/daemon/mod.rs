@@ -1,44 +1,19 @@
-//! The agent: configuration, start, reload, shutdown, logging, signals.
+//! The daemon that `fyrd agent` runs.
 //!
-//! [`config`] reads the options, [`setup`] checks them, and [`run`] runs the agent until it exits. RPC clients reach
+//! [`config`] reads the options, `setup` checks them, and [`run`] runs the agent until it exits. RPC clients reach
 //! the agent through [`Agent`].
 
-mod backend;
-mod boot;
-mod checking;
-mod cleanup;
 pub mod config;
-mod descriptors;
-mod dns_port;
+mod discovery;
 mod encryption;
 mod event_loop;
-pub mod findings;
-mod host_keys;
-mod http_port;
+mod lifecycle;
 pub mod log;
-pub mod mdns;
-mod orders;
-mod own_address;
-mod ping;
-mod profile_check;
-mod rehearsal;
-mod reload;
-mod rotation;
-mod seeds;
-mod service_log;
-pub mod service_manager;
-pub mod setup;
-mod shutdown;
-pub mod signals;
-mod silence;
-mod source;
-mod startup;
-mod stats;
-mod survey;
-mod tag_layers;
+mod servers;
+mod setup;
+mod status;
 mod tags;
 pub mod telemetry;
-pub mod validate;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -46,12 +21,14 @@ use std::sync::Arc;
 
 use tracing::{error, info};
 
-pub use startup::{run, run_on};
-pub(crate) use stats::uptime;
-pub use survey::read_report;
+pub use lifecycle::startup::{run, run_on};
+pub use lifecycle::{service_manager, signals};
+pub use setup::{findings, validate};
+pub use status::member_reports::read_report;
+pub(crate) use status::stats::uptime;
 
-use crate::agent::log::console::Console;
 use crate::checks::Checks;
+use crate::daemon::log::console::Console;
 use crate::events::handlers::Handlers;
 use crate::events::hub::Hub;
 use crate::rpc::server::Limits;
@@ -108,7 +85,7 @@ struct Shared {
     snapshot: Option<Watch>,
     /// The tag that names the site of a host, if there is one.
     site_tag: Option<String>,
-    silent_sites: silence::SilentSites,
+    silent_sites: status::silent_sites::SilentSites,
     /// The fingerprint of the options in force.
     configuration: Cell<u32>,
     /// The options in force, without secrets.

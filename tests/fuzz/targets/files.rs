@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use fyrd_agent::agent::config::decode;
-use fyrd_agent::agent::config::options::Options;
+use fyrd_agent::daemon::config::decode;
+use fyrd_agent::daemon::config::options::Options;
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::{Input, Node};
 use fyrd_core::serf::lamport::MAX_LTIME;

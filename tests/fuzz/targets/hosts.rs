@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
-use fyrd_agent::agent::read_report;
+use fyrd_agent::daemon::read_report;
 use fyrd_agent::rpc::types::MemberReport;
 use fyrd_core::endpoint::{Config, Endpoint, Link, Output};
 use fyrd_core::node::{CommandId, Effect, Input, NodeConfig};

@@ -6,9 +6,9 @@ use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
 use serde::Serialize;
 
 use super::{JsonMember, Order, address, json_member, tags};
-use crate::agent::uptime;
 use crate::cli::info::Format;
 use crate::cli::{Failure, Terminal, rpc, table};
+use crate::daemon::uptime;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MemberReport, MembersFilteredRequest, SiteReport};
 use fyrd_runtime::members::sites::lookalike_warnings;

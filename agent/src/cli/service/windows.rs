@@ -17,13 +17,13 @@ use windows_service::service_control_handler::{self, ServiceControlHandlerResult
 use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use windows_service::{define_windows_service, service_dispatcher};
 
-use crate::agent::config::options::Options;
-use crate::agent::log::console::{Console, Level};
-use crate::agent::log::event_log;
-use crate::agent::run_on;
-use crate::agent::service_manager::ON_READY;
-use crate::agent::signals::{Signal, Source};
 use crate::cli::{FAILED, service_directory as directory};
+use crate::daemon::config::options::Options;
+use crate::daemon::log::console::{Console, Level};
+use crate::daemon::log::event_log;
+use crate::daemon::run_on;
+use crate::daemon::service_manager::ON_READY;
+use crate::daemon::signals::{Signal, Source};
 use fyrd_runtime::problem::Problem;
 
 /// The name that the system's list of services shows.

@@ -4,8 +4,8 @@ use fyrd_core::serf::Tags;
 use fyrd_keys::text::Text;
 use serde_json::{Map, Value};
 
-use crate::agent::config::mistake::Source;
-use crate::agent::config::options::{Entry, Kind, Options, TABLE, parse_time};
+use crate::daemon::config::mistake::Source;
+use crate::daemon::config::options::{Entry, Kind, Options, TABLE, parse_time};
 use crate::definition::{quoted, time_for};
 use crate::go;
 use crate::nearest::nearest;

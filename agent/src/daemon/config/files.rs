@@ -14,9 +14,9 @@ use fyrd_keys::text::{self, Text};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::agent::config::mistake::{Source, look_alike_in};
-use crate::agent::config::options::{KEY_OPTIONS, Options, read_key};
-use crate::agent::config::{decode, paths, seeds};
+use crate::daemon::config::mistake::{Source, look_alike_in};
+use crate::daemon::config::options::{KEY_OPTIONS, Options, read_key};
+use crate::daemon::config::{decode, paths, seeds};
 use crate::definition::quoted;
 use crate::events::folder::is_leftover;
 use crate::go;

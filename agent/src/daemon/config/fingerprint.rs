@@ -3,7 +3,7 @@
 //! The fingerprint ignores options that differ between hosts, which are names, addresses and tags, and it ignores
 //! secrets. Options with their default value are ignored too, so that different versions of Fyrd agree.
 
-use crate::agent::config::options::{Entry, Kind, Options, TABLE};
+use crate::daemon::config::options::{Entry, Kind, Options, TABLE};
 
 /// Options that contain names and addresses of hosts.
 const OF_A_HOST: [&str; 17] = [

@@ -15,9 +15,9 @@ use fyrd_keys::text::without_quotes;
 use fyrd_keys::{Key, KeyError};
 use serde_json::Value;
 
-use crate::agent::log::form::Form;
-use crate::agent::log::syslog;
 use crate::checks;
+use crate::daemon::log::form::Form;
+use crate::daemon::log::syslog;
 use crate::definition::Wrong;
 use crate::events::spec::HandlerSpec;
 use crate::go::{self, NumberError};

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::agent::config::options::{Entry, Fallback, Kind, TABLE};
 use crate::checks::CHECKS_MAX;
+use crate::daemon::config::options::{Entry, Fallback, Kind, TABLE};
 
 /// The pattern for a duration in Go's notation, such as 1h30m.
 const TIME: &str = r"^(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))*$";

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error};
 
-use super::Agent;
+use crate::daemon::Agent;
 use crate::go;
 use fyrd_core::node::Input;
 use fyrd_runtime::problem::Problem;
@@ -127,7 +127,7 @@ impl Discovery {
     }
 
     /// Like [`Discovery::open`]. If the host has no address yet, the sockets are opened once it has one.
-    pub(super) fn open_or_wait(
+    pub(crate) fn open_or_wait(
         settings: &Settings,
         node: &str,
         addr: SocketAddr,
@@ -144,7 +144,7 @@ impl Discovery {
     }
 
     /// Answers questions, asks for other members and joins them. Runs until the agent ends.
-    pub(super) async fn run(self, agent: Agent) {
+    pub(crate) async fn run(self, agent: Agent) {
         let (settings, mut address) = (self.settings.clone(), agent.0.driver.watch_address());
         let mut discovery = Some(self).filter(|discovery| !discovery.group.is_empty());
         loop {

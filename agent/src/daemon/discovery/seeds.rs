@@ -23,12 +23,12 @@ const SEED_PROGRAM_OUTPUT: usize = 64 * 1024;
 const PROGRAM: &str = "exec=";
 
 /// The command in a seed; `None` if the seed is an address or a name.
-pub(super) fn program(seed: &str) -> Option<&str> {
+pub(crate) fn program(seed: &str) -> Option<&str> {
     seed.strip_prefix(PROGRAM).map(str::trim)
 }
 
 /// Finds all addresses of a seed. Fails if there is none.
-pub(super) async fn resolve_seed(seed: &str, default_port: u16) -> Result<Vec<JoinTarget>, Problem> {
+pub(crate) async fn resolve_seed(seed: &str, default_port: u16) -> Result<Vec<JoinTarget>, Problem> {
     let Some(command) = program(seed) else {
         return resolve(seed, default_port).await;
     };

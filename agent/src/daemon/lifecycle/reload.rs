@@ -12,15 +12,15 @@ use std::rc::Rc;
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
-use super::findings::{Findings, Occasion};
-use super::rehearsal::{self, placeholder_key};
 use super::service_manager::{self, News, SERVING};
-use super::setup::Reloadable;
-use crate::agent::config::files;
-use crate::agent::config::files::Sources;
-use crate::agent::config::options::{Options, read_key};
-use crate::agent::log::console::Console;
-use crate::agent::{Agent, checking, encryption};
+use crate::daemon::config::files::{self, Sources};
+use crate::daemon::config::options::{Options, read_key};
+use crate::daemon::log::console::Console;
+use crate::daemon::setup::Reloadable;
+use crate::daemon::setup::dry_run::{self, placeholder_key};
+use crate::daemon::setup::findings::{Findings, Occasion};
+use crate::daemon::tags::readiness;
+use crate::daemon::{Agent, encryption};
 use fyrd_core::node::limits;
 use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
 use fyrd_runtime::driver::KeyStore;
@@ -136,7 +136,7 @@ impl Reload {
         let new = Reloadable::resolve(&mut options, &mut found);
         found.warnings.iter().for_each(|warning| console.warning(warning));
         found.verdict()?;
-        let of_next_start = rehearse(options.clone(), new.clone()).await?;
+        let of_next_start = dry_run(options.clone(), new.clone()).await?;
         let tags = agent
             .0
             .tags
@@ -199,10 +199,10 @@ impl Reload {
 
     /// Fails if the tags are too large.
     fn check_room(&self, tags: &Tags, has_checks: bool) -> Result<(), Problem> {
-        let tags = checking::without_unready(tags);
+        let tags = readiness::without_unready(tags);
         let protocol = limits::check_protocol(self.in_force().protocol)?;
         let room = match has_checks {
-            true => checking::check_room(&tags),
+            true => readiness::check_room(&tags),
             false => tags::write(&tags, protocol).map(drop).map_err(Problem::from),
         };
         room.map_err(|problem| problem.about("Failed to update tags"))
@@ -229,11 +229,11 @@ impl Reload {
 }
 
 /// Returns the warnings about the next start. Another thread looks for them, because it may wait for a name server.
-async fn rehearse(options: Options, reloadable: Reloadable) -> Result<Vec<String>, Problem> {
-    let rehearsed = tokio::task::spawn_blocking(move || {
+async fn dry_run(options: Options, reloadable: Reloadable) -> Result<Vec<String>, Problem> {
+    let checked = tokio::task::spawn_blocking(move || {
         let mut found = Findings::new(Occasion::Reload);
-        rehearsal::rehearse(options, reloadable, &mut found);
+        dry_run::dry_run(options, reloadable, &mut found);
         found.verdict().map(|()| found.warnings)
     });
-    rehearsed.await.map_err(|error| error.to_string())?
+    checked.await.map_err(|error| error.to_string())?
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::Agent;
 use crate::checks::BOOTING;
+use crate::daemon::Agent;
 use crate::go::printable;
 use fyrd_core::serf::Tags;
 use fyrd_runtime::driver::Handle;

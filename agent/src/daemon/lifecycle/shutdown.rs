@@ -8,11 +8,11 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
-use super::Agent;
 use super::reload::Reload;
 use super::service_manager::{self, News};
 use super::signals::{Signal, Signals};
-use crate::agent::log::console::Console;
+use crate::daemon::Agent;
+use crate::daemon::log::console::Console;
 use fyrd_core::node::Input;
 use fyrd_runtime::driver::Ended;
 use fyrd_runtime::problem::Problem;

@@ -11,25 +11,28 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tracing::{info, warn};
 
-use super::event_loop::EventLoop;
-use super::findings::{Findings, Occasion};
-use super::mdns::Discovery;
-use super::own_address::{self, Offline};
 use super::reload::Reload;
-use super::seeds::resolve_seed;
 use super::service_manager::{self, News, SERVING};
-use super::setup::{self, Reloadable, Setup};
 use super::shutdown::{self, FAILED, Running};
 use super::signals::{Signal, Signals, Source};
-use super::tags::OwnTags;
-use crate::agent::config::files;
-use crate::agent::config::options::{NO_GATEWAY, Options, bytes};
-use crate::agent::dns_port::Named;
-use crate::agent::http_port::Exposed;
-use crate::agent::log::console::Console;
-use crate::agent::log::form::Form;
-use crate::agent::{Agent, Shared, checking, descriptors, event_loop, orders, silence, telemetry};
+use super::{file_limit, first_checks};
 use crate::checks::Checks;
+use crate::daemon::config::files;
+use crate::daemon::config::options::{NO_GATEWAY, Options, bytes};
+use crate::daemon::discovery::mdns::Discovery;
+use crate::daemon::discovery::seeds::resolve_seed;
+use crate::daemon::event_loop::{self, EventLoop};
+use crate::daemon::log::console::Console;
+use crate::daemon::log::form::Form;
+use crate::daemon::servers::admin_socket;
+use crate::daemon::servers::dns::DnsListener;
+use crate::daemon::servers::http::HttpListener;
+use crate::daemon::setup::findings::{Findings, Occasion};
+use crate::daemon::setup::own_address::{self, Offline};
+use crate::daemon::setup::{self, Reloadable, Setup};
+use crate::daemon::status::silent_sites;
+use crate::daemon::tags::OwnTags;
+use crate::daemon::{Agent, Shared, telemetry};
 use crate::events::folder::Folder;
 use crate::events::handlers::Handlers;
 use crate::go::{self, printable};
@@ -98,7 +101,7 @@ fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -
     if matches!(signals, Source::Manager(_)) {
         sources.check_for_service()?;
         #[cfg(windows)]
-        for warning in super::config::permissions::warnings(paths, &options) {
+        for warning in crate::daemon::config::permissions::warnings(paths, &options) {
             console.warning(&format!("Warning: {warning}"));
         }
     }
@@ -165,8 +168,8 @@ struct Parts {
     agent: Agent,
     driver: Driver,
     rpc: Listener,
-    exposed: Option<Exposed>,
-    named: Option<Named>,
+    http: Option<HttpListener>,
+    dns: Option<DnsListener>,
     discovery: Option<Discovery>,
 }
 
@@ -187,7 +190,7 @@ async fn open(
     let remembers = past.remembers_living();
     let has_foreign_snapshot = past.is_foreign;
     setup.driver.past = past;
-    let Some(checks) = checking::start(setup, signals, || reload.request()).await? else {
+    let Some(checks) = first_checks::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
     let has_keys = setup.driver.keyring.is_some();
@@ -209,18 +212,21 @@ async fn open(
         .map(|settings| Discovery::open_or_wait(settings, &node.name, node.socket()))
         .transpose()
         .map_err(|problem| problem.about("Error starting mDNS listener"))?;
-    let rpc = listen_for_rpc(&setup.options.rpc_addr, orders::socket(&setup.options).as_deref())
-        .await
-        .map_err(|problem| problem.about("Error starting RPC listener"))?;
-    let exposed = listen_for_http(setup, console).await?;
-    let named = listen_for_dns(setup, console).await?;
+    let rpc = listen_for_rpc(
+        &setup.options.rpc_addr,
+        admin_socket::socket(&setup.options).as_deref(),
+    )
+    .await
+    .map_err(|problem| problem.about("Error starting RPC listener"))?;
+    let http = listen_for_http(setup, console).await?;
+    let dns = listen_for_dns(setup, console).await?;
     let agent = make_agent(setup, &handle, (has_keys, hosts), checks, watch, console)?;
     Ok(Some(Parts {
         agent,
         driver,
         rpc,
-        exposed,
-        named,
+        http,
+        dns,
         discovery,
     }))
 }
@@ -237,8 +243,8 @@ async fn launch(
         agent,
         driver,
         rpc,
-        exposed,
-        named,
+        http,
+        dns,
         discovery,
     } = parts;
     let handle = agent.0.driver.clone();
@@ -265,11 +271,11 @@ async fn launch(
     console.headline("Starting Serf agent RPC...");
     warn_of_strangers(&agent, &setup.options.rpc_addr);
     let rpc = spawn_local(server::serve(rpc, agent.clone()));
-    if let Some(exposed) = exposed {
-        exposed.serve(&agent);
+    if let Some(http) = http {
+        http.serve(&agent);
     }
-    if let Some(named) = named {
-        named.serve(&agent);
+    if let Some(dns) = dns {
+        dns.serve(&agent);
     }
     if let Some(discovery) = discovery {
         spawn_local(discovery.run(agent.clone()));
@@ -287,7 +293,7 @@ async fn launch(
     agent.0.checks.tell(&agent);
     service_manager::feed_watchdog(agent.0.driver.clone());
     service_manager::show_trouble(agent.clone());
-    silence::watch(agent.clone());
+    silent_sites::watch(agent.clone());
     Ok(Running {
         agent,
         driver,
@@ -367,7 +373,8 @@ async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), 
         warn!(target: "memberlist", "Binding to public address without encryption!");
     }
     if config.keyring.is_some() {
-        super::encryption::warning(config.step).inspect(|warning| warn!(target: "agent", "{warning}"));
+        crate::daemon::encryption::warning(config.step)
+            .inspect(|warning| warn!(target: "agent", "{warning}"));
     } else {
         warn!(target: "agent", "Gossip is not encrypted: anyone who can reach this host can join, read and forge \
             messages (set -encrypt or -keyring-file)");
@@ -446,7 +453,7 @@ fn make_agent(
 ) -> Result<Agent, Problem> {
     let options = &setup.options;
     let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
-    let token = orders::socket(options).map(|_| orders::make_token());
+    let token = admin_socket::socket(options).map(|_| admin_socket::make_token());
     let token = token.transpose()?;
     let handlers = Handlers::new(
         driver.clone(),
@@ -469,11 +476,11 @@ fn make_agent(
         name: node.name.clone(),
         rpc_auth: options.rpc_auth.clone(),
         handlers_token: token,
-        rpc_warning: orders::warning(options, has_keys),
+        rpc_warning: admin_socket::warning(options, has_keys),
         started: clock::now(),
         profile: node.profile.name.clone(),
         templates: Default::default(),
-        rpc_limits: descriptors::share(server::Limits {
+        rpc_limits: file_limit::share(server::Limits {
             clients: bytes(options.rpc_max_clients),
             subscriptions: bytes(options.rpc_max_subscriptions),
         }),
@@ -576,27 +583,27 @@ async fn listen_by_tcp(text: &str) -> Result<Listener, Problem> {
     })
 }
 
-async fn listen_for_http(setup: &mut Setup, console: &Console) -> Result<Option<Exposed>, Problem> {
-    let Some(exposure) = setup.exposure.take() else {
+async fn listen_for_http(setup: &mut Setup, console: &Console) -> Result<Option<HttpListener>, Problem> {
+    let Some(http) = setup.http.take() else {
         return Ok(None);
     };
-    if let Some(warning) = exposure.warning() {
+    if let Some(warning) = http.warning() {
         console.warning(&warning);
     }
-    let listening = exposure.listen().await;
+    let listening = http.listen().await;
     listening
         .map(Some)
         .map_err(|problem| problem.about("Error starting HTTP listener"))
 }
 
-async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<Named>, Problem> {
-    let Some(naming) = setup.naming.take() else {
+async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<DnsListener>, Problem> {
+    let Some(dns) = setup.dns.take() else {
         return Ok(None);
     };
-    if let Some(warning) = naming.warning() {
+    if let Some(warning) = dns.warning() {
         console.warning(&warning);
     }
-    let listening = naming.listen().await;
+    let listening = dns.listen().await;
     listening.map(Some).map_err(|problem| {
         problem.about("Error starting DNS listener").with_advice(
             "Another program may be using this port, and ports below 1024 need CAP_NET_BIND_SERVICE. Choose a \

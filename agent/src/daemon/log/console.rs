@@ -16,11 +16,11 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata, Subscriber, warn};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::agent::log::file::Reopen;
-use crate::agent::log::form::{self, Form};
-pub use crate::agent::log::line::{Level, LogLine, Sink, sink};
-use crate::agent::log::output_thread::Carrier;
-use crate::agent::log::printer::Printer;
+use crate::daemon::log::file::Reopen;
+use crate::daemon::log::form::{self, Form};
+pub use crate::daemon::log::line::{Level, LogLine, Sink, sink};
+use crate::daemon::log::output_thread::Carrier;
+use crate::daemon::log::printer::Printer;
 use crate::go::{self, printable};
 use crate::rpc::server::LogTap;
 use fyrd_runtime::problem::Problem;
@@ -139,7 +139,7 @@ impl Console {
 
     /// Adds a log file.
     pub fn add_file(&self, path: &str, form: Form) -> Result<(), Problem> {
-        let (sink, reopen) = crate::agent::log::file::open(path, form)?;
+        let (sink, reopen) = crate::daemon::log::file::open(path, form)?;
         let mut state = self.lock();
         state.reopen = Some((reopen, state.sinks.len()));
         state.sinks.push(sink);

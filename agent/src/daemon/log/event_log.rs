@@ -3,7 +3,7 @@
 use winsafe::guard::DeregisterEventSourceGuard;
 use winsafe::{HEVENTLOG, HKEY, RegistryValue, SysResult, co};
 
-use crate::agent::log::console::{self, Level, Sink};
+use crate::daemon::log::console::{self, Level, Sink};
 use fyrd_runtime::problem::Problem;
 
 /// The source that the agent's entries name.

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use fyrd_keys::replace;
 use tracing::warn;
 
-use crate::agent::log::form::Form;
-use crate::agent::log::line::{self, LogLine, Sink};
-use crate::agent::log::printer::Printer;
+use crate::daemon::log::form::Form;
+use crate::daemon::log::line::{self, LogLine, Sink};
+use crate::daemon::log::printer::Printer;
 use crate::{go, sandbox};
 use fyrd_runtime::problem::Problem;
 

@@ -3,7 +3,7 @@
 use chrono::{DateTime, Local, SecondsFormat};
 use serde_json::json;
 
-use crate::agent::log::line::{Level, LogLine};
+use crate::daemon::log::line::{Level, LogLine};
 use fyrd_runtime::problem::Problem;
 
 /// The format of the agent's output.

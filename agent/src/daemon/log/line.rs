@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Local, NaiveDateTime, Timelike};
 
-use crate::agent::log::output_thread::Carrier;
+use crate::daemon::log::output_thread::Carrier;
 use crate::go::{self, printable};
 use fyrd_runtime::problem::Problem;
 

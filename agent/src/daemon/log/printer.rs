@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Write};
 
-use crate::agent::log::line::{Level, LogLine};
+use crate::daemon::log::line::{Level, LogLine};
 
 /// Writes lines. If a line cannot be written, because a pipe is closed or the disk is full, it is lost and counted. The
 /// count is printed as soon as the output works again.
@@ -69,7 +69,7 @@ impl<W: Write> Printer<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::log::form::Form;
+    use crate::daemon::log::form::Form;
 
     /// A disk with room for some bytes.
     struct Disk {

@@ -2,10 +2,10 @@
 //! or to the event log on Windows.
 
 #[cfg(unix)]
-use crate::agent::log::console;
-use crate::agent::log::console::{Level, LogLine, Sink};
+use crate::daemon::log::console;
+use crate::daemon::log::console::{Level, LogLine, Sink};
 #[cfg(windows)]
-use crate::agent::log::event_log;
+use crate::daemon::log::event_log;
 use fyrd_runtime::problem::Problem;
 
 /// The paths at which a log daemon may have its socket.

@@ -1,6 +1,6 @@
 //! Decides who may control the agent over RPC.
 
-use crate::agent::config::options::Options;
+use crate::daemon::config::options::Options;
 use crate::rpc::dial::{SYSTEM_ORDERS_SOCKET, UNIX_PREFIX};
 use crate::secret::Secret;
 use fyrd_keys::Key;
@@ -9,21 +9,21 @@ use fyrd_runtime::problem::Problem;
 
 /// The path of the socket for orders, if there is one. There is none if `rpc_addr` names the same file, which only its
 /// owner can use.
-pub(super) fn socket(options: &Options) -> Option<String> {
+pub(crate) fn socket(options: &Options) -> Option<String> {
     let path = |text: &str| text.strip_prefix(UNIX_PREFIX).unwrap_or(text).to_owned();
     let socket = path(&options.rpc_socket);
     (!socket.is_empty() && socket != path(&options.rpc_addr)).then_some(socket)
 }
 
 /// Creates a token for event handlers. They need it because they may run programs for Serf, which only know TCP.
-pub(super) fn make_token() -> Result<Secret, Problem> {
+pub(crate) fn make_token() -> Result<Secret, Problem> {
     let token = Key::random().map_err(|error| format!("Error reading random data: {error}"))?;
     Ok(Secret::new(token.to_text().to_string()))
 }
 
 /// A warning if strangers have rights at the RPC port. `is_encrypted` is true if the agent has keys, because RPC
 /// clients can list them.
-pub(super) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
+pub(crate) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
     let rpc_addr = Some(&options.rpc_addr).filter(|_| options.rpc_auth.is_empty())?;
     let addr = address::parse(rpc_addr, None).ok()?;
     match (addr.ip().is_loopback(), socket(options)) {

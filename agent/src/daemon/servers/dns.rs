@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use tokio::task::spawn_local;
 use tracing::info;
 
-use crate::agent::Agent;
-use crate::agent::config::options::{Options, bytes};
+use crate::daemon::Agent;
+use crate::daemon::config::options::{Options, bytes};
 use crate::dns::{self, Sockets, Zone};
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::address;
@@ -15,14 +15,14 @@ use fyrd_runtime::problem::Problem;
 
 /// The address and zone of the DNS server.
 #[derive(Debug)]
-pub struct Naming {
+pub struct DnsConfig {
     addr: SocketAddr,
     zone: Zone,
 }
 
-impl Naming {
+impl DnsConfig {
     /// Reads the options for DNS. `None` if no address for DNS is given.
-    pub fn of(options: &Options) -> Result<Option<Naming>, Problem> {
+    pub fn of(options: &Options) -> Result<Option<DnsConfig>, Problem> {
         if options.dns_addr.is_empty() {
             return Ok(None);
         }
@@ -38,7 +38,7 @@ impl Naming {
         let zone = Zone::new(&options.dns_zone, options.dns_ttl)?
             .with_share(share)
             .with_addresses(bytes(options.dns_addresses));
-        Ok(Some(Naming { addr, zone }))
+        Ok(Some(DnsConfig { addr, zone }))
     }
 
     /// A warning for operators, if there is a reason.
@@ -53,10 +53,10 @@ impl Naming {
     }
 
     /// Opens the DNS port.
-    pub async fn listen(self) -> Result<Named, Problem> {
+    pub async fn listen(self) -> Result<DnsListener, Problem> {
         let sockets = Sockets::bind(self.addr).await?;
         info!(target: "agent", "Serving DNS on {}", self.addr);
-        Ok(Named {
+        Ok(DnsListener {
             sockets,
             addr: self.addr,
             zone: self.zone,
@@ -66,13 +66,13 @@ impl Naming {
 
 /// An open DNS port. It answers no questions yet.
 #[derive(Debug)]
-pub struct Named {
+pub struct DnsListener {
     sockets: Sockets,
     addr: SocketAddr,
     zone: Zone,
 }
 
-impl Named {
+impl DnsListener {
     /// Starts to answer questions with the data of this agent.
     pub fn serve(self, agent: &Agent) {
         // `0.0.0.0` means all addresses, and clients cannot send a question there.

@@ -3,9 +3,9 @@
 use tokio::task::spawn_local;
 use tracing::info;
 
-use crate::agent::config::files;
-use crate::agent::config::options::Options;
-use crate::agent::{Agent, telemetry};
+use crate::daemon::config::files;
+use crate::daemon::config::options::Options;
+use crate::daemon::{Agent, telemetry};
 use crate::http::{self, Figures, Gate};
 use crate::listen::Listener;
 use crate::rpc::dial::UNIX_PREFIX;
@@ -19,21 +19,21 @@ use fyrd_runtime::problem::Problem;
 
 /// The address of the HTTP port, with the rules for admitting clients.
 #[derive(Debug)]
-pub struct Exposure {
+pub struct HttpConfig {
     addr: String,
     gate: Gate,
 }
 
-impl Exposure {
+impl HttpConfig {
     /// Reads the options for HTTP. `None` if HTTP is off.
-    pub fn of(options: &Options) -> Result<Option<Exposure>, Problem> {
+    pub fn of(options: &Options) -> Result<Option<HttpConfig>, Problem> {
         let addr = &options.http_addr;
         if addr.is_empty() {
             return Ok(None);
         }
         let file = &options.http_token_file;
         let token = (!file.is_empty()).then(|| files::read_token(file)).transpose()?;
-        Ok(Some(Exposure {
+        Ok(Some(HttpConfig {
             addr: addr.clone(),
             gate: Gate::new(token, options.http_hosts.clone()),
         }))
@@ -52,8 +52,8 @@ impl Exposure {
     }
 
     /// Opens the HTTP port.
-    pub async fn listen(self) -> Result<Exposed, Problem> {
-        let Exposure { addr, gate } = self;
+    pub async fn listen(self) -> Result<HttpListener, Problem> {
+        let HttpConfig { addr, gate } = self;
         let listener = match addr.strip_prefix(UNIX_PREFIX) {
             Some(path) => Listener::unix(path)?,
             None => {
@@ -62,17 +62,17 @@ impl Exposure {
             }
         };
         info!(target: "agent", "Serving HTTP on {addr}");
-        Ok(Exposed { listener, gate })
+        Ok(HttpListener { listener, gate })
     }
 }
 
 /// An open HTTP port. It answers no requests yet.
-pub struct Exposed {
+pub struct HttpListener {
     listener: Listener,
     gate: Gate,
 }
 
-impl Exposed {
+impl HttpListener {
     /// Starts to answer requests with the data of this agent.
     pub fn serve(self, agent: &Agent) {
         spawn_local(http::serve(self.listener, agent.clone(), self.gate));
@@ -115,7 +115,7 @@ impl http::Backend for Agent {
             counters: shared.driver.counters(),
             rejected_senders: shared.driver.rejected_senders(),
             keys: shared.driver.keys().await.ok()?,
-            encryption_warning: super::encryption::warning_for(installed),
+            encryption_warning: crate::daemon::encryption::warning_for(installed),
             encryption_step: installed.map(|keys| keys.step as u8),
             key_is_worn: shared.driver.sealed_by_all() >= SEALED_BY_ONE_KEY,
             host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),

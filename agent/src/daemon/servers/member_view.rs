@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Agent, event_loop};
+use crate::daemon::{Agent, event_loop};
 use crate::events::hub::Subscription;
 use crate::events::source::{Details, Source, Trust, View};
 use fyrd_core::node::Node;

@@ -7,12 +7,13 @@ use std::path::Path;
 
 use tracing::subscriber::{NoSubscriber, with_default};
 
-use super::config::options::Options;
 use super::findings::Fault::StopsStart;
 use super::findings::Findings;
-use super::log::syslog;
-use super::setup::{self, Reloadable, Setup};
-use super::{checking, orders, own_address};
+use super::{Reloadable, Setup, own_address};
+use crate::daemon::config::options::Options;
+use crate::daemon::log::syslog;
+use crate::daemon::servers::admin_socket;
+use crate::daemon::tags::readiness;
 use crate::go;
 use crate::rpc::dial::UNIX_PREFIX;
 use crate::secret::Secret;
@@ -23,7 +24,7 @@ use fyrd_runtime::snapshot::Past;
 
 /// Performs a start up to the first socket, and probes the ports and directories that the rest of it needs. This
 /// blocks.
-pub(super) fn rehearse(mut options: Options, reloadable: Reloadable, found: &mut Findings) {
+pub(crate) fn dry_run(mut options: Options, reloadable: Reloadable, found: &mut Findings) {
     if found.is_for_running_agent() {
         skip_pipes(&mut options);
     }
@@ -37,7 +38,7 @@ pub(super) fn rehearse(mut options: Options, reloadable: Reloadable, found: &mut
     if options.enable_syslog {
         found.take(StopsStart, syslog::parse_facility(&options.syslog_facility));
     }
-    if let Some(settings) = setup::discovery(&options) {
+    if let Some(settings) = super::discovery(&options) {
         found.take(StopsStart, settings.check());
     }
     probe_ports(&options, found);
@@ -45,7 +46,7 @@ pub(super) fn rehearse(mut options: Options, reloadable: Reloadable, found: &mut
 }
 
 /// Stands in for a key that the agent has accepted at its start, and cannot read again. It never encrypts anything.
-pub(super) fn placeholder_key() -> Secret {
+pub(crate) fn placeholder_key() -> Secret {
     Secret::new("AAAAAAAAAAAAAAAAAAAAAA==".to_owned())
 }
 
@@ -66,7 +67,7 @@ fn skip_pipes(options: &mut Options) {
 /// Chooses the address and creates the node, as a start does.
 fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
     if !setup.reloadable.checks.is_empty() {
-        checking::check_room(&setup.node().tags)?;
+        readiness::check_room(&setup.node().tags)?;
     }
     // The snapshot may be large, and matters only on a host without an address.
     if own_address::choose(&mut setup, false).is_err() {
@@ -93,7 +94,7 @@ const NO_ADDRESS: &str = "Warning: this host has no private IP address; the agen
 fn probe_ports(options: &Options, found: &mut Findings) {
     let interface = &options.interface;
     let bind = address::parse_bind(&options.bind).and_then(|bind| address::with_scope(bind, interface));
-    let bind = bind.map(|bind| setup::address_on(bind, interface).map_or(bind, |(chosen, _)| chosen));
+    let bind = bind.map(|bind| super::address_on(bind, interface).map_or(bind, |(chosen, _)| chosen));
     let mut ports = Vec::from_iter(bind.map(|addr| ("bind", addr)));
     for (key, text) in [("rpc_addr", &options.rpc_addr), ("http_addr", &options.http_addr)] {
         if !text.is_empty() && !text.starts_with(UNIX_PREFIX) {
@@ -134,7 +135,7 @@ fn collide(a: SocketAddr, b: SocketAddr) -> bool {
 
 /// Checks the directories in which a start creates files.
 fn probe_directories(options: &Options, found: &mut Findings) {
-    let socket = orders::socket(options);
+    let socket = admin_socket::socket(options);
     let [rpc, http] = [&options.rpc_addr, &options.http_addr].map(|text| text.strip_prefix(UNIX_PREFIX));
     if let Some(path) = http.filter(|_| http == rpc || http == socket.as_deref()) {
         found.warn_of_start(format!("http_addr and RPC both use the socket {path}").into());
@@ -156,7 +157,7 @@ fn probe_directories(options: &Options, found: &mut Findings) {
 
 /// Checks that a file can be written. The folder must be writable, so that the file can be replaced. For an existing
 /// file, it also suffices that the file itself is writable.
-pub(super) fn can_write(key: &str, path: &str) -> Result<(), Problem> {
+pub(crate) fn can_write(key: &str, path: &str) -> Result<(), Problem> {
     if path.is_empty() {
         return Ok(());
     }

@@ -4,7 +4,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The reason why a configuration is checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(crate) enum Occasion {
     #[default]
     Start,
     /// SIGHUP.
@@ -16,7 +16,7 @@ pub(super) enum Occasion {
 
 /// The effect of a fault in the configuration.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     /// No agent accepts the configuration.
     Invalid,
     /// A start fails, but a running agent does not need the setting.
@@ -36,23 +36,23 @@ pub struct Findings {
     /// The warnings. Those that an agent prints have their prefix, such as `Warning: `.
     pub warnings: Vec<String>,
     /// The lines that a start prints before its first error.
-    pub(super) headlines: Vec<String>,
-    pub(super) occasion: Occasion,
+    pub(crate) headlines: Vec<String>,
+    pub(crate) occasion: Occasion,
     /// The words that Serf puts before an error at this point of a start.
-    pub(super) context: Option<&'static str>,
+    pub(crate) context: Option<&'static str>,
     /// True if a file could not be read. Options that seem to be missing may be in that file.
-    pub(super) is_partial: bool,
+    pub(crate) is_partial: bool,
 }
 
 impl Findings {
-    pub(super) fn new(occasion: Occasion) -> Findings {
+    pub(crate) fn new(occasion: Occasion) -> Findings {
         Findings {
             occasion,
             ..Findings::default()
         }
     }
 
-    pub(super) fn add(&mut self, fault: Fault, problem: impl Into<Problem>) {
+    pub(crate) fn add(&mut self, fault: Fault, problem: impl Into<Problem>) {
         let problem = problem.into();
         match (fault, self.occasion, self.context) {
             _ if self.mistakes.contains(&problem) => {}
@@ -64,37 +64,37 @@ impl Findings {
     }
 
     /// Returns the value, or adds the error.
-    pub(super) fn take<T>(&mut self, fault: Fault, result: Result<T, impl Into<Problem>>) -> Option<T> {
+    pub(crate) fn take<T>(&mut self, fault: Fault, result: Result<T, impl Into<Problem>>) -> Option<T> {
         result.map_err(|problem| self.add(fault, problem)).ok()
     }
 
     /// Adds warnings. Like Serf, an agent prints none after its first error.
-    pub(super) fn warn(&mut self, lines: impl IntoIterator<Item = impl Into<String>>) {
+    pub(crate) fn warn(&mut self, lines: impl IntoIterator<Item = impl Into<String>>) {
         if self.mistakes.is_empty() || matches!(self.occasion, Occasion::Validate | Occasion::BeforeReload) {
             self.warnings.extend(lines.into_iter().map(Into::into));
         }
     }
 
-    pub(super) fn warn_of_start(&mut self, problem: Problem) {
+    pub(crate) fn warn_of_start(&mut self, problem: Problem) {
         self.warn([format!("Warning: the next start will fail: {problem}")]);
     }
 
     /// Adds a warning about a missing option, unless that option may be in an unreadable file.
-    pub(super) fn miss(&mut self, warning: Option<impl Into<String>>) {
+    pub(crate) fn miss(&mut self, warning: Option<impl Into<String>>) {
         self.warn(warning.filter(|_| !self.is_partial));
     }
 
-    pub(super) fn headline(&mut self, line: String) {
+    pub(crate) fn headline(&mut self, line: String) {
         self.headlines.extend(self.mistakes.is_empty().then_some(line));
     }
 
     /// True if the configuration is for a running agent, which already uses the ports.
-    pub(super) fn is_for_running_agent(&self) -> bool {
+    pub(crate) fn is_for_running_agent(&self) -> bool {
         matches!(self.occasion, Occasion::Reload | Occasion::BeforeReload)
     }
 
     /// Fails with the first error.
-    pub(super) fn verdict(&self) -> Result<(), Problem> {
+    pub(crate) fn verdict(&self) -> Result<(), Problem> {
         self.mistakes.first().cloned().map_or(Ok(()), Err)
     }
 }

@@ -3,6 +3,11 @@
 //!
 //! `Reloadable::resolve` comes first, then `Setup::resolve`. Between them, a start opens its logs.
 
+pub(super) mod dry_run;
+pub mod findings;
+pub(super) mod own_address;
+pub mod validate;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,23 +16,23 @@ use fyrd_keys::{Key, KeyError, Keyring};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use crate::agent::config::files;
-use crate::agent::config::options::{self, Options, bytes, read_key};
-use crate::agent::dns_port::Naming;
-use crate::agent::findings::Fault::{Invalid, StopsStart};
-use crate::agent::findings::{Findings, Occasion};
-use crate::agent::http_port::Exposure;
-use crate::agent::log::console::{Console, Level};
-use crate::agent::log::form::Form;
-use crate::agent::log::syslog;
-use crate::agent::mdns;
-use crate::agent::tag_layers::Layers;
+use super::config::files;
+use super::config::options::{self, Options, bytes, read_key};
+use super::discovery::mdns;
+use super::log::console::{Console, Level};
+use super::log::form::Form;
+use super::log::syslog;
+use super::servers::dns::DnsConfig;
+use super::servers::http::HttpConfig;
+use super::tags::layers::Layers;
 use crate::checks;
 use crate::events::handlers::Order;
 use crate::events::spec::HandlerSpec;
 use crate::scripts::shell::Shell;
 use crate::secret::Secret;
 use crate::templates::Spec;
+use findings::Fault::{Invalid, StopsStart};
+use findings::{Findings, Occasion};
 use fyrd_core::node::{GatewayLimits, NodeConfig, SiteSettings, limits};
 use fyrd_core::serf::Tags;
 use fyrd_core::swim::profile::Profile;
@@ -38,7 +43,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The settings that a reload can replace.
 #[derive(Clone, Debug)]
-pub(super) struct Reloadable {
+pub(crate) struct Reloadable {
     pub level: Level,
     pub handlers: Vec<HandlerSpec>,
     pub handler_order: Order,
@@ -125,9 +130,9 @@ pub struct Setup {
     /// The settings of mDNS, if it is on.
     pub discover: Option<mdns::Settings>,
     /// The settings of the HTTP port, if it is on.
-    pub exposure: Option<Exposure>,
+    pub http: Option<HttpConfig>,
     /// The settings of the DNS server, if it is on.
-    pub naming: Option<Naming>,
+    pub dns: Option<DnsConfig>,
 }
 
 impl Setup {
@@ -166,8 +171,8 @@ impl Setup {
         let site = found.take(Invalid, site(&options));
         let port = bind.map_or(DEFAULT_PORT, |bind| bind.port());
         let inside = found.take(StopsStart, inside(&options, port));
-        let exposure = found.take(StopsStart, Exposure::of(&options));
-        let naming = found.take(StopsStart, Naming::of(&options));
+        let http = found.take(StopsStart, HttpConfig::of(&options));
+        let dns = found.take(StopsStart, DnsConfig::of(&options));
         found.verdict().ok()?;
 
         let (bind, advertise, (tags, tag_layers)) = (bind?, advertise?, tags?);
@@ -185,8 +190,8 @@ impl Setup {
             inside: inside?,
             reloadable,
             discover: discovery(&options),
-            exposure: exposure?,
-            naming: naming?,
+            http: http?,
+            dns: dns?,
             driver: DriverConfig {
                 home: HomeLink::of(std::iter::once(bind).chain(advertise).chain(link)),
                 keyring: stored?.or(key?.map(Keyring::new)),
@@ -448,8 +453,8 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::config::decode;
-    use crate::agent::config::options::{Fallback, Kind, TABLE};
+    use crate::daemon::config::decode;
+    use crate::daemon::config::options::{Fallback, Kind, TABLE};
 
     fn make(json: &str) -> Result<Setup, Problem> {
         let mut options = Options::defaults()?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::setup::{self, Setup};
+use super::Setup;
 use fyrd_runtime::address::local::Scope;
 use fyrd_runtime::driver::Patience;
 use fyrd_runtime::problem::Problem;
@@ -15,8 +15,8 @@ const POLL: Duration = Duration::from_millis(250);
 
 /// Sets the address that the node announces first. `remembers` is true if the snapshot has members. Returns the address
 /// to bind to.
-pub(super) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, Problem> {
-    let patience = if remembers || setup::waits(&setup.options) {
+pub(crate) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, Problem> {
+    let patience = if remembers || super::waits(&setup.options) {
         Patience::Waits
     } else if setup.options.start_join.is_empty() {
         Patience::None
@@ -26,7 +26,7 @@ pub(super) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, P
     let interface = setup.interface.as_deref();
     if let Some(name) = interface.filter(|_| patience != Patience::Waits && setup.bind.ip().is_unspecified())
     {
-        (setup.bind, _) = setup::address_on(setup.bind, name)?;
+        (setup.bind, _) = super::address_on(setup.bind, name)?;
     }
     setup
         .driver
@@ -34,7 +34,7 @@ pub(super) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, P
 }
 
 /// An agent that has started before its host has an address.
-pub(super) struct Offline(Scope, SocketAddr);
+pub(crate) struct Offline(Scope, SocketAddr);
 
 impl Offline {
     /// `None` if the host has an address. Otherwise the seeds of `-join` become seeds of `-retry-join`, because the first

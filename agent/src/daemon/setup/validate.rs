@@ -5,17 +5,18 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
+use super::Reloadable;
+use super::dry_run::{can_write, dry_run};
 use super::findings::Fault::{Degrades, StopsStart};
 use super::findings::{Findings, Occasion};
-use super::rehearsal::{can_write, rehearse};
-use super::seeds::{self, resolve_seed};
-use super::setup::Reloadable;
-use crate::agent::config::files;
-use crate::agent::config::options::{Entry, NO_GATEWAY, Options, TABLE};
-use crate::agent::dns_port::Naming;
-use crate::agent::http_port::Exposure;
-use crate::agent::{encryption, orders};
 use crate::checks;
+use crate::daemon::config::files;
+use crate::daemon::config::options::{Entry, NO_GATEWAY, Options, TABLE};
+use crate::daemon::discovery::seeds::{self, resolve_seed};
+use crate::daemon::encryption;
+use crate::daemon::servers::admin_socket;
+use crate::daemon::servers::dns::DnsConfig;
+use crate::daemon::servers::http::HttpConfig;
 use crate::events::folder::Folder;
 use crate::events::spec::HandlerSpec;
 use crate::go;
@@ -54,9 +55,9 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
     );
     found.unknown_variables(environment);
     #[cfg(windows)]
-    found.warn(super::config::permissions::warnings(paths, &options));
+    found.warn(crate::daemon::config::permissions::warnings(paths, &options));
     let reloadable = Reloadable::resolve(&mut options, &mut found);
-    rehearse(options.clone(), reloadable.clone(), &mut found);
+    dry_run(options.clone(), reloadable.clone(), &mut found);
     found.security(&options);
     found.state_files(&options);
     found.handlers(&options, reloadable.handlers);
@@ -105,11 +106,11 @@ impl Findings {
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
         self.warn(secrets.filter_map(|path| files::exposed(path)));
-        self.miss(orders::warning(options, options.has_key()));
+        self.miss(admin_socket::warning(options, options.has_key()));
         if token_file.is_empty() {
-            self.miss(Exposure::of(options).ok().and_then(|http| http?.warning()));
+            self.miss(HttpConfig::of(options).ok().and_then(|http| http?.warning()));
         }
-        self.miss(Naming::of(options).ok().and_then(|dns| dns?.warning()));
+        self.miss(DnsConfig::of(options).ok().and_then(|dns| dns?.warning()));
     }
 
     /// Checks that the agent can replace the files with its state.

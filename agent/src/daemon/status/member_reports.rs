@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::Agent;
+use crate::daemon::Agent;
 use crate::rpc::client::SURVEY_TIME_MAX;
 use crate::rpc::types::MemberReport;
 use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams};
@@ -59,7 +59,7 @@ type Reports = BTreeMap<Arc<str>, MemberReport>;
 
 /// Collects the reports of the members in this list that are alive. The result has an entry for each member, in the
 /// same order.
-pub(super) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
+pub(crate) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
     let mut reports = Reports::new();
     let note = |name: &Arc<str>, payload: Option<&[u8]>| {
         let report = reports.entry(Arc::clone(name)).or_default();
@@ -94,7 +94,7 @@ pub(super) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<Member
 }
 
 /// Asks the members in this list that are alive. `note` gets each report, and `None` for each acknowledgement.
-pub(super) async fn ask_live(
+pub(crate) async fn ask_live(
     agent: &Agent,
     members: &[Arc<Member>],
     note: impl FnMut(&Arc<str>, Option<&[u8]>),

@@ -13,7 +13,7 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::Agent;
+use crate::daemon::Agent;
 use fyrd_core::serf::Member;
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::ext::Request;
@@ -28,14 +28,14 @@ const DELAY: Duration = Duration::from_secs(3);
 
 /// The state of the check, which runs once after each start.
 #[derive(Debug, Default)]
-pub(super) struct ProfileCheck {
+pub(crate) struct ProfileCheck {
     asked: usize,
     has_warned: Rc<Cell<bool>>,
 }
 
 impl ProfileCheck {
     /// Takes note of members that have joined. Call this within a `LocalRuntime`.
-    pub(super) fn note_joined(&mut self, agent: &Agent, members: &[Arc<Member>]) {
+    pub(crate) fn note_joined(&mut self, agent: &Agent, members: &[Arc<Member>]) {
         let others = members.iter().filter(|member| *member.name != agent.0.name);
         for member in others.take(PROFILES_ASKED - self.asked) {
             self.asked += 1;

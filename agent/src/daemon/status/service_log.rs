@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use tracing::info;
 
-use crate::agent::log::console::LIMITED;
 use crate::checks::BOOTING;
+use crate::daemon::log::console::LIMITED;
 use crate::go::{self, printable};
 use fyrd_core::serf::{Member, MemberEventKind, Tags};
 use fyrd_runtime::members::ready::{DRAIN, UNREADY, is_drained};
 
 /// The live members that are out of service, each with the reason that was last logged.
 #[derive(Debug, Default)]
-pub(super) struct ServiceLog(HashMap<Arc<str>, String>);
+pub(crate) struct ServiceLog(HashMap<Arc<str>, String>);
 
 impl ServiceLog {
     /// Logs what a member event changes. `me` is the name of this node.

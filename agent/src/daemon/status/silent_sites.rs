@@ -9,7 +9,7 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::Agent;
+use crate::daemon::Agent;
 use fyrd_runtime::members::sites::lookalike_warnings;
 
 /// The interval at which the agent looks for silent sites.
@@ -17,11 +17,11 @@ const LOOK: Duration = Duration::from_secs(2);
 
 /// The silent sites, with the number of their hosts.
 #[derive(Debug, Default)]
-pub(super) struct SilentSites(RefCell<BTreeMap<String, usize>>);
+pub(crate) struct SilentSites(RefCell<BTreeMap<String, usize>>);
 
 impl SilentSites {
     /// A remark about the silent sites for the agent's status; `None` if there are none.
-    pub(super) fn remark(&self) -> Option<String> {
+    pub(crate) fn remark(&self) -> Option<String> {
         let sites = self.0.borrow();
         let named = sites
             .iter()
@@ -44,7 +44,7 @@ impl SilentSites {
 }
 
 /// Follows the sites until the agent ends. Call this within a `LocalRuntime`.
-pub(super) fn watch(agent: Agent) {
+pub(crate) fn watch(agent: Agent) {
     if agent.0.site_tag.is_none() {
         return;
     }

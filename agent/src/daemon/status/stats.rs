@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 
-use super::Shared;
-use super::encryption::warning_for;
 use crate::checks::{self, State as CheckState};
+use crate::daemon::Shared;
+use crate::daemon::encryption::warning_for;
 use crate::rpc::server::{Group, Pairs, Text};
 use fyrd_core::node::{Node, Reach, Reachability};
 use fyrd_core::serf::Stats;
@@ -23,7 +23,7 @@ use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
 
 /// All groups of statistics.
-pub(super) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
+pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let Shared { driver, handlers, .. } = agent;
     let ports = agent.guest_ports;
     let read = driver.read_outlook(move |node| {
@@ -350,7 +350,7 @@ pub fn uptime(time: Duration) -> String {
 }
 
 /// Formats a time of day in UTC, to the second.
-pub(super) fn time_of_day(at: Time) -> Text {
+pub(crate) fn time_of_day(at: Time) -> Text {
     let at = DateTime::<Utc>::from(clock::time_of_day(at));
     at.to_rfc3339_opts(SecondsFormat::Secs, true).into()
 }

@@ -1,14 +1,16 @@
 //! The tags of this node. Users and checks change them, and some must be kept over a restart.
 
+pub(super) mod layers;
+pub(super) mod readiness;
+
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tracing::{error, info, warn};
 
-use crate::agent::config::files;
-use crate::agent::tag_layers::{Layers, changed, put};
-use crate::agent::{checking, done};
+use super::config::files;
+use super::done;
 use crate::checks::Checks;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{Command, MemberStatus, Tags};
@@ -18,6 +20,7 @@ use fyrd_runtime::members::ready::{DRAIN, UNREADY, is_drained};
 use fyrd_runtime::members::reserved;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::Watch;
+use layers::{Layers, changed, put};
 
 /// The time after a join in which a change of tags would hide the join from handlers of Serf. Serf bundles
 /// events for up to 3 s, and delivers only the last event of each member. One second is added because the
@@ -218,7 +221,7 @@ impl OwnTags {
         let Ok((old, Some(MemberStatus::Alive), joined)) = read.await else {
             return Ok(true);
         };
-        let new = checking::marked(&old, checks);
+        let new = readiness::marked(&old, checks);
         if new == old {
             return Ok(true);
         }
@@ -286,7 +289,7 @@ impl OwnTags {
         }
         layers.run_time = run_time;
         if let Some(watch) = &self.snapshot {
-            let problem = checking::keep_drain(&watch.status().path, &self.name, &lasting(live)).await;
+            let problem = readiness::keep_drain(&watch.status().path, &self.name, &lasting(live)).await;
             // With a tags file, a start ignores the drain in the snapshot.
             unsaved = unsaved.or(problem.filter(|_| self.file.is_none()));
         }
@@ -298,9 +301,9 @@ impl OwnTags {
 /// These tags with the current results of the checks. Fails if they leave no room for these results.
 fn with_checks(tags: &Tags, checks: &Checks) -> Result<Tags, Problem> {
     if !checks.is_empty() {
-        checking::check_room(tags)?;
+        readiness::check_room(tags)?;
     }
-    Ok(checking::marked(tags, checks))
+    Ok(readiness::marked(tags, checks))
 }
 
 /// Works on the tags file on another thread, because a slow disk would delay gossip.

@@ -25,7 +25,7 @@ const AHEAD: Duration = Duration::from_millis(100);
 
 /// The maximum number of events that wait. It is the same as for the event loop, because otherwise the log would report
 /// a slow listener.
-pub const EVENT_QUEUE: usize = crate::agent::event_loop::EVENT_QUEUE;
+pub const EVENT_QUEUE: usize = crate::daemon::event_loop::EVENT_QUEUE;
 
 /// A member is flapping if it comes back within this time after a failure.
 const FLAP_TIME: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::{Agent, STOPPED};
+use crate::daemon::{Agent, STOPPED};
 use crate::rpc::server::Backend;
 use fyrd_core::node::Node;
 use fyrd_core::serf::MemberStatus;

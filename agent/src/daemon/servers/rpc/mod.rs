@@ -1,5 +1,10 @@
 //! Performs the requests of RPC clients.
 
+mod force_leave;
+mod host_keys;
+mod ping;
+mod rotation;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -8,9 +13,9 @@ use std::time::Duration;
 use tokio::task::spawn_local;
 use tracing::{debug, info};
 
-use super::rotation::NO_HOST_KEYS;
-use super::{Agent, STOPPED, done, rotation, stats, survey};
-use crate::agent::log::console::Level;
+use crate::daemon::log::console::Level;
+use crate::daemon::status::{member_reports, stats};
+use crate::daemon::{Agent, STOPPED, done, encryption};
 use crate::events::hub::Subscription;
 use crate::go;
 use crate::rpc::server::{Backend, Group, Limits, LogTap, Pairs, RespondError};
@@ -32,6 +37,7 @@ use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::members::sites::count_ready;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
+use rotation::NO_HOST_KEYS;
 
 /// The time that a user event of a client may wait for its turn. Python's serfclient gives up after 3 s.
 const EVENT_WAIT: Duration = Duration::from_secs(2);
@@ -69,7 +75,7 @@ impl Backend for Agent {
     }
 
     async fn survey(&self, members: &[Arc<Member>]) -> Vec<MemberReport> {
-        survey::survey(self, members).await
+        member_reports::survey(self, members).await
     }
 
     async fn sites(&self) -> Vec<SiteReport> {
@@ -133,7 +139,7 @@ impl Backend for Agent {
     }
 
     async fn force_leave_failed(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem> {
-        super::cleanup::force_leave_failed(self, age, prune).await
+        force_leave::force_leave_failed(self, age, prune).await
     }
 
     async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem> {
@@ -159,7 +165,7 @@ impl Backend for Agent {
     }
 
     async fn ping(&self, request: PingRequest) -> Result<Vec<PingResult>, Problem> {
-        super::ping::ping(&self.0.driver, request).await
+        ping::ping(&self.0.driver, request).await
     }
 
     async fn coordinate(&self, name: String) -> Option<WireCoordinate> {
@@ -223,14 +229,14 @@ impl Backend for Agent {
     }
 
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
-        super::encryption::require_last_step(&self.0.driver).await?;
+        encryption::require_last_step(&self.0.driver).await?;
         let changed = self.0.driver.own_keys(change).await;
         changed.map_err(|Stopped| STOPPED)?.map_err(Problem::from)
     }
 
     async fn open_key(&self, text: &str) -> Result<Vec<OwnKey>, Problem> {
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
-        super::encryption::require_last_step(&self.0.driver).await?;
+        encryption::require_last_step(&self.0.driver).await?;
         let member = away::open(hosts, &self.0.driver, text).await?;
         // The dialer finds the members as well, but later. The log has the result.
         let agent = self.clone();
@@ -256,10 +262,10 @@ impl Backend for Agent {
     }
 
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {
-        super::encryption::require_last_step(&self.0.driver).await?;
+        encryption::require_last_step(&self.0.driver).await?;
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
         let address = self.0.driver.address().announced.to_string();
-        super::host_keys::serve(hosts, &address, request).await
+        host_keys::serve(hosts, &address, request).await
     }
 
     fn limits(&self) -> Limits {

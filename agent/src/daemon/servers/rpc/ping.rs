@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::STOPPED;
+use crate::daemon::STOPPED;
 use crate::rpc::client::Client;
 use crate::rpc::types::{PingRequest, PingResult};
 use fyrd_core::endpoint::{PingError, PingReport, PingTarget, Route, TcpResult};

@@ -7,7 +7,8 @@ use std::time::Duration;
 use fyrd_keys::{Cipher, Key};
 use tracing::info;
 
-use super::{Agent, survey};
+use crate::daemon::Agent;
+use crate::daemon::status::member_reports;
 use crate::rpc::server::key_response;
 use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotateWithoutResponse, RotationPrimary,
@@ -165,7 +166,7 @@ async fn inspect(agent: &Agent) -> RotateResponse {
         }
     };
     let members = agent.0.driver.read(Node::members).await.unwrap_or_default();
-    survey::ask_live(agent, &members, note).await;
+    member_reports::ask_live(agent, &members, note).await;
     response
 }
 

@@ -1,0 +1,4 @@
+//! Finds members to join.
+
+pub(super) mod mdns;
+pub(super) mod seeds;

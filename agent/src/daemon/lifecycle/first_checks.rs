@@ -1,0 +1,58 @@
+//! Runs the health checks at the start, so that their results are in the tags before other members see the node.
+
+use std::time::Duration;
+
+use super::boot;
+use super::signals::{Signal, Signals};
+use crate::checks::Checks;
+use crate::daemon::setup::Setup;
+use crate::daemon::tags::readiness::{add_drain, check_room, marked};
+use crate::rpc::dial::UNIX_PREFIX;
+use fyrd_core::node::NodeConfig;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::snapshot;
+
+/// The time that an agent waits for the first results of its checks before it joins.
+const FIRST_RESULTS: Duration = Duration::from_secs(10);
+
+/// Starts the checks, waits for their first results, and adds these to the tags with which the node starts. Returns
+/// `None` if a signal ends the agent. Calls `reload` for a signal that requests a reload.
+pub(super) async fn start(
+    setup: &mut Setup,
+    signals: &mut Signals,
+    reload: impl Fn(),
+) -> Result<Option<Checks>, Problem> {
+    let NodeConfig { name, tags, .. } = &mut setup.driver.node;
+    let drain = setup.snapshot.as_deref().filter(|_| setup.tags_file.is_none());
+    if let Some(reason) = drain.and_then(|path| snapshot::kept_drain(path, name)) {
+        add_drain(tags, reason, !setup.reloadable.checks.is_empty());
+    }
+    let socket = Some(&setup.options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
+    let checks = Checks::new(name.clone(), socket.cloned(), tags.clone());
+    let specs = std::mem::take(&mut setup.reloadable.checks);
+    boot::wait_for_web_servers(&checks, check_room(tags));
+    if specs.is_empty() && !checks.is_booting() {
+        return Ok(Some(checks));
+    }
+    check_room(tags).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
+    checks.replace(specs);
+    let ended = async {
+        loop {
+            match signals.next().await {
+                // The reload itself runs after the start.
+                Signal::Hangup => reload(),
+                Signal::Interrupt | Signal::Terminate => return,
+            }
+        }
+    };
+    tokio::select! {
+        () = checks.first_results(FIRST_RESULTS) => {}
+        () = ended => {
+            checks.finish().await;
+            return Ok(None);
+        }
+    }
+    *tags = marked(tags, &checks);
+    checks.learn_tags(tags);
+    Ok(Some(checks))
+}
