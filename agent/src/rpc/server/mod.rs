@@ -76,29 +76,19 @@ pub trait Backend: Clone + 'static {
     /// The token that clients must present, if there is one.
     fn rpc_auth(&self) -> Option<&str>;
     /// The token of the agent's own event handlers, if they need a token.
-    fn handlers_token(&self) -> Option<&str> {
-        None
-    }
+    fn handlers_token(&self) -> Option<&str>;
     /// All known members.
     async fn members(&self) -> Vec<Arc<serf::Member>>;
     /// All known members and the version of the list. `None` if the list still has the version `known`.
     async fn members_since(&self, known: Option<u64>) -> Option<(u64, Vec<Arc<serf::Member>>)>;
     /// All listed members, and those that count although the agent has not met them in this run.
-    async fn counted_members(&self) -> (Vec<Arc<serf::Member>>, Vec<Arc<serf::Member>>) {
-        (self.members().await, Vec::new())
-    }
+    async fn counted_members(&self) -> (Vec<Arc<serf::Member>>, Vec<Arc<serf::Member>>);
     /// The reports of these members, in the same order.
-    async fn survey(&self, members: &[Arc<serf::Member>]) -> Vec<MemberReport> {
-        vec![MemberReport::default(); members.len()]
-    }
+    async fn survey(&self, members: &[Arc<serf::Member>]) -> Vec<MemberReport>;
     /// The sites, if a tag names them.
-    async fn sites(&self) -> Vec<SiteReport> {
-        Vec::new()
-    }
+    async fn sites(&self) -> Vec<SiteReport>;
     /// The event handlers, and the files that cannot be handlers.
-    async fn handlers(&self) -> Vec<HandlerReport> {
-        Vec::new()
-    }
+    async fn handlers(&self) -> Vec<HandlerReport>;
     /// Joins the cluster through these addresses. Fails if none answers.
     async fn join(&self, existing: Vec<String>, replay: bool) -> Result<Joined, Problem>;
     /// Leaves the cluster, and returns when the node has left. The agent must not exit before [`serve`] returns, or the
@@ -107,9 +97,7 @@ pub trait Backend: Clone + 'static {
     /// Marks a failed member as left, or removes it.
     async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem>;
     /// Marks all members as left that have been failed for at least `age`. Returns their names.
-    async fn force_leave_failed(&self, _age: Duration, _prune: bool) -> Result<Vec<String>, Problem> {
-        Ok(Vec::new())
-    }
+    async fn force_leave_failed(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem>;
     /// Deletes the tags `delete`, then adds the tags `set`.
     async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem>;
     /// Ends a drain once the checks pass, or after `patience`. In the second case, the error names the failing checks.
@@ -117,13 +105,9 @@ pub trait Backend: Clone + 'static {
     /// The agent's statistics, in groups.
     async fn stats(&self) -> Pairs<&'static str, Group>;
     /// The members whose last acknowledgement was relayed, each with its relay.
-    async fn relayed_acks(&self) -> BTreeMap<String, String> {
-        BTreeMap::new()
-    }
+    async fn relayed_acks(&self) -> BTreeMap<String, String>;
     /// Tests the network path to other hosts.
-    async fn ping(&self, _request: PingRequest) -> Result<Vec<PingResult>, Problem> {
-        Ok(Vec::new())
-    }
+    async fn ping(&self, request: PingRequest) -> Result<Vec<PingResult>, Problem>;
     /// A node's network coordinate, if the agent knows it.
     async fn coordinate(&self, name: String) -> Option<WireCoordinate>;
     /// Sends a user event.
@@ -141,42 +125,30 @@ pub trait Backend: Clone + 'static {
     /// members.
     async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem>;
     /// Changes or lists the keys of this agent alone.
-    async fn own_keys(&self, _change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
-        Err("This agent has no local keyring".into())
-    }
+    async fn own_keys(&self, change: Option<Change>) -> Result<Vec<OwnKey>, Problem>;
     /// Lists the host keys, after the changes that the request asks for.
-    async fn hosts(&self, _request: HostsRequest) -> Result<HostsResponse, Problem> {
-        Err("This agent keeps no host keys".into())
-    }
+    async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem>;
     /// Takes the new key of a rotation from a text, and uses it alone. Returns the agent's keys.
-    async fn open_key(&self, _text: &str) -> Result<Vec<OwnKey>, Problem> {
-        Err("This agent keeps no host keys".into())
-    }
+    async fn open_key(&self, text: &str) -> Result<Vec<OwnKey>, Problem>;
     /// Starts, continues or follows the rotation of a client, which `slot` holds.
     async fn rotate(
         &self,
-        _slot: &mut Option<Rotation>,
-        _request: RotateRequest,
-    ) -> Result<RotateResponse, Problem> {
-        Err("This agent cannot lead a key rotation".into())
-    }
+        slot: &mut Option<Rotation>,
+        request: RotateRequest,
+    ) -> Result<RotateResponse, Problem>;
     /// Takes a step of a rotation that leaves a host out, on these members.
     async fn rotate_without(
         &self,
-        _slot: &mut Option<Rotation>,
-        _step: &str,
-        _members: Vec<String>,
-    ) -> Result<RotateWithoutResponse, Problem> {
-        Err("This agent keeps no host keys".into())
-    }
+        slot: &mut Option<Rotation>,
+        step: &str,
+        members: Vec<String>,
+    ) -> Result<RotateWithoutResponse, Problem>;
     /// The limits for clients.
-    fn limits(&self) -> Limits {
-        Limits::default()
-    }
+    fn limits(&self) -> Limits;
     /// Counts a client that has connected.
-    fn note_client(&self) {}
+    fn note_client(&self);
     /// Counts a request.
-    fn note_request(&self) {}
+    fn note_request(&self);
 }
 
 /// The reason why an answer to a query was not sent.

@@ -223,6 +223,71 @@ impl Backend for Fake {
             ..KeyReport::default()
         })
     }
+
+    fn handlers_token(&self) -> Option<&str> {
+        None
+    }
+
+    async fn counted_members(&self) -> (Vec<Arc<serf::Member>>, Vec<Arc<serf::Member>>) {
+        (self.members().await, Vec::new())
+    }
+
+    async fn survey(&self, members: &[Arc<serf::Member>]) -> Vec<MemberReport> {
+        vec![MemberReport::default(); members.len()]
+    }
+
+    async fn sites(&self) -> Vec<SiteReport> {
+        Vec::new()
+    }
+
+    async fn handlers(&self) -> Vec<HandlerReport> {
+        Vec::new()
+    }
+
+    async fn force_leave_failed(&self, _age: Duration, _prune: bool) -> Result<Vec<String>, Problem> {
+        Ok(Vec::new())
+    }
+
+    async fn relayed_acks(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    async fn ping(&self, _request: PingRequest) -> Result<Vec<PingResult>, Problem> {
+        Ok(Vec::new())
+    }
+
+    async fn own_keys(&self, _change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
+        Err("This agent has no local keyring".into())
+    }
+
+    async fn hosts(&self, _request: HostsRequest) -> Result<HostsResponse, Problem> {
+        Err("This agent keeps no host keys".into())
+    }
+
+    async fn open_key(&self, _text: &str) -> Result<Vec<OwnKey>, Problem> {
+        Err("This agent keeps no host keys".into())
+    }
+
+    async fn rotate(
+        &self,
+        _slot: &mut Option<Rotation>,
+        _request: RotateRequest,
+    ) -> Result<RotateResponse, Problem> {
+        Err("This agent cannot lead a key rotation".into())
+    }
+
+    async fn rotate_without(
+        &self,
+        _slot: &mut Option<Rotation>,
+        _step: &str,
+        _members: Vec<String>,
+    ) -> Result<RotateWithoutResponse, Problem> {
+        Err("This agent keeps no host keys".into())
+    }
+
+    fn note_client(&self) {}
+
+    fn note_request(&self) {}
 }
 
 struct Server {
