@@ -8,6 +8,7 @@ pub mod clock;
 pub mod driver;
 pub mod go;
 pub mod hosts;
+pub mod instance;
 #[cfg(test)]
 mod logged;
 pub mod members;

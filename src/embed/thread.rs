@@ -21,8 +21,9 @@ use super::view::View;
 use super::{Agent, Error, Join};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, HomeLink, Node, Patience, Sockets};
-use fyrd_runtime::hosts::{self, Hosts, Identity};
+use fyrd_runtime::driver::{DriverConfig, Ended, Handle, HomeLink, Node, Patience, Sockets};
+use fyrd_runtime::hosts::{self, Hosts};
+use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{Next, Receiver};
@@ -120,7 +121,6 @@ impl Running {
         }
         let profile = read_profile(&settings.profile)?;
         let keyring = keyring(&mut settings)?;
-        let keyring_file = settings.keyring_file.clone().filter(|_| keyring.is_some());
         let seed = SysRng.try_next_u64().map_err(std::io::Error::other)?;
         settings
             .tags
@@ -130,11 +130,9 @@ impl Running {
             ..NodeConfig::new(&settings.name, bind, profile, seed)
         };
         let past = Past::open(settings.snapshot.as_deref(), &node)?;
-        let has_foreign_snapshot = past.is_foreign;
         let seeks = !settings.join.is_empty() || past.remembers_living();
-        let home = HomeLink::of(std::iter::once(bind).chain(advertise));
         let mut config = DriverConfig {
-            home,
+            home: HomeLink::of(std::iter::once(bind).chain(advertise)),
             keyring,
             keyring_file: settings.keyring_file,
             label: settings.label,
@@ -152,38 +150,20 @@ impl Running {
             config.announce(bind, advertise).map_err(setting("bind"))?;
         }
         let refused = |problem: Problem| Error::Refused(problem.to_string());
-        let (driver, handle) = Driver::new(Sockets::open(bind).await?, &mut config).map_err(refused)?;
-        let seeker = Seeker {
-            driver: handle.clone(),
-            port: seed_port,
-            home,
-            resolve_seed: resolve_name,
-        };
+        let sockets = Sockets::open(bind).await?;
+        let instance = Instance::create(sockets, &mut config, seed_port, resolve_name).map_err(refused)?;
+        let (handle, hosts) = (instance.handle.clone(), instance.hosts.clone());
         let view = Arc::new(View::new(Arc::clone(handle.search())));
-        // Subscribes before the start, because the first event is the node's own join.
         let events = handle.subscribe(EVENT_QUEUE).await?;
-        let look_ups = handle.subscribe_look_ups().await?;
-        tokio::spawn(seeker.clone().look_up_for_node(look_ups));
-        tokio::spawn(handle.clone().maintain_keys());
-        let identity = Identity {
-            name: &settings.name,
-            label: &config.label,
-            has_foreign_snapshot,
-        };
-        let hosts = keyring_file.and_then(|file| Hosts::open(Some(&file), identity, &handle));
-        if let Some(hosts) = &hosts {
-            tokio::spawn(Arc::clone(hosts).learn());
-            tokio::spawn(Arc::clone(hosts).serve_rotations());
-        }
         let follower = tokio::spawn(follow(Arc::clone(&view), handle.clone(), events, hosts));
         let (sender, joins) = mpsc::unbounded_channel();
         let agent = Agent::new(settings.name.into(), handle, Arc::clone(&view), sender);
         let running = Running {
-            seeker,
+            seeker: instance.seeker.clone(),
             seeds: settings.join,
             view,
             joins,
-            node: tokio::spawn(driver.run()),
+            node: instance.start().await,
             follower,
         };
         Ok((running, agent))

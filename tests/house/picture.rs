@@ -36,6 +36,7 @@ const ORDER: &[&str] = &[
     "fyrd_agent::listen",
     "fyrd_agent::go",
     "fyrd_sim",
+    "fyrd_runtime::instance",
     "fyrd_runtime::seeds",
     "fyrd_runtime::hosts",
     "fyrd_runtime::driver",

@@ -71,11 +71,7 @@ type Members = BTreeMap<Arc<str>, MemberStatus>;
 impl Hosts {
     /// Reads the key pair of this host from the file beside the keyring, or makes it. If that fails, the log says why,
     /// and this host takes no part.
-    pub fn open(keyring_file: Option<&Path>, node: Identity<'_>, driver: &Handle) -> Option<Arc<Hosts>> {
-        let Some(keyring) = keyring_file else {
-            info!(target: "agent", "{CANNOT_TAKE_PART}: it has no keyring_file");
-            return None;
-        };
+    pub fn open(keyring: &Path, node: Identity<'_>, driver: &Handle) -> Option<Arc<Hosts>> {
         let path = KnownHosts::path(keyring);
         let list = List::load(&path).ok();
         let own = identity::open(keyring, node, list.as_ref());
@@ -321,7 +317,8 @@ const MAX_VOIDS: usize = 64;
 /// The most new hosts that one rotation revokes. Other hosts must keep room for this host's later revocations.
 const MAX_NEW_HOSTS: usize = trust::MAX_STATEMENTS_PER_HOST / 4;
 
-const CANNOT_TAKE_PART: &str =
+/// The start of the log line of a host that has no host key.
+pub const CANNOT_TAKE_PART: &str =
     "This host has no host key, so a rotation that excludes a stolen host cannot reach it";
 
 /// The current day in UTC, such as `2026-03-01`.

@@ -322,7 +322,7 @@ impl Host {
                 label: "",
                 has_foreign_snapshot: false,
             };
-            let hosts = Hosts::open(Some(&path), identity, &driver).expect("a host key");
+            let hosts = Hosts::open(&path, identity, &driver).expect("a host key");
             let host = Host {
                 driver,
                 hosts,

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::io::{self, Write};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::LocalOptions;
@@ -47,12 +46,13 @@ use fyrd_core::node::Input;
 use fyrd_core::serf::{RetryJoin, Seeds};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{Driver, Handle, Sockets};
-use fyrd_runtime::hosts::{Hosts, Identity};
+use fyrd_runtime::driver::{Handle, Sockets};
+use fyrd_runtime::hosts::CANNOT_TAKE_PART;
+use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::seeds::Seeker;
-use fyrd_runtime::snapshot::{Past, Watch};
+use fyrd_runtime::seeds::Resolve;
+use fyrd_runtime::snapshot::Past;
 
 /// The interval at which the name of the gateway is looked up.
 const GATEWAY_LOOK_UP: Duration = Duration::from_secs(60);
@@ -166,7 +166,7 @@ async fn begin(
 /// The parts of an agent whose files and sockets are open, and which do not run yet.
 struct Parts {
     agent: Agent,
-    driver: Driver,
+    instance: Instance,
     rpc: Listener,
     http: Option<HttpListener>,
     dns: Option<DnsListener>,
@@ -180,33 +180,20 @@ async fn open(
     signals: &mut Signals,
     console: &Console,
 ) -> Result<Option<Parts>, Problem> {
-    let past = Past::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
+    setup.driver.past = Past::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
         format!(
             "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot: failed to open \
              snapshot: {error}"
         )
     })?;
-    let watch = past.watch.clone();
-    let remembers = past.remembers_living();
-    let has_foreign_snapshot = past.is_foreign;
-    setup.driver.past = past;
     let Some(checks) = first_checks::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
     let has_keys = setup.driver.keyring.is_some();
-    let keyring_file = setup.driver.keyring_file.clone();
-    let (driver, handle) = create(setup, remembers)
+    let instance = create(setup)
         .await
         .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
     let node = setup.node();
-    let identity = Identity {
-        name: &node.name,
-        label: &setup.driver.label,
-        has_foreign_snapshot,
-    };
-    let hosts = has_keys
-        .then(|| Hosts::open(keyring_file.as_deref(), identity, &handle))
-        .flatten();
     let discovery = setup.discover.as_ref();
     let discovery = discovery
         .map(|settings| Discovery::open_or_wait(settings, &node.name, node.socket()))
@@ -220,10 +207,10 @@ async fn open(
     .map_err(|problem| problem.about("Error starting RPC listener"))?;
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
-    let agent = make_agent(setup, &handle, (has_keys, hosts), checks, watch, console)?;
+    let agent = make_agent(setup, &instance, has_keys, checks, console)?;
     Ok(Some(Parts {
         agent,
-        driver,
+        instance,
         rpc,
         http,
         dns,
@@ -239,14 +226,7 @@ async fn launch(
     signals: Signals,
     console: &Console,
 ) -> Result<Running, Problem> {
-    let Parts {
-        agent,
-        driver,
-        rpc,
-        http,
-        dns,
-        discovery,
-    } = parts;
+    let agent = parts.agent;
     let handle = agent.0.driver.clone();
     agent.note_configuration(&reload.in_force());
     let folder = &setup.options.handler_dir;
@@ -261,23 +241,18 @@ async fn launch(
     let (events, finish_events) = start_listeners(&agent, setup).await?;
     #[cfg(target_os = "linux")]
     spawn_local(orphans::reap());
-    let driver = spawn_local(driver.run());
     reload.follow_configured_key(handle.key_store());
-    spawn_local(handle.clone().maintain_keys());
-    if let Some(hosts) = &agent.0.hosts {
-        spawn_local(Arc::clone(hosts).learn());
-        spawn_local(Arc::clone(hosts).serve_rotations());
-    }
+    let driver = parts.instance.start().await;
     console.headline("Starting Serf agent RPC...");
     warn_of_strangers(&agent, &setup.options.rpc_addr);
-    let rpc = spawn_local(server::serve(rpc, agent.clone()));
-    if let Some(http) = http {
+    let rpc = spawn_local(server::serve(parts.rpc, agent.clone()));
+    if let Some(http) = parts.http {
         http.serve(&agent);
     }
-    if let Some(dns) = dns {
+    if let Some(dns) = parts.dns {
         dns.serve(&agent);
     }
-    if let Some(discovery) = discovery {
+    if let Some(discovery) = parts.discovery {
         spawn_local(discovery.run(agent.clone()));
     }
     banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
@@ -359,9 +334,9 @@ async fn summarise_log(console: Console) {
 }
 
 /// Opens the gossip sockets and creates the node.
-async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), Problem> {
+async fn create(setup: &mut Setup) -> Result<Instance, Problem> {
     // The address to announce is chosen first, so that no socket is opened if there is none.
-    let bind = own_address::choose(setup, remembers)?;
+    let bind = own_address::choose(setup, setup.driver.past.remembers_living())?;
     let config = &mut setup.driver;
     let sockets = Sockets::open(bind)
         .await
@@ -390,12 +365,19 @@ async fn create(setup: &mut Setup, remembers: bool) -> Result<(Driver, Handle), 
         (None, NO_GATEWAY) => NatMode::Off,
         (None, _) => NatMode::Guest(None),
     };
-    let (mut driver, handle) = Driver::new(sockets, config)?;
-    driver.queue_early_events(config.has_seeds || config.discovers);
-    if let NatMode::Guest(_) = config.nat_mode {
-        spawn_local(find_gateway(handle.clone(), setup.options.via.clone()));
+    let lacks_keyring_file = config.keyring.is_some() && config.keyring_file.is_none();
+    let expects_join = config.has_seeds || config.discovers;
+    let port = sockets.local_addr().port();
+    let resolve: Resolve = |seed, port| Box::pin(async move { resolve_seed(&seed, port).await });
+    let mut instance = Instance::create(sockets, config, port, resolve)?;
+    instance.driver.queue_early_events(expects_join);
+    if lacks_keyring_file {
+        info!(target: "agent", "{CANNOT_TAKE_PART}: it has no keyring_file");
     }
-    Ok((driver, handle))
+    if let NatMode::Guest(_) = config.nat_mode {
+        spawn_local(find_gateway(instance.handle.clone(), setup.options.via.clone()));
+    }
+    Ok(instance)
 }
 
 /// Tells the node the address of its gateway, and later each new address to which the gateway's name leads.
@@ -445,13 +427,13 @@ fn forbid_core_dumps() {}
 
 fn make_agent(
     setup: &mut Setup,
-    driver: &Handle,
-    (has_keys, hosts): (bool, Option<Arc<Hosts>>),
+    instance: &Instance,
+    has_keys: bool,
     checks: Checks,
-    watch: Option<Watch>,
     console: &Console,
 ) -> Result<Agent, Problem> {
-    let options = &setup.options;
+    let (options, driver) = (&setup.options, &instance.handle);
+    let watch = setup.driver.past.watch.clone();
     let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let token = admin_socket::socket(options).map(|_| admin_socket::make_token());
     let token = token.transpose()?;
@@ -491,15 +473,10 @@ fn make_agent(
             setup.tag_layers.clone(),
             watch.clone(),
         ),
-        hosts,
+        hosts: instance.hosts.clone(),
         guest_ports: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
         label: setup.driver.label.clone(),
-        seeker: Seeker {
-            driver: driver.clone(),
-            port: node.bind_port,
-            home: setup.driver.home,
-            resolve_seed: |seed, port| Box::pin(async move { resolve_seed(&seed, port).await }),
-        },
+        seeker: instance.seeker.clone(),
         left: Cell::new(false),
         snapshot: watch,
         site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
@@ -526,11 +503,7 @@ async fn start_listeners(
         .subscribe(event_loop::EVENT_QUEUE)
         .await
         .map_err(|stopped| format!("Failed to start the Serf agent: {stopped}"))?;
-    let events = spawn_local(event_loop.run(events, finish));
-    if let Ok(asked) = node.subscribe_look_ups().await {
-        spawn_local(shared.seeker.clone().look_up_for_node(asked));
-    }
-    Ok((events, finish_events))
+    Ok((spawn_local(event_loop.run(events, finish)), finish_events))
 }
 
 /// Gives the node its seeds once the host has an address, and again when a reload changes them.

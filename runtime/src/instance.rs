@@ -1,0 +1,65 @@
+//! Puts a node together for the daemon and the library: its driver, its host keys, and their tasks.
+
+use std::sync::Arc;
+
+use tokio::task::JoinHandle;
+
+use crate::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
+use crate::hosts::{Hosts, Identity};
+use crate::problem::Problem;
+use crate::seeds::{Resolve, Seeker};
+
+/// A node that does not run yet. Subscribe before [`Instance::start`], because the first event is the node's own join.
+pub struct Instance {
+    /// The node's I/O loop.
+    pub driver: Driver,
+    /// Sends requests to the driver.
+    pub handle: Handle,
+    /// The host keys; `None` without a keyring file or a key pair.
+    pub hosts: Option<Arc<Hosts>>,
+    /// Joins members by name.
+    pub seeker: Seeker,
+}
+
+impl Instance {
+    /// Creates the node from the snapshot and the keys in `config`. `seed_port` is for seeds that name no port.
+    pub fn create(
+        sockets: Sockets,
+        config: &mut DriverConfig,
+        seed_port: u16,
+        resolve_seed: Resolve,
+    ) -> Result<Instance, Problem> {
+        // The driver takes both out of the configuration.
+        let keyring_file = config.keyring_file.clone().filter(|_| config.keyring.is_some());
+        let (driver, handle) = Driver::new(sockets, config)?;
+        let identity = Identity {
+            name: &config.node.name,
+            label: &config.label,
+            has_foreign_snapshot: config.past.is_foreign,
+        };
+        Ok(Instance {
+            hosts: keyring_file.and_then(|file| Hosts::open(&file, identity, &handle)),
+            seeker: Seeker {
+                driver: handle.clone(),
+                port: seed_port,
+                home: config.home,
+                resolve_seed,
+            },
+            driver,
+            handle,
+        })
+    }
+
+    /// Spawns the driver and the tasks that serve it. Returns the driver's task.
+    pub async fn start(self) -> JoinHandle<Ended> {
+        if let Ok(names) = self.handle.subscribe_look_ups().await {
+            tokio::spawn(self.seeker.look_up_for_node(names));
+        }
+        tokio::spawn(self.handle.maintain_keys());
+        if let Some(hosts) = self.hosts {
+            tokio::spawn(Arc::clone(&hosts).learn());
+            tokio::spawn(hosts.serve_rotations());
+        }
+        tokio::spawn(self.driver.run())
+    }
+}
