@@ -8,6 +8,7 @@ use clap::Command;
 
 use super::{Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
+use crate::rpc::stats::{self, Stats};
 use fyrd_runtime::members::ready::{DRAIN, MAINTENANCE, UNREADY, drain_for};
 
 /// The time that a server gets to pass its checks after a restart.
@@ -15,8 +16,6 @@ const START: Duration = Duration::from_secs(60);
 
 /// The time in which balancers stop sending requests, and servers finish the requests that are running.
 const WAIT: Duration = Duration::from_secs(5);
-
-type Stats = BTreeMap<String, BTreeMap<String, String>>;
 
 pub(super) fn define() -> Command {
     Command::new("drain")
@@ -94,17 +93,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             ),
         };
         changed.map_err(rpc::failed(failure))?;
-        let stats = client
-            .stats()
-            .await
-            .map_err(rpc::failed("Error querying agent"))?;
+        let stats = rpc::stats(&mut client).await?;
         if is_off {
             terminal.line(back(&stats));
             warn_if_unsaved(terminal, &stats);
-            if stats
-                .get("fyrd")
-                .is_some_and(|figures| figures.contains_key("starts_drained"))
-            {
+            if stats::STARTS_DRAINED.get(&stats).is_some() {
                 terminal.help(
                     "Warning: the configuration sets the tag 'drain', so this host will be drained again \
                      when the agent restarts; remove the tag from the configuration\n",
@@ -125,7 +118,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
 /// Warns if the agent could not save the last change of the drain. Returns true if it has warned.
 pub(super) fn warn_if_unsaved(terminal: &mut Terminal<'_>, stats: &Stats) -> bool {
-    let reason = stats.get("fyrd").and_then(|group| group.get("drain_unsaved"));
+    let reason = stats::DRAIN_UNSAVED.get(stats);
     if let Some(reason) = reason {
         terminal.help(&format!(
             "Warning: this change could not be saved and will be lost when the agent restarts ({}). Fix the \
@@ -138,7 +131,7 @@ pub(super) fn warn_if_unsaved(terminal: &mut Terminal<'_>, stats: &Stats) -> boo
 
 /// The message after the end of a drain.
 fn back(stats: &Stats) -> String {
-    match stats.get("tags").and_then(|tags| tags.get(UNREADY)) {
+    match stats.get(stats::TAGS).and_then(|tags| tags.get(UNREADY)) {
         None => "This host is in service".to_owned(),
         Some(failing) => format!("This host is not drained, but checks fail: {}", word(failing)),
     }
@@ -146,15 +139,14 @@ fn back(stats: &Stats) -> String {
 
 /// The reason why a restart of the agent ends the drain; `None` if the drain survives it.
 fn forgets(stats: &Stats) -> Option<&'static str> {
-    let figure = |group: &str, key: &str| stats.get(group).and_then(|figures| figures.get(key));
-    if !stats.contains_key("fyrd") {
+    if !stats.contains_key(stats::FYRD) {
         return Some("this is a Serf agent; unless it has a tags file, the drain ends when it restarts");
     }
-    if figure("fyrd", "tags_file").is_some() {
+    if stats::TAGS_FILE.get(stats).is_some() {
         return None;
     }
-    match figure("snapshot", "state").map(String::as_str) {
-        Some("recording") => None,
+    match stats::SNAPSHOT_STATE.get(stats) {
+        Some(stats::RECORDING) => None,
         Some(_) => Some("the snapshot is not being written, so the drain may end when the agent restarts"),
         None => Some("this agent has neither a snapshot nor a tags file, so the drain ends when it restarts"),
     }

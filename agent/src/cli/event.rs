@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::Command;
 
 use super::{Failure, Terminal, flags, rpc};
+use crate::rpc::stats;
 use crate::rpc::types::EventRequest;
 
 pub(super) fn define() -> Command {
@@ -54,10 +55,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         ));
         let stats = client.stats().await.unwrap_or_default();
         rpc::show_doubts(terminal, &stats);
-        if stats
-            .get("events")
-            .is_some_and(|events| events.contains_key("waiting_for_join"))
-        {
+        if stats::WAITING_FOR_JOIN.get(&stats).is_some() {
             terminal.help(
                 "Note: the event waits for the agent to join its cluster, for at most 10 s. If the agent crashes \
                  before that, the event is lost.\n",

@@ -13,6 +13,7 @@ use crate::events::environment;
 use crate::events::filter::EventFilter;
 use crate::go;
 use crate::rpc::client::Client;
+use crate::rpc::stats;
 use crate::rpc::types::HandlerReport;
 use crate::scripts::environment::{SECRET_VARIABLES, rpc_token};
 use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, RawAddr};
@@ -177,20 +178,13 @@ async fn try_out(
             filter.event
         )));
     }
-    let stats = client
-        .stats()
-        .await
-        .map_err(rpc::failed("Error querying agent"))?;
+    let stats = rpc::stats(client).await?;
     #[cfg(unix)]
-    if let Some(note) = stats.get("fyrd").and_then(|group| other_user(group.get("uid")?)) {
+    if let Some(note) = stats::UID.get(&stats).and_then(other_user) {
         terminal.help(&note);
     }
-    let own_name = stats
-        .get("agent")
-        .and_then(|agent| agent.get("name"))
-        .cloned()
-        .unwrap_or_default();
-    let tags = stats.get("tags").cloned().unwrap_or_default();
+    let own_name = stats::NAME.get(&stats).unwrap_or_default().to_owned();
+    let tags = stats.get(stats::TAGS).cloned().unwrap_or_default();
     let event = match &*filter.event {
         "user" | "*" => Event::User {
             ltime: 0,

@@ -1,6 +1,5 @@
 //! `info`: shows the agent's statistics.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::{Arg, Command};
@@ -10,9 +9,8 @@ use super::flags::Flags;
 use super::{Failure, Terminal, flags, rpc};
 use crate::go;
 use crate::go::printable::word;
+use crate::rpc::stats::Stats;
 use fyrd_runtime::problem::Problem;
-
-type Stats = BTreeMap<String, BTreeMap<String, String>>;
 
 pub(super) fn define() -> Command {
     Command::new("info")
@@ -32,10 +30,7 @@ pub(super) fn define() -> Command {
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let stats = client
-            .stats()
-            .await
-            .map_err(rpc::failed("Error querying agent"))?;
+        let stats = rpc::stats(&mut client).await?;
         Format::of(&flags)?.print(terminal, &stats, || text(&stats))
     })
 }
@@ -96,6 +91,8 @@ impl Format {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]

@@ -8,6 +8,7 @@ use clap::Command;
 use super::{FAILED, Failure, Terminal, end, flags, rpc};
 use crate::go::printable;
 use crate::rpc::client::Client;
+use crate::rpc::stats;
 use crate::rpc::types::MembersFilteredRequest;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
 
@@ -101,9 +102,8 @@ async fn find(
         .stats()
         .await
         .map_err(rpc::failed("Error retrieving stats"))?;
-    let value = |group: &str, key: &str| stats.get(group).and_then(|group| group.get(key)).cloned();
-    if let Some(doubt) = value("doubts", "warning") {
-        let doubt = printable::lines(&doubt);
+    if let Some(doubt) = stats::DOUBTS.get(&stats) {
+        let doubt = printable::lines(doubt);
         return Err(Failure::Error(format!("The owner is not known: {doubt}").into()));
     }
     let filter = MembersFilteredRequest {
@@ -128,7 +128,8 @@ async fn find(
         let reason = reason.explain(failed.map(|member| member.name.as_str()));
         Failure::Error(format!("There is no owner: {reason}").into())
     })?;
-    Ok((owner.to_owned(), value("agent", "name").unwrap_or_default()))
+    let own_name = stats::NAME.get(&stats).unwrap_or_default();
+    Ok((owner.to_owned(), own_name.to_owned()))
 }
 
 #[cfg(test)]

@@ -83,9 +83,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let members = client.members().await;
         let members = members.map_err(rpc::failed("Error retrieving members"))?;
-        let stats = client.stats().await;
-        let mut stats = stats.map_err(rpc::failed("Error querying agent"))?;
-        let own = stats.remove("agent").and_then(|mut agent| agent.remove("name"));
+        let own = rpc::own_name(&mut client).await?;
         let members = members.into_iter().filter_map(known).collect();
         let view = View::new(members, node.or(own));
         show(terminal, &flags, Path::new(&template), &view)?;

@@ -17,6 +17,7 @@ use super::flags::{self, Flags};
 use super::{Failure, Terminal};
 use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_LIMIT};
 use crate::rpc::dial::{ORDERS_SOCKET, SYSTEM_ORDERS_SOCKET, UNIX_PREFIX, dial};
+use crate::rpc::stats::{self, Stats};
 use fyrd_runtime::problem::Problem;
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7373";
@@ -150,6 +151,16 @@ fn reachable(address: &str) -> String {
     }
 }
 
+/// The agent's statistics, for a command that fails without them.
+pub(super) async fn stats(client: &mut Client) -> Result<Stats, Failure> {
+    client.stats().await.map_err(failed("Error querying agent"))
+}
+
+/// The agent's node name.
+pub(super) async fn own_name(client: &mut Client) -> Result<Option<String>, Failure> {
+    Ok(stats::NAME.get(&stats(client).await?).map(str::to_owned))
+}
+
 /// Warns on stderr if the agent may not know all members. Otherwise, an incomplete list could pass for a small cluster.
 /// Returns true if the agent expects members that it lacks.
 pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
@@ -158,18 +169,15 @@ pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Cli
 }
 
 /// Like [`warn_of_doubts`], for a command that has the statistics.
-pub(super) fn show_doubts(
-    terminal: &mut Terminal<'_>,
-    stats: &BTreeMap<String, BTreeMap<String, String>>,
-) -> bool {
-    for group in ["doubts", "not_rejoined"] {
-        if let Some(warning) = stats.get(group).and_then(|group| group.get("warning")) {
+pub(super) fn show_doubts(terminal: &mut Terminal<'_>, stats: &Stats) -> bool {
+    for stat in [stats::DOUBTS, stats::NOT_REJOINED] {
+        if let Some(warning) = stat.get(stats) {
             terminal.help(&format!(
                 "Warning: the member list may be incomplete: {warning}\n"
             ));
         }
     }
-    stats.contains_key("doubts")
+    stats::DOUBTS.get(stats).is_some()
 }
 
 /// Returns a function that puts the command's text before an error: `PREFIX: ERROR`.

@@ -49,13 +49,6 @@ struct Estimate<'a> {
     rtt_ms: Option<f64>,
 }
 
-async fn own_name(client: &mut Client) -> Result<String, Failure> {
-    let stats = client.stats().await;
-    let mut stats = stats.map_err(rpc::failed("Error querying agent"))?;
-    let own = stats.remove("agent").and_then(|mut agent| agent.remove("name"));
-    Ok(own.unwrap_or_default())
-}
-
 async fn coordinate_of(client: &mut Client, name: &str) -> Result<Option<Coordinate>, Failure> {
     let coordinate = client.get_coordinate(name.to_owned()).await;
     coordinate.map_err(rpc::failed("Error getting coordinates"))
@@ -89,7 +82,7 @@ async fn to_all(
     format: Format,
 ) -> Result<(), Failure> {
     let from = match words {
-        [] => own_name(client).await?,
+        [] => rpc::own_name(client).await?.unwrap_or_default(),
         [name] => rpc::text_word(name)?,
         _ => {
             return Err(Failure::Usage(Some(
@@ -146,7 +139,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return to_all(terminal, &mut client, flags.words(), format).await;
         }
         let names = match flags.words() {
-            [first] => [rpc::text_word(first)?, own_name(&mut client).await?],
+            [first] => [
+                rpc::text_word(first)?,
+                rpc::own_name(&mut client).await?.unwrap_or_default(),
+            ],
             [first, second] => [rpc::text_word(first)?, rpc::text_word(second)?],
             _ => return Err(Failure::Usage(Some("One or two node names must be specified"))),
         };

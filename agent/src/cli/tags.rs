@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::Command;
 
 use super::{Failure, Terminal, drain, flags, rpc};
+use crate::rpc::stats;
 use fyrd_runtime::members::ready::DRAIN;
 
 pub(super) fn define() -> Command {
@@ -56,7 +57,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             if is_about_drain {
                 drain::warn_if_unsaved(terminal, &stats);
             }
-            let configured = stats.get("fyrd").and_then(|group| group.get("configured_tags"));
+            let configured = stats::CONFIGURED_TAGS.get(&stats);
             let configured = configured.into_iter().flat_map(|names| names.split(", "));
             for name in configured.filter(|name| gone.iter().any(|gone| gone == name)) {
                 terminal.help(&format!(

@@ -17,6 +17,7 @@ use super::dial::{DialError, Stream, dial};
 use super::frame::{FrameReader, MAX_RESPONSE_BYTES};
 use super::types::*;
 use crate::go;
+use crate::rpc::stats::Stats;
 use fyrd_runtime::members::ready::DRAIN;
 use fyrd_runtime::problem::{Advice, KEY};
 
@@ -289,10 +290,8 @@ impl Client {
     }
 
     /// Reads the agent's statistics, in groups.
-    pub async fn stats(&mut self) -> Result<BTreeMap<String, BTreeMap<String, String>>, ClientError> {
-        self.ask::<StatsResponse>(&Request::Stats)
-            .await
-            .map(|answer| answer.0)
+    pub async fn stats(&mut self) -> Result<Stats, ClientError> {
+        Ok(self.ask::<StatsResponse>(&Request::Stats).await?.0)
     }
 
     /// Lists the agent's event handlers, and the files that cannot be handlers.

@@ -13,6 +13,7 @@ mod records;
 mod requests;
 mod rotate;
 pub mod server;
+pub(crate) mod stats;
 
 /// The types of all messages: headers and requests, answers, and the records of subscriptions.
 pub mod types {

@@ -12,6 +12,7 @@ use super::progress;
 use crate::cli::{Failure, Terminal, WrongWord, rpc, table};
 use crate::go;
 use crate::rpc::client::Client;
+use crate::rpc::stats;
 use crate::rpc::types::{OwnKeyReport, OwnKeysRequest};
 use fyrd_runtime::hosts::away;
 use fyrd_runtime::problem::Problem;
@@ -51,7 +52,7 @@ pub(super) async fn run(
     let is_repeated = is_early_round && keys.iter().all(|key| !key.held_back);
     terminal.help(if is_repeated { REPEATED } else { help });
     // The keys have changed already, so an error of this request does not fail the command.
-    if let Ok(Some(warning)) = progress::encryption(client, "key_warning").await {
+    if let Ok(Some(warning)) = progress::stat(client, stats::KEY_WARNING).await {
         terminal.help(&format!("Warning: {warning}.\n"));
     }
     super::hosts::tell_revocations(terminal, client).await;

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use super::super::Terminal;
 pub(super) use super::names::some;
-use super::progress::{encryption, has_host_keys};
+use super::progress::{has_host_keys, stat};
 use super::survey::{Survey, counted};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
+use crate::rpc::stats;
 use crate::rpc::types::{KeyResponse, Member};
 use fyrd_core::rotation::RETURN_WAIT;
 
@@ -30,7 +31,7 @@ pub(super) async fn await_restarts(
 ) -> Result<(), ClientError> {
     let (end, mut told) = (Instant::now() + timeout.min(RETURN_WAIT), String::new());
     while Instant::now() < end
-        && let Some(names) = encryption(client, "restarting").await?
+        && let Some(names) = stat(client, stats::RESTARTING).await?
     {
         if names != told {
             terminal.help(&format!(

@@ -9,6 +9,7 @@ use crate::cli::flags::Flags;
 use crate::cli::{Terminal, table};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
+use crate::rpc::stats::{self, Stat};
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,11 +34,7 @@ pub(super) fn nanos(timeout: Duration) -> u64 {
 /// Fails if the agent does not encrypt. An operator who rotates such a cluster wants to turn encryption on.
 pub(super) async fn require_encryption(client: &mut Client) -> Result<(), Failure> {
     let stats = client.stats().await.unwrap_or_default();
-    match stats
-        .get("serf")
-        .and_then(|serf| serf.get("encrypted"))
-        .map(String::as_str)
-    {
+    match stats::ENCRYPTED.get(&stats) {
         Some("false") => Err(Failure::error(
             "Error rotating key: encryption is not enabled on this agent, or not fully. To turn it on without \
              downtime, see docs/keys.md#encrypt-an-existing-cluster",
@@ -49,12 +46,12 @@ pub(super) async fn require_encryption(client: &mut Client) -> Result<(), Failur
 /// The keys that the agent holds back, in words. `None` if the agent does not encrypt, or cannot lead a rotation: Serf
 /// and older releases. They close the connection at an unknown request, so this must be asked first.
 pub(super) async fn held_back(client: &mut Client) -> Result<Option<String>, ClientError> {
-    encryption(client, "held_back").await
+    stat(client, stats::HELD_BACK).await
 }
 
 /// True if the agent is known to have host keys, so that tokens, `-offline` and `-without` work on it.
 pub(super) async fn has_host_keys(client: &mut Client) -> bool {
-    matches!(encryption(client, "host_key").await, Ok(Some(_)))
+    matches!(stat(client, stats::HOST_KEY).await, Ok(Some(_)))
 }
 
 /// Sends a request that only reports. The answer is empty if the agent has no host keys, or is too old to know it.
@@ -70,10 +67,9 @@ pub(super) async fn report(client: &mut Client, action: RotateAction) -> Result<
         .await
 }
 
-/// One of the agent's statistics about encryption, if it has that one.
-pub(super) async fn encryption(client: &mut Client, name: &str) -> Result<Option<String>, ClientError> {
-    let encryption = client.stats().await?.remove("encryption");
-    Ok(encryption.and_then(|mut group| group.remove(name)))
+/// One of the agent's statistics, if it has that one.
+pub(super) async fn stat(client: &mut Client, stat: Stat) -> Result<Option<String>, ClientError> {
+    Ok(stat.get(&client.stats().await?).map(str::to_owned))
 }
 
 /// Sends a request, and shows the progress until the rotation pauses or ends. `title` words the start of a stage.

@@ -2,11 +2,12 @@
 
 use fyrd_keys::Key;
 
-use super::progress::encryption;
+use super::progress::stat;
 use super::survey::Survey;
 use super::{USE, perform};
 use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::{Client, KeyOperation};
+use crate::rpc::stats;
 
 /// Switches to the key and joins the cluster, if `word` names the key that the agent has seen its members use. Returns
 /// false if it does not. The usual checks would fail, because those members cannot answer before the switch.
@@ -18,10 +19,10 @@ pub(super) async fn with_key(
     let failed = rpc::failed(USE.failure);
     let fingerprint =
         Key::parse(word).map_or_else(|_| word.to_ascii_lowercase(), |key| key.fingerprint().to_string());
-    if encryption(client, "missed_key").await.map_err(&failed)? != Some(fingerprint) {
+    if stat(client, stats::MISSED_KEY).await.map_err(&failed)? != Some(fingerprint) {
         return Ok(false);
     }
-    let member = encryption(client, "missed_key_at").await.map_err(&failed)?;
+    let member = stat(client, stats::MISSED_KEY_AT).await.map_err(&failed)?;
     let survey = Survey::take(client, KeyOperation::List).await.map_err(&failed)?;
     let key = survey.find(word).map_err(rpc::failed(USE.failure))?;
     // In a cluster that works, it is the other member that has missed a change, and no live member must be locked out.

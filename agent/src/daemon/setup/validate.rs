@@ -22,6 +22,7 @@ use crate::events::spec::HandlerSpec;
 use crate::go;
 use crate::nearest::nearest;
 use crate::rpc::client::Client;
+use crate::rpc::stats;
 use crate::scripts::program;
 use crate::scripts::shell::Shell;
 use crate::templates;
@@ -268,10 +269,10 @@ async fn is_interface_in_force(options: &Options) -> Option<bool> {
         let token = options.rpc_auth.expose().to_owned();
         client.auth(token.into()).await.ok()?;
     }
-    let agent = client.stats().await.ok()?.remove("fyrd")?;
-    let ip = agent.get("gossip_addr")?.parse::<SocketAddr>().ok()?.ip();
-    Some(match agent.get("interface") {
-        Some(name) => *name == options.interface,
+    let stats = client.stats().await.ok()?;
+    let ip = stats::GOSSIP_ADDR.get(&stats)?.parse::<SocketAddr>().ok()?.ip();
+    Some(match stats::INTERFACE.get(&stats) {
+        Some(name) => name == options.interface,
         // Versions before 0.1.6 do not name their interface. Without an address, they have nothing to lose.
         None => ip.is_unspecified() || UdpSocket::bind((ip, 0)).is_err(),
     })

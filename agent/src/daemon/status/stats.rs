@@ -11,6 +11,7 @@ use crate::checks::{self, State as CheckState};
 use crate::daemon::Shared;
 use crate::daemon::encryption::warning_for;
 use crate::rpc::server::{Group, Pairs, Text};
+use crate::rpc::stats::{self, Stat};
 use fyrd_core::node::{Node, Reach, Reachability};
 use fyrd_core::serf::Stats;
 use fyrd_core::serf::keyring::MissedSwitch;
@@ -42,12 +43,12 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let keys = keys.unwrap_or_default();
     let is_encrypted = keys.is_some() && warning_for(keys).is_none();
     let mut groups = Pairs::from_iter([
-        ("agent", group([("name", agent.name.clone().into())])),
+        (stats::NAME.group, group([(stats::NAME.key, text(&agent.name))])),
         ("runtime", runtime()),
-        ("serf", serf(&stats, is_encrypted)),
-        ("tags", texts(tags)),
+        (stats::ENCRYPTED.group, serf(&stats, is_encrypted)),
+        (stats::TAGS, texts(tags)),
         ("event_handlers", texts(handlers.scripts())),
-        ("fyrd", fyrd(agent, reachability.as_ref())),
+        (stats::FYRD, fyrd(agent, reachability.as_ref())),
     ]);
     let status = driver.key_store().status().await;
     let encryption = match keys {
@@ -55,7 +56,7 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         None => Group::from_iter(
             status
                 .danger
-                .map(|warning| ("key_warning".into(), warning.into())),
+                .map(|warning| (stats::KEY_WARNING.key.into(), warning.into())),
         ),
     };
     let counters = driver.counters();
@@ -65,7 +66,7 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
             groups.add(name, group);
         }
     };
-    add_filled("encryption", encryption);
+    add_filled(stats::ENCRYPTION, encryption);
     add_filled("gateway", gateway);
     add_filled("handlers", texts(handlers.figures()));
     add_filled("checks", agent.checks.reports().iter().map(check).collect());
@@ -76,15 +77,16 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     if !agent.label.is_empty() || others != [0, 0] {
         groups.add("label", label(&agent.label, others));
     }
+    let mut add_alone = |stat: Stat, value| groups.add(stat.group, group([(stat.key, value)]));
     if early_events > 0 {
-        groups.add("events", group([("waiting_for_join", text(early_events))]));
+        add_alone(stats::WAITING_FOR_JOIN, text(early_events));
     }
     let doubts = outlook.doubts(User::Owner);
     if !doubts.is_empty() {
-        groups.add("doubts", group([("warning", doubts.join("; ").into())]));
+        add_alone(stats::DOUBTS, doubts.join("; ").into());
     }
     if let Some(warning) = outlook.explain(outlook::State::NotRejoined) {
-        groups.add("not_rejoined", group([("warning", warning.into())]));
+        add_alone(stats::NOT_REJOINED, warning.into());
     }
     if stats.isolated && reachability.as_ref().and_then(Reachability::obstacle).is_none() {
         let warning = "several members do not answer, and few or no others are in contact: this host may be \
@@ -100,7 +102,7 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         groups.add("accused", group([("warning", warning.into())]));
     }
     if let Some(watch) = &agent.snapshot {
-        groups.add("snapshot", snapshot(&watch.status()));
+        groups.add(stats::SNAPSHOT_STATE.group, snapshot(&watch.status()));
     }
     groups
 }
@@ -117,18 +119,19 @@ fn keyring(
     let mut group = encryption(agent.driver.sealed_by_primary(), agent.driver.sealed_by_all());
     group.add("cipher", text(keys.cipher));
     group.add("primary_key", text(keys.fingerprint));
-    group.add("held_back", held.into());
+    group.add(stats::HELD_BACK.key, held.into());
     group.add("source", status.source.into());
-    let hosts = agent.hosts.as_ref();
+    let host_key = agent.hosts.as_ref().map(|hosts| hosts.own().fingerprint());
+    let (missed_key, missed_at) = missed.map(|missed| (missed.key, missed.member)).unzip();
     for (name, text) in [
         ("step_warning", warning_for(Some(keys)).map(str::to_owned)),
         ("stored_keyring", status.stored),
         ("restart_warning", status.warning),
-        ("key_warning", status.danger),
-        ("restarting", restarting),
-        ("host_key", hosts.map(|hosts| hosts.own().fingerprint())),
-        ("missed_key", missed.map(|missed| missed.key.to_string())),
-        ("missed_key_at", missed.map(|missed| missed.member.to_string())),
+        (stats::KEY_WARNING.key, status.danger),
+        (stats::RESTARTING.key, restarting),
+        (stats::HOST_KEY.key, host_key),
+        (stats::MISSED_KEY.key, missed_key.map(|key| key.to_string())),
+        (stats::MISSED_KEY_AT.key, missed_at.map(|at| at.to_string())),
         ("rpc_warning", agent.rpc_warning.clone()),
     ] {
         if let Some(text) = text {
@@ -155,14 +158,14 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
         ("started", time_of_day(agent.started)),
         ("uptime", uptime(agent.uptime()).into()),
         ("profile", agent.profile.clone().into()),
-        ("gossip_addr", text(agent.driver.address().local)),
+        (stats::GOSSIP_ADDR.key, text(agent.driver.address().local)),
         ("rpc_addr", options.rpc_addr.clone().into()),
     ]);
     if let Some(state) = reachability {
         group.add("reached", reach::describe(state, clock::now()).into());
     }
     if !options.interface.is_empty() {
-        group.add("interface", options.interface.clone().into());
+        group.add(stats::INTERFACE.key, options.interface.clone().into());
     }
     if !options.http_addr.is_empty() {
         group.add("http_addr", options.http_addr.clone().into());
@@ -171,21 +174,21 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
         group.add("dns_addr", options.dns_addr.clone().into());
     }
     if let Some(path) = agent.tags.file() {
-        group.add("tags_file", path.to_owned().into());
+        group.add(stats::TAGS_FILE.key, path.to_owned().into());
     }
     if let Some(reason) = agent.tags.unsaved_drain() {
-        group.add("drain_unsaved", reason.into());
+        group.add(stats::DRAIN_UNSAVED.key, reason.into());
     }
     let configured = &options.tags;
     if agent.tags.file().is_some() && !configured.is_empty() {
         let names: Vec<&str> = configured.keys().map(String::as_str).collect();
-        group.add("configured_tags", names.join(", ").into());
+        group.add(stats::CONFIGURED_TAGS.key, names.join(", ").into());
     }
     if is_drained(configured) {
-        group.add("starts_drained", "true".into());
+        group.add(stats::STARTS_DRAINED.key, "true".into());
     }
     #[cfg(unix)]
-    group.add("uid", text(nix::unistd::geteuid()));
+    group.add(stats::UID.key, text(nix::unistd::geteuid()));
     group
 }
 
@@ -326,14 +329,14 @@ fn snapshot(status: &Status) -> Group {
         group.add("last_flush", time_of_day(at));
     }
     let state = match &status.state {
-        State::Recording => "recording",
+        State::Recording => stats::RECORDING,
         State::Degraded { since, reason } => {
             group.add("degraded_since", time_of_day(*since));
             group.add("reason", reason.clone().into());
             "degraded"
         }
     };
-    group.add("state", state.into());
+    group.add(stats::SNAPSHOT_STATE.key, state.into());
     group
 }
 
@@ -385,10 +388,7 @@ fn runtime() -> Group {
 fn serf(stats: &Stats, encrypted: bool) -> Group {
     group([
         ("coordinate_resets", text(stats.coordinate_resets)),
-        (
-            "encrypted",
-            if encrypted { "true".into() } else { "false".into() },
-        ),
+        (stats::ENCRYPTED.key, text(encrypted)),
         ("event_queue", text(stats.event_queue)),
         ("event_time", text(stats.event_time)),
         ("failed", text(stats.failed)),

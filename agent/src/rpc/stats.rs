@@ -1,0 +1,58 @@
+//! The keys of `stats` that clients in this crate decide by. The agent writes them through the same constants. The
+//! strings are part of the protocol, because a client may talk to Serf or to another release.
+
+use std::collections::BTreeMap;
+
+/// An agent's statistics, by group and key.
+pub type Stats = BTreeMap<String, BTreeMap<String, String>>;
+
+/// The location of a value in [`Stats`].
+#[derive(Clone, Copy, Debug)]
+pub struct Stat {
+    pub group: &'static str,
+    pub key: &'static str,
+}
+
+impl Stat {
+    /// The value, if the agent reports it.
+    pub fn get(self, stats: &Stats) -> Option<&str> {
+        stats.get(self.group)?.get(self.key).map(String::as_str)
+    }
+}
+
+const fn stat(group: &'static str, key: &'static str) -> Stat {
+    Stat { group, key }
+}
+
+pub const NAME: Stat = stat("agent", "name");
+pub const ENCRYPTED: Stat = stat("serf", "encrypted");
+pub const WAITING_FOR_JOIN: Stat = stat("events", "waiting_for_join");
+pub const DOUBTS: Stat = stat("doubts", "warning");
+pub const NOT_REJOINED: Stat = stat("not_rejoined", "warning");
+
+pub const SNAPSHOT_STATE: Stat = stat("snapshot", "state");
+/// The value of [`SNAPSHOT_STATE`] while the snapshot is being written.
+pub const RECORDING: &str = "recording";
+
+/// The group with the agent's tags.
+pub const TAGS: &str = "tags";
+
+/// The group that every Fyrd agent has, and Serf lacks.
+pub const FYRD: &str = "fyrd";
+pub const GOSSIP_ADDR: Stat = stat(FYRD, "gossip_addr");
+pub const INTERFACE: Stat = stat(FYRD, "interface");
+pub const TAGS_FILE: Stat = stat(FYRD, "tags_file");
+pub const DRAIN_UNSAVED: Stat = stat(FYRD, "drain_unsaved");
+pub const CONFIGURED_TAGS: Stat = stat(FYRD, "configured_tags");
+pub const STARTS_DRAINED: Stat = stat(FYRD, "starts_drained");
+#[cfg(unix)]
+pub const UID: Stat = stat(FYRD, "uid");
+
+/// The group about keys.
+pub const ENCRYPTION: &str = "encryption";
+pub const HELD_BACK: Stat = stat(ENCRYPTION, "held_back");
+pub const HOST_KEY: Stat = stat(ENCRYPTION, "host_key");
+pub const KEY_WARNING: Stat = stat(ENCRYPTION, "key_warning");
+pub const RESTARTING: Stat = stat(ENCRYPTION, "restarting");
+pub const MISSED_KEY: Stat = stat(ENCRYPTION, "missed_key");
+pub const MISSED_KEY_AT: Stat = stat(ENCRYPTION, "missed_key_at");
