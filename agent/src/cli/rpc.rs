@@ -1,8 +1,7 @@
 //! The parts that all commands for an agent share: flags, environment variables, the connection, and small pieces of
 //! output.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -254,7 +253,7 @@ pub(super) fn payload(word: Option<&OsString>) -> Vec<u8> {
 }
 
 /// Parses words of the form `KEY=VALUE`, which are split at the first `=`. If a key is repeated, its last value counts.
-pub(super) fn key_values(words: &[String]) -> Result<std::collections::BTreeMap<String, String>, Failure> {
+pub(super) fn key_values(words: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     words
         .iter()
         .map(|word| match word.split_once('=') {

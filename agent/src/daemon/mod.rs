@@ -96,24 +96,6 @@ impl Shared {
     fn uptime(&self) -> std::time::Duration {
         fyrd_runtime::clock::now().since(self.started)
     }
-
-    /// The state and statistics of each template, by its output file.
-    fn template_figures(&self) -> Vec<(String, crate::http::TemplateFigures)> {
-        let reports = self.templates.reports().into_iter();
-        reports
-            .map(|(name, report)| {
-                let figures = crate::http::TemplateFigures {
-                    is_current: report.trouble.is_none(),
-                    failed: report.failed,
-                    since: report.since,
-                    reason: report.reason,
-                    written: report.written,
-                    failures: report.failures,
-                };
-                (name, figures)
-            })
-            .collect()
-    }
 }
 
 impl Agent {

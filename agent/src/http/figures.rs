@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::checks;
 use crate::events::handlers::HandlerFigures;
+use crate::templates;
 use fyrd_core::node::{GuestCounts, Reachability};
 use fyrd_core::serf::Stats;
 use fyrd_core::serf::measures::SerfMeasures;
@@ -55,7 +56,7 @@ pub struct Figures {
     /// The statistics of each event handler, by its definition.
     pub handlers: Vec<(String, HandlerFigures)>,
     /// The statistics of each template, by its output file.
-    pub templates: Vec<(String, TemplateFigures)>,
+    pub templates: Vec<(String, templates::Report)>,
     /// The state of the snapshot, if there is one.
     pub snapshot: Option<snapshot::Status>,
     /// The size of the address space and the resident memory in bytes, if the system reports them.
@@ -88,24 +89,6 @@ impl Figures {
         let of_operator = self.is_drained.then(|| "this host is drained".to_owned());
         of_agent.chain(of_checks).chain(of_operator).collect()
     }
-}
-
-/// The state and statistics of a template.
-#[derive(Clone, Debug, Default)]
-pub struct TemplateFigures {
-    /// True if the output file matches the cluster.
-    pub is_current: bool,
-    /// True if an error keeps the file out of date, and false if the agent waits for a safe moment.
-    pub failed: bool,
-    /// The time since which the file is out of date.
-    pub since: Option<Time>,
-    /// The reason why the file is out of date. It does not contain the template's commands, because these may contain
-    /// secrets.
-    pub reason: Option<String>,
-    /// The number of times that the file was written.
-    pub written: u64,
-    /// The number of failures.
-    pub failures: u64,
 }
 
 /// Counts since the start.

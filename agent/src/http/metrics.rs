@@ -378,7 +378,7 @@ impl Own {
         )?;
         let current: Vec<_> = templates
             .iter()
-            .map(|(file, figures)| ([("file", file.as_str())], f64::from(u8::from(figures.is_current))))
+            .map(|(file, figures)| ([("file", file.as_str())], f64::from(figures.is_current())))
             .collect();
         page.gauges(
             "template_current",

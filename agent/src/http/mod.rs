@@ -21,7 +21,7 @@ mod states;
 mod text_format;
 mod unfit;
 
-pub use figures::{Figures, MemberChanges, TemplateFigures, Totals};
+pub use figures::{Figures, MemberChanges, Totals};
 pub use gate::{Gate, is_local};
 pub use server::serve;
 

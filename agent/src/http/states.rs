@@ -53,14 +53,9 @@ pub(super) fn reachability(figures: &Figures) -> Value {
 /// Each template with its output file, and the reason if the file is out of date.
 pub(super) fn templates(figures: &Figures) -> Value {
     let templates = figures.templates.iter().map(|(file, template)| {
-        let state = match (template.is_current, template.failed) {
-            (true, _) => "current",
-            (false, false) => "held",
-            (false, true) => "failed",
-        };
         json!({
             "name": file,
-            "state": state,
+            "state": template.state(),
             "since": template.since.map(clock::second),
             "reason": template.reason,
             "written": template.written,

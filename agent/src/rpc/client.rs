@@ -216,16 +216,10 @@ impl Client {
         filter: MembersFilteredRequest,
     ) -> Result<(Vec<(Member, MemberReport)>, Vec<SiteReport>), ClientError> {
         let request = Request::MembersLong(filter);
-        let answer = self.ask::<MembersLongResponse>(&request).await;
-        let MembersLongResponse {
-            members,
-            reports,
-            sites,
-        } = answer.map_err(ClientError::or_unsupported)?;
-        let reports = reports
-            .into_iter()
-            .chain(std::iter::repeat_with(MemberReport::default));
-        Ok((members.into_iter().zip(reports).collect(), sites))
+        let answer: MembersLongResponse = self.ask_extension(&request).await?;
+        let missing = std::iter::repeat_with(MemberReport::default);
+        let reports = answer.reports.into_iter().chain(missing);
+        Ok((answer.members.into_iter().zip(reports).collect(), answer.sites))
     }
 
     /// Joins a cluster. Returns the number of addresses that answered, and the errors of the other addresses if the
@@ -258,10 +252,8 @@ impl Client {
     ) -> Result<Vec<String>, ClientError> {
         let failed_for = u64::try_from(failed_for.as_nanos()).unwrap_or(u64::MAX);
         let request = Request::ForceLeaveFailed(ForceLeaveFailedRequest { failed_for, prune });
-        let answer = self.ask::<ForceLeaveFailedResponse>(&request).await;
-        answer
-            .map(|answer| answer.names)
-            .map_err(ClientError::or_unsupported)
+        let answer: ForceLeaveFailedResponse = self.ask_extension(&request).await?;
+        Ok(answer.names)
     }
 
     /// Changes the agent's tags. The agent first deletes tags, then sets tags.
@@ -296,26 +288,20 @@ impl Client {
 
     /// Lists the agent's event handlers, and the files that cannot be handlers.
     pub async fn handlers(&mut self) -> Result<Vec<HandlerReport>, ClientError> {
-        let answer = self.ask::<HandlersResponse>(&Request::Handlers).await;
-        answer
-            .map(|answer| answer.handlers)
-            .map_err(ClientError::or_unsupported)
+        let answer: HandlersResponse = self.ask_extension(&Request::Handlers).await?;
+        Ok(answer.handlers)
     }
 
     /// Lists the members whose last acknowledgement of a query was relayed, each with its relay.
     pub async fn relayed_acks(&mut self) -> Result<BTreeMap<String, String>, ClientError> {
-        let answer = self.ask::<RelayedAcksResponse>(&Request::RelayedAcks).await;
-        answer
-            .map(|answer| answer.relays)
-            .map_err(ClientError::or_unsupported)
+        let answer: RelayedAcksResponse = self.ask_extension(&Request::RelayedAcks).await?;
+        Ok(answer.relays)
     }
 
     /// Has the agent test its network path to other hosts.
     pub async fn ping(&mut self, request: PingRequest) -> Result<Vec<PingResult>, ClientError> {
-        let answer = self.ask::<PingResponse>(&Request::Ping(request)).await;
-        answer
-            .map(|answer| answer.results)
-            .map_err(ClientError::or_unsupported)
+        let answer: PingResponse = self.ask_extension(&Request::Ping(request)).await?;
+        Ok(answer.results)
     }
 
     /// Reads a node's network coordinate, if the agent knows it.
@@ -349,23 +335,18 @@ impl Client {
 
     /// Changes or lists the keys of this agent alone.
     pub async fn own_keys(&mut self, request: OwnKeysRequest) -> Result<Vec<OwnKeyReport>, ClientError> {
-        let answer = self.ask::<OwnKeysResponse>(&Request::OwnKeys(request)).await;
-        answer
-            .map(|answer| answer.keys)
-            .map_err(ClientError::or_unsupported)
+        let answer: OwnKeysResponse = self.ask_extension(&Request::OwnKeys(request)).await?;
+        Ok(answer.keys)
     }
 
     /// Lists the host keys, after the changes that the request asks for.
     pub async fn hosts(&mut self, request: HostsRequest) -> Result<HostsResponse, ClientError> {
-        let answer = self.ask(&Request::Hosts(request)).await;
-        answer.map_err(ClientError::or_unsupported)
+        self.ask_extension(&Request::Hosts(request)).await
     }
 
     /// Starts or continues a rotation that ends with this connection, and waits a moment for its progress.
     pub async fn rotate(&mut self, request: RotateRequest) -> Result<RotateResponse, ClientError> {
-        self.ask(&Request::Rotate(request))
-            .await
-            .map_err(ClientError::or_unsupported)
+        self.ask_extension(&Request::Rotate(request)).await
     }
 
     /// Takes a step of a rotation that leaves a host out, on these members.
@@ -376,7 +357,7 @@ impl Client {
     ) -> Result<RotateWithoutResponse, ClientError> {
         let step = step.to_owned();
         let request = Request::RotateWithout(RotateWithoutRequest { members, step });
-        self.ask(&request).await.map_err(ClientError::or_unsupported)
+        self.ask_extension(&request).await
     }
 
     /// Starts a query. Returns the number that its records carry.
@@ -446,6 +427,11 @@ impl Client {
     async fn ask<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
         let patience = self.patience_for(request);
         within(patience, self.ask_patiently(request)).await
+    }
+
+    /// Like `ask`, for a command that Serf and older releases may not know.
+    async fn ask_extension<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
+        self.ask(request).await.map_err(ClientError::or_unsupported)
     }
 
     async fn ask_patiently<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {

@@ -87,7 +87,7 @@ struct Active {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The reason why the file does not match the cluster; `None` if it does.
-    pub trouble: Option<String>,
+    trouble: Option<String>,
     /// The same reason without the text of the command, which may contain secrets.
     pub reason: Option<String>,
     /// The time since which the file is out of date.
@@ -99,16 +99,29 @@ pub struct Report {
     /// The number of failures in rendering, check, writing and command.
     pub failures: u64,
     /// The members that the last rendering left out, with the reasons.
-    pub warnings: Vec<String>,
+    warnings: Vec<String>,
 }
 
+impl Report {
+    /// True if the file matches the cluster.
+    pub fn is_current(&self) -> bool {
+        self.trouble.is_none()
+    }
+
+    /// The name of the state.
+    pub fn state(&self) -> &'static str {
+        match (self.is_current(), self.failed) {
+            (true, _) => "current",
+            (false, false) => "held",
+            (false, true) => "failed",
+        }
+    }
+}
+
+/// The text may contain the template's command, so it is not for HTTP clients.
 impl std::fmt::Display for Report {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let state = match (&self.trouble, self.failed) {
-            (None, _) => "current",
-            (Some(_), false) => "held",
-            (Some(_), true) => "failed",
-        };
+        let state = self.state();
         write!(f, "{state} written={} failures={}", self.written, self.failures)?;
         match self.trouble.as_ref().or(self.warnings.first()) {
             Some(trouble) => write!(f, " ({trouble})"),

@@ -11,6 +11,6 @@ mod spec;
 mod view;
 
 pub use engine::{Rendered, check, render};
-pub use keeper::Keeper;
+pub use keeper::{Keeper, Report};
 pub use spec::Spec;
 pub use view::{Entry, View};

@@ -261,10 +261,8 @@ async fn launch(
         0 => SERVING,
         _ => &joining,
     }));
-    agent
-        .0
-        .templates
-        .replace(std::mem::take(&mut setup.reloadable.templates), &agent);
+    let templates = std::mem::take(&mut setup.reloadable.templates);
+    agent.0.templates.replace(templates, &agent);
     agent.0.checks.tell(&agent);
     service_manager::feed_watchdog(agent.0.driver.clone());
     service_manager::show_trouble(agent.clone());
@@ -563,10 +561,8 @@ async fn listen_for_http(setup: &mut Setup, console: &Console) -> Result<Option<
     if let Some(warning) = http.warning() {
         console.warning(&warning);
     }
-    let listening = http.listen().await;
-    listening
-        .map(Some)
-        .map_err(|problem| problem.about("Error starting HTTP listener"))
+    let failed = |problem: Problem| problem.about("Error starting HTTP listener");
+    http.listen().await.map(Some).map_err(failed)
 }
 
 async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<DnsListener>, Problem> {

@@ -56,34 +56,27 @@ impl DnsConfig {
     pub async fn listen(self) -> Result<DnsListener, Problem> {
         let sockets = Sockets::bind(self.addr).await?;
         info!(target: "agent", "Serving DNS on {}", self.addr);
-        Ok(DnsListener {
-            sockets,
-            addr: self.addr,
-            zone: self.zone,
-        })
+        Ok(DnsListener(sockets, self))
     }
 }
 
 /// An open DNS port. It answers no questions yet.
 #[derive(Debug)]
-pub struct DnsListener {
-    sockets: Sockets,
-    addr: SocketAddr,
-    zone: Zone,
-}
+pub struct DnsListener(Sockets, DnsConfig);
 
 impl DnsListener {
     /// Starts to answer questions with the data of this agent.
     pub fn serve(self, agent: &Agent) {
+        let DnsListener(sockets, DnsConfig { addr, zone }) = self;
         // `0.0.0.0` means all addresses, and clients cannot send a question there.
-        let zone = match self.addr.ip().is_unspecified() {
-            true => self.zone.served_by(agent.0.driver.watch_address()),
-            false => self.zone.served_at(self.addr.ip().to_canonical()),
+        let zone = match addr.ip().is_unspecified() {
+            true => zone.served_by(agent.0.driver.watch_address()),
+            false => zone.served_at(addr.ip().to_canonical()),
         };
         let zone = match &agent.0.site_tag {
             Some(tag) => zone.at_site_of(&agent.0.name, tag),
             None => zone,
         };
-        spawn_local(dns::serve(self.sockets, agent.clone(), zone));
+        spawn_local(dns::serve(sockets, agent.clone(), zone));
     }
 }

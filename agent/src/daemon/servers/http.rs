@@ -120,7 +120,7 @@ impl http::Backend for Agent {
             key_is_worn: shared.driver.sealed_by_all() >= SEALED_BY_ONE_KEY,
             host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),
             handlers: shared.handlers.figures().into_iter().collect(),
-            templates: shared.template_figures(),
+            templates: shared.templates.reports().into_iter().collect(),
             snapshot: shared.snapshot.as_ref().map(|watch| watch.status()),
             memory: telemetry::memory(),
             sites: self.sites().await,

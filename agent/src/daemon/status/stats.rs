@@ -164,14 +164,13 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
     if let Some(state) = reachability {
         group.add("reached", reach::describe(state, clock::now()).into());
     }
-    if !options.interface.is_empty() {
-        group.add(stats::INTERFACE.key, options.interface.clone().into());
-    }
-    if !options.http_addr.is_empty() {
-        group.add("http_addr", options.http_addr.clone().into());
-    }
-    if !options.dns_addr.is_empty() {
-        group.add("dns_addr", options.dns_addr.clone().into());
+    let optional = [
+        (stats::INTERFACE.key, &options.interface),
+        ("http_addr", &options.http_addr),
+        ("dns_addr", &options.dns_addr),
+    ];
+    for (key, value) in optional.into_iter().filter(|(_, value)| !value.is_empty()) {
+        group.add(key, text(value));
     }
     if let Some(path) = agent.tags.file() {
         group.add(stats::TAGS_FILE.key, path.to_owned().into());

@@ -52,11 +52,7 @@ impl Backend for Agent {
     }
 
     async fn members(&self) -> Vec<Arc<Member>> {
-        self.0
-            .driver
-            .read(|node| node.members())
-            .await
-            .unwrap_or_default()
+        self.0.driver.read(Node::members).await.unwrap_or_default()
     }
 
     async fn members_since(&self, known: Option<u64>) -> Option<(u64, Vec<Arc<Member>>)> {
@@ -169,12 +165,8 @@ impl Backend for Agent {
     }
 
     async fn coordinate(&self, name: String) -> Option<WireCoordinate> {
-        self.0
-            .driver
-            .read(move |node| node.coordinate(&name))
-            .await
-            .ok()
-            .flatten()
+        let read = move |node: &Node| node.coordinate(&name);
+        self.0.driver.read(read).await.unwrap_or_default()
     }
 
     async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> Result<(), Problem> {
