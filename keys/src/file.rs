@@ -359,9 +359,10 @@ mod tests {
         let ring = Keyring::from_keys((0..=255).map(chacha).collect()).unwrap();
         assert_eq!(ring.len(), crate::MAX_KEYS);
         let json = to_json(&ring);
-        assert!(
-            json.len() <= 4 + ring.len() * (MAX_TEXT_LEN + 6),
-            "the text fits the room it was given"
+        assert_eq!(
+            json.capacity(),
+            4 + ring.len() * (MAX_TEXT_LEN + 6),
+            "a buffer that grows leaves a copy of the keys in memory"
         );
         let (dir, path) = file_with("");
         save(&path, &ring).unwrap();

@@ -332,7 +332,7 @@ mod tests {
         fs::write(&path, text.replace('\n', "\r\n")).unwrap();
         assert_eq!(HostKey::open(&keyring).unwrap().id(), first.id());
         // A damaged file is not replaced: other hosts know the key that was in it.
-        for damaged in ["", "x25519-secret:AAAA\n", &"A".repeat(5000)] {
+        for damaged in ["", "x25519-secret:AAAA\n", &(text + &"#".repeat(5000))] {
             fs::write(&path, damaged).unwrap();
             let error = HostKey::open(&keyring).unwrap_err();
             assert!(matches!(error, HostFileError::NoPair { .. }), "{error}");

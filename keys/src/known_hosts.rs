@@ -208,11 +208,17 @@ mod tests {
         assert_eq!(KnownHosts::load(&path).unwrap(), KnownHosts::default());
         let mut known = KnownHosts::default();
         for (name, byte) in [("web-1", 1), ("Zürich 2", 2), ("#3", 3), ("\"4\"", 4)] {
-            assert!(known.insert(name, id(byte), "2026-03-01"));
+            assert!(KnownHosts::can_list(name) && known.insert(name, id(byte), "2026-03-01"));
         }
         for name in ["", " a", "a\nb", "a\u{0}", &"a".repeat(256)] {
             assert!(!known.insert(name, id(1), "2026-03-01"), "{name:?}");
+            assert!(!KnownHosts::can_list(name), "{name:?}");
         }
+        known.comments_mut().push("# a comment".to_owned());
+        // A record differs from the line of a host only in its first word.
+        let records = ["revocation", "2026"].map(|word| format!("{word} {} stolen", id(5)));
+        known.set_records(records.clone());
+        assert!(known.records().eq([(7, &*records[0]), (8, &*records[1])]));
         known.save(&path).unwrap();
         assert_eq!(KnownHosts::load(&path).unwrap(), known);
         let text = fs::read_to_string(&path).unwrap();
@@ -241,6 +247,16 @@ mod tests {
             error.ends_with("line 1 is not UTF-8; save the file as UTF-8"),
             "{error}"
         );
+        #[cfg(unix)]
+        assert!(KnownHosts::load(&path.join("below a file")).is_err());
+        fs::File::create(&path)
+            .unwrap()
+            .set_len(MAX_FILE_LEN + 1)
+            .unwrap();
+        assert!(matches!(
+            KnownHosts::load(&path),
+            Err(HostFileError::NoList { .. })
+        ));
     }
 
     #[test]

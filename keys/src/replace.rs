@@ -529,6 +529,8 @@ mod tests {
         let before = owner(&path);
         replace_bytes(&path, Access::Kept, b"two").unwrap();
         assert_eq!(owner(&path), before);
+        give_to_owner_of_directory(&File::open(&path).unwrap(), &path);
+        assert_eq!(owner(&path), owner(dir.path()));
     }
 
     #[test]
@@ -595,33 +597,49 @@ mod tests {
         assert!(!is_leftover(".file2-x".as_ref(), &path));
     }
 
-    /// A container with a read-only root file system, and one file mounted that can be written.
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_mounted_file_is_written_where_no_other_can_be() {
-        use std::process::Command;
+    fn a_file_is_written_in_place_only_if_it_can_never_be_replaced() {
+        use std::os::unix::fs::PermissionsExt;
 
-        const MOUNTED: &str = "FYRD_TEST_MOUNTED";
-        if let Some(path) = std::env::var_os(MOUNTED) {
-            let staged = stage_anywhere(path.as_ref(), Access::Kept, |file| file.write_all(b"new"));
-            staged.unwrap().commit().unwrap();
-            return;
-        }
-        let folder = tempfile::tempdir().unwrap();
-        let (outside, root) = (folder.path().join("outside"), folder.path().join("root"));
-        fs::create_dir(&root).unwrap();
-        fs::write(&outside, "old").unwrap();
-        fs::write(root.join("file"), "").unwrap();
-        let script = "mount --bind root root && mount --bind outside root/file && mount -o remount,bind,ro root && exec \"$0\" \
-                      --exact replace::tests::a_mounted_file_is_written_where_no_other_can_be";
-        let status = Command::new("unshare")
-            .args(["--mount", "--map-root-user", "sh", "-c", script])
-            .arg(std::env::current_exe().unwrap())
-            .env(MOUNTED, root.join("file"))
-            .env("TMPDIR", &root)
-            .current_dir(folder.path())
-            .status();
-        assert!(status.unwrap().success());
-        assert_eq!(fs::read_to_string(&outside).unwrap(), "new");
+        let test = "replace::tests::a_file_is_written_in_place_only_if_it_can_never_be_replaced";
+        let setup = "
+            umask 022; mkdir read-only full
+            mount -t tmpfs -o size=1 none full
+            printf old | tee mounted outside read-only/mounted read-only/file full/file
+            mount --bind mounted mounted
+            mount --bind read-only read-only
+            mount --bind outside read-only/mounted
+            mount -o remount,bind,ro read-only
+            export TMPDIR=$PWD/read-only";
+        crate::testing::in_container(test, setup, || {
+            let state = |path: &Path| {
+                let mode = fs::metadata(path).unwrap().permissions().mode() & 0o7777;
+                format!("{} {mode:o}", fs::read_to_string(path).unwrap())
+            };
+            let stage = |path| stage_anywhere(path, Access::Kept, |file| file.write_all(b"staged"));
+            for path in ["mounted", "read-only/mounted"].map(Path::new) {
+                stage(path).unwrap().commit().unwrap();
+                assert_eq!(state(path), "staged 644");
+                replace_bytes(path, Access::Owner, b"key").unwrap();
+                assert_eq!(state(path), "key 600");
+            }
+            for (path, action) in [("read-only/file", CREATE), ("full/file", "write")] {
+                let path = Path::new(path);
+                assert_eq!(stage(path).unwrap_err().action, action);
+                assert_eq!(
+                    replace_bytes(path, Access::Owner, b"key").unwrap_err().action,
+                    action
+                );
+                assert_eq!(state(path), "old 644");
+            }
+            // A new file whose path names no directory.
+            let path = Path::new("new");
+            replace_bytes(path, Access::Owner, b"key").unwrap();
+            // A rename that fails for another reason than a mount.
+            let staged = stage(path).unwrap();
+            fs::remove_file(staged.path()).unwrap();
+            assert_eq!(staged.commit().unwrap_err().action, REPLACE);
+        });
     }
 }

@@ -472,6 +472,8 @@ mod tests {
         assert_eq!(ring.use_held("12345678"), Err(HoldError::NoneHeld));
         ring.use_held(&numbered(3).fingerprint().to_string()).unwrap();
         assert_order(&ring, &[3, 1, 2]);
+        ring.withdraw(&numbered(2));
+        assert!(ring.told().eq([&numbered(1)]), "the chosen key stays secret");
     }
 
     #[test]
@@ -492,6 +494,11 @@ mod tests {
             assert_eq!(ring.remove_others(), Ok(()));
             assert!(!ring.is_locked() && ring.told().eq([&own]));
         }
+        ring.hold_by_hand(numbered(1)).unwrap();
+        assert!(
+            ring.is_held(&numbered(1)),
+            "the next replacement is no repetition"
+        );
     }
 
     #[test]

@@ -456,6 +456,52 @@ mod tests {
     }
 
     #[test]
+    fn the_slots_of_a_keyring_that_an_older_version_has_replaced_are_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        run(&stored, 0, [1]);
+        stored.write(KEYRING, Some(&content(5, 1))).unwrap();
+        assert_eq!(run(&stored, 5, [2]), Some(1));
+        assert_eq!(run(&stored, 1, []), Some(2));
+    }
+
+    #[test]
+    fn a_keyring_stays_exposed_or_not_until_it_is_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        for is_exposed in [false, true] {
+            let mut storage = StorageKey::derive(&key(0));
+            storage.is_exposed = is_exposed;
+            stored
+                .store(&storage.encrypt(&Keyring::new(key(1))).unwrap())
+                .unwrap();
+            let found = stored.load(Some(&key(0))).unwrap();
+            assert!(matches!(found, Found::Keys { key, .. } if key.is_exposed == is_exposed));
+            stored.delete().unwrap();
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+        }
+    }
+
+    /// After damage, the agent goes back to the configured key, which the cluster may have retired.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_copy_without_read_permission_is_not_taken_for_damage() {
+        let test = "stored::tests::a_copy_without_read_permission_is_not_taken_for_damage";
+        let setup = "mkdir -p denied no-file/.keyring-1; install -m 0 /dev/null denied/.keyring-1";
+        crate::testing::in_container(test, setup, || {
+            let load = |directory, key: Option<Key>| {
+                StoredKeyring::in_directory(Path::new(directory)).load(key.as_ref())
+            };
+            assert!(matches!(
+                load("denied", Some(key(1))),
+                Err(StoredError::Denied(_))
+            ));
+            assert!(load("denied", None).is_ok());
+            assert!(matches!(load("no-file", Some(key(1))), Ok(Found::Damaged)));
+        });
+    }
+
+    #[test]
     fn a_copy_of_version_1_opens() {
         use base64::Engine;
         let text = "ZnlyZGtleXMBM2QxOGNhYTgBlPFJly1d3u2YF3Ke16tLcx4tCiGxeuksmCuWIZPMtUgNwNbmh2wo2fMOzCNhNjPg\

@@ -31,3 +31,26 @@ pub(crate) fn unhex(text: &str) -> Vec<u8> {
         .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
         .collect()
 }
+
+/// Runs `body` in a new process of the test with this name, in a directory that the script `setup` has prepared. The script
+/// may mount. `body` has no capabilities, so file permissions apply even if the tests run as root.
+#[cfg(target_os = "linux")]
+pub(crate) fn in_container(test: &str, setup: &str, body: impl FnOnce()) {
+    const INSIDE: &str = "FYRD_TEST_IN_CONTAINER";
+    if std::env::var_os(INSIDE).is_some() {
+        return body();
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let script = format!("{setup}\nexec setpriv --bounding-set=-all \"$0\" --exact {test}");
+    let output = std::process::Command::new("unshare")
+        .args(["--mount", "--map-root-user", "sh", "-ec", &script])
+        .arg(std::env::current_exe().unwrap())
+        .env(INSIDE, "1")
+        .current_dir(directory.path())
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
+        "{output:?}"
+    );
+}

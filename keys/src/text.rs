@@ -239,4 +239,13 @@ mod tests {
             io::ErrorKind::NotFound
         );
     }
+
+    /// A buffer that grows doubles, and leaves a copy of the secret in memory.
+    #[test]
+    fn the_buffer_fits_the_text_that_expands_most() {
+        let text = format!("{BYTE_ORDER_MARK}{}", "€".repeat(100));
+        let content: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let decoded = Text::decode(&content).text;
+        assert!((300..320).contains(&decoded.capacity()), "{}", decoded.capacity());
+    }
 }

@@ -95,6 +95,14 @@ mod tests {
     use super::super::survey::tests::{K1, K2, K3, survey};
     use super::*;
 
+    /// Members may hold keys that this survey does not list.
+    fn truncated(keys: &[(&str, i64)]) -> Survey {
+        Survey {
+            is_cut: true,
+            ..survey(keys, 3, &[])
+        }
+    }
+
     #[test]
     fn a_key_is_removed_only_when_every_member_has_another() {
         let failed = &[("n4", "failed")][..];
@@ -106,6 +114,7 @@ mod tests {
             (survey(&[(K1, 3), (K2, 2), (K3, 1)], 3, &[]), Some("2 of 3 members lack key")),
             (survey(&[(K1, 3), (K2, 3)], 3, failed), Some("n4|failed")),
             (survey(&[(K1, 2), (K2, 2)], 2, &[]), Some("2 of 3 members answered")),
+            (truncated(&[(K2, 2)]), Some("1 of 3 members lack key")),
             // Serf refuses to remove the only key, and ignores a key that is not there.
             (survey(&[(K1, 3)], 3, &[]), None),
             (survey(&[(K1, 3)], 3, failed), None),
@@ -138,6 +147,7 @@ mod tests {
             (survey(&[(K1, 3), (K2, 3)], 3, &[]), None),
             (survey(&[(K1, 2), (K2, 3)], 3, &[]), Some("1 of 3 members lack key")),
             (survey(&[(K1, 3), (K2, 3)], 3, &[("n4", "failed")]), Some("n4|failed")),
+            (truncated(&[(K2, 3)]), Some("3 of 3 members lack key")),
             // Every member refuses.
             (survey(&[(K2, 3)], 3, &[]), None),
         ];
