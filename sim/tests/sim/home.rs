@@ -500,3 +500,47 @@ fn an_event_that_is_sent_after_the_join_is_not_skipped() {
         assert_heard(&world, &all, &["v1"], &format!("seed {seed}"));
     }
 }
+
+/// The hosts `behind`, `ahead` and `away`. The last one is down, and has missed `v1` and `v2`. Only `ahead` has `v2`.
+fn peers_that_differ(world: &mut World, stop: fn(&mut World, HostId)) -> [HostId; 3] {
+    let all = cluster(world, &["behind", "ahead", "away"], &key(1));
+    stop(world, all[2]);
+    send_all(world, all[0], &["v1"]);
+    world.net.links.partition(&all[..1], &all[1..2]);
+    send_all(world, all[1], &["v2"]);
+    [all[0], all[1], all[2]]
+}
+
+#[test]
+fn a_host_that_has_left_for_good_skips_the_old_events_of_every_seed() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let [behind, ahead, away] = peers_that_differ(&mut world, leave);
+        world.start(away);
+        join(&mut world, away, &[behind, ahead]);
+        send_all(&mut world, ahead, &["v3"]);
+        world.run_for(secs(60));
+        assert_heard(&world, &[away], &["v3"], &format!("seed {seed}"));
+    }
+}
+
+/// The agent stores the start of a handler for a fetched event first, because that handler may have caused the crash.
+#[test]
+fn events_count_as_fetched_from_every_peer_but_only_just_after_a_restart() {
+    for seed in SEEDS {
+        let mut world = encrypted(seed);
+        let [behind, ahead, away] = peers_that_differ(&mut world, World::crash);
+        let fetched_after_join = |world: &mut World, peer| {
+            join(world, away, &[peer]);
+            world.host(away).node().unwrap().fetched_before()
+        };
+        world.net.links.partition(&[away], &[ahead]);
+        world.start(away);
+        assert_eq!(fetched_after_join(&mut world, behind), 2, "seed {seed}");
+        world.net.links.heal();
+        assert_eq!(fetched_after_join(&mut world, ahead), 3, "seed {seed}");
+        world.run_for(secs(60));
+        send_all(&mut world, ahead, &["v3"]);
+        assert_eq!(fetched_after_join(&mut world, ahead), 3, "seed {seed}");
+    }
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use fyrd_core::serf::Command;
 use fyrd_core::swim::profile::Profile;
 use fyrd_sim::link::Link;
-use fyrd_sim::{HostId, World, WorldConfig};
+use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
 const SEEDS: std::ops::Range<u64> = 0..12;
 
@@ -136,6 +136,11 @@ fn a_held_event_is_not_lost_in_a_crash() {
     deploy(&mut world, sender, 2);
     world.run_for(secs(3));
     assert_eq!(world.node(host).marks().event, 3, "the second event has arrived");
+    // A store that is written anew must not mark the event as handled either.
+    for disk in [Disk::Fails, Disk::Swift] {
+        world.set_disk(host, disk);
+        world.run_for(Duration::from_millis(100));
+    }
     assert_eq!(versions(&world, host), [0; 0]);
     world.crash(host);
     world.net.links.heal();

@@ -15,7 +15,7 @@ use fyrd_sim::fault::Fault;
 use fyrd_sim::host::keys::Led;
 use fyrd_sim::link::Link;
 use fyrd_sim::thief::{Tactic, Thief};
-use fyrd_sim::{HostId, World, WorldConfig};
+use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
 fn key(number: u8) -> Key {
     Key::from_bytes(Cipher::Aes256Gcm, &[number; 32]).expect("a key")
@@ -267,6 +267,89 @@ fn a_waiting_leader_stops_for_good_when_another_hand_replaces_the_key() {
 }
 
 #[test]
+fn a_leader_stops_as_soon_as_its_lease_is_taken_even_if_its_disk_is_slow() {
+    for (stage, keys) in [(Stage::Install, [0, 1]), (Stage::Use, [1, 0])] {
+        let (mut world, hosts) = waiting_at(stage, millis(2000));
+        world.host_mut(hosts[0]).keys.save_time = Duration::from_secs(10);
+        rotate_among(&mut world, hosts[1], &hosts[..2], 2);
+        world.run_for(Duration::from_secs(5));
+        assert_rings(&world, &hosts[2..], &keys);
+        assert_eq!(
+            led(&world, hosts[0]).cause(),
+            Some(&Cause::Superseded),
+            "{stage:?}"
+        );
+    }
+}
+
+/// Four hosts. The first rotates to the key 1, and waits at this stage for the disk of the last.
+fn waiting_at(stage: Stage, save_time: Duration) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = cluster(9, 4);
+    world.host_mut(hosts[3]).keys.save_time = save_time;
+    rotate(&mut world, hosts[0], 1);
+    run_to(&mut world, hosts[0], stage);
+    world.run_for(millis(500));
+    world.host_mut(hosts[3]).keys.save_time = millis(5);
+    (world, hosts)
+}
+
+#[test]
+fn a_second_rotation_gives_way_to_the_first() {
+    let (mut world, hosts) = waiting_at(Stage::Install, Duration::from_secs(12));
+    rotate(&mut world, hosts[1], 2);
+    outcome(&mut world, hosts[1]);
+    assert_eq!(
+        led(&world, hosts[1]).cause(),
+        Some(&Cause::Rival("n0".to_owned()))
+    );
+    outcome(&mut world, hosts[0]);
+    assert_rings(&world, &hosts, &[1]);
+}
+
+#[test]
+fn the_lease_of_a_failed_leader_ends_early() {
+    let (mut world, hosts) = waiting_at(Stage::Install, millis(600));
+    world.crash(hosts[0]);
+    let skip = ["n0".to_owned()].into();
+    world.rotate(hosts[1], Plan::Ordinary { skip }, key(1), |_| {});
+    world.run_for(LEASE - Duration::from_secs(1));
+    assert_rings(&world, &hosts[1..], &[1]);
+}
+
+#[track_caller]
+fn assert_stops_before_the_switch(world: &mut World, leader: HostId, cause: Cause) {
+    let end = outcome(world, leader);
+    let expected = (&cause, Some(Stage::Install), Primary::Unchanged);
+    assert!(
+        matches!(&end, Progress::Stopped(stop) if (&stop.cause, stop.stage, stop.primary) == expected),
+        "{end:?}"
+    );
+}
+
+#[test]
+fn no_member_switches_if_one_cannot_save_the_new_key() {
+    let (mut world, hosts) = cluster(9, 4);
+    world.set_disk(hosts[2], Disk::Fails);
+    rotate(&mut world, hosts[0], 1);
+    assert_stops_before_the_switch(&mut world, hosts[0], Cause::Refused);
+}
+
+#[test]
+fn a_member_that_fails_after_its_confirmation_stops_the_rotation_unless_that_was_the_last() {
+    let (mut world, hosts) = waiting_at(Stage::Install, Duration::from_secs(12));
+    world.crash(hosts[2]);
+    assert_stops_before_the_switch(&mut world, hosts[0], Cause::Timeout);
+
+    let (mut world, hosts) = waiting_at(Stage::Use, millis(600));
+    world.host_mut(hosts[3]).keys.save_time = Duration::from_secs(12);
+    run_to(&mut world, hosts[0], Stage::Remove(Some(key(0).fingerprint())));
+    world.run_for(millis(500));
+    world.crash(hosts[2]);
+    let end = outcome(&mut world, hosts[0]);
+    assert!(matches!(end, Progress::Done { .. }), "{end:?}");
+}
+
+#[test]
 fn a_leader_goes_on_after_its_leases_have_expired() {
     let (mut world, hosts) = cluster(10, 4);
     rotate(&mut world, hosts[0], 1);
@@ -403,6 +486,17 @@ fn a_held_back_key_can_be_taken_back_until_a_host_has_no_other() {
             is_forced: false,
         };
         world.rotate(hosts[0], plan, key(1), |_| {});
+        // No host may drop the key while another still encrypts with it.
+        for _ in 0..200 {
+            world.run_for(millis(2));
+            let rings: Vec<_> = hosts[..4].iter().map(|&host| ring(&world, host)).collect();
+            assert!(
+                rings
+                    .iter()
+                    .all(|own| rings.iter().all(|other| own.contains(&other[0]))),
+                "{rings:?}"
+            );
+        }
         let withdrawal = outcome(&mut world, hosts[0]);
         assert_eq!(
             led(&world, hosts[0]).is_done(),
