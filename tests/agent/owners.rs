@@ -40,6 +40,16 @@ fn snapshot_and_log_belong_to_the_service_even_if_root_runs_the_agent() {
         }
     });
     agent.kill();
+    // Files that root has left there are handed over, but a hard link must not give the service a file from elsewhere.
+    let elsewhere = folder.path().join("elsewhere");
+    fs::write(snapshot.join("left by root"), "").unwrap();
+    fs::write(&elsewhere, "").unwrap();
+    let author = fs::metadata(&elsewhere).unwrap().uid();
+    fs::hard_link(&elsewhere, snapshot.join("link")).unwrap();
+    agent.restart();
+    agent.kill();
+    assert_eq!(fs::metadata(&elsewhere).unwrap().uid(), author);
+    fs::remove_file(snapshot.join("link")).unwrap();
     let mut found = Vec::new();
     owners(&snapshot, &mut found);
     owners(&log, &mut found);

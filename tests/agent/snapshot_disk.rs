@@ -337,3 +337,38 @@ fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
         });
     }
 }
+
+/// A start without the state would replace the store as soon as the disk can be written.
+#[test]
+#[ignore = "needs a mount namespace (tests/run)"]
+fn a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable() {
+    let Some(disk) =
+        on_a_small_disk("a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable")
+    else {
+        return;
+    };
+    fs::create_dir(disk.join("gen-000001")).unwrap();
+    fs::write(disk.join("essence-1"), "noise").unwrap();
+    run("mount", &["-o", "remount,ro", disk.to_str().unwrap()]);
+    let error = snapshot::open(settings(&disk), NOW).unwrap_err().to_string();
+    assert!(error.ends_with("gen-000001: read-only file system"), "{error}");
+}
+
+#[test]
+#[ignore = "needs a mount namespace (tests/run)"]
+fn a_mounted_snapshot_of_serf_is_read_and_the_status_asks_for_a_directory() {
+    let Some(disk) =
+        on_a_small_disk("a_mounted_snapshot_of_serf_is_read_and_the_status_asks_for_a_directory")
+    else {
+        return;
+    };
+    let path = disk.join("snapshot");
+    fs::write(&path, "event-clock: 5\n").unwrap();
+    run(
+        "mount",
+        &["--bind", path.to_str().unwrap(), path.to_str().unwrap()],
+    );
+    let life = Life::open(&path);
+    assert_eq!(life.at, 6);
+    assert!(reason(&life).ends_with("mount a directory instead"));
+}

@@ -291,7 +291,7 @@ async fn heal(recorder: &mut Recorder, marks: Marks) {
 #[test]
 fn files_removed_replaced_or_cut_under_a_running_agent_are_written_again() {
     type Deed = fn(&Path);
-    let deeds: [(&str, Deed); 7] = [
+    let deeds: [(&str, Deed); 8] = [
         ("all of it removed", |path| fs::remove_dir_all(path).unwrap()),
         ("all of it moved away", |path| {
             fs::rename(path, path.with_extension("moved")).unwrap();
@@ -309,6 +309,10 @@ fn files_removed_replaced_or_cut_under_a_running_agent_are_written_again() {
         }),
         ("the log removed", |path| {
             fs::remove_file(path.join(LOG)).unwrap();
+        }),
+        ("the log moved away for a longer file", |path| {
+            fs::rename(path.join(LOG), path.join("x")).unwrap();
+            fs::write(path.join(LOG), vec![0; 1 << 20]).unwrap();
         }),
         ("the log cut", |path| {
             let file = fs::File::options().write(true).open(path.join(LOG));
@@ -753,6 +757,25 @@ fn a_store_that_is_older_than_its_log_does_not_count() {
         loaded.warnings
     );
     assert!(loaded.set_aside.is_some());
+    run(recorder.finish(PATIENCE));
+}
+
+#[test]
+fn the_log_of_another_snapshot_does_not_displace_the_store() {
+    let [(_keep, path), (_keep_other, other)] = [1, 5].map(|flushes| {
+        let (keep, path) = scratch();
+        run(async {
+            let (_, mut recorder) = open(&path);
+            for step in 1..=flushes {
+                store(&mut recorder, marks(step)).await;
+            }
+            recorder.finish(PATIENCE).await;
+        });
+        (keep, path)
+    });
+    fs::copy(other.join(LOG), path.join(LOG)).unwrap();
+    let (loaded, recorder) = open(&path);
+    assert_eq!((loaded.memory.marks, loaded.set_aside), (marks(1), None));
     run(recorder.finish(PATIENCE));
 }
 

@@ -174,3 +174,56 @@ impl Runs {
         self.unwritten = self.next;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(stage: Stage, bytes: usize) -> Run {
+        Run {
+            handler: None,
+            stage,
+            ltime: 1,
+            name: "deploy".to_owned(),
+            payload: vec![0; bytes],
+        }
+    }
+
+    fn with_edit(test: impl FnOnce(Edit<'_>)) {
+        test(Edit {
+            runs: &mut Runs::default(),
+            batch: &mut Batch::default(),
+            hurry: &mut false,
+            waiters: &mut Vec::new(),
+        });
+    }
+
+    #[test]
+    fn a_full_backlog_has_room_again_when_a_run_starts_or_ends() {
+        with_edit(|mut edit| {
+            let large = || run(Stage::Waiting, STORED_RUNS_BYTES / 3);
+            let [first, second] = [(); 2].map(|()| edit.add(large()).unwrap());
+            assert_eq!(edit.add(large()), None);
+            edit.replace(first, run(Stage::Started(None), 0));
+            assert!(edit.add(large()).is_some());
+            assert_eq!(edit.add(large()), None);
+            edit.remove(second);
+            assert!(edit.add(large()).is_some());
+        });
+    }
+
+    #[test]
+    fn a_start_is_flushed_at_once_and_an_end_only_if_the_run_is_on_the_disk() {
+        with_edit(|mut edit| {
+            let written = edit.add(run(Stage::Waiting, 0)).unwrap();
+            assert!(!*edit.hurry);
+            edit.replace(written, run(Stage::Started(None), 0));
+            assert!(*edit.hurry);
+            edit.runs.note_taken();
+            let unwritten = edit.add(run(Stage::Waiting, 0)).unwrap();
+            edit.remove(written);
+            edit.remove(unwritten);
+            assert_eq!(edit.batch.runs, [(written, None)].into());
+        });
+    }
+}

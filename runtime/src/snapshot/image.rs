@@ -181,4 +181,25 @@ mod tests {
         let marks = memory.marks;
         assert_eq!((marks.member, marks.event, marks.query), (0, 5, 8));
     }
+
+    #[test]
+    fn two_damaged_copies_give_the_higher_clocks_and_the_newer_key() {
+        let image = |serial, event, query| {
+            let batch = Batch {
+                marks: Marks {
+                    event,
+                    query,
+                    ..Marks::default()
+                },
+                key: std::num::NonZeroU64::new(serial),
+                ..Batch::default()
+            };
+            Image::of(&Owner::default(), &batch, serial, Time::ZERO)
+        };
+        let (older, newer) = (image(1, 9, 3), image(2, 4, 8));
+        for merged in [older.clone().merge(newer.clone()), newer.merge(older)] {
+            let Checkpoint { marks, key, .. } = merged.checkpoint;
+            assert_eq!((marks.event, marks.query, key.map(u64::from)), (9, 8, Some(2)));
+        }
+    }
 }

@@ -384,4 +384,28 @@ mod tests {
         store.file = database;
         store.flush().unwrap();
     }
+
+    /// A first start that is killed leaves such a store.
+    #[test]
+    fn a_store_without_a_schema_is_damaged_only_if_it_has_entries() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut store = Store::at(folder.path()).unwrap();
+        assert!(matches!(store.read(), Err(Trouble::Empty)));
+        store.seen.insert("key", "value").unwrap();
+        assert!(matches!(store.read(), Err(Trouble::Damaged)));
+    }
+
+    /// Otherwise an intact store would be set aside as damaged.
+    #[test]
+    fn a_locked_store_is_waited_for() {
+        let folder = tempfile::tempdir().unwrap();
+        let holder = open_sled(folder.path()).unwrap();
+        assert!(is_refused(&sled::open(folder.path()).unwrap_err().into()));
+        let (tell, hear) = mpsc::channel();
+        let dir = folder.path().to_owned();
+        thread::spawn(move || tell.send(open_sled(&dir).is_ok()));
+        assert!(hear.recv_timeout(Duration::from_millis(300)).is_err());
+        drop(holder);
+        assert_eq!(hear.recv(), Ok(true));
+    }
 }

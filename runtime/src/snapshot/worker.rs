@@ -433,4 +433,14 @@ mod tests {
         let trouble = bench.progress().trouble.map(|(_, reason)| reason);
         assert!(trouble.is_some_and(|reason| reason.contains(crate::snapshot::log::NAME)));
     }
+
+    /// The recorder takes a disk that stays busy for one that hangs.
+    #[test]
+    fn the_disk_is_busy_until_a_write_has_ended() {
+        let mut bench = Bench::new();
+        bench.worker.wait_for_disk();
+        assert!(bench.progress().busy.is_some());
+        bench.worker.write(&parcel(1, 1));
+        assert_eq!(bench.progress().busy, None);
+    }
 }
