@@ -3,8 +3,8 @@
 //! `tests/released/` has a folder for each release, named by its commit: `agent.json` and the files that it
 //! names, with `rpc.jsonl` and `http.txt` for the agent that runs with it; `flags.txt`, `configs/` and
 //! `profiles/`, which are only checked; and snapshots, each with the output of `snapshot inspect
-//! -format=json` of that release. A folder may lack any of them. Each release adds a folder, and none is
-//! changed.
+//! -format=json` of that release, and with `resumed.json` if it has a stored keyring and queued runs. A folder
+//! may lack any of them. Each release adds a folder, and none is changed.
 #![cfg(target_os = "linux")]
 
 #[path = "support/mod.rs"]
@@ -34,6 +34,9 @@ fn everything_that_worked_with_a_release_still_works() {
         flags(&release);
         files(&release);
         snapshots(&release);
+        if release.join("resumed.json").exists() {
+            keys_and_runs(&release);
+        }
         if release.join("agent.json").exists() {
             let mut agent = agent(&release);
             http(&agent, &release);
@@ -42,6 +45,19 @@ fn everything_that_worked_with_a_release_still_works() {
         }
     }
 }
+
+// cargo-semver-checks does not follow the re-exports of `fyrd` into the internal crate `fyrd-runtime`.
+const _: () = {
+    const fn is_error<T: std::error::Error + Send + Sync + Unpin>() {}
+    const fn is_value<T: Copy + Eq + std::fmt::Debug + Send + Sync + Unpin>() {}
+    const fn has_default<T: Default>() {}
+    is_error::<fyrd::BindError>();
+    is_error::<fyrd::SnapshotError>();
+    is_error::<fyrd::NoOwner>();
+    is_value::<fyrd::NoOwner>();
+    is_value::<fyrd::Quorum>();
+    has_default::<fyrd::Quorum>();
+};
 
 /// The entries of a folder by name; empty if it does not exist.
 fn entries(folder: &Path) -> Vec<PathBuf> {
@@ -137,6 +153,44 @@ fn snapshots(release: &Path) {
             }
         }
         assert!(!agent.log().contains("[ERR]"), "{}", agent.log());
+    }
+}
+
+/// The content of `resumed.json`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Resumed {
+    node: String,
+    /// The keys that open the stored keyring: the first configured one, and those with a slot.
+    keys: Vec<String>,
+    /// The fingerprint of the keyring's primary key.
+    primary_key: String,
+    /// A handler that appends its payload to the file `runs`.
+    handler: String,
+    /// The payloads of its queued runs.
+    runs: Vec<String>,
+}
+
+/// With each key that opens the stored keyring, an agent has the current key and works off the queued runs.
+fn keys_and_runs(release: &Path) {
+    let resumed: Resumed = serde_json::from_str(&text(&release.join("resumed.json"))).expect("JSON");
+    for key in &resumed.keys {
+        let folder = tempfile::tempdir().expect("a folder");
+        copy(&release.join("snapshot"), folder.path());
+        let agent = Plan::new(Kind::Fyrd, &resumed.node)
+            .key(Some(key))
+            .arg(format!("-snapshot={}", folder.path().display()))
+            .arg(format!("-event-handler={}", resumed.handler))
+            .start();
+        assert_eq!(
+            agent.info()["encryption"]["primary_key"],
+            resumed.primary_key,
+            "{key}"
+        );
+        support::until("the queued runs have started", || {
+            agent.lines("runs").len() >= resumed.runs.len()
+        });
+        assert_eq!(agent.lines("runs"), resumed.runs, "{key}");
     }
 }
 
