@@ -40,6 +40,7 @@ mod owner;
 mod owners;
 mod page;
 mod ping;
+mod power_cuts;
 mod queries;
 mod reload;
 mod rotation;
@@ -61,6 +62,7 @@ mod snapshot_trouble;
 mod stored_keyring;
 #[path = "../support/mod.rs"]
 mod support;
+mod sync_order;
 mod tags_file;
 mod telemetry;
 mod templates;

@@ -18,7 +18,7 @@ use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{eventually, signal};
+use crate::support::device::Device;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
@@ -381,71 +381,8 @@ fn a_start_without_file_locks_reads_the_snapshot() {
     assert_eq!(without_locks().0, 20);
 }
 
-/// A block device in a file, with ext4 on it.
-struct Device {
-    image: PathBuf,
-    mounted: PathBuf,
-}
-
-impl Device {
-    /// Mounts an image, which it makes if there is none.
-    fn mount(image: &Path, mounted: &Path) -> Device {
-        if !image.exists() {
-            let file = fs::File::create(image).unwrap();
-            file.set_len(24 << 20).unwrap();
-            command(
-                "mkfs.ext4",
-                &["-q", "-F", "-O", "has_journal", image.to_str().unwrap()],
-            );
-        }
-        fs::create_dir_all(mounted).unwrap();
-        command(
-            "mount",
-            &["-o", "loop", image.to_str().unwrap(), mounted.to_str().unwrap()],
-        );
-        Device {
-            image: image.to_owned(),
-            mounted: mounted.to_owned(),
-        }
-    }
-}
-
-impl Drop for Device {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg(&self.mounted).status();
-    }
-}
-
-fn command(program: &str, words: &[&str]) {
-    let output = Command::new(program).args(words).output();
-    let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
-    assert!(
-        output.status.success(),
-        "{program} {words:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
-
 /// Ends a process when the test ends.
 struct Ends(Child);
-
-impl Ends {
-    /// The bytes of a device at one moment. The writer is stopped, and two equal copies in a row show that
-    /// the system does not write either: a copy with blocks of different moments would be no power cut.
-    fn image_at_a_moment(&self, image: &Path) -> Vec<u8> {
-        signal(self.0.id(), "STOP");
-        let mut copy = fs::read(image).unwrap();
-        eventually("the device is not written to", PATIENCE, || {
-            let before = std::mem::replace(&mut copy, fs::read(image).unwrap());
-            if before == copy {
-                Ok(())
-            } else {
-                Err("it changes".to_owned())
-            }
-        });
-        copy
-    }
-}
 
 impl Drop for Ends {
     fn drop(&mut self) {
@@ -466,9 +403,9 @@ fn power_cuts_lose_nothing_that_was_stored() {
     }
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(7);
     for cut in 0..times("FYRD_POWER_CUTS", SAMPLE) {
-        let folder = tempfile::tempdir_in("/dev/shm").unwrap();
-        let device = Device::mount(&folder.path().join("image"), &folder.path().join("disk"));
-        let path = device.mounted.join("snapshot");
+        let folder = tempfile::tempdir().unwrap();
+        let mut device = Device::format();
+        let path = device.path().join("snapshot");
         let said = folder.path().join("said");
         let life = life(TEST, &path).stdout(fs::File::create(&said).unwrap()).spawn();
         let life = Ends(life.unwrap());
@@ -478,11 +415,8 @@ fn power_cuts_lose_nothing_that_was_stored() {
         let stored = fs::read_to_string(&said).unwrap();
         let mut stored = stored.lines().filter_map(|line| line.strip_prefix("stored "));
         let stored: Option<u64> = stored.next_back().and_then(|number| number.parse().ok());
-        let image = folder.path().join("copy");
-        fs::write(&image, life.image_at_a_moment(&device.image)).unwrap();
-        drop((life, device));
-        let device = Device::mount(&image, &folder.path().join("after"));
-        let path = device.mounted.join("snapshot");
+        drop(life);
+        device.cut_power();
         let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
         let what = format!("cut {cut}, {stored:?}: {:?}", loaded.warnings);
         check(&loaded.memory, stored.unwrap_or(1), &what);

@@ -8,6 +8,7 @@
 #![allow(dead_code, unused_imports)]
 
 pub mod agent;
+pub mod device;
 pub mod disk;
 #[cfg(target_os = "linux")]
 pub mod hosts;
