@@ -45,6 +45,10 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Compiling it would take longer than the tests.
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-semver-checks@0.51.0
       - run: tests/run upgrade
 
   # All other systems, as far as the compiler can tell.

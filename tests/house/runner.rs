@@ -109,3 +109,15 @@ fn the_last_line_counts_the_tests() {
         );
     }
 }
+
+#[test]
+fn a_run_fails_if_its_tools_cannot_be_installed() {
+    for kind in ["deny", "systems"] {
+        let sandbox = Sandbox::new("");
+        for program in ["cargo", "git", "rustup"] {
+            sandbox.write(program, "#!/bin/sh\nexit 1\n");
+        }
+        let (said, succeeds) = sandbox.run(kind);
+        assert!(!succeeds && said.contains("=== FAILED"), "{said}");
+    }
+}
