@@ -600,4 +600,11 @@ mod tests {
         other.add(b"a1", b"");
         assert_ne!(sum, other, "the sum knows where a key ends");
     }
+
+    /// With another tag, an upgraded host would take its own cluster for another one.
+    #[test]
+    fn the_tag_of_a_key_is_that_of_released_versions() {
+        let key: Key = "b0Zr4yQmW1Xh7uKpTgD2sVn9LcJeA6Rf".parse().unwrap();
+        assert_eq!((key_tag(None).get(), key_tag(Some(&key)).get()), (1, 0x05c7_95b8));
+    }
 }

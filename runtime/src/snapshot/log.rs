@@ -373,4 +373,26 @@ mod tests {
         let bytes: Vec<u8> = MAGIC.iter().copied().cycle().take(1 << 20).collect();
         assert_eq!(keys(&bytes), (Vec::new(), true));
     }
+
+    #[test]
+    fn a_log_of_a_later_version_is_refused() {
+        let (bytes, _) = log();
+        let (mut frame, _) = read_frame(&bytes).unwrap();
+        frame.version += 1;
+        let body = rmp_serde::to_vec_named(&frame).unwrap();
+        let later = [&bytes[..HEAD - 4], &crc32fast::hash(&body).to_be_bytes(), &body].concat();
+        assert!(matches!(replay(&later), Err(Trouble::Newer(2))));
+    }
+
+    #[test]
+    fn a_log_is_rewritten_only_when_it_is_much_longer_than_its_entries() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut log = Log::create(folder.path(), &Image::default()).unwrap();
+        for (len, entries, is_large) in [(100_000, 0, false), (1 << 20, 0, true), (1 << 20, 1 << 19, false)] {
+            let mut checkpoint = Checkpoint::default();
+            checkpoint.members.add(b"key", &vec![0; entries]);
+            log.len = len;
+            assert_eq!(log.is_large(&checkpoint), is_large, "{len}, {entries}");
+        }
+    }
 }

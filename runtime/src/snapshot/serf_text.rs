@@ -633,4 +633,13 @@ mod tests {
             prop_assert_eq!(read, names);
         }
     }
+
+    #[test]
+    fn the_end_of_an_overlong_line_is_no_line_of_its_own() {
+        let text = format!(
+            "{}alive: b 10.0.0.2:1\nalive: c 10.0.0.3:1\n",
+            "x".repeat(SERF_SNAPSHOT_LINE)
+        );
+        assert_eq!(members(&parsed(&text, false)), ["c@10.0.0.3:1"]);
+    }
 }

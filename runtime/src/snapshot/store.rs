@@ -401,6 +401,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let holder = open_sled(folder.path()).unwrap();
         assert!(is_refused(&sled::open(folder.path()).unwrap_err().into()));
+        assert!(!is_refused(&Trouble::Io(ErrorKind::UnexpectedEof.into())));
         let (tell, hear) = mpsc::channel();
         let dir = folder.path().to_owned();
         thread::spawn(move || tell.send(open_sled(&dir).is_ok()));

@@ -443,4 +443,14 @@ mod tests {
         bench.worker.write(&parcel(1, 1));
         assert_eq!(bench.progress().busy, None);
     }
+
+    #[test]
+    fn all_records_are_requested_once_after_the_clock_was_set() {
+        let mut bench = Bench::new();
+        bench.worker.offset += 1;
+        for _ in 0..2 {
+            bench.worker.follow_clock();
+            assert_eq!(bench.progress().beginning, 2);
+        }
+    }
 }
