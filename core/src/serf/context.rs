@@ -10,11 +10,10 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tracing::warn;
 
 use super::broadcasts::Broadcasts;
-use super::effect::{CommandId, Effect, Outgoing};
 use super::keyring::{Holding, MissedSwitch};
 use super::measures::SerfMeasures;
 use super::memory::Record;
-use super::types::{Answer, Event};
+use super::types::{Answer, CommandId, Effect, Event, Outgoing};
 use super::{Ask, NodeConfig, Timer};
 use crate::outbox::Outbox;
 use crate::swim::members::Facts;

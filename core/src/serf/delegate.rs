@@ -8,14 +8,11 @@ use std::time::Duration;
 use tracing::{error, info, warn};
 
 use super::broadcasts::sends;
-use super::conflict::Vote;
-use super::effect::Effect;
-use super::intents::Kind;
-use super::last_cluster::Peer;
-use super::own_queries::Asker;
+use super::events::Peer;
+use super::queries::{Asker, Vote};
 use super::responses::CONFLICT_QUERY;
-use super::types::{Event, Member, MemberStatus, QueryParams};
-use super::{Serf, coordinate, intents, responses};
+use super::types::{Effect, Event, Member, MemberStatus, QueryParams};
+use super::{Serf, coordinate, responses};
 use crate::addr::RawAddr;
 use crate::swim::delegate::{Delegate, ExchangeId, JoinId, StreamId};
 use crate::swim::failure::Failure;
@@ -71,15 +68,14 @@ impl Delegate for Serf {
     fn join_ended(&mut self, now: Time, id: JoinId, contacted: usize, errors: Vec<(SocketAddr, Failure)>) {
         self.cx.now = now;
         if contacted > 0 {
-            self.events.end_doubt();
-            self.last_cluster.has_joined |= self.members.has_company();
+            self.events.end_join(self.members.has_company());
         }
         let has_joined = self
             .dialer
             .end_join(&mut self.cx, &self.members, id, contacted, errors);
         // While this node leaves, it must not announce a join. That would take the leave back.
         if has_joined && !self.cx.is_leaving {
-            self.intents.announce_join(&mut self.cx, &mut self.members);
+            self.members.announce_join(&mut self.cx);
         }
     }
 
@@ -88,7 +84,7 @@ impl Delegate for Serf {
         self.events.note_joined();
         let is_doubtful = self.members.joined(&mut self.cx, facts, is_news);
         self.dialer.note_company(&mut self.cx, &self.members);
-        if let Some(exchange) = &mut self.host_keys {
+        if let Some(exchange) = &mut self.keys.exchange {
             exchange.note_joined(&mut self.cx, &self.members, &facts.name);
         }
         is_doubtful
@@ -124,7 +120,7 @@ impl Delegate for Serf {
             "Node name conflicts with another node at {addr}:{port}. Names must be unique! \
              (Resolution enabled: {resolve})"
         );
-        if !resolve || self.own_queries.has_vote() || self.cx.is_leaving {
+        if !resolve || self.queries.has_vote() || self.cx.is_leaving {
             return;
         }
         let params = QueryParams {
@@ -178,7 +174,7 @@ impl Delegate for Serf {
     }
 
     fn probed(&mut self, now: Time, facts: &Facts) {
-        if let Some(exchange) = &mut self.host_keys {
+        if let Some(exchange) = &mut self.keys.exchange {
             self.cx.now = now;
             exchange.note_probe(&mut self.cx, facts, self.queries.clock.time());
         }
@@ -193,11 +189,11 @@ impl Delegate for Serf {
     }
 
     fn write_digest(&self, out: &mut Vec<u8>) {
-        self.events.write_digest(out);
+        self.events.known.write_digest(&self.events.admission, out);
     }
 
     fn agrees(&self, digest: &[u8]) -> bool {
-        self.events.agrees(digest)
+        self.events.known.agrees(&self.events.admission, digest)
     }
 
     fn ping_answered(&mut self, _now: Time, facts: &Facts, rtt: Duration, payload: &[u8]) {
@@ -237,23 +233,15 @@ impl Delegate for Serf {
         let misses_events = self.misses_events();
         let (cx, members) = (&mut self.cx, &mut self.members);
         match message {
-            SerfMessage::Leave(intent) => {
-                let is_new = self.intents.handle_leave(cx, members, &intent);
-                let kind = Kind::leave(intent.prune);
-                intents::pass_on(cx, members.len(), intent.node, kind, is_new, bytes);
-            }
-            SerfMessage::Join(intent) => {
-                let kind = Kind::join(members, intent.node);
-                let is_new = self.intents.handle_join(cx, members, &intent);
-                intents::pass_on(cx, members.len(), intent.node, kind, is_new, bytes);
-            }
+            SerfMessage::Leave(intent) => members.receive_leave(cx, &intent, bytes),
+            SerfMessage::Join(intent) => members.receive_join(cx, &intent, bytes),
             SerfMessage::UserEvent(_) if misses_events => {}
             SerfMessage::UserEvent(event) => self.events.receive(cx, event, bytes),
             SerfMessage::Query(query) => self.handle_query(&query, bytes),
             SerfMessage::QueryResponse(response) => {
-                let exchange = self.host_keys.as_mut();
+                let exchange = self.keys.exchange.as_mut();
                 if !exchange.is_some_and(|exchange| exchange.handle_response(cx, members, &response)) {
-                    self.own_queries.handle_response(cx, members, &response);
+                    self.queries.handle_response(cx, members, &response);
                 }
             }
             SerfMessage::Relay(relay) => responses::pass_on(cx, members, &relay),
@@ -295,11 +283,13 @@ impl Delegate for Serf {
     }
 
     fn is_exchange_due(&mut self) -> bool {
-        self.events.is_exchange_due() || std::mem::take(&mut self.last_cluster.wants_exchange)
+        self.events.known.is_exchange_due() || std::mem::take(&mut self.events.last_cluster.wants_exchange)
     }
 
     fn gap(&self) -> Option<u64> {
-        self.events.gap(&self.cx).filter(|_| !self.misses_events())
+        let (order, known) = (&self.events.order, &self.events.known);
+        let gap = order.gap(&self.cx, known, self.event_floor());
+        gap.filter(|_| !self.misses_events())
     }
 
     fn wants_older_events(&self, state: &[u8]) -> bool {
@@ -307,7 +297,7 @@ impl Delegate for Serf {
     }
 
     fn event_floor(&self) -> u64 {
-        self.events.ignored_before()
+        self.events.admission.floor()
     }
 
     fn needs_full_state(&self) -> bool {
@@ -322,21 +312,25 @@ impl Delegate for Serf {
             .iter()
             .filter(|entry| entry.status == MemberStatus::Left);
         let state = PushPullState {
-            ltime: self.intents.clock.time(),
+            ltime: self.members.clock.time(),
             status_ltimes: self
                 .members
                 .iter()
                 .map(|entry| (&*entry.facts.name, entry.status_ltime))
                 .collect(),
             left_members: left.map(|entry| &*entry.facts.name).collect(),
-            event_ltime: self.events.clock.time(),
-            events: self.events.wire_ring(with_older_events),
+            event_ltime: self.events.known.clock.time(),
+            events: self
+                .events
+                .known
+                .wire_ring(&self.events.admission, with_older_events),
             query_ltime: self.queries.clock.time(),
         };
         let mut out = Vec::with_capacity(1024);
         SerfMessage::PushPull(state).encode(&mut out);
-        let older_events = self.events.wants_older();
+        let older_events = self.events.known.wants_older(self.events.order.is_catching_up);
         let age = self
+            .events
             .last_cluster
             .events_age(self.cx.now)
             .filter(|_| self.cx.repairs());
@@ -356,7 +350,7 @@ impl Delegate for Serf {
     }
 
     fn came_back(&mut self) {
-        self.events.missed_before = self.events.clock.time();
+        self.events.missed_before = self.events.known.clock.time();
         self.members.came_back(&self.cx);
     }
 
@@ -389,8 +383,8 @@ impl Serf {
         // A clock in a push/pull is the sender's next stamp, so the highest time that the sender has seen is
         // one lower.
         let clocks = [
-            (&mut self.intents.clock, remote.ltime.saturating_sub(1)),
-            (&mut self.events.clock, remote.event_ltime.saturating_sub(1)),
+            (&mut self.members.clock, remote.ltime.saturating_sub(1)),
+            (&mut self.events.known.clock, remote.event_ltime.saturating_sub(1)),
             (&mut self.queries.clock, remote.query_ltime.saturating_sub(1)),
         ];
         if let Some((_, ltime)) = clocks.iter().find(|(clock, seen)| !clock.accepts(*seen)) {
@@ -403,10 +397,9 @@ impl Serf {
         }
         self.queries.level_clocks(&mut self.cx);
         let is_first = !self.members.has_merged();
-        self.events.meet(remote.event_ltime, is_first);
         self.members.note_merge(&mut self.cx);
         self.dialer.note_company(&mut self.cx, &self.members);
-        self.intents.merge(&mut self.cx, &mut self.members, &remote);
+        self.members.merge_intents(&mut self.cx, &remote);
         let failures = failures_in(state).filter(|_| self.cx.repairs());
         self.members.inherit(&mut self.cx, failures.as_deref());
         let mut failed = failures.iter().flatten();
@@ -424,8 +417,7 @@ impl Serf {
             ignore_old,
             is_caller,
         };
-        self.last_cluster
-            .meet(&self.cx, &self.members, &mut self.events, &peer);
+        self.events.meet(&self.cx, &self.members, &peer, is_first);
         if !self.misses_events() {
             self.events
                 .merge(&mut self.cx, remote.event_ltime, &remote.events);

@@ -4,82 +4,46 @@
 //! ([`crate::swim::delegate::Delegate`]) and gossips the messages of this layer. Each part owns its state,
 //! and gets the [`Context`] with each input.
 //!
-//! | file | part |
-//! | --- | --- |
-//! | `members` | the list of members and their status |
-//! | `intents` | members announce that they join or leave |
-//! | `user_events`, `event_order` | user events, and the order in which listeners get them |
-//! | `queries`, `open_queries`, `responses` | queries of others, their progress, and the answers to them |
-//! | `own_queries`, `retries` | queries of this node, and their repetition for silent members |
-//! | `no_answer` | the reasons why a member has not answered a query |
-//! | `requests` | requests to single members, and which part answers each kind |
-//! | `query_clock` | keeps the query clocks of all members close together |
-//! | `conflict` | the vote about a name that two nodes claim |
-//! | `keys`, `rotating` | changes of the keyring |
-//! | `host_keys` | the exchange of the hosts' public keys |
-//! | `coordinate` | network coordinates |
-//! | `last_cluster` | which events a new or restarted node takes and offers |
-//! | `dial` | joins without a user's command: the last run, failed members, seeds, discovery |
-//! | `broadcasts` | the three queues of broadcasts |
+//! The directories `events`, `queries`, `members`, `keys` and `join` have one part each. All other modules are shared.
 
 mod broadcasts;
 mod config;
-mod conflict;
 mod context;
-pub mod coordinate;
 mod delegate;
-#[doc(hidden)]
-pub mod dial;
-mod early_events;
-mod effect;
-mod event_order;
-mod host_key_events;
-pub mod host_keys;
-mod intents;
-pub mod keyring;
+mod events;
+mod join;
 mod keys;
 #[doc(hidden)]
 pub mod lamport;
-mod last_cluster;
 pub mod limits;
 pub mod measures;
 mod members;
 pub mod memory;
-mod no_answer;
-mod open_queries;
-mod own_queries;
 mod queries;
-mod query_clock;
-mod refusals;
-mod requests;
 mod responses;
-mod retries;
-mod rotating;
 pub mod tags;
-mod targets;
 #[cfg(test)]
 mod tests;
 mod types;
-mod user_events;
+
+#[doc(hidden)]
+pub mod dial {
+    pub use super::join::{join_errors, list_errors};
+}
 
 pub use config::NodeConfig;
-pub(crate) use effect::Outgoing;
-pub use effect::{CommandId, Effect, KeyringId};
-pub use event_order::HELD_EVENT_BYTES_MAX;
-pub use keyring::{INTERNAL_PREFIX, KeyReport};
-pub use keys::MAX_OPEN_QUERIES;
-pub(crate) use last_cluster::LastRun;
+pub(crate) use events::LastRun;
+pub use events::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX, HELD_EVENT_BYTES_MAX};
+pub use join::Refusal;
+pub use keys::{MAX_OPEN_QUERIES, host_keys};
 pub use limits::USER_EVENT_HARD_LIMIT;
-pub use members::MAX_RECENT_INTENTS;
+pub use members::{MAX_RECENT_INTENTS, coordinate};
 pub(crate) use members::{MemberEntry, Members};
-pub use no_answer::{NoAnswer, QueryStatus};
-pub use open_queries::{CACHED_ANSWER_BYTES_MAX, PAST_DEADLINE};
-pub(crate) use own_queries::Asker;
-pub use own_queries::MAX_OWN_QUERIES;
-pub use refusals::Refusal;
+pub(crate) use queries::Asker;
+pub use queries::{CACHED_ANSWER_BYTES_MAX, MAX_OWN_QUERIES, PAST_DEADLINE};
 pub use responses::{PING_QUERY, STREAM_ANSWER_MAX};
+pub use types::keyring::{self, INTERNAL_PREFIX, KeyReport};
 pub use types::*;
-pub use user_events::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX};
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -89,16 +53,14 @@ use rand::{RngExt, SeedableRng};
 
 use crate::serf::context::Context;
 use crate::serf::coordinate::Coordinates;
-use crate::serf::dial::Dialer;
-use crate::serf::intents::Intents;
+use crate::serf::events::UserEvents;
+use crate::serf::join::Dialer;
 use crate::serf::keyring::{HELD_BACK, Holding, KeyBytes, KeyOp, KeyringResult};
-use crate::serf::last_cluster::{LastCluster, Newcomer};
+use crate::serf::keys::Keys;
 use crate::serf::measures::SerfMeasures;
 use crate::serf::members::{MemberId, MemberList};
 use crate::serf::memory::{Marks, MemberRecord, Memory, Record};
-use crate::serf::own_queries::OwnQueries;
 use crate::serf::queries::Queries;
-use crate::serf::user_events::UserEvents;
 use crate::swim::delegate::{Contact, Delegate, JoinId};
 use crate::swim::members::Facts;
 use crate::swim::queue::Token;
@@ -174,15 +136,10 @@ enum Timer {
 pub struct Serf {
     cx: Context,
     members: MemberList,
-    intents: Intents,
     events: UserEvents,
     queries: Queries,
-    own_queries: OwnQueries,
+    keys: Keys,
     dialer: Dialer,
-    last_cluster: LastCluster,
-    host_keys: Option<Box<host_keys::Exchange>>,
-    /// What the exchange starts with once encryption is on.
-    paused_host_keys: Option<host_keys::Directory>,
 }
 
 impl Serf {
@@ -192,7 +149,7 @@ impl Serf {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         let coordinates = Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(rng.random()));
         let mut members = MemberList::new(coordinates, rng.random());
-        let last_cluster = LastCluster::of(memory, &config, now);
+        members.restore_clock(memory.marks.member, config.left);
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());
         let mut cx = Context::new(now, config, facts, rng);
@@ -204,14 +161,10 @@ impl Serf {
         }
         let mut serf = Serf {
             members,
-            intents: Intents::new(memory.marks.member, cx.config.left),
             events: UserEvents::new(&mut cx, memory),
             queries: Queries::new(&mut cx, memory),
-            own_queries: OwnQueries::default(),
+            keys: Keys::default(),
             dialer,
-            last_cluster,
-            host_keys: None,
-            paused_host_keys: None,
             cx,
         };
         serf.dialer.rejoin(&mut serf.cx, &serf.members);
@@ -224,7 +177,9 @@ impl Serf {
     }
 
     pub(crate) fn note_last_run(&mut self, last_run: LastRun) {
-        self.last_cluster.note_last_run(&mut self.events, last_run);
+        self.events
+            .last_cluster
+            .note_last_run(&mut self.events.admission, last_run);
     }
 
     /// See [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
@@ -277,7 +232,7 @@ impl Serf {
     /// Handles the timers that are due. Call this at [`Serf::next_deadline`].
     pub fn handle_tick(&mut self, now: Time) {
         self.cx.now = now;
-        if let Some(exchange) = &mut self.host_keys {
+        if let Some(exchange) = &mut self.keys.exchange {
             exchange.handle_tick(&mut self.cx, &self.members, self.queries.clock.time());
         }
         while let Some(timer) = self.cx.timers.pop_due(now) {
@@ -286,7 +241,7 @@ impl Serf {
                 Timer::Reap => {
                     cx.wait(cx.config.profile.serf.reap_interval, Timer::Reap);
                     members.reap(cx);
-                    intents::remind_leaving(cx, members);
+                    members.remind_leaving(cx);
                 }
                 Timer::Reconnect => {
                     cx.wait(cx.config.profile.serf.reconnect_interval, Timer::Reconnect);
@@ -302,10 +257,10 @@ impl Serf {
                 Timer::Settled => self.events.fade_settled(cx),
                 Timer::Dial => self.dialer.dial(cx, members),
                 Timer::Absent => members.list_absent(cx),
-                Timer::OwnQuery(key) => self.own_queries.end(cx, key),
-                Timer::Retry(key) => self.own_queries.retry(cx, members, &self.queries, key),
-                Timer::OpenQuery(key) => self.queries.close(key),
-                Timer::Prune(id, ltime) => intents::continue_prune(cx, members, id, ltime),
+                Timer::OwnQuery(key) => self.queries.end(cx, key),
+                Timer::Retry(key) => self.queries.retry(cx, members, key),
+                Timer::OpenQuery(key) => self.queries.open.close(key),
+                Timer::Prune(id, ltime) => members.continue_prune(cx, id, ltime),
             }
         }
     }
@@ -347,7 +302,7 @@ impl Serf {
     /// Joins these nodes. The command is answered once each node has answered or failed.
     pub fn join(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if !ignore_old {
-            self.last_cluster.newcomer = Newcomer::No;
+            self.events.last_cluster.want_old_events();
         }
         self.dialer.join(&mut self.cx, id, targets, ignore_old);
     }
@@ -375,8 +330,7 @@ impl Serf {
     /// Then `token` is reported when the broadcast has ended.
     pub fn force_leave(&mut self, now: Time, name: &str, prune: bool, token: Token) -> bool {
         self.cx.now = now;
-        self.intents
-            .announce_leave(&mut self.cx, &mut self.members, name, prune, token)
+        self.members.announce_leave(&mut self.cx, name, prune, token)
     }
 
     /// Returns true if members would receive another user event of this node in time.
@@ -411,8 +365,8 @@ impl Serf {
         to: Option<&Facts>,
     ) -> Result<QueryKey, String> {
         self.cx.now = now;
-        self.own_queries
-            .start(&mut self.cx, &self.members, &mut self.queries, params, asker, to)
+        self.queries
+            .start(&mut self.cx, &self.members, &mut self.keys, params, asker, to)
     }
 
     /// Asks every member to change its keyring. The command is answered once all members have answered, or
@@ -426,7 +380,7 @@ impl Serf {
             return self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
         }
         if let Err(reason) =
-            self.start_query(now, &keys::query(op, key), Asker::Keys { command, report }, None)
+            self.start_query(now, &Keys::query(op, key), Asker::Keys { command, report }, None)
         {
             self.answer(command, Answer::Failed(reason));
         }
@@ -451,7 +405,9 @@ impl Serf {
     /// # Errors
     /// When the query is over or was answered already, or when the answer is too large. The messages are Serf's.
     pub fn respond(&mut self, key: QueryKey, payload: &[u8]) -> Result<(), String> {
-        self.queries.respond(&mut self.cx, &self.members, key, payload)
+        self.queries
+            .open
+            .respond(&mut self.cx, &self.members, key, payload)
     }
 
     /// Tells the asker of a query why there is no answer. Does nothing if the query was answered.
@@ -505,7 +461,8 @@ impl Serf {
     /// and no records.
     pub fn acquaint(&mut self, members: &Members) {
         self.members.acquaint(members);
-        (self.last_cluster.has_joined, self.last_cluster.newcomer) = (true, Newcomer::No);
+        self.events.last_cluster.has_joined = true;
+        self.events.last_cluster.want_old_events();
     }
 
     /// The number of known members, including failed and left members.
@@ -540,7 +497,7 @@ impl Serf {
 
     /// The node that refuses this node, if this node is alone and all nodes that it reaches refuse it.
     pub fn refusal(&self) -> Option<&Refusal> {
-        self.dialer.refusals.first().filter(|_| self.members.here() <= 1)
+        self.dialer.refusal().filter(|_| self.members.here() <= 1)
     }
 
     /// The Lamport time before which events were sent while peers took this node for gone, or did not know
@@ -550,12 +507,12 @@ impl Serf {
     }
 
     pub(crate) fn fetched_before(&self) -> u64 {
-        self.last_cluster.fetched_before
+        self.events.last_cluster.fetched_before
     }
 
     /// The least number of user events that did not arrive.
     pub fn missed_events(&self) -> u64 {
-        self.events.missed
+        self.events.order.missed
     }
 
     /// The number of user events that were delivered after one with a higher Lamport time.
@@ -590,8 +547,8 @@ impl Serf {
             failed: self.members.count_gone(MemberStatus::Failed),
             left: self.members.count_gone(MemberStatus::Left),
             has_merged: self.members.has_merged(),
-            member_time: self.intents.clock.time(),
-            event_time: self.events.clock.time(),
+            member_time: self.members.clock.time(),
+            event_time: self.events.known.clock.time(),
             query_time: self.queries.clock.time(),
             intent_queue: broadcasts.intents.len(),
             event_queue: broadcasts.events.len(),
@@ -611,10 +568,10 @@ impl Serf {
     pub fn marks(&self) -> Marks {
         Marks {
             incarnation: 0,
-            member: self.intents.clock.time(),
-            event: self.events.clock.time(),
+            member: self.members.clock.time(),
+            event: self.events.known.clock.time(),
             query: self.queries.clock.time(),
-            event_floor: self.events.floor(),
+            event_floor: self.events.admission.next_floor(self.events.known.ring_start()),
             query_floor: self.queries.floor(),
         }
     }
@@ -622,8 +579,8 @@ impl Serf {
     /// For each clock, the time after the last stamp that this node has sent, or 0 if it has sent none.
     pub fn announced(&self) -> Marks {
         Marks {
-            member: self.intents.clock.announced(),
-            event: self.events.clock.announced(),
+            member: self.members.clock.announced(),
+            event: self.events.known.clock.announced(),
             query: self.queries.clock.announced(),
             ..Marks::default()
         }
@@ -646,18 +603,9 @@ impl Serf {
         self.queries.record_all(&mut self.cx);
     }
 
-    /// Delivers the events that need not wait. Once this node has left, no gap closes any more: held events are left
-    /// to the next run, or delivered at once if there is no store.
     fn deliver_events(&mut self) {
-        self.last_cluster
-            .note_clock(self.cx.now, self.events.clock.time());
-        if self.misses_events() && self.events.order.first().is_some() {
-            if self.cx.config.records {
-                return;
-            }
-            self.events.stop_waiting(self.cx.now);
-        }
-        self.events.deliver(&mut self.cx, self.members.len());
+        let has_left = self.misses_events();
+        self.events.deliver(&mut self.cx, self.members.len(), has_left);
     }
 
     /// Returns true if members know that this node has left. They no longer gossip to this node, so it
@@ -672,7 +620,8 @@ impl Serf {
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let broadcasts = &self.cx.broadcasts;
         let own = [
-            ("own queries", self.own_queries.len()),
+            ("open key queries", self.keys.open_queries()),
+            ("bytes of held events", self.events.order.bytes),
             ("intent broadcasts", broadcasts.intents.len()),
             ("query broadcasts", broadcasts.queries.len()),
             ("event broadcasts", broadcasts.events.len()),
@@ -680,7 +629,11 @@ impl Serf {
             ("effects", self.cx.outgoing.len()),
             ("wishes to swim", self.cx.asks.len()),
         ];
-        let parts = self.members.lengths().into_iter().chain(self.events.lengths());
+        let parts = self
+            .members
+            .lengths()
+            .into_iter()
+            .chain(self.events.known.lengths());
         own.into_iter()
             .chain(parts)
             .chain(self.queries.lengths())

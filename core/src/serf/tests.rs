@@ -225,7 +225,7 @@ fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
     for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
         gossip(&mut serf, event(ltime));
     }
-    serf.events.stop_waiting(NOW);
+    serf.events.order.expire(NOW);
     handled(&mut serf);
     for &ltime in late.iter().chain(&late) {
         gossip(&mut serf, event(ltime));
@@ -233,7 +233,7 @@ fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
     assert_eq!(handled(&mut serf), late);
     assert!(serf.wants_older_events(&serf.local_state(false)));
     let slots = |serf: &Serf, with_older| {
-        let ring = serf.events.wire_ring(with_older);
+        let ring = serf.events.known.wire_ring(&serf.events.admission, with_older);
         (ring.len(), ring.iter().flatten().count())
     };
     assert_eq!(slots(&serf, false), (512, 512));

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::Timer;
-use super::context::Context;
+use crate::serf::Timer;
+use crate::serf::context::Context;
 use crate::time::Time;
 
 /// The time after the start in which events are queued.
@@ -25,7 +25,7 @@ const AFTER_FIRST_PEER: Duration = Duration::from_secs(1);
 
 /// An event of this node that has no Lamport time yet.
 #[derive(Debug)]
-pub(super) struct Unstamped {
+pub(in crate::serf) struct Unstamped {
     pub name: String,
     pub payload: Vec<u8>,
     pub coalesce: bool,
@@ -33,7 +33,7 @@ pub(super) struct Unstamped {
 
 /// The events that wait for the join. The default queues nothing.
 #[derive(Debug, Default)]
-pub(super) struct EarlyEvents {
+pub(in crate::serf) struct EarlyEvents {
     /// The end of the time in which events are queued; `None` once the wait is over.
     until: Option<Time>,
     first_peer: Option<Time>,

@@ -7,18 +7,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::NodeConfig;
-use super::context::Context;
-use super::members::MemberList;
-use super::memory::Memory;
-use super::types::MemberStatus;
-use super::user_events::{History, UserEvents};
+use super::admission::Admission;
+use super::order::EventOrder;
+use super::remembered::{History, Remembered};
+use crate::serf::NodeConfig;
+use crate::serf::context::Context;
+use crate::serf::members::MemberList;
+use crate::serf::memory::Memory;
+use crate::serf::types::MemberStatus;
 use crate::time::Time;
 use crate::wire::PushPullState;
 
 /// What this node knows of the cluster of its last run, and of its arrival in the present one.
 #[derive(Debug)]
-pub(super) struct LastCluster {
+pub(in crate::serf) struct LastCluster {
     /// The members of the last run, until a peer has proved to be in that cluster. There are none if the node was in no
     /// cluster, or is a clone.
     names: BTreeSet<Arc<str>>,
@@ -37,7 +39,9 @@ pub(super) struct LastCluster {
     pub fetched_before: u64,
     /// True once a join has ended, or a peer has started a push/pull.
     pub has_joined: bool,
-    pub newcomer: Newcomer,
+    newcomer: Newcomer,
+    /// True if the last run has had any event.
+    had_events: bool,
     /// A time by which the cluster's first event had been sent.
     first_event: Option<Time>,
 }
@@ -52,7 +56,7 @@ pub(crate) struct LastRun {
 
 /// Whether a node without a last cluster still has to skip the events from before its join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Newcomer {
+enum Newcomer {
     /// It has met no other node.
     Alone,
     /// Since this time, it has been with nodes that had no events either.
@@ -62,7 +66,7 @@ pub(super) enum Newcomer {
 }
 
 /// The state of a peer, and how it has arrived.
-pub(super) struct Peer<'a> {
+pub(in crate::serf) struct Peer<'a> {
     pub state: &'a PushPullState<'a>,
     /// False if the state has only the ranges that differ.
     pub is_whole: bool,
@@ -95,16 +99,17 @@ impl LastCluster {
             returned: None,
             fetched_before: 0,
             has_joined: false,
+            had_events: memory.marks.event > 1,
             first_event: (memory.marks.event > 1).then_some(now),
         }
     }
 
-    pub fn note_last_run(&mut self, events: &mut UserEvents, last_run: LastRun) {
+    pub fn note_last_run(&mut self, admission: &mut Admission, last_run: LastRun) {
         self.names.extend(last_run.former_members);
         if last_run.has_other_key {
             self.shares_key = false;
-            events.disown_restored();
-        } else if last_run.has_same_key && self.names.is_empty() && self.first_event.is_some() {
+            admission.disown_restored();
+        } else if last_run.has_same_key && self.names.is_empty() && self.had_events {
             self.callers = Some(BTreeSet::new());
         }
     }
@@ -121,29 +126,41 @@ impl LastCluster {
         self.first_event.map(|first| now.since(first))
     }
 
-    /// Decides which events this node takes from a peer, and which it offers from now on. Call this after the peer's
-    /// members are merged, and before its events are.
-    pub fn meet(&mut self, cx: &Context, members: &MemberList, events: &mut UserEvents, peer: &Peer<'_>) {
+    /// Lets a new node take the events from before its join.
+    pub fn want_old_events(&mut self) {
+        self.newcomer = Newcomer::No;
+    }
+
+    /// See [`UserEvents::meet`](super::UserEvents::meet).
+    pub fn meet(
+        &mut self,
+        cx: &Context,
+        members: &MemberList,
+        events: &Remembered,
+        admission: &mut Admission,
+        order: &mut EventOrder,
+        peer: &Peer<'_>,
+    ) {
         let first_event = peer.events_age.map(|age| cx.now - age);
         self.first_event = self.first_event.into_iter().chain(first_event).min();
         // A node may be its own seed.
         if peer.state.status_ltimes.iter().all(|(name, _)| cx.is_me(name)) {
             return;
         }
-        if self.recognise(cx, members, events, peer) && !self.has_left {
+        if self.recognise(cx, members, events, admission, peer) && !self.has_left {
             self.returned.get_or_insert(cx.now);
-            events.want_missed();
+            admission.want_missed();
         } else if peer.ignore_old && !self.is_member(cx, peer) {
-            events.doubt(peer.state.event_ltime);
+            admission.doubt(peer.state.event_ltime);
             // No other target of the join can bring these events back, so later ones need not wait for its end.
             if self.has_left || self.names.is_empty() {
-                events.order.skip_to(peer.state.event_ltime);
+                order.skip_to(peer.state.event_ltime);
             }
         }
         if !self.has_joined || self.is_just_back(cx) {
             self.fetched_before = self.fetched_before.max(peer.state.event_ltime);
         }
-        self.skip_as_newcomer(cx.now, events, peer);
+        self.skip_as_newcomer(cx.now, events, admission, peer);
         self.has_joined |= !peer.ignore_old;
     }
 
@@ -153,7 +170,8 @@ impl LastCluster {
         &mut self,
         cx: &Context,
         members: &MemberList,
-        events: &mut UserEvents,
+        events: &Remembered,
+        admission: &mut Admission,
         peer: &Peer<'_>,
     ) -> bool {
         let listed = peer.state.status_ltimes.iter().map(|(name, _)| *name);
@@ -165,7 +183,7 @@ impl LastCluster {
             let (old, new): (Vec<_>, Vec<_>) = live.partition(|name| self.names.contains(*name));
             // A peer that has yet to refute its failure may bring no live member at all.
             let knows_most = peer.is_whole && (new.is_empty() || old.len() > new.len());
-            let history = events.compare(&peer.state.events);
+            let history = events.compare(admission, &peer.state.events);
             is_proved = self.shares_key && (knows_most || history == History::Same);
             is_home = match history {
                 History::Same => true,
@@ -179,7 +197,7 @@ impl LastCluster {
                 self.wants_exchange = true;
             }
             if peer.is_caller || listed.clone().any(|name| callers.contains(name)) {
-                is_proved = events.compare(&peer.state.events) == History::Same;
+                is_proved = events.compare(admission, &peer.state.events) == History::Same;
             } else if peer.is_whole {
                 self.callers = None;
             }
@@ -187,9 +205,9 @@ impl LastCluster {
         if is_proved {
             self.callers = None;
             self.names.clear();
-            events.offer_restored();
+            admission.offer_restored();
         } else if peer.is_whole {
-            events.disown_restored();
+            admission.disown_restored();
         }
         is_home
     }
@@ -208,17 +226,25 @@ impl LastCluster {
     }
 
     /// Skips the events of the first existing cluster that a new node meets, whoever has started the push/pull.
-    fn skip_as_newcomer(&mut self, now: Time, events: &mut UserEvents, peer: &Peer<'_>) {
+    fn skip_as_newcomer(
+        &mut self,
+        now: Time,
+        events: &Remembered,
+        admission: &mut Admission,
+        peer: &Peer<'_>,
+    ) {
         let clock = peer.state.event_ltime;
         self.newcomer = match self.newcomer {
             Newcomer::Alone if clock > 1 => {
-                events.raise_floor(clock);
+                admission.raise_floor(clock);
                 Newcomer::No
             }
-            _ if events.has_witnessed_first() => Newcomer::No,
+            _ if self.had_events || events.since(1).next().is_some_and(|first| first.ltime == 1) => {
+                Newcomer::No
+            }
             Newcomer::Alone => Newcomer::AmongNew(now),
             Newcomer::AmongNew(since) if peer.events_age.is_some_and(|age| age > now.since(since)) => {
-                events.skip_unless_gossiped(clock);
+                admission.skip_unless_gossiped(clock);
                 Newcomer::No
             }
             unchanged => unchanged,

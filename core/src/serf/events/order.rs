@@ -5,12 +5,15 @@
 //!
 //! Another sender's event with the same Lamport time hides a gap. So an event may also name its sender's previous one.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tracing::{debug, warn};
 
-use super::memory::SeenEvent;
+use super::remembered::{Remembered, size};
+use crate::serf::context::Context;
+use crate::serf::memory::{Memory, SeenEvent};
+use crate::serf::{Event, Timer};
 use crate::time::Time;
 use crate::wire::previous::Previous;
 
@@ -23,34 +26,25 @@ const PREVIOUS_WAIT: Duration = Duration::from_secs(1);
 /// The shortest time between two warnings about late events.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The size of an event in the ring beside its name and payload, both in memory and in messages. Because of
-/// this overhead, the ring never holds more than [`RING_EVENTS_MAX`](crate::wire::RING_EVENTS_MAX) events.
-const EVENT_RING_OVERHEAD: usize = 64;
-
-/// The size with which an event counts towards the limits for held and for remembered events.
-pub(super) fn size(event: &SeenEvent) -> usize {
-    event.name.len() + event.payload.len() + EVENT_RING_OVERHEAD
-}
-
 /// An event of a peer that listeners have not received yet.
 #[derive(Debug)]
-pub(super) struct Held {
-    pub event: SeenEvent,
-    pub coalesce: bool,
+struct Held {
+    event: SeenEvent,
+    coalesce: bool,
     /// The event that this one follows, and the time since which this one waits for it.
     after: Option<(Previous, Time)>,
 }
 
 /// Decides when each event of a peer is delivered.
-#[derive(Debug)]
-pub(super) struct EventOrder {
+#[derive(Debug, Default)]
+pub(in crate::serf) struct EventOrder {
     /// The first Lamport time that has no event yet and was not given up. Earlier events may be delivered.
     expected: u64,
     /// The highest Lamport time of a peer's event that was delivered in this run.
     delivered: u64,
     /// The held events by Lamport time and place.
     held: BTreeMap<(u64, u32), Held>,
-    bytes: usize,
+    pub bytes: usize,
     /// Each arrival that raised the highest held Lamport time, oldest first. The first one starts the timeout.
     arrivals: VecDeque<(Time, u64)>,
     /// True from a restart until the first push/pull with a peer that is up to date. Missed events may share a Lamport
@@ -59,24 +53,130 @@ pub(super) struct EventOrder {
     /// The number of events that were delivered after one with a higher Lamport time.
     pub late: u64,
     last_warning: Option<Time>,
+    /// True if no member that this node has met had received any event.
+    is_new: bool,
+    /// Events before this Lamport time are not counted as missed any more.
+    accounted: u64,
+    /// The least number of events that did not arrive.
+    pub missed: u64,
+    /// True if [`EventOrder::deliver`] may have work.
+    pub has_changed: bool,
 }
 
 impl EventOrder {
-    pub fn new(expected: u64, is_catching_up: bool) -> EventOrder {
+    /// Continues after the events of the last run.
+    pub fn new(memory: &Memory) -> EventOrder {
+        let newest = memory.events.iter().map(|event| event.ltime).max();
         EventOrder {
-            expected,
-            delivered: 0,
-            held: BTreeMap::new(),
-            bytes: 0,
-            arrivals: VecDeque::new(),
-            is_catching_up,
-            late: 0,
-            last_warning: None,
+            expected: newest.unwrap_or(0).saturating_add(1),
+            is_catching_up: memory.marks.event > 0,
+            is_new: memory.marks.event == 0,
+            accounted: memory.marks.event,
+            has_changed: true,
+            ..EventOrder::default()
         }
     }
 
-    pub fn expected(&self) -> u64 {
-        self.expected
+    /// Call this when a member's event clock becomes known. Events from before this node became a member do
+    /// not count as missed.
+    pub fn meet(&mut self, known: &mut Remembered, clock: u64, is_first: bool) {
+        // The gossip of a member has revealed a gap among the cluster's first events.
+        self.is_new &= is_first || self.first().is_none();
+        if self.is_new {
+            self.accounted = self.accounted.max(clock);
+            known.exchanged = self.accounted;
+            self.is_new = clock <= 1;
+            self.skip_to(clock.saturating_sub(known.ring));
+        }
+    }
+
+    /// Delivers the events that need not wait, and sets the timeout for the others.
+    pub fn deliver(&mut self, cx: &mut Context, known: &Remembered, floor: u64, members: usize) {
+        if !std::mem::take(&mut self.has_changed) {
+            return;
+        }
+        loop {
+            self.skip_to(self.first_missing(cx, known, floor));
+            while !self.awaits_previous(cx, known, floor)
+                && let Some(held) = self.pop(cx.now)
+            {
+                tell(cx, known, held.event, held.coalesce);
+            }
+            if !self.make_room() {
+                break;
+            }
+        }
+        if let Some(since) = self.waits_since() {
+            cx.timers
+                .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
+        }
+    }
+
+    /// The first Lamport time whose event has not arrived, and is worth waiting for.
+    fn first_missing(&self, cx: &Context, known: &Remembered, floor: u64) -> u64 {
+        // Without repair, nothing fetches the event.
+        if !cx.repairs() {
+            return known.clock.time();
+        }
+        let accepted = floor.max(known.window_start());
+        let mut missing = self.expected.max(accepted);
+        for &SeenEvent { ltime, .. } in known.since(missing) {
+            if ltime > missing {
+                break;
+            }
+            missing = ltime.saturating_add(1);
+        }
+        missing
+    }
+
+    /// The Lamport time for which events are held, if any are.
+    pub fn gap(&self, cx: &Context, known: &Remembered, floor: u64) -> Option<u64> {
+        let last = self.held.last_key_value()?.0.0;
+        let missing = self.first_missing(cx, known, floor);
+        (self.is_catching_up || missing <= last).then_some(missing)
+    }
+
+    /// Stops waiting for the gaps before the events that have been held for the whole timeout.
+    pub fn handle_timeout(&mut self, cx: &Context, known: &Remembered, floor: u64, members: usize) {
+        let timeout = cx.config.profile.gap_timeout(members);
+        self.has_changed = true;
+        if self.waits_since().is_some_and(|since| since + timeout <= cx.now) {
+            self.expire(cx.now - timeout);
+            self.count_missed(known, floor, self.expected);
+        }
+    }
+
+    /// Counts the Lamport times before `until` for which no event has arrived. Clocks advance only with
+    /// events, so each of these times had an event. A late copy of a handled event does not change the count.
+    pub fn count_missed(&mut self, known: &Remembered, floor: u64, until: u64) {
+        let from = self.accounted.max(floor);
+        self.accounted = self.accounted.max(until);
+        if from >= until {
+            return;
+        }
+        let seen: BTreeSet<u64> = known.ltimes(from..until).collect();
+        let missed = until - from - seen.len() as u64;
+        if missed > 0 {
+            self.missed = self.missed.saturating_add(missed);
+            warn!(
+                target: "serf",
+                "Missed user events that are no longer being gossiped (count: {missed}, Lamport times {from} to \
+                 {until})"
+            );
+        }
+    }
+
+    /// Returns true if the first held event waits for the previous one of its sender, and then sets the timeout.
+    fn awaits_previous(&self, cx: &mut Context, known: &Remembered, floor: u64) -> bool {
+        let Some((previous, arrived)) = self.held.values().next().and_then(|first| first.after) else {
+            return false;
+        };
+        let may_wait = cx.now < arrived + PREVIOUS_WAIT && self.bytes <= HELD_EVENT_BYTES_MAX;
+        let waits = may_wait && previous.ltime >= floor && !known.contains(previous);
+        if waits {
+            cx.timers.set_earliest(arrived + PREVIOUS_WAIT, Timer::Gap);
+        }
+        waits
     }
 
     /// Takes a new event. Even one that is in order waits for [`EventOrder::pop`], which sorts the events of one
@@ -103,6 +203,7 @@ impl EventOrder {
 
     /// Gives up the gaps before all events that arrived at `until` or earlier.
     pub fn expire(&mut self, until: Time) {
+        self.has_changed = true;
         for held in self.held.values_mut() {
             held.after.take_if(|(_, arrived)| *arrived <= until);
         }
@@ -113,7 +214,7 @@ impl EventOrder {
     }
 
     /// Gives up the first gap if the held events are too large. Returns true if it has.
-    pub fn make_room(&mut self) -> bool {
+    fn make_room(&mut self) -> bool {
         let first = self.first().filter(|_| self.bytes > HELD_EVENT_BYTES_MAX);
         if let Some(ltime) = first {
             self.skip_to(ltime.saturating_add(1));
@@ -122,15 +223,8 @@ impl EventOrder {
         first.is_some()
     }
 
-    /// The event that the first held one follows, and the end of the wait for it. `None` if that wait is over.
-    pub fn awaited(&self, now: Time) -> Option<(Previous, Time)> {
-        let (previous, arrived) = self.held.first_key_value()?.1.after?;
-        let deadline = arrived + PREVIOUS_WAIT;
-        (now < deadline && self.bytes <= HELD_EVENT_BYTES_MAX).then_some((previous, deadline))
-    }
-
     /// The next event that is behind no gap.
-    pub fn pop(&mut self, now: Time) -> Option<Held> {
+    fn pop(&mut self, now: Time) -> Option<Held> {
         let first = self.held.first_entry()?;
         if self.is_catching_up || first.key().0 >= self.expected {
             return None;
@@ -153,22 +247,13 @@ impl EventOrder {
         self.held.first_key_value().map(|((ltime, _), _)| *ltime)
     }
 
-    /// The highest Lamport time of a held event.
-    pub fn last(&self) -> Option<u64> {
-        self.held.last_key_value().map(|((ltime, _), _)| *ltime)
-    }
-
     /// The arrival time of the event that has waited longest.
-    pub fn waits_since(&self) -> Option<Time> {
+    fn waits_since(&self) -> Option<Time> {
         self.arrivals.front().map(|(arrived, _)| *arrived)
     }
 
     pub fn holds(&self, event: &SeenEvent) -> bool {
         self.held.contains_key(&(event.ltime, event.place))
-    }
-
-    pub fn bytes(&self) -> usize {
-        self.bytes
     }
 
     fn note_late(&mut self, now: Time, event: &SeenEvent) {
@@ -189,4 +274,15 @@ impl EventOrder {
             warn!(target: "serf", "{text}: no member supplied it in time (late events so far: {})", self.late);
         }
     }
+}
+
+/// Records an event as handled, and gives it to the listeners.
+pub(super) fn tell(cx: &mut Context, known: &Remembered, event: SeenEvent, coalesce: bool) {
+    known.record(cx, &event);
+    cx.tell(Event::User {
+        ltime: event.ltime,
+        name: event.name.into(),
+        payload: event.payload.into(),
+        coalesce,
+    });
 }

@@ -11,10 +11,12 @@
 //!
 //! After a crash of the whole cluster, members can find each other in separate groups that know nothing of
 //! each other. That is why a node joins a few more members of the last run even after the first has answered.
-//! [`super::targets`] and [`seeds`] hold the rules. The driver resolves names and runs discovery.
+//! [`targets`] and [`seeds`] hold the rules. The driver resolves names and runs discovery.
 
 mod errors;
+mod refusals;
 mod seeds;
+mod targets;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -25,25 +27,25 @@ use rand::seq::IteratorRandom;
 use tracing::{debug, error, info, warn};
 
 pub use errors::{join_errors, list_errors};
+pub use refusals::Refusal;
 
 use super::context::Context;
-use super::effect::{CommandId, Effect};
 use super::members::MemberList;
-use super::refusals::Refusals;
-use super::targets::{Dial, DialStep, ENOUGH, KnownNode, TargetId, Targets};
-use super::types::{Answer, JoinTarget, LookedUp, MemberStatus, Seeds};
+use super::types::{Answer, CommandId, Effect, JoinTarget, LookedUp, MemberStatus, Seeds};
 use super::{Ask, Timer};
 use crate::swim::delegate::{Contact, JoinId};
 use crate::swim::failure::{Cause, Failure};
 use crate::time::Time;
+use refusals::Refusals;
 use seeds::{SeedStep, SeedWatch};
+use targets::{Dial, DialStep, ENOUGH, KnownNode, TargetId, Targets};
 
 /// The shortest time between two warnings that no member of the last run answers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason for a join.
 #[derive(Debug)]
-pub(super) enum Purpose {
+enum Purpose {
     /// A user has given the command.
     Command(CommandId),
     /// The rules of [`Targets`] have chosen the node.
@@ -57,7 +59,7 @@ pub(super) enum Purpose {
 pub(super) struct Dialer {
     targets: Targets,
     seeds: SeedWatch,
-    pub refusals: Refusals,
+    refusals: Refusals,
     /// The joins that the SWIM layer is carrying out.
     joins: BTreeMap<JoinId, Purpose>,
     last_join: u64,
@@ -97,6 +99,11 @@ impl Dialer {
     /// Returns true if an attempt to join has ended, and no other is under way.
     pub fn has_tried(&self) -> bool {
         (self.last_join > 0 || self.is_seed) && self.joins.is_empty()
+    }
+
+    /// The first node that refuses this one, if all that it reaches do.
+    pub fn refusal(&self) -> Option<&Refusal> {
+        self.refusals.first()
     }
 
     /// Joins these nodes for a user. The command is answered once each node has answered or failed.

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::members::MemberList;
 use crate::envelope::Mismatch;
+use crate::serf::members::MemberList;
 use crate::swim::failure::{Cause, Failure};
 use crate::time::Time;
 

@@ -3,18 +3,16 @@
 //! The keyring belongs to the driver. This layer asks the driver for each change ([`Effect::Keyring`]), and
 //! sends the result to the member that asked.
 
-use std::collections::BTreeMap;
-
 use tracing::{error, info, warn};
 use zeroize::Zeroizing;
 
-use super::context::Context;
-use super::effect::{Effect, KeyringId, Outgoing};
-use super::keyring::{self, Holding, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyringResult};
-use super::members::MemberList;
-use super::responses::OpenQuery;
-use super::types::{QueryKey, QueryParams};
-use crate::wire::rotation::{Claim, RotationRequest};
+use super::Keys;
+use crate::serf::context::Context;
+use crate::serf::keyring::{self, Holding, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyringResult};
+use crate::serf::members::MemberList;
+use crate::serf::responses::OpenQuery;
+use crate::serf::types::{Effect, KeyringId, Outgoing, QueryParams};
+use crate::wire::rotation::RotationRequest;
 use crate::wire::{KeyRequest, KeyResponse, SerfMessage};
 
 /// The number of queries of other nodes that may wait for an answer at the same time.
@@ -24,45 +22,41 @@ pub const MAX_OPEN_QUERIES: usize = 4096;
 /// keys fit is never too low.
 const MIN_LISTED_KEY: usize = 25;
 
-/// The query that asks every member for a change of its keyring.
-pub(super) fn query(op: KeyOp, key: &KeyBytes) -> QueryParams {
-    let mut payload = Zeroizing::new(Vec::with_capacity(96));
-    SerfMessage::KeyRequest(KeyRequest { key: &key.0 }).encode(&mut payload);
-    QueryParams {
-        name: format!("{INTERNAL_PREFIX}{}", op.query_name()),
-        payload: payload.to_vec(),
-        ..QueryParams::default()
+impl Keys {
+    /// The query that asks every member for a change of its keyring.
+    pub fn query(op: KeyOp, key: &KeyBytes) -> QueryParams {
+        let mut payload = Zeroizing::new(Vec::with_capacity(96));
+        SerfMessage::KeyRequest(KeyRequest { key: &key.0 }).encode(&mut payload);
+        QueryParams {
+            name: format!("{INTERNAL_PREFIX}{}", op.query_name()),
+            payload: payload.to_vec(),
+            ..QueryParams::default()
+        }
     }
-}
 
-/// Answers a key command with an error, so that `keys list` names the hosts that have not finished turning encryption on.
-pub(super) fn refuse_unencrypted(cx: &mut Context, members: &MemberList, open: &OpenQuery) {
-    let refusal = KeyResponse {
-        message: keyring::UNENCRYPTED,
-        ..KeyResponse::default()
-    };
-    cx.refuse(format_args!(
-        "a key command, because encrypt_verify_incoming is false"
-    ));
-    // This fails only if the asker is no member.
-    let _ = open.respond(cx, members, &keyring::encode(refusal));
-}
+    /// Answers a key command with an error, so that `keys list` names the hosts that have not finished turning encryption on.
+    pub fn refuse_unencrypted(cx: &mut Context, members: &MemberList, open: &OpenQuery) {
+        let refusal = KeyResponse {
+            message: keyring::UNENCRYPTED,
+            ..KeyResponse::default()
+        };
+        cx.refuse(format_args!(
+            "a key command, because encrypt_verify_incoming is false"
+        ));
+        // This fails only if the asker is no member.
+        let _ = open.respond(cx, members, &keyring::encode(refusal));
+    }
 
-/// Key queries whose change the driver has not carried out yet.
-#[derive(Debug, Default)]
-pub(super) struct KeyQueries(BTreeMap<QueryKey, (KeyOp, OpenQuery, Option<Claim>)>);
-
-impl KeyQueries {
     /// Handles a key query. A peer or this node itself wants this node's keyring changed.
     pub fn handle(&mut self, cx: &mut Context, op: KeyOp, payload: &[u8], open: OpenQuery) {
-        if self.0.len() >= MAX_OPEN_QUERIES {
+        if self.open.len() >= MAX_OPEN_QUERIES {
             return cx.refuse(format_args!("a key query: {MAX_OPEN_QUERIES} are already open"));
         }
         match RotationRequest::decode_payload(payload) {
             Ok(request) => {
                 let key = KeyBytes(Zeroizing::new(request.key.to_vec()));
                 let id = KeyringId(open.key);
-                self.0.insert(open.key, (op, open, request.claim()));
+                self.open.insert(open.key, (op, open, request.claim()));
                 cx.emit(Outgoing::Keys(Effect::Keyring { id, op, key }));
             }
             Err(error) => cx.refuse(format_args!("a key query: {error}")),
@@ -78,7 +72,7 @@ impl KeyQueries {
         result: &KeyringResult,
         remark: &str,
     ) -> Option<Zeroizing<Vec<u8>>> {
-        let (op, open, claim) = self.0.remove(&id.0)?;
+        let (op, open, claim) = self.open.remove(&id.0)?;
         // A rotation that waits for another member repeats its listing every few seconds.
         if claim.is_none() || op != KeyOp::List {
             info!(target: "serf", "Received {} query", op.query_name());
@@ -125,12 +119,7 @@ impl KeyQueries {
         }
     }
 
-    /// The rotation that a query is a step of.
-    pub fn claim(&self, id: KeyringId) -> Option<Claim> {
-        self.0.get(&id.0)?.2.clone()
-    }
-
-    pub fn len(&self) -> usize {
-        self.0.len()
+    pub fn open_queries(&self) -> usize {
+        self.open.len()
     }
 }

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use fyrd_keys::{HostId, Key};
 use rand::RngExt;
 
-use super::broadcasts::user_message;
-use super::context::Context;
-use super::effect::Outgoing;
-use super::keyring::Holding;
-use super::members::MemberList;
-use super::responses::{OpenQuery, send_direct};
-use super::{MemberStatus, PING_QUERY, Serf};
+use crate::serf::broadcasts::user_message;
+use crate::serf::context::Context;
+use crate::serf::keyring::Holding;
+use crate::serf::members::MemberList;
+use crate::serf::responses::{OpenQuery, send_direct};
+use crate::serf::types::Outgoing;
+use crate::serf::{MemberStatus, PING_QUERY, Serf};
 use crate::swim::delegate::StreamId;
 use crate::swim::members::Facts;
 use crate::time::Time;
@@ -32,7 +32,7 @@ use crate::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Filter, Query, QueryResponse, Ser
 use answer::Answer;
 use schedule::Schedule;
 
-pub use super::host_key_events::Event;
+pub use crate::serf::types::host_key_events::Event;
 
 /// The number of known members that a node asks after its start, to learn whether they have its current key.
 const SPOT_CHECKS: u8 = 3;
@@ -192,7 +192,7 @@ impl Exchange {
         is_checked
     }
 
-    pub(super) fn note_joined(&mut self, cx: &mut Context, members: &MemberList, name: &Arc<str>) {
+    pub(in crate::serf) fn note_joined(&mut self, cx: &mut Context, members: &MemberList, name: &Arc<str>) {
         let is_open = self.schedule.has(name) || !self.stored.peers.contains_key(name);
         if !cx.is_me(name) && (is_open || self.needs_request(name)) {
             self.schedule.add(cx, members, name);
@@ -200,7 +200,7 @@ impl Exchange {
     }
 
     /// Adds the first request to a member to the probe that has just been sent to it.
-    pub(super) fn note_probe(&mut self, cx: &mut Context, member: &Facts, ltime: u64) {
+    pub(in crate::serf) fn note_probe(&mut self, cx: &mut Context, member: &Facts, ltime: u64) {
         if self.schedule.is_untried(&member.name) {
             let id = send(cx, member, ltime, Request::Report);
             cx.share_datagram();
@@ -208,12 +208,12 @@ impl Exchange {
         }
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Time> {
+    pub(in crate::serf) fn next_deadline(&self) -> Option<Time> {
         self.schedule.next_deadline()
     }
 
     /// Sends the requests that are due. `ltime` is the time of the query clock, which they do not advance.
-    pub(super) fn handle_tick(&mut self, cx: &mut Context, members: &MemberList, ltime: u64) {
+    pub(in crate::serf) fn handle_tick(&mut self, cx: &mut Context, members: &MemberList, ltime: u64) {
         while let Some((name, acks)) = self.schedule.pop_due(cx.now) {
             let member = members.find(&name).map(|(_, entry)| entry);
             let Some(member) = member.filter(|entry| !entry.is_gone()) else {
@@ -241,7 +241,7 @@ impl Exchange {
     }
 
     /// Takes statements or their receipt. Without content, the sender asks this node to fetch its key again.
-    pub(super) fn handle_statements(
+    pub(in crate::serf) fn handle_statements(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
@@ -260,7 +260,12 @@ impl Exchange {
     }
 
     /// Older versions do not announce a new key, but ask all members for their reports after each start.
-    pub(super) fn note_report_request(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>) {
+    pub(in crate::serf) fn note_report_request(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        query: &Query<'_>,
+    ) {
         let is_older = !query.filters.is_empty() && query.flags & FLAG_STATUS == 0;
         if let Some(name) = asker(cx, members, query).filter(|_| is_older) {
             self.schedule.add(cx, members, name);
@@ -268,7 +273,7 @@ impl Exchange {
     }
 
     /// Answers a request for this host's key. An unknown asker repeats it, and will be a member by then.
-    pub(super) fn answer(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>) {
+    pub(in crate::serf) fn answer(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>) {
         let Some(name) = asker(cx, members, query) else {
             return;
         };
@@ -288,7 +293,7 @@ impl Exchange {
     }
 
     /// Returns true if the response belongs to a request of the exchange.
-    pub(super) fn handle_response(
+    pub(in crate::serf) fn handle_response(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
@@ -360,15 +365,15 @@ impl Exchange {
 impl Serf {
     /// The exchange of host keys; `None` until the caller has started it.
     pub(crate) fn host_keys(&self) -> Option<&Exchange> {
-        self.host_keys.as_deref()
+        self.keys.exchange.as_deref()
     }
 
     pub(crate) fn handle_host_keys(&mut self, now: Time, input: Input) {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
-        match (input, &mut self.host_keys) {
+        match (input, &mut self.keys.exchange) {
             (Input::Stored(stored), _) if cx.holding == Holding::Unencrypted => {
-                self.paused_host_keys = Some(stored)
+                self.keys.paused = Some(stored)
             }
             (Input::Stored(stored), Some(exchange)) => exchange.handle_stored(cx, members, stored),
             (Input::Stored(stored), slot) => {
@@ -391,9 +396,9 @@ impl Serf {
 
     /// A host key that is learned while plaintext is accepted could be forged, and would be trusted from then on.
     pub(crate) fn pause_host_keys(&mut self, now: Time, is_paused: bool) {
-        if let Some(exchange) = self.host_keys.take_if(|_| is_paused) {
-            self.paused_host_keys = Some(exchange.stored);
-        } else if let Some(stored) = self.paused_host_keys.take_if(|_| !is_paused) {
+        if let Some(exchange) = self.keys.exchange.take_if(|_| is_paused) {
+            self.keys.paused = Some(exchange.stored);
+        } else if let Some(stored) = self.keys.paused.take_if(|_| !is_paused) {
             self.handle_host_keys(now, Input::Stored(stored));
         }
     }

@@ -1,13 +1,29 @@
-//! What the Serf layer does for [key management](crate::rotation).
+//! Keys: changes of the cluster's keyring, what [key management](crate::rotation) needs of this layer, and the exchange of
+//! host keys. The operations on a keyring are among the shared types, in [`keyring`](super::keyring).
 
+mod changes;
+pub mod host_keys;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use changes::MAX_OPEN_QUERIES;
+
 use super::Serf;
-use super::effect::KeyringId;
-use super::keyring::{Holding, KeyringResult, MissedSwitch};
-use super::types::QueryKey;
+use super::keyring::{Holding, KeyOp, KeyringResult, MissedSwitch};
+use super::responses::OpenQuery;
+use super::types::{KeyringId, NoAnswer, QueryKey};
 use crate::time::Time;
 use crate::wire::rotation::Claim;
+
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    /// Key queries whose change the driver has not carried out yet.
+    open: BTreeMap<QueryKey, (KeyOp, OpenQuery, Option<Claim>)>,
+    pub exchange: Option<Box<host_keys::Exchange>>,
+    /// What the exchange starts with once encryption is on.
+    paused: Option<host_keys::Directory>,
+}
 
 impl Serf {
     pub(crate) fn set_holding(&mut self, holding: Holding) {
@@ -20,7 +36,7 @@ impl Serf {
     }
 
     pub(crate) fn stop_repeating_key_changes(&mut self, cause: Option<KeyringId>) {
-        self.own_queries.stop_repeating_key_changes(cause.map(|id| id.0));
+        self.queries.stop_repeating_key_changes(cause.map(|id| id.0));
     }
 
     pub(crate) fn holding(&self) -> Holding {
@@ -40,13 +56,16 @@ impl Serf {
     }
 
     pub(crate) fn key_claim(&self, id: KeyringId) -> Option<Claim> {
-        self.queries.keys.claim(id)
+        self.keys.open.get(&id.0)?.2.clone()
     }
 
     /// Answers a key query with the result of the change. A success carries the remark.
     pub(crate) fn answer_key_query(&mut self, id: KeyringId, result: &KeyringResult, remark: &str) {
-        self.queries
-            .handle_keyring(&mut self.cx, &self.members, id, result, remark);
+        let (cx, members, open) = (&mut self.cx, &self.members, &mut self.queries.open);
+        match self.keys.respond(cx, members, id, result, remark) {
+            Some(answer) => open.note_answer(cx, id.0, &answer),
+            None => open.decline(cx, members, id.0, NoAnswer::Silent, true),
+        }
     }
 
     /// Makes the queries to single members use a new Lamport time. A member that has restarted from a snapshot of Serf
@@ -57,6 +76,6 @@ impl Serf {
 
     /// Ends a query of this node before its timeout.
     pub(crate) fn end_query(&mut self, key: QueryKey) {
-        self.own_queries.end(&mut self.cx, key);
+        self.queries.end(&mut self.cx, key);
     }
 }

@@ -1,10 +1,12 @@
 //! The members as users see them. This layer keeps members that are gone for longer than the SWIM layer does.
 //!
 //! The status of a member has two sources: the SWIM layer finds out which members are alive ([`status`]), and
-//! [`intents`] tell which members leave on purpose. This file holds the list and its readers.
+//! intents tell which members leave on purpose ([`intent_status`]). This file holds the list and its readers.
 
+pub mod coordinate;
 mod inherited;
-mod intents;
+mod intent_gossip;
+mod intent_status;
 mod lost;
 mod reaping;
 mod restart;
@@ -19,7 +21,7 @@ use std::time::Duration;
 use tracing::info;
 
 use super::context::Context;
-use super::coordinate::Coordinates;
+use super::lamport::LamportClock;
 use super::memory::MemberRecord;
 use super::types::{Event, MemberEventKind};
 use super::{Ask, Timer};
@@ -30,6 +32,7 @@ use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::decode_tags;
 use crate::wire::near::{address_near, has_own_tag};
+use coordinate::Coordinates;
 use inherited::Inherited;
 use lost::Lost;
 
@@ -142,6 +145,10 @@ impl EarlyIntent {
 #[derive(Debug)]
 pub(super) struct MemberList {
     table: Members,
+    /// The member clock, which orders intents.
+    pub clock: LamportClock,
+    /// True if this node left in its last run, and has not announced its return yet.
+    returns: bool,
     /// The failed and left members, each with the time since which it is gone. This table saves a search of
     /// all members.
     gone_since: BTreeMap<MemberId, Time>,
@@ -172,6 +179,8 @@ impl MemberList {
     pub fn new(coordinates: Coordinates, seed: u64) -> MemberList {
         MemberList {
             table: Members::new(seed),
+            clock: LamportClock::from_time(0),
+            returns: false,
             gone_since: BTreeMap::new(),
             departures: VecDeque::new(),
             unannounced: BTreeMap::new(),

@@ -4,8 +4,8 @@
 //! with each question to a single member, which the others do not see. So a node whose clock has run ahead of all
 //! gossiped queries broadcasts an empty ping with the new time. Every member that receives it catches up, Serf too.
 
-use super::context::Context;
-use super::responses::PING_QUERY;
+use crate::serf::context::Context;
+use crate::serf::responses::PING_QUERY;
 use crate::wire::Query;
 
 /// The ID of all levelling pings. Nodes that level to the same time send the same query, so it is gossiped only

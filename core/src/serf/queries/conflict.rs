@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 
 use tracing::{info, warn};
 
-use super::context::Context;
-use super::effect::Effect;
-use super::members::MemberList;
 use crate::addr::RawAddr;
+use crate::serf::context::Context;
+use crate::serf::members::MemberList;
+use crate::serf::types::Effect;
 use crate::wire::{SerfMessage, WireMember};
 
 /// Counts the answers to a vote about this node's name.

@@ -1,4 +1,17 @@
-//! Queries that arrive from the cluster. Each is delivered and answered once (docs/internals/protocol.md#b9-queries).
+//! Queries. This file handles those that arrive from the cluster: each is delivered and answered once
+//! (docs/internals/protocol.md#b9-queries).
+
+mod clock;
+mod conflict;
+mod open;
+mod own;
+mod requests;
+mod retries;
+
+pub(super) use conflict::Vote;
+pub use open::{CACHED_ANSWER_BYTES_MAX, PAST_DEADLINE};
+pub(crate) use own::Asker;
+pub use own::MAX_OWN_QUERIES;
 
 use std::time::Duration;
 
@@ -6,23 +19,21 @@ use tracing::{debug, warn};
 
 use super::broadcasts::user_message;
 use super::context::Context;
-use super::effect::{Effect, KeyringId, Outgoing};
-use super::keyring::{INTERNAL_PREFIX, KeyOp, KeyringResult};
-use super::keys::{self, KeyQueries};
+use super::keyring::{INTERNAL_PREFIX, KeyOp};
+use super::keys::Keys;
 use super::lamport::LamportClock;
 use super::members::MemberList;
 use super::memory::{Memory, Record};
-use super::no_answer::NoAnswer;
-use super::open_queries::OpenQueries;
-use super::query_clock::{Leveller, levelling_ping};
 use super::responses::{OpenQuery, PING_QUERY};
-use super::types::{Event, QueryKey};
-use super::{conflict, tags};
+use super::tags;
+use super::types::{Effect, Event, NoAnswer, Outgoing, QueryKey};
 use crate::re2::{Budget, Filters, Refusal};
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING, FLAG_STATUS, Retry};
 use crate::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Filter, Query, SerfMessage};
+use clock::{Leveller, levelling_ping};
+use open::OpenQueries;
 
 /// The number of query IDs that are remembered for one Lamport time. The limit for user events is the same.
 const MAX_QUERIES_PER_LTIME: usize = 4096;
@@ -44,7 +55,7 @@ pub(super) struct Queries {
     leveller: Leveller,
     /// The start of this node. It cannot know whether its last run has handled an earlier query.
     started: Time,
-    pub keys: KeyQueries,
+    own: own::OwnQueries,
     filters: Filters,
 }
 
@@ -58,7 +69,7 @@ impl Queries {
             open: OpenQueries::default(),
             leveller: Leveller::new(memory.marks.query),
             started: cx.now,
-            keys: KeyQueries::default(),
+            own: own::OwnQueries::default(),
             filters: Filters::default(),
         };
         let mut seen = memory.queries.clone();
@@ -80,10 +91,11 @@ impl Queries {
 
     /// Handles a query, which was decoded from `bytes`. Returns true if the caller has to pass the query on.
     /// `recipient` addresses the event of a query that this layer does not answer.
-    pub fn handle(
+    fn handle(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
+        keys: &mut Keys,
         query: &Query<'_>,
         bytes: &[u8],
         recipient: fn(Effect) -> Outgoing,
@@ -112,7 +124,7 @@ impl Queries {
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
         if cx.bars_query(name, query.payload) {
             if let Some(open) = OpenQuery::new(cx, query, key, via).filter(|_| is_new || retry.is_some()) {
-                keys::refuse_unencrypted(cx, members, &open);
+                Keys::refuse_unencrypted(cx, members, &open);
             }
         } else if self.open.contains(key) {
             if let Some(retry) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
@@ -120,7 +132,7 @@ impl Queries {
             }
         } else if is_new && self.accepts(cx, query) {
             if let Some(open) = OpenQuery::new(cx, query, key, via) {
-                self.deliver(cx, members, query, open, recipient);
+                self.deliver(cx, members, keys, query, open, recipient);
             }
         } else if let Some(open) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
             open.report(cx, members, FLAG_FINISHED, NoAnswer::Silent);
@@ -209,7 +221,7 @@ impl Queries {
     ///
     /// # Errors
     /// When the filters take too much work.
-    pub fn is_addressed(&mut self, facts: &Facts, filters: &[&[u8]]) -> Result<bool, String> {
+    fn is_addressed(&mut self, facts: &Facts, filters: &[&[u8]]) -> Result<bool, String> {
         let own = tags::read(&facts.meta);
         let mut budget = Budget::default();
         // All filters are compiled, even after a mismatch, so that every node refuses the same queries.
@@ -235,7 +247,7 @@ impl Queries {
     }
 
     /// Returns true if `expr` can be used in a tag filter.
-    pub fn is_valid_filter(&mut self, expr: &str) -> bool {
+    fn is_valid_filter(&mut self, expr: &str) -> bool {
         self.filters.compile(expr, &mut Budget::default()).is_ok()
     }
 
@@ -243,6 +255,7 @@ impl Queries {
         &mut self,
         cx: &mut Context,
         members: &MemberList,
+        keys: &mut Keys,
         query: &Query<'_>,
         open: OpenQuery,
         recipient: fn(Effect) -> Outgoing,
@@ -266,7 +279,7 @@ impl Queries {
             self.open.insert(cx, open.clone(), timeout);
         }
         if let Some(op) = key_op {
-            return self.keys.handle(cx, op, query.payload, open);
+            return keys.handle(cx, op, query.payload, open);
         }
         if let Some(name) = internal {
             return Self::answer_internal(cx, members, name, query.payload, &open);
@@ -296,40 +309,6 @@ impl Queries {
         }
     }
 
-    /// Answers a query that was delivered as an event. Each query takes one answer.
-    ///
-    /// # Errors
-    /// When the query is over or was answered already, or when the answer is too large. The messages are Serf's.
-    pub fn respond(
-        &mut self,
-        cx: &mut Context,
-        members: &MemberList,
-        key: QueryKey,
-        payload: &[u8],
-    ) -> Result<(), String> {
-        self.open.respond(cx, members, key, payload)
-    }
-
-    /// Closes a query whose time is over.
-    pub fn close(&mut self, key: QueryKey) {
-        self.open.close(key);
-    }
-
-    /// Takes the result of a change of the keyring, and answers the key query.
-    pub fn handle_keyring(
-        &mut self,
-        cx: &mut Context,
-        members: &MemberList,
-        id: KeyringId,
-        result: &KeyringResult,
-        remark: &str,
-    ) {
-        match self.keys.respond(cx, members, id, result, remark) {
-            Some(answer) => self.open.note_answer(cx, id.0, &answer),
-            None => self.open.decline(cx, members, id.0, NoAnswer::Silent, true),
-        }
-    }
-
     /// Records all remembered queries again, for a store that starts empty.
     pub fn record_all(&self, cx: &mut Context) {
         for (ltime, ids) in &self.seen {
@@ -348,7 +327,7 @@ impl Queries {
             ),
             ("open queries", self.open.len()),
             ("bytes of cached answers", self.open.cached_bytes()),
-            ("open key queries", self.keys.len()),
+            ("own queries", self.own_queries()),
         ]
     }
 }

@@ -7,13 +7,12 @@ use std::time::Duration;
 use tracing::debug;
 use zeroize::Zeroizing;
 
-use super::Timer;
-use super::context::Context;
-use super::keys::MAX_OPEN_QUERIES;
-use super::members::MemberList;
-use super::no_answer::NoAnswer;
-use super::responses::OpenQuery;
-use super::types::QueryKey;
+use crate::serf::Timer;
+use crate::serf::context::Context;
+use crate::serf::keys::MAX_OPEN_QUERIES;
+use crate::serf::members::MemberList;
+use crate::serf::responses::OpenQuery;
+use crate::serf::types::{NoAnswer, QueryKey};
 use crate::time::Time;
 use crate::timers::Backoff;
 use crate::wire::FLAG_ACK;
@@ -84,7 +83,7 @@ impl Resends {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct OpenQueries {
+pub(in crate::serf) struct OpenQueries {
     entries: BTreeMap<QueryKey, Entry>,
     /// The queries with a cached answer, and the total size of these answers.
     cached: BTreeSet<QueryKey>,

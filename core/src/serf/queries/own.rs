@@ -8,19 +8,21 @@ use std::time::Duration;
 use rand::RngExt;
 use tracing::debug;
 
-use super::Timer;
-use super::broadcasts::user_message;
+use super::Queries;
 use super::conflict::Vote;
-use super::context::Context;
-use super::effect::{CommandId, Effect, Outgoing};
-use super::keyring::{Holding, INTERNAL_PREFIX, KeyOp, KeyReport, UNENCRYPTED};
-use super::members::MemberList;
-use super::no_answer::{NoAnswer, QueryStatus};
-use super::open_queries::QUERY_TIMEOUT_MAX;
-use super::queries::Queries;
-use super::responses::{PING_QUERY, send_direct};
+use super::open::QUERY_TIMEOUT_MAX;
 use super::retries::{Budget, Expect, Retries};
-use super::types::{Answer, QueryKey, QueryParams, QueryUpdate, QueryUpdateKind};
+use crate::serf::Timer;
+use crate::serf::broadcasts::user_message;
+use crate::serf::context::Context;
+use crate::serf::keyring::{Holding, INTERNAL_PREFIX, KeyOp, KeyReport, UNENCRYPTED};
+use crate::serf::keys::Keys;
+use crate::serf::members::MemberList;
+use crate::serf::responses::{PING_QUERY, send_direct};
+use crate::serf::types::{
+    Answer, CommandId, Effect, NoAnswer, Outgoing, QueryKey, QueryParams, QueryStatus, QueryUpdate,
+    QueryUpdateKind,
+};
 use crate::swim::members::Facts;
 use crate::wire::ext::Request;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING, FLAG_STATUS};
@@ -80,7 +82,7 @@ pub(super) struct OwnQueries {
     budget: Budget,
 }
 
-impl OwnQueries {
+impl Queries {
     /// Sends a query: to all members by gossip, or straight `to` one member.
     ///
     /// # Errors
@@ -89,12 +91,12 @@ impl OwnQueries {
         &mut self,
         cx: &mut Context,
         members: &MemberList,
-        queries: &mut Queries,
+        keys: &mut Keys,
         params: &QueryParams,
         asker: Asker,
         to: Option<&Facts>,
     ) -> Result<QueryKey, String> {
-        if self.running.len() >= MAX_OWN_QUERIES {
+        if self.own.running.len() >= MAX_OWN_QUERIES {
             return Err(format!(
                 "{MAX_OWN_QUERIES} queries are already running; wait for some to finish"
             ));
@@ -117,7 +119,7 @@ impl OwnQueries {
         let facts = cx.facts.clone();
         let query = Query {
             // A question to one member has a time that is already used, so that it advances no clock.
-            ltime: queries.clock.time() - u64::from(to.is_some()),
+            ltime: self.clock.time() - u64::from(to.is_some()),
             id: cx.rng.random_range(0..1 << 31),
             addr: facts.addr.as_bytes(),
             port: facts.port,
@@ -135,9 +137,9 @@ impl OwnQueries {
         if message.len() - 1 > limit {
             return Err(format!("query exceeds limit of {limit} bytes"));
         }
-        queries.is_addressed(&facts, &query.filters)?;
+        self.is_addressed(&facts, &query.filters)?;
         let retries = expect.map(|expect| {
-            let addressed = addressed(members, queries, params, &query.filters);
+            let addressed = addressed(members, self, params, &query.filters);
             let timeouts = (timeout.min(QUERY_TIMEOUT_MAX), default);
             let (retries, first) = Retries::new(cx, &message[1..], expect, addressed, timeouts);
             cx.wait(first, Timer::Retry(key));
@@ -154,13 +156,13 @@ impl OwnQueries {
             ends_early: to.is_some() || expect == Some(Expect::Report),
             retries,
         };
-        self.running.insert(key, query_state);
+        self.own.running.insert(key, query_state);
         cx.wait(timeout, Timer::OwnQuery(key));
         match to {
             Some(to) => send_direct(cx, to, message),
             None => {
-                queries.clock.stamp();
-                queries.handle(cx, members, &query, &message[1..], Outgoing::Effect);
+                self.clock.stamp();
+                self.handle(cx, members, keys, &query, &message[1..], Outgoing::Effect);
                 cx.broadcasts.queries.push(None, message, None);
             }
         }
@@ -210,24 +212,24 @@ impl OwnQueries {
 
     /// The running query that a response belongs to. Serf and older releases respond under the ID of a retry.
     fn find(&mut self, key: QueryKey) -> Option<(QueryKey, &mut OwnQuery)> {
-        if self.running.contains_key(&key) {
-            return Some((key, self.running.get_mut(&key)?));
+        if self.own.running.contains_key(&key) {
+            return Some((key, self.own.running.get_mut(&key)?));
         }
         let has_alias = |query: &OwnQuery| query.retries.as_ref().is_some_and(|it| it.has_alias(key.1));
-        let (key, query) = self.running.iter_mut().find(|(_, query)| has_alias(query))?;
+        let (key, query) = self.own.running.iter_mut().find(|(_, query)| has_alias(query))?;
         Some((*key, query))
     }
 
     /// Repeats a query for the members that have not responded. Called when its timer fires.
-    pub fn retry(&mut self, cx: &mut Context, members: &MemberList, queries: &Queries, key: QueryKey) {
-        let Some(query) = self.running.get_mut(&key) else {
+    pub fn retry(&mut self, cx: &mut Context, members: &MemberList, key: QueryKey) {
+        let Some(query) = self.own.running.get_mut(&key) else {
             return;
         };
         if cx.holding == Holding::Unencrypted && matches!(query.asker, Asker::Keys { .. } | Asker::Rotation) {
             return;
         }
-        let (retries, clock) = (query.retries.as_mut(), queries.clock.time());
-        match retries.and_then(|retries| retries.send(cx, members, clock, &mut self.budget)) {
+        let (retries, clock) = (query.retries.as_mut(), self.clock.time());
+        match retries.and_then(|retries| retries.send(cx, members, clock, &mut self.own.budget)) {
             Some(pause) => cx.wait(pause, Timer::Retry(key)),
             None if query.is_over() => self.end(cx, key),
             None => {}
@@ -236,7 +238,7 @@ impl OwnQueries {
 
     /// Stops the retries of all key changes but one. They still collect answers.
     pub fn stop_repeating_key_changes(&mut self, except: Option<QueryKey>) {
-        for (key, query) in &mut self.running {
+        for (key, query) in &mut self.own.running {
             if let Some(retries) = &mut query.retries
                 && query.changes_keys
                 && Some(*key) != except
@@ -248,7 +250,7 @@ impl OwnQueries {
 
     /// Ends a query because its time is up, or because all members have answered.
     pub fn end(&mut self, cx: &mut Context, key: QueryKey) {
-        match self.running.remove(&key).map(|query| query.asker) {
+        match self.own.running.remove(&key).map(|query| query.asker) {
             Some(Asker::Vote(vote)) => vote.end(cx),
             Some(Asker::Keys { command, report }) => cx.answer(command, Answer::Keys(report)),
             Some(asker) => asker.update(cx, key, QueryUpdateKind::Done),
@@ -258,13 +260,14 @@ impl OwnQueries {
 
     /// Returns true if the cluster is voting about this node's name.
     pub fn has_vote(&self) -> bool {
-        self.running
+        self.own
+            .running
             .values()
             .any(|query| matches!(query.asker, Asker::Vote(_)))
     }
 
-    pub fn len(&self) -> usize {
-        self.running.len()
+    pub fn own_queries(&self) -> usize {
+        self.own.running.len()
     }
 }
 

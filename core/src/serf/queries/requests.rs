@@ -3,12 +3,11 @@
 
 use std::sync::Arc;
 
-use super::Serf;
-use super::broadcasts::verbatim;
-use super::effect::{Effect, Outgoing};
-use super::own_queries::Asker;
-use super::responses::PING_QUERY;
-use super::types::{QueryKey, QueryParams};
+use super::own::Asker;
+use crate::serf::Serf;
+use crate::serf::broadcasts::verbatim;
+use crate::serf::responses::PING_QUERY;
+use crate::serf::types::{Effect, Outgoing, QueryKey, QueryParams};
 use crate::time::Time;
 use crate::wire::ext::{FLAG_HOST_KEYS, Request};
 use crate::wire::{FLAG_NO_BROADCAST, Query};
@@ -44,11 +43,12 @@ impl Serf {
     }
 
     /// Handles a query of a peer, which was decoded from `bytes`.
-    pub(super) fn handle_query(&mut self, query: &Query<'_>, bytes: &[u8]) {
+    pub(in crate::serf) fn handle_query(&mut self, query: &Query<'_>, bytes: &[u8]) {
         let (cx, members) = (&mut self.cx, &self.members);
         let request = (query.name == PING_QUERY).then(|| Request::decode(query.payload));
         let exchange = self
-            .host_keys
+            .keys
+            .exchange
             .as_mut()
             .filter(|_| query.flags & FLAG_NO_BROADCAST != 0);
         let recipient: fn(Effect) -> Outgoing = match (request.flatten(), exchange) {
@@ -65,7 +65,11 @@ impl Serf {
             }
             (Some(Request::Report | Request::HostKeys(_)) | None, _) => Outgoing::Effect,
         };
-        if self.queries.handle(cx, members, query, bytes, recipient) && !cx.holding.blocks(bytes) {
+        if self
+            .queries
+            .handle(cx, members, &mut self.keys, query, bytes, recipient)
+            && !cx.holding.blocks(bytes)
+        {
             cx.broadcasts.queries.push(None, verbatim(bytes), None);
         }
         self.queries.level_clocks(cx);

@@ -12,11 +12,11 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use zeroize::Zeroizing;
 
-use super::Ask;
-use super::broadcasts::user_message;
-use super::context::Context;
-use super::members::MemberList;
-use super::responses::{PING_QUERY, can_relay, wrap};
+use crate::serf::Ask;
+use crate::serf::broadcasts::user_message;
+use crate::serf::context::Context;
+use crate::serf::members::MemberList;
+use crate::serf::responses::{PING_QUERY, can_relay, wrap};
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING, Retry};

@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::host_key_events;
-use super::keyring::{KeyBytes, KeyOp};
-use super::memory::{Commit, Record};
 use super::no_answer::QueryStatus;
-use super::types::{Answer, Event, QueryKey, QueryUpdate};
+use super::{Answer, Event, QueryKey, QueryUpdate, host_key_events};
+use crate::serf::keyring::{KeyBytes, KeyOp};
+use crate::serf::memory::{Commit, Record};
 use crate::swim::PathTest;
 use crate::swim::delegate::{ExchangeId, StreamId};
 
@@ -18,7 +17,7 @@ pub struct CommandId(pub u64);
 
 /// Identifies a change of the keyring until the driver returns its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeyringId(pub(super) QueryKey);
+pub struct KeyringId(pub(in crate::serf) QueryKey);
 
 /// An entry of the queue through which all work leaves a node. [`Effect`] is closed, so other kinds of work are variants
 /// of this type. The [endpoint](crate::endpoint) turns each into an output.

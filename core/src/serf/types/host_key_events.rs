@@ -1,4 +1,4 @@
-//! What the [exchange of host keys](super::host_keys) asks of its caller.
+//! What the [exchange of host keys](crate::serf::host_keys) asks of its caller.
 
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use crate::swim::delegate::StreamId;
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// [`Exchange::unsaved`](super::host_keys::Exchange::unsaved) has changed.
+    /// [`Exchange::unsaved`](crate::serf::host_keys::Exchange::unsaved) has changed.
     Learned,
-    /// A member lacks statements. This repeats, with growing pauses, until an [`Input::Delivered`](super::host_keys::Input::Delivered).
+    /// A member lacks statements. This repeats, with growing pauses, until an [`Input::Delivered`](crate::serf::host_keys::Input::Delivered).
     Due {
         /// The member.
         name: Arc<str>,
@@ -23,14 +23,14 @@ pub enum Event {
         /// False if it runs an older version, to which nothing may be sent.
         takes_statements: bool,
     },
-    /// A message from another host's [`Input::Send`](super::host_keys::Input::Send). Any member can forge it.
+    /// A message from another host's [`Input::Send`](crate::serf::host_keys::Input::Send). Any member can forge it.
     Message {
         /// The member that claims to have sent it.
         from: Arc<str>,
         /// The message.
         body: Vec<u8>,
     },
-    /// A host that has missed a rotation asks for its recovery token. Answer with [`Input::Token`](super::host_keys::Input::Token).
+    /// A host that has missed a rotation asks for its recovery token. Answer with [`Input::Token`](crate::serf::host_keys::Input::Token).
     TokenWanted {
         /// The stream of the request.
         stream: StreamId,

@@ -97,7 +97,7 @@ impl KeyOp {
     }
 
     /// The operation in words, for the log.
-    pub(super) fn doing(self) -> &'static str {
+    pub(in crate::serf) fn doing(self) -> &'static str {
         match self {
             KeyOp::Install => "install key",
             KeyOp::Use => "change primary key",
@@ -106,7 +106,7 @@ impl KeyOp {
         }
     }
 
-    pub(super) fn from_query_name(name: &str) -> Option<Self> {
+    pub(in crate::serf) fn from_query_name(name: &str) -> Option<Self> {
         [KeyOp::Install, KeyOp::Use, KeyOp::Remove, KeyOp::List]
             .into_iter()
             .find(|op| op.query_name() == name)

@@ -1,12 +1,21 @@
 //! The types that the Serf layer shares with the code that uses it: members, events, commands and answers.
 
+mod effect;
+pub(super) mod host_key_events;
+pub mod keyring;
+mod no_answer;
+
+pub(crate) use effect::Outgoing;
+pub use effect::{CommandId, Effect, KeyringId};
+pub use no_answer::{NoAnswer, QueryStatus};
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use crate::addr::RawAddr;
-use crate::serf::keyring::{KeyBytes, KeyOp, KeyReport};
+use keyring::{KeyBytes, KeyOp, KeyReport};
 
 /// Identifies a query by its Lamport time and its ID. Either number alone may repeat.
 pub type QueryKey = (u64, u32);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::types::QueryKey;
+use super::QueryKey;
 
 /// The reason why a member has not answered a query. `Display` gives its name on the wire and in `fyrd query`.
 ///
@@ -31,7 +31,7 @@ pub enum NoAnswer {
 
 impl NoAnswer {
     /// Reads the payload of a status. A later release may send reasons that this one does not know.
-    pub(super) fn decode(payload: &[u8]) -> NoAnswer {
+    pub(in crate::serf) fn decode(payload: &[u8]) -> NoAnswer {
         use NoAnswer::*;
         let text = str::from_utf8(payload).unwrap_or_default();
         let status = text.rsplit_once(' ').and_then(|(_, status)| status.parse().ok());
@@ -40,7 +40,7 @@ impl NoAnswer {
         known.find(|reason| reason.to_string() == text).unwrap_or(Silent)
     }
 
-    pub(super) fn encode(self) -> Vec<u8> {
+    pub(in crate::serf) fn encode(self) -> Vec<u8> {
         match self {
             NoAnswer::Silent => Vec::new(),
             reason => reason.to_string().into_bytes(),

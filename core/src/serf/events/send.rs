@@ -1,0 +1,140 @@
+//! The events of this node: their size limits, their Lamport times, and their way into gossip.
+
+use std::time::Duration;
+
+use super::UserEvents;
+use super::admission::Source;
+use super::early::Unstamped;
+use super::order::tell;
+use super::remembered::hash;
+use crate::serf::broadcasts::user_message;
+use crate::serf::context::Context;
+use crate::serf::limits::USER_EVENT_HARD_LIMIT;
+use crate::wire::previous::Previous;
+use crate::wire::{SerfMessage, UserEvent};
+
+/// The time for which coalescable events of one name share a Lamport time. Serf's gossip takes about as long, so its
+/// hosts share one too, and scripts rely on that.
+const TIE_WINDOW: Duration = Duration::from_millis(500);
+
+/// An event names its sender's previous one if that is at most this old. Gossip has delivered older ones.
+const SERIES_PAUSE: Duration = Duration::from_secs(5);
+
+impl UserEvents {
+    /// Returns true if members would receive another event of this node in time. Newer events are sent before
+    /// older events, so members miss some events if too many wait.
+    pub fn has_room(&self, cx: &Context, limit: u32) -> bool {
+        let (queue, most) = (&cx.broadcasts.events, self.known.window as usize / 2);
+        self.has_ended || queue.len() * limit as usize <= most || queue.sends_left(limit) <= most
+    }
+
+    /// Sends a user event, or queues it until the join.
+    ///
+    /// # Errors
+    /// When the event is too large, or this node has left. The messages are Serf's. After an error, nothing has
+    /// changed.
+    pub fn send(
+        &mut self,
+        cx: &mut Context,
+        name: &str,
+        payload: &[u8],
+        coalesce: bool,
+    ) -> Result<(), String> {
+        if self.has_ended {
+            return Err("Serf can't send events after Leave or Shutdown".to_owned());
+        }
+        let configured = cx.config.user_event_size_limit;
+        let check = |size: usize, what: &str, hard: &str, when: &str| {
+            let (kind, limit) = match size {
+                _ if size > configured => ("configured", configured),
+                _ if size > USER_EVENT_HARD_LIMIT => (hard, USER_EVENT_HARD_LIMIT),
+                _ => return Ok(()),
+            };
+            Err(format!(
+                "{what} exceeds {kind} limit of {limit} bytes {when} encoding"
+            ))
+        };
+        check(name.len() + payload.len(), "user event", "sane", "before")?;
+        let ltime = self.known.clock.time();
+        let event = UserEvent {
+            ltime,
+            name,
+            payload,
+            coalesce,
+        };
+        let message = user_message(&SerfMessage::UserEvent(event));
+        check(message.len() - 1, "encoded user event", "reasonable", "after")?;
+        if self.early.is_open(cx.now) {
+            let (name, payload) = (name.to_owned(), payload.to_vec());
+            self.early.push(
+                cx.now,
+                Unstamped {
+                    name,
+                    payload,
+                    coalesce,
+                },
+            );
+            return Ok(());
+        }
+        // This event must not overtake those that still wait.
+        self.early.give_up();
+        self.send_early(cx);
+        let ties = self.tie.take().is_some_and(|(opened, by, at)| {
+            let is_open = opened + 1 == self.known.clock.time()
+                && !self
+                    .admission
+                    .is_too_old(opened, Source::Other, self.known.window_start());
+            coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW
+        });
+        let ltime = if ties {
+            self.known.clock.share_stamp()
+        } else {
+            self.known.clock.stamp()
+        };
+        self.broadcast(cx, UserEvent { ltime, ..event });
+        Ok(())
+    }
+
+    /// Stamps and sends the queued events that are due.
+    pub fn send_early(&mut self, cx: &mut Context) {
+        while let Some(Unstamped {
+            name,
+            payload,
+            coalesce,
+        }) = &self.early.pop(cx)
+        {
+            let (ltime, coalesce) = (self.known.clock.stamp(), *coalesce);
+            self.broadcast(
+                cx,
+                UserEvent {
+                    ltime,
+                    name,
+                    payload,
+                    coalesce,
+                },
+            );
+        }
+    }
+
+    /// Handles and gossips an event of this node.
+    fn broadcast(&mut self, cx: &mut Context, event: UserEvent<'_>) {
+        let (ltime, hash) = (event.ltime, hash(event.ltime, event.name, event.payload) as u16);
+        let mut message = user_message(&SerfMessage::UserEvent(event));
+        if let Some((previous, sent)) = self.last_sent.replace((Previous { ltime, hash }, cx.now))
+            && cx.now.since(sent) <= SERIES_PAUSE
+            && cx.repairs()
+        {
+            previous.add_to(&mut message, ltime, cx.gossip_room());
+        }
+        // The node's own event is never held: the caller is told that it was sent, so it has to be in the store.
+        if let Some(seen) = self.accept(cx, &event, Source::Other) {
+            tell(cx, &self.known, seen, event.coalesce);
+        }
+        cx.broadcasts.events.push(None, message, None);
+    }
+
+    /// Call this when a member has joined. It skips the Lamport times that are in use, so the next event needs a new one.
+    pub fn note_joined(&mut self) {
+        self.tie = None;
+    }
+}
