@@ -10,6 +10,7 @@ use tracing::warn;
 use crate::serf::Timer;
 use crate::serf::context::Context;
 use crate::time::Time;
+use crate::wire::UserEvent;
 
 /// The time after the start in which events are queued.
 const START: Duration = Duration::from_secs(60);
@@ -29,6 +30,17 @@ pub(in crate::serf) struct Unstamped {
     pub name: String,
     pub payload: Vec<u8>,
     pub coalesce: bool,
+}
+
+impl Unstamped {
+    pub fn stamped(&self, ltime: u64) -> UserEvent<'_> {
+        UserEvent {
+            ltime,
+            name: &self.name,
+            payload: &self.payload,
+            coalesce: self.coalesce,
+        }
+    }
 }
 
 /// The events that wait for the join. The default queues nothing.

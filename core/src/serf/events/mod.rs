@@ -24,7 +24,7 @@ use super::members::MemberList;
 use super::memory::{Memory, SeenEvent};
 use crate::time::Time;
 use crate::wire::previous::Previous;
-use crate::wire::{SerfMessage, UserEvent, UserEvents as WireSlot};
+use crate::wire::{RingEvent, SerfMessage, UserEvent, UserEvents as WireSlot};
 use admission::{Admission, Source};
 use early::EarlyEvents;
 use last_cluster::LastCluster;
@@ -75,12 +75,7 @@ impl UserEvents {
     /// Decides which events this node takes from a peer, and which it offers from now on. Call this after the peer's
     /// members are merged, and before its events are. `is_first` is true for the first push/pull of this run.
     pub fn meet(&mut self, cx: &Context, members: &MemberList, peer: &Peer<'_>, is_first: bool) {
-        let UserEvents {
-            known,
-            admission,
-            order,
-            ..
-        } = self;
+        let (known, admission, order) = (&mut self.known, &mut self.admission, &mut self.order);
         order.meet(known, peer.state.event_ltime, is_first);
         self.last_cluster.meet(cx, members, known, admission, order, peer);
     }
@@ -158,13 +153,9 @@ impl UserEvents {
         slots.sort_by_key(|slot| slot.ltime);
         for slot in slots {
             // Tied events get the order in which coalescing has delivered them on the other hosts.
-            let mut events: Vec<_> = slot
-                .events
-                .iter()
-                .map(|event| (event.name, event.payload))
-                .collect();
-            events.sort_unstable();
-            for (name, payload) in events {
+            let mut events = slot.events.clone();
+            events.sort_unstable_by_key(|event| (event.name, event.payload));
+            for RingEvent { name, payload } in events {
                 let (ltime, coalesce) = (slot.ltime, false);
                 let event = UserEvent {
                     ltime,

@@ -55,25 +55,15 @@ impl UserEvents {
             ))
         };
         check(name.len() + payload.len(), "user event", "sane", "before")?;
-        let ltime = self.known.clock.time();
-        let event = UserEvent {
-            ltime,
-            name,
-            payload,
+        let event = Unstamped {
+            name: name.to_owned(),
+            payload: payload.to_vec(),
             coalesce,
         };
-        let message = user_message(&SerfMessage::UserEvent(event));
+        let message = user_message(&SerfMessage::UserEvent(event.stamped(self.known.clock.time())));
         check(message.len() - 1, "encoded user event", "reasonable", "after")?;
         if self.early.is_open(cx.now) {
-            let (name, payload) = (name.to_owned(), payload.to_vec());
-            self.early.push(
-                cx.now,
-                Unstamped {
-                    name,
-                    payload,
-                    coalesce,
-                },
-            );
+            self.early.push(cx.now, event);
             return Ok(());
         }
         // This event must not overtake those that still wait.
@@ -86,33 +76,17 @@ impl UserEvents {
                     .is_too_old(opened, Source::Other, self.known.window_start());
             coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW
         });
-        let ltime = if ties {
-            self.known.clock.share_stamp()
-        } else {
-            self.known.clock.stamp()
-        };
-        self.broadcast(cx, UserEvent { ltime, ..event });
+        let clock = &mut self.known.clock;
+        let ltime = if ties { clock.share_stamp() } else { clock.stamp() };
+        self.broadcast(cx, event.stamped(ltime));
         Ok(())
     }
 
     /// Stamps and sends the queued events that are due.
     pub fn send_early(&mut self, cx: &mut Context) {
-        while let Some(Unstamped {
-            name,
-            payload,
-            coalesce,
-        }) = &self.early.pop(cx)
-        {
-            let (ltime, coalesce) = (self.known.clock.stamp(), *coalesce);
-            self.broadcast(
-                cx,
-                UserEvent {
-                    ltime,
-                    name,
-                    payload,
-                    coalesce,
-                },
-            );
+        while let Some(event) = self.early.pop(cx) {
+            let ltime = self.known.clock.stamp();
+            self.broadcast(cx, event.stamped(ltime));
         }
     }
 
