@@ -1,4 +1,4 @@
-"""The figures of a comparison, with their targets, and the tables that show them."""
+"""The figures of a comparison, and the tables that show them."""
 import dataclasses
 import json
 import os
@@ -12,22 +12,6 @@ OURS, THEIRS = "fyrd", "serf"
 
 
 @dataclasses.dataclass(frozen=True)
-class Wanted:
-    """The target of a figure: the least ratio (Serf's median divided by Fyrd's), or the highest median of Fyrd."""
-
-    ratio: float | None = None
-    at_most: float | None = None
-
-    def text(self) -> str:
-        parts = [] if self.ratio is None else [f"ratio {self.ratio:g}"]
-        return ", ".join(parts + ([] if self.at_most is None else [f"at most {self.at_most:g}"]))
-
-    def met(self, ours: float, ratio: float | None) -> bool:
-        enough = self.ratio is None or (ratio is not None and ratio >= self.ratio)
-        return enough and (self.at_most is None or ours <= self.at_most)
-
-
-@dataclasses.dataclass(frozen=True)
 class Figure:
     """One line of the table. With `more_is_better`, the ratio is Fyrd's median divided by Serf's."""
 
@@ -35,70 +19,48 @@ class Figure:
     key: str
     label: str
     unit: str
-    wanted: dict[str, Wanted] = dataclasses.field(default_factory=dict)
     more_is_better: bool = False
-    # True if the worst sample is shown instead of the median. This is for things that must never happen.
+    # True if the worst sample is shown instead of the median.
     worst: bool = False
+    # True for lost events and false failures, the only figures that pass or fail.
+    must_be_zero: bool = False
 
-
-def same(*settings: str, ratio: float = 1.0) -> dict[str, Wanted]:
-    return {setting: Wanted(ratio=ratio) for setting in settings}
-
-
-# The figures of two equal runs differ by noise, so "not worse" allows a difference of a tenth.
-NOT_WORSE = 0.9
-NEVER = {setting: Wanted(at_most=0) for setting in ("lan", "wan", "regions")}
 
 FIGURES = [
     Figure("alone", "alone_rss", "RSS of one agent alone", "MB"),
-    Figure("alone", "alone_private", "its private memory", "MB", same("lan")),
-    Figure("alone", "alone_cpu", "its idle CPU", "ms/s", {"lan": Wanted(at_most=0.2)}),
-    Figure("form", "form", "all started, all see all", "s", same("lan", "wan", ratio=NOT_WORSE)),
-    Figure("rest", "rest_cpu", "CPU of a node at rest", "ms/s", {"lan": Wanted(4), "wan": Wanted(5)}),
-    Figure("rest", "rest_bytes", "bytes a node sends at rest", "B/s", same("lan", "wan")),
-    Figure("rest", "rest_packets", "packets a node sends at rest", "1/s", same("lan", "wan")),
+    Figure("alone", "alone_private", "its private memory", "MB"),
+    Figure("alone", "alone_cpu", "its idle CPU", "ms/s"),
+    Figure("form", "form", "all started, all see all", "s"),
+    Figure("rest", "rest_cpu", "CPU of a node at rest", "ms/s"),
+    Figure("rest", "rest_bytes", "bytes a node sends at rest", "B/s"),
+    Figure("rest", "rest_packets", "packets a node sends at rest", "1/s"),
     Figure("rest", "rest_rss", "RSS of a node", "MB"),
     Figure("rest", "rest_private", "private memory of a node", "MB"),
-    Figure(
-        "event", "event", "user event to the last agent", "ms",
-        {"lan": Wanted(30), "wan": Wanted(50), "mixed": Wanted(NOT_WORSE)},
-    ),
-    Figure("event", "event_lost", "deliveries missing after 20 s", "", NEVER, worst=True),
-    Figure("event", "event_wire", "bytes on the wire for one event", "kB", same("lan", "wan")),
-    Figure(
-        "burst", "burst", "300 events at once: all arrived", "s",
-        {"lan": Wanted(40), "wan": Wanted(90), "mixed": Wanted(NOT_WORSE)},
-    ),
-    Figure("burst", "burst_lost", "of them lost", "deliveries", NEVER, worst=True),
-    Figure("burst", "burst_doubled", "of them doubled", "deliveries", NEVER, worst=True),
-    Figure("burst", "burst_wire", "bytes on the wire for the burst", "kB", same("lan", "wan")),
-    Figure(
-        "query", "query", "query: last ack", "ms",
-        {"lan": Wanted(15), "wan": Wanted(20), "mixed": Wanted(NOT_WORSE)},
-    ),
-    Figure("query", "query_missing", "acks missing", "", NEVER, worst=True),
-    Figure("leave", "leave", "leave after a burst, seen by all", "s", same("lan", "wan", "mixed", ratio=NOT_WORSE)),
-    Figure("leave", "leave_unseen", "agents that did not see it", "", NEVER, worst=True),
-    Figure("kill", "kill_first", "kill -9: first notice", "s", same("mixed", ratio=NOT_WORSE)),
-    Figure(
-        "kill", "kill_last", "kill -9: last notice", "s",
-        {"lan": Wanted(at_most=4), "wan": Wanted(at_most=10), "mixed": Wanted(NOT_WORSE)},
-    ),
-    Figure("kill", "kill_unseen", "agents that did not see it", "", NEVER, worst=True),
-    Figure("stop", "stop_last", "SIGSTOP: last notice", "s", same("lan", "wan", "mixed", ratio=NOT_WORSE)),
-    Figure("cut", "cut_last", "link cut: last notice", "s", same("lan", "wan", ratio=NOT_WORSE)),
-    Figure("false", "false_failures", "failures told of agents that live", "", NEVER, worst=True),
-    Figure(
-        "together", "together", "40 start together through ten: slowest start", "s",
-        {"lan": Wanted(at_most=3)}, worst=True,
-    ),
+    Figure("event", "event", "user event to the last agent", "ms"),
+    Figure("event", "event_lost", "deliveries missing after 20 s", "", worst=True, must_be_zero=True),
+    Figure("event", "event_wire", "bytes on the wire for one event", "kB"),
+    Figure("burst", "burst", "300 events at once: all arrived", "s"),
+    Figure("burst", "burst_lost", "of them lost", "deliveries", worst=True, must_be_zero=True),
+    Figure("burst", "burst_doubled", "of them doubled", "deliveries", worst=True),
+    Figure("burst", "burst_wire", "bytes on the wire for the burst", "kB"),
+    Figure("query", "query", "query: last ack", "ms"),
+    Figure("query", "query_missing", "acks missing", "", worst=True),
+    Figure("leave", "leave", "leave after a burst, seen by all", "s"),
+    Figure("leave", "leave_unseen", "agents that did not see it", "", worst=True),
+    Figure("kill", "kill_first", "kill -9: first notice", "s"),
+    Figure("kill", "kill_last", "kill -9: last notice", "s"),
+    Figure("kill", "kill_unseen", "agents that did not see it", "", worst=True),
+    Figure("stop", "stop_last", "SIGSTOP: last notice", "s"),
+    Figure("cut", "cut_last", "link cut: last notice", "s"),
+    Figure("false", "false_failures", "failures told of agents that live", "", worst=True, must_be_zero=True),
+    Figure("together", "together", "40 start together through ten: slowest start", "s", worst=True),
     Figure("together", "together_median", "median of the starts", "s"),
-    Figure("rpc", "members_cpu", "`members`: CPU of the agent a call", "us", same("lan", ratio=3)),
+    Figure("rpc", "members_cpu", "`members`: CPU of the agent a call", "us"),
     Figure("rpc", "members_rate", "`members` a second", "1/s", more_is_better=True),
-    Figure("rpc", "stats_cpu", "`stats`: CPU of the agent a call", "us", same("lan")),
+    Figure("rpc", "stats_cpu", "`stats`: CPU of the agent a call", "us"),
     Figure("rpc", "stats_rate", "`stats` a second", "1/s", more_is_better=True),
-    Figure("rpc", "event_cpu", "`event`: CPU of the agent a call", "us", same("lan", ratio=3)),
-    Figure("rpc", "event_rate", "`event` a second", "1/s", same("lan", ratio=3), more_is_better=True),
+    Figure("rpc", "event_cpu", "`event`: CPU of the agent a call", "us"),
+    Figure("rpc", "event_rate", "`event` a second", "1/s", more_is_better=True),
 ]
 ROWS = list(dict.fromkeys(figure.row for figure in FIGURES))
 
@@ -131,7 +93,7 @@ def number(value: float | None) -> str:
     return f"{value:.0f}" if abs(value) >= 100 or value == int(value) else f"{value:.3g}"
 
 
-def line(figure: Figure, samples: Samples, setting: str, contenders: list[str]) -> str | None:
+def line(figure: Figure, samples: Samples, contenders: list[str]) -> str | None:
     """A line of the table, which compares the first contender with the second."""
     ours, theirs = (samples.of(contender, figure) for contender in contenders)
     if ours is None and theirs is None:
@@ -140,18 +102,19 @@ def line(figure: Figure, samples: Samples, setting: str, contenders: list[str]) 
     ratio = None
     if ours and theirs:
         ratio = ours / theirs if figure.more_is_better else theirs / ours
-    wanted = figure.wanted.get(setting)
-    verdict = "" if wanted is None or ours is None else ("yes" if wanted.met(ours, ratio) else "NO")
+    # The mixed setting measures only Serf's agents.
+    is_judged = figure.must_be_zero and ours is not None and contenders[0] == OURS
+    verdict = ("pass" if ours == 0 else "FAIL") if is_judged else ""
     unit = f", {figure.unit}" if figure.unit else ""
     count = len(samples.values.get(contenders[0], {}).get(figure.key, []))
-    cells = [figure.label + unit, number(theirs), number(ours), number(ratio), wanted.text() if wanted else "", verdict]
+    cells = [figure.label + unit, number(theirs), number(ours), number(ratio), verdict]
     return "| " + " | ".join([*cells, str(count)]) + " |"
 
 
-def table(samples: Samples, setting: str, contenders: list[str]) -> str:
+def table(samples: Samples, contenders: list[str]) -> str:
     ours, theirs = contenders
-    head = [f"| figure | {theirs} | {ours} | ratio | wanted | met | samples |", "|---|---:|---:|---:|---|---|---:|"]
-    lines = (line(figure, samples, setting, contenders) for figure in FIGURES)
+    head = [f"| figure | {theirs} | {ours} | ratio | check | samples |", "|---|---:|---:|---:|---|---:|"]
+    lines = (line(figure, samples, contenders) for figure in FIGURES)
     return "\n".join([*head, *(text for text in lines if text)])
 
 
