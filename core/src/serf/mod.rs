@@ -18,7 +18,6 @@ pub mod lamport;
 pub mod limits;
 pub mod measures;
 mod members;
-pub mod memory;
 mod queries;
 mod responses;
 pub mod tags;
@@ -43,7 +42,7 @@ pub(crate) use queries::Asker;
 pub use queries::{CACHED_ANSWER_BYTES_MAX, MAX_OWN_QUERIES, PAST_DEADLINE};
 pub use responses::{PING_QUERY, STREAM_ANSWER_MAX};
 pub use types::keyring::{self, INTERNAL_PREFIX, KeyReport};
-pub use types::*;
+pub use types::{memory, *};
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::memory::{Commit, Record};
 use super::no_answer::QueryStatus;
 use super::{Answer, Event, QueryKey, QueryUpdate, host_key_events};
 use crate::serf::keyring::{KeyBytes, KeyOp};
-use crate::serf::memory::{Commit, Record};
 use crate::swim::PathTest;
 use crate::swim::delegate::{ExchangeId, StreamId};
 

@@ -3,6 +3,7 @@
 mod effect;
 pub(super) mod host_key_events;
 pub mod keyring;
+pub mod memory;
 mod no_answer;
 
 pub(crate) use effect::Outgoing;
