@@ -3,8 +3,8 @@
 //! `tests/released/` has a folder for each release, named by its commit: `agent.json` and the files that it
 //! names, with `rpc.jsonl` and `http.txt` for the agent that runs with it; `flags.txt`, `configs/` and
 //! `profiles/`, which are only checked; and snapshots, each with the output of `snapshot inspect
-//! -format=json` of that release, and with `resumed.json` if it has a stored keyring and queued runs. A folder
-//! may lack any of them. Each release adds a folder, and none is changed.
+//! -format=json` of that release, and with `resumed.json` if it has a stored keyring and queued runs. A directory
+//! may lack any of them. Each release adds a directory, and none is changed.
 #![cfg(target_os = "linux")]
 
 #[path = "support/mod.rs"]

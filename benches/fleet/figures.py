@@ -1,4 +1,4 @@
-"""The figures of a comparison, and the tables that show them."""
+"""The measurements of a comparison, and the tables that show them."""
 import dataclasses
 import json
 import os

@@ -155,7 +155,7 @@ fn probe_directories(options: &Options, found: &mut Findings) {
     }
 }
 
-/// Checks that a file can be written. The folder must be writable, so that the file can be replaced. For an existing
+/// Checks that a file can be written. Its directory must be writable, so that the file can be replaced. For an existing
 /// file, it also suffices that the file itself is writable.
 pub(crate) fn can_write(key: &str, path: &str) -> Result<(), Problem> {
     if path.is_empty() {
