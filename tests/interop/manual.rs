@@ -54,8 +54,13 @@ systemctl enable --now ssh
 echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 "#;
 
-/// Members are listed with this warning until a seed has answered.
-const WARNING_AT_START: &str = "Warning: the member list may be incomplete: no seed has answered yet";
+/// Commands print these lines until the agent has joined.
+const BEFORE_JOIN: [&str; 3] = [
+    "Warning: the member list may be incomplete: no member of the last run has answered yet",
+    "Warning: the member list may be incomplete: no seed has answered yet",
+    "Note: the event waits for the agent to join its cluster, for at most 10 s. If the agent crashes before that, \
+     the event is lost.",
+];
 
 /// What a document has for the test.
 #[derive(Clone, Debug)]
@@ -190,7 +195,7 @@ fn complain(hosts: &Hosts, host: usize, script: &str, printed: &str, shown: Opti
 fn matches(shown: &str, printed: &str) -> bool {
     let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     // On a busy machine, an agent that has just started may be asked before a member has answered it.
-    let is_early = |line: &&str| *line == WARNING_AT_START && !shown.contains(WARNING_AT_START);
+    let is_early = |line: &&str| BEFORE_JOIN.contains(line) && !shown.contains(line);
     let printed: Vec<String> = printed
         .lines()
         .filter(|line| !is_early(line))
@@ -443,6 +448,10 @@ fn missing_output_is_noticed() {
     assert!(!matches("a\n...\nz", "a\n1\n"));
     assert!(!matches("a", "a\nb\n"));
     assert!(!matches("a.b", "axb\n"));
+    for notice in BEFORE_JOIN {
+        assert!(matches("a", &format!("a\n{notice}\n")));
+        assert!(!matches(&format!("a\n{notice}"), "a\n"));
+    }
     let steps =
         steps("<!-- on all -->\n```sh\nx\ny\n```\n<!-- shows -->\n```text\nz\n```\n<!-- do 2 rm a\nrm b -->");
     assert_eq!(
