@@ -434,6 +434,17 @@ pub(crate) mod testing {
         (Swim::new(&mut lab.at(Time::ZERO), Vec::new()), lab)
     }
 
+    /// Starts a node that knows "n1" to "n`others`", and whose last timers were 300 ms late.
+    pub fn after_late_timers(others: u8, timers: usize) -> (Swim, Lab) {
+        let (mut swim, mut lab) = start(1);
+        let (cx, detector) = (&mut lab.at(Time::ZERO), &mut swim.detector);
+        for i in 1..=others {
+            detector.liveness.handle_alive(cx, &alive(&format!("n{i}"), i, 1));
+        }
+        (0..timers).for_each(|_| detector.note_late_timer(cx, Duration::from_millis(300)));
+        (swim, lab)
+    }
+
     /// The record of a living member with the name "n`number`".
     pub fn record(number: usize) -> Record {
         Record {

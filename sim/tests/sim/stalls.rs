@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use fyrd_core::serf::{Command, MemberStatus};
+use fyrd_core::wire::{Message, Scratch, decode_datagram};
+use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
 /// So many agents, of which the survivors stand still for so long in each period, in milliseconds.
@@ -96,39 +99,35 @@ fn hosts_that_stand_still_at_times_notice_deaths_about_as_soon_as_with_serf() {
     }
 }
 
-/// A cluster whose hosts each get a processor for `STEP` of each `period`. Returns the packets of a node in a
-/// second once that has gone on for half a minute, and the number of living nodes that were taken for dead.
-fn starved(seed: u64, period: Duration, notices: bool) -> (f64, usize) {
+/// Runs the world while each of these hosts gets the CPU for `STEP` of each `period`.
+fn starve(world: &mut World, hosts: &[HostId], period: Duration, duration: Duration) {
     const STEP: Duration = Duration::from_millis(50);
+    let steps = |nanos: u128| (nanos / STEP.as_nanos()) as usize;
+    for _ in 0..steps(duration.as_nanos()) {
+        let turn = steps(world.now().as_nanos().into());
+        for &host in hosts {
+            match (turn + host.0 * 7) % steps(period.as_nanos()) {
+                0 => world.thaw(host),
+                _ => world.freeze(host),
+            }
+        }
+        world.run_for(STEP);
+    }
+}
+
+/// Returns the packets of a node in a second once its cluster has starved for half a minute, and the number of false
+/// failures.
+fn starved(seed: u64, period: Duration, notices: bool) -> (f64, usize) {
     const HALF_A_MINUTE: Duration = Duration::from_secs(30);
     let mut config = WorldConfig::new(seed);
     config.profile.refinements.notices_pauses = notices;
     let mut world = World::new(config);
     let hosts = world.cluster(40);
-    let begin = world.now();
-    let turns = (period.as_millis() / STEP.as_millis()) as usize;
-    let mut packets = 0;
-    for turn in 0.. {
-        for (place, &host) in hosts.iter().enumerate() {
-            let phase = (turn + place * 7) % turns;
-            if phase == 0 {
-                world.thaw(host);
-            } else if phase == 1 || turn == 0 {
-                world.freeze(host);
-            }
-        }
-        world.run_for(STEP);
-        match world.now().since(begin) {
-            passed if passed > 2 * HALF_A_MINUTE => break,
-            passed if passed > HALF_A_MINUTE => {
-                packets += world.tapped().len();
-                world.tap();
-            }
-            _ => {}
-        }
-    }
+    starve(&mut world, &hosts, period, HALF_A_MINUTE);
+    world.tap();
+    starve(&mut world, &hosts, period, HALF_A_MINUTE);
     (
-        packets as f64 / HALF_A_MINUTE.as_secs_f64() / hosts.len() as f64,
+        world.tapped().len() as f64 / HALF_A_MINUTE.as_secs_f64() / hosts.len() as f64,
         world.failures(&hosts, &hosts).len(),
     )
 }
@@ -145,5 +144,98 @@ fn hosts_that_seldom_get_a_processor_make_no_more_work_for_each_other() {
             "{period:?}: {as_serf:?} {fyrd:?}"
         );
         assert_eq!(fyrd.1, 0, "{period:?}");
+    }
+}
+
+/// Runs the world while the timers of these hosts are up to 400 ms late.
+fn overload(world: &mut World, hosts: &[HostId], seconds: u64) {
+    starve(
+        world,
+        hosts,
+        Duration::from_millis(450),
+        Duration::from_secs(seconds),
+    );
+}
+
+fn with_snapshots(seed: u64, count: usize) -> (World, Vec<HostId>) {
+    let link = Link::lan().losing(0.02);
+    let mut world = World::new(WorldConfig {
+        link,
+        ..WorldConfig::new(seed)
+    });
+    let hosts = world.acquainted_with(count, |config| config.records = true);
+    (world, hosts)
+}
+
+/// Ten hosts of an overloaded cluster take 6 s to restart. Returns the number of datagrams, and of suspicions in them.
+fn cost_of_restarts(seed: u64, count: usize) -> (usize, usize) {
+    let (mut world, hosts) = with_snapshots(seed, count);
+    overload(&mut world, &hosts, 15);
+    world.tap();
+    let (restarted, others) = hosts.split_at(10);
+    restarted.iter().for_each(|&host| world.crash(host));
+    overload(&mut world, others, 6);
+    restarted.iter().for_each(|&host| world.start(host));
+    overload(&mut world, &hosts, 15);
+    assert!(world.all_alive(&hosts), "seed {seed}");
+    assert_eq!(world.failures(&hosts, others), [], "seed {seed}");
+
+    let (mut datagrams, mut suspicions) = (0, 0);
+    for packet in world.tapped().iter().filter(|packet| packet.is_datagram) {
+        let mut scratch = Scratch::default();
+        let datagram = decode_datagram(&packet.plain, &mut scratch).expect("a datagram");
+        let messages = datagram.messages.iter();
+        suspicions += messages.filter(|it| matches!(it, Message::Suspect(_))).count();
+        datagrams += 1;
+    }
+    (datagrams, suspicions)
+}
+
+/// The rules for overload begin at 100 members, so 99 show the cost without them.
+#[test]
+fn slow_restarts_in_an_overloaded_cluster_cause_no_suspicions() {
+    for seed in 1..=2 {
+        let [without, with] = [99, 100].map(|count| cost_of_restarts(seed, count));
+        assert!(
+            with.0 < without.0 / 2 && with.1 == 0 && without.1 > 1000,
+            "seed {seed}: {without:?} {with:?}"
+        );
+    }
+}
+
+#[test]
+fn an_overloaded_cluster_delivers_events_and_detects_failures() {
+    // Healthy members accuse as early as ever.
+    for (healthy, seconds) in [(0, 60), (50, 15)] {
+        let (mut world, hosts) = with_snapshots(1, 110);
+        let (victims, others) = hosts.split_at(2);
+        let slow = &others[healthy..];
+        overload(&mut world, slow, 15);
+        world.crash(victims[0]);
+        world.vanish(victims[1]);
+        let (name, payload, coalesce) = ("deploy".to_owned(), Vec::new(), false);
+        world.thaw(slow[0]);
+        world.command(
+            slow[0],
+            Command::UserEvent {
+                name,
+                payload,
+                coalesce,
+            },
+        );
+        overload(&mut world, slow, 3);
+        assert!(
+            others
+                .iter()
+                .all(|&host| world.host(host).user_events().len() == 1)
+        );
+        overload(&mut world, slow, seconds - 3);
+        for &victim in victims {
+            assert!(
+                world.all_see(others, victim, MemberStatus::Failed),
+                "{healthy} healthy, {victim:?}"
+            );
+        }
+        assert_eq!(world.failures(others, others), []);
     }
 }

@@ -97,7 +97,7 @@ impl Detector {
     /// Suspicions are extended only after a long pause, when many messages wait. Local health is not changed here, but
     /// at the end of the probe.
     pub fn note_late_timer(&mut self, cx: &mut Context<'_>, pause: Duration) {
-        cx.slowness.note_timer(cx.config, pause);
+        cx.slowness.note_timer(cx.config, cx.now, pause);
         let pace = self.liveness.view.sites.pace(cx.config);
         if !cx.config.profile.refinements.notices_pauses || pause <= pace.timeout / SHORT_PAUSE {
             return;

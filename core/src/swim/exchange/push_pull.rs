@@ -259,6 +259,10 @@ fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeStat
                     vsn: [0; 6],
                 });
             }
+            // An accusation in this node's name counts as a confirmation, which all members broadcast again.
+            if state == State::Suspect.code() && cx.slowness.is_overloaded(cx.now, &liveness.view.members) {
+                return;
+            }
             liveness.suspect(cx, node.name, node.incarnation, &cx.config.facts.name);
             if state == State::Dead.code() {
                 liveness.suspects.check_death(cx, &mut liveness.view, node.name);
@@ -293,7 +297,8 @@ fn note_refused_nodes(cx: &mut Context<'_>, nodes: &RefusedNodes<'_>) {
 mod tests {
     use super::*;
     use crate::swim::Swim;
-    use crate::swim::testing::{alive, start};
+    use crate::swim::exchange::full_list::wire_node;
+    use crate::swim::testing::{after_late_timers, alive, record, start};
 
     fn answer(swim: &mut Swim, cx: &Context<'_>, join: bool) -> Vec<u8> {
         let asked = PushPull {
@@ -332,5 +337,20 @@ mod tests {
         assert!(swim.detector.state_answers.last.is_some());
         swim.detector.tick_probe(&mut lab.at(ms(40)));
         assert!(swim.detector.state_answers.last.is_none(), "it is not kept");
+    }
+
+    #[test]
+    fn an_overloaded_node_adopts_only_failures_from_a_list_and_no_suspicions() {
+        for (late_timers, state, suspects) in [
+            (0, State::Suspect, 1),
+            (2, State::Suspect, 0),
+            (2, State::Dead, 1),
+        ] {
+            let (mut swim, mut lab) = after_late_timers(99, late_timers);
+            let (liveness, mut listed) = (&mut swim.detector.liveness, record(1));
+            listed.state = state;
+            merge_node(&mut lab.at(Time::ZERO), liveness, &wire_node(&listed));
+            assert_eq!(liveness.suspects.len(), suspects, "{late_timers}, {state:?}");
+        }
     }
 }

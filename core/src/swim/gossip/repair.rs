@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::swim::Context;
 use crate::swim::formulas::push_pull_interval;
+use crate::swim::local_health::slowness::OVERLOAD_INTERVAL;
 use crate::swim::members::Members;
 use crate::time::Time;
 use crate::timers::Backoff;
@@ -115,7 +116,10 @@ impl Repair {
         let again = self.differed.replace(own.clone()) == Some(own);
         let is_young = cx.now.since(self.born) < profile.push_pull_interval
             && cx.now.since(self.changed) >= profile.gossip_interval;
-        let wants_exchange = (again || is_young) && cx.now >= self.not_before;
+        // Among overloaded hosts, an update is still spreading after two probes.
+        let is_spreading =
+            cx.slowness.is_overloaded(cx.now, members) && cx.now.since(self.changed) < 2 * OVERLOAD_INTERVAL;
+        let wants_exchange = (again || is_young) && !is_spreading && cx.now >= self.not_before;
         if wants_exchange {
             self.note_exchange(cx, members.len());
         }
@@ -158,7 +162,7 @@ pub fn own_digest(cx: &Context<'_>, members: &mut Members) -> Vec<u8> {
 mod tests {
     use super::*;
     use crate::swim::Swim;
-    use crate::swim::testing::{alive, start};
+    use crate::swim::testing::{after_late_timers, alive, start};
 
     fn agree(one: &mut Swim, two: &mut Swim) -> bool {
         one.detector.liveness.view.members.digest() == two.detector.liveness.view.members.digest()
@@ -199,5 +203,15 @@ mod tests {
             one.detector.liveness.dead(&mut lab.at(now), name, 2, name);
         }
         assert_eq!(one.detector.liveness.view.members.digest(), empty);
+    }
+
+    #[test]
+    fn an_overloaded_node_repairs_its_list_once_that_has_stopped_changing() {
+        for (late_timers, seconds, repairs) in [(0, 1, true), (2, 1, false), (2, 2, true)] {
+            let (mut swim, mut lab) = after_late_timers(99, late_timers);
+            let cx = lab.at(Time::ZERO + Duration::from_secs(seconds));
+            let view = &mut swim.detector.liveness.view;
+            assert_eq!(view.repair.compare(&cx, &mut view.members, &[0; 4]), repairs);
+        }
     }
 }

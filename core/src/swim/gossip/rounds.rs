@@ -8,6 +8,7 @@ use super::relays::Relays;
 use super::targets::neighbours;
 use super::waves::{self, Waiting};
 use crate::swim::Context;
+use crate::swim::local_health::slowness::OVERLOAD_INTERVAL;
 use crate::swim::members::{Members, NodeId, State};
 use crate::swim::timers::Timer;
 
@@ -34,6 +35,14 @@ impl Sender {
     /// Returns true if a broadcast of the SWIM layer or of the layer above waits.
     fn has_news(&self, cx: &Context<'_>) -> bool {
         !self.queue.is_empty() || !cx.above.is_quiet()
+    }
+
+    /// Returns true if all queued messages are routine updates, and this node is not leaving.
+    fn has_only_routine(&self, cx: &Context<'_>, members: &Members) -> bool {
+        let (part, limit) = (Part::All, self.retransmit_limit(cx, members));
+        let pace = Pace { part, lane: None };
+        let has_pressing = self.queue.has_pressing(pace, limit) || cx.above.has_pressing(pace);
+        !(has_pressing || cx.above.has_urgent(pace) || self.hurries)
     }
 
     /// The messages that may be sent in a wave.
@@ -133,7 +142,11 @@ impl Sender {
         for target in overhear.iter().filter(|_| !sent.first.is_empty()) {
             cx.send(target, sent.first.clone());
         }
-        let pause = if sent.is_short { interval / HURRY } else { interval };
+        let mut pause = if sent.is_short { interval / HURRY } else { interval };
+        // A packet costs nearly the same CPU time whether it is full or not.
+        if cx.slowness.is_overloaded(cx.now, members) && self.has_only_routine(cx, members) {
+            pause = pause.max(OVERLOAD_INTERVAL);
+        }
         cx.timers
             .set(cx.now + pause.max(cx.slowness.slack()), Timer::Gossip);
     }

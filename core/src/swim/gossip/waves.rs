@@ -172,7 +172,7 @@ impl Waves {
     /// Sets the timer of the next wave. Call this after each input.
     pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: Waiting) {
         let not_before = self.not_before(cx, members);
-        let allowed = self.routine.has(cx, ALLOWANCE).max(not_before);
+        let allowed = self.routine_from(cx, members).max(not_before);
         self.flows = allowed <= cx.now;
         let any = self.all.earliest(cx, waiting.any).map(|at| at.max(allowed));
         let pressing = self
@@ -205,6 +205,13 @@ impl Waves {
         grown.map_or(paid, |grown| grown.max(paid))
     }
 
+    /// The time from which routine updates may have waves. An overloaded node leaves them to its rounds.
+    fn routine_from(&self, cx: &Context<'_>, members: &Members) -> Time {
+        self.routine
+            .has(cx, ALLOWANCE)
+            .max(cx.slowness.overloaded_until(members))
+    }
+
     /// The earliest time for a wave with events or queries.
     ///
     /// In a small cluster they wait until it has formed. Otherwise an event from the time when this node was alone would
@@ -225,7 +232,7 @@ impl Waves {
         if urgent.is_some_and(|at| at <= cx.now) {
             return Some(cx.now >= self.urgent.repeats);
         }
-        let is_held = self.routine.has(cx, ALLOWANCE) > cx.now;
+        let is_held = self.routine_from(cx, members) > cx.now;
         let due = if is_held { waiting.pressing } else { waiting.any };
         let may_repeat = cx.now >= self.all.repeats;
         due.filter(|is_repeated| may_repeat || !is_repeated)?;
@@ -599,5 +606,25 @@ mod tests {
             "{}",
             lab.sent.len()
         );
+    }
+
+    #[test]
+    fn an_overloaded_node_delays_routine_updates_but_no_refutation() {
+        for is_refutation in [false, true] {
+            let (mut swim, mut lab) = at_rest(99);
+            for _ in 0..20 {
+                swim.detector.note_late_timer(&mut lab.at(T), ms(50));
+            }
+            let liveness = &mut swim.detector.liveness;
+            if is_refutation {
+                liveness.suspect(&mut lab.at(T), "n7", 1, "n8");
+            }
+            liveness.handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
+            assert_eq!(waves(&mut swim, &mut lab, T).len(), usize::from(is_refutation));
+            lab.shared.timers = Default::default();
+            swim.detector.tick_gossip(&mut lab.at(T));
+            let pause = if is_refutation { ms(200) } else { ms(1000) };
+            assert_eq!(lab.shared.timers.next(), Some(T + pause));
+        }
     }
 }

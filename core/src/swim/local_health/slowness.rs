@@ -9,7 +9,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::round_trips::RoundTrips;
-use crate::swim::members::Facts;
+use crate::swim::members::{Facts, Members};
 use crate::swim::{Context, SwimConfig};
 use crate::time::Time;
 
@@ -44,6 +44,21 @@ const LAGS: u32 = 2;
 const RISE: u32 = 2;
 const FALL: u32 = 128;
 
+/// A host is overloaded while its timers are later than this, and for `OVERLOAD_HOLD` after that. The 16 ms ticks of
+/// Windows stay below it. Without the hold, the first relief would bring the full traffic back.
+const OVERLOAD_LAG: Duration = Duration::from_millis(25);
+const OVERLOAD_HOLD: Duration = Duration::from_secs(10);
+
+/// In a smaller cluster, gossip is too cheap to keep hosts overloaded.
+const OVERLOAD_MEMBERS: usize = 100;
+
+/// The time between the gossip rounds of an overloaded node, and between the pings of one of its probes.
+pub const OVERLOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An answer waits for the CPU once, but a starting agent about this often. The limit bounds the detection of a failure.
+const RESTART_WAITS: u32 = 100;
+const RESTART_MAX: Duration = Duration::from_secs(30);
+
 /// Measures how slow this host is, and so how much extra time the other members get for an answer.
 #[derive(Debug, Default)]
 pub struct Slowness {
@@ -51,6 +66,7 @@ pub struct Slowness {
     lag: Duration,
     /// The longest pause to expect.
     longest: Duration,
+    overloaded_until: Time,
     pub round_trips: RoundTrips,
     /// The local health score (Lifeguard). 0 means healthy; a higher score makes probes longer.
     health: u32,
@@ -62,18 +78,34 @@ pub struct Slowness {
 
 impl Slowness {
     /// Notes the delay of a timer. Each time that timers fire, call this for the first of them.
-    pub fn note_timer(&mut self, config: &SwimConfig, late: Duration) {
+    pub fn note_timer(&mut self, config: &SwimConfig, now: Time, late: Duration) {
         let profile = &config.profile;
         if !profile.refinements.notices_pauses {
             return;
         }
         // A single long pause says nothing about the future, but many in a row do.
+        if self.lag.min(late) > OVERLOAD_LAG {
+            self.overloaded_until = now + OVERLOAD_HOLD;
+        }
         let counted = |known: Duration| late.min(known.saturating_add(profile.probe_interval));
         self.lag = (self.lag * (AVERAGED - 1) + counted(self.lag)) / AVERAGED;
         self.longest = match counted(self.longest).checked_sub(self.longest) {
             Some(more) => self.longest + more / RISE,
             None => self.longest - (self.longest - late) / FALL,
         };
+    }
+
+    /// Returns true if this node must send less, because its traffic may be what keeps the hosts short of CPU.
+    pub fn is_overloaded(&self, now: Time, members: &Members) -> bool {
+        now < self.overloaded_until(members)
+    }
+
+    /// When the overload ends, unless more timers are late.
+    pub fn overloaded_until(&self, members: &Members) -> Time {
+        match members.len() {
+            OVERLOAD_MEMBERS.. => self.overloaded_until,
+            _ => Time::ZERO,
+        }
     }
 
     /// The local health score. 0 means healthy.
@@ -119,6 +151,11 @@ impl Slowness {
         self.longest * LAGS
     }
 
+    /// The time that an agent needs to restart, if its host is as slow as this one.
+    pub fn restart_time(&self) -> Duration {
+        self.longest.saturating_mul(RESTART_WAITS).min(RESTART_MAX)
+    }
+
     /// The time after which an ack of this member is late. `None` if the profile has no such time. Then an
     /// ack is late only after the probe timeout.
     pub fn late_after(&self, cx: &Context<'_>, facts: &Facts) -> Option<Duration> {
@@ -140,7 +177,7 @@ mod tests {
     use super::*;
     use crate::swim::Swim;
     use crate::swim::testing::Lab;
-    use crate::swim::testing::{alive, start};
+    use crate::swim::testing::{after_late_timers, alive, start};
     use crate::swim::timers::Timer;
 
     #[test]
@@ -269,5 +306,23 @@ mod tests {
         }
         lab.shared.config.profile.late_ack_max = Duration::ZERO;
         assert_eq!(late_after(&mut lab), None, "as with Serf");
+    }
+
+    #[test]
+    fn only_repeated_delays_in_a_large_cluster_are_an_overload() {
+        for (others, timers, seconds, expected) in [
+            (99, 2, 9, true),
+            (99, 2, 10, false),
+            (99, 1, 0, false),
+            (98, 2, 0, false),
+        ] {
+            let (swim, lab) = after_late_timers(others, timers);
+            let now = Time::ZERO + Duration::from_secs(seconds);
+            assert_eq!(
+                lab.shared.slowness.is_overloaded(now, swim.members()),
+                expected,
+                "{others} others, {timers} timers, {seconds} s"
+            );
+        }
     }
 }

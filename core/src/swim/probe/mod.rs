@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 
 use super::failure::Cause;
 use super::liveness::Liveness;
+use super::local_health::slowness::OVERLOAD_INTERVAL;
 use super::members::{Facts, NodeId, State};
 use super::questions::{Answer, Purpose};
 use super::timers::Timer;
@@ -478,6 +479,9 @@ impl Prober {
     /// stream.
     pub fn end_in_vain(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
+        if cx.slowness.is_overloaded(now, &liveness.view.members) {
+            self.ping_again(cx, seq_no);
+        }
         let Some(probe) = self.take(seq_no, |probe| probe.ends_at <= now) else {
             return;
         };
@@ -509,6 +513,18 @@ impl Prober {
             debug!(target: "memberlist", "The state of {name} is unknown: this host could not send it a probe");
         }
         self.end(cx, liveness, &probe);
+    }
+
+    /// Extends a probe that is about to fail by one more ping, while its target may still be restarting.
+    fn ping_again(&mut self, cx: &mut Context<'_>, seq_no: u32) {
+        if let Some(probe) = self.probe(seq_no)
+            && probe.stream != StreamPing::Answered
+            && (probe.ends_at..probe.sent + cx.slowness.restart_time()).contains(&cx.now)
+        {
+            probe.ends_at = cx.now + OVERLOAD_INTERVAL;
+            cx.timers.set(probe.ends_at, Timer::ProbeDeadline(seq_no));
+            cx.ping(&probe.facts, seq_no);
+        }
     }
 
     /// Cleans up after a probe, and starts the next one if it is due.
