@@ -10,13 +10,16 @@ use std::time::{Duration, Instant};
 
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
-use fyrd_core::node::StoreNews;
 use fyrd_core::node::memory::{Commit, Keeper, Marks, MemberRecord, Memory, Record, SeenEvent};
+use fyrd_core::node::{NodeConfig, StoreNews};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::serf::lamport::{MAX_LTIME, MAX_LTIME_STEP};
 use fyrd_core::swim::members::Facts;
+use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
-use fyrd_runtime::snapshot::{self, Loaded, Recorder, SNAPSHOT_ASIDE, SnapshotConfig, State};
+use fyrd_runtime::snapshot::{
+    self, Loaded, Past, Recorder, Run, SNAPSHOT_ASIDE, SnapshotConfig, Stage, State,
+};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
@@ -363,6 +366,12 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
         let contents = snapshot::read(&path).unwrap();
         assert!(contents.left);
         assert_eq!(contents.memory.members, [member("b", 3)]);
+        let fuzzed = snapshot::read_log(&fs::read(path.join(LOG)).unwrap(), NOW);
+        assert_eq!(
+            fuzzed.unwrap().memory,
+            contents.memory,
+            "the fuzzer reads real logs"
+        );
         let (loaded, mut recorder) = snapshot::open(rejoining, NOW).unwrap();
         assert!(loaded.left);
         assert_eq!(loaded.memory, contents.memory);
@@ -387,13 +396,64 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
         let contents = snapshot::read(&killed).unwrap();
         assert!(contents.left && contents.memory.members == [member("b", 3)]);
 
+        // A handler's run can be written before the node's first commit.
+        let (_, recorder) = open(&killed);
+        let queued = Run {
+            handler: None,
+            stage: Stage::Waiting,
+            ltime: 5,
+            name: "deploy".to_owned(),
+            payload: Vec::new(),
+        };
+        recorder.watch().backlog().edit(|edit| edit.add(queued)).unwrap();
+        recorder.finish(PATIENCE).await;
+        assert!(snapshot::read(&killed).unwrap().left);
+
         let (_, mut recorder) = open(&killed);
         recorder.note(Record::Member(member("c", 4)));
         store(&mut recorder, marks(13)).await;
+        assert_eq!(
+            recorder.watch().status().records,
+            3,
+            "a member, an event and a query"
+        );
         recorder.finish(PATIENCE).await;
         let contents = snapshot::read(&killed).unwrap();
         assert!(!contents.left && contents.memory.members == [member("c", 4)]);
     });
+}
+
+#[test]
+fn a_start_and_its_prediction_agree_on_whether_there_are_members_to_rejoin() {
+    use MemberStatus::{Alive, Failed};
+    for (name, status, has_left, rejoin_after_leave, rejoins, stays_away) in [
+        ("a", Alive, false, false, true, false),
+        ("a", Failed, false, false, false, false),
+        ("a", Alive, true, false, false, true),
+        ("a", Alive, true, true, true, false),
+        ("clone", Alive, false, false, false, false),
+    ] {
+        let (_keep, path) = scratch();
+        let (_, mut recorder) = open(&path);
+        recorder.note(Record::Member(MemberRecord {
+            status,
+            ..member("b", 3)
+        }));
+        close(&mut recorder, marks(10), has_left);
+        run(recorder.finish(PATIENCE));
+
+        let (address, profile) = (([127, 0, 0, 1], 7946).into(), Profile::builtin("lan").unwrap());
+        let mut node = NodeConfig::new(name, address, profile, 1);
+        node.rejoin_after_leave = rejoin_after_leave;
+        let predicted = Past::would_remember_living(&path, &node);
+        let past = Past::open(Some(&path), &node).unwrap();
+        assert_eq!(
+            (predicted, past.remembers_living(), past.stays_away),
+            (rejoins, rejoins, stays_away),
+            "{name}, {status:?}, left: {has_left}, rejoin: {rejoin_after_leave}"
+        );
+        run(past.recorder.unwrap().finish(PATIENCE));
+    }
 }
 
 /// Peers can push a clock beyond the limit in several steps. The cluster continues there, so a restart must
@@ -434,6 +494,25 @@ fn clocks_far_ahead_are_read() {
 
 const SERF: &str = "alive: a 10.0.0.1:7946\nalive: b 10.0.0.2:7946\nalive: c 10.0.0.3:7946\n\
                     not-alive: c\nclock: 77\nevent-clock: 5\nquery-clock: 6\n";
+
+#[test]
+fn an_import_reports_each_skipped_line_and_no_damage() {
+    let (_keep, path) = scratch();
+    fs::write(&path, format!("{SERF}{}", "clock: x\n".repeat(23))).unwrap();
+    let (loaded, recorder) = open(&path);
+    assert_eq!(loaded.warnings[20..], ["more snapshot lines were skipped: 3"]);
+    run(recorder.finish(PATIENCE));
+}
+
+#[test]
+fn a_first_start_that_was_killed_before_it_had_a_store_is_no_damage() {
+    let (_keep, path) = scratch();
+    run(open(&path).1.finish(PATIENCE));
+    fs::rename(path.join(STORE), path.with_extension("removed")).unwrap();
+    let (loaded, recorder) = open(&path);
+    assert_eq!(loaded.warnings, [""; 0]);
+    run(recorder.finish(PATIENCE));
+}
 
 #[test]
 fn a_text_snapshot_of_serf_is_imported_once_and_kept() {

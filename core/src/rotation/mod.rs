@@ -247,3 +247,16 @@ fn refuse_second(cx: &mut Context<'_>, id: RotationId) {
 fn report(cx: &mut Context<'_>, id: RotationId, progress: Progress) {
     cx.shared.outputs.push_back(Output::Progress { id, progress });
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Jobs can end in any order, and a result must not be taken for that of another job.
+    #[test]
+    fn no_job_number_is_used_twice() {
+        let mut shared = Shared::default();
+        let numbers: std::collections::BTreeSet<_> = (0..3).map(|_| shared.number()).collect();
+        assert_eq!(numbers.len(), 3);
+    }
+}

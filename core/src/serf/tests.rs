@@ -250,6 +250,20 @@ fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
 }
 
 #[test]
+fn the_memory_for_settled_events_does_not_outgrow_their_window() {
+    let mut serf = with_window(&Memory::default(), 600);
+    for ltime in 1..=1000 {
+        gossip(&mut serf, event(ltime));
+        assert_eq!(handled(&mut serf), [ltime]);
+    }
+    for minute in 1..=5 {
+        serf.handle_tick(NOW + Duration::from_secs(60 * minute));
+    }
+    assert_eq!(serf.events.known.ltimes(0..u64::MAX).count(), 600);
+    assert!((1..=1000).all(|ltime| !gossip(&mut serf, event(ltime))));
+}
+
+#[test]
 fn events_of_a_push_pull_are_stored_and_the_next_run_handles_no_older_ones() {
     let mut serf = with_window(&Memory::default(), 8192);
     let mut keeper = memory::Keeper::default();

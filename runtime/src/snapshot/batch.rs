@@ -83,11 +83,10 @@ impl Batch {
         self.members.len() + self.events.len() + self.queries.len()
     }
 
-    /// Takes out all records. The clocks and `left` stay.
+    /// Takes out all records. The clocks stay, and the next commit sets `left` again.
     pub fn take(&mut self) -> Batch {
         let rest = Batch {
             marks: self.marks,
-            left: self.left,
             ..Batch::default()
         };
         mem::replace(self, rest)

@@ -4,7 +4,7 @@
 //! members.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use fyrd_keys::replace::{Access, replace_bytes, sync_directory};
@@ -30,11 +30,8 @@ pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<(
     }
     let file = path.join(DRAIN);
     let Some(reason) = reason else {
-        return match fs::remove_file(&file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            // Without the sync, a power cut could bring the drain back.
-            removed => removed.and_then(|()| sync_directory(path)),
-        };
+        // Without the sync, a power cut could bring the drain back.
+        return fs::remove_file(&file).and_then(|()| sync_directory(path));
     };
     let drain = Drain {
         node: node.to_owned(),

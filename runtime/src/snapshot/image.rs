@@ -158,7 +158,7 @@ fn with_sums(mut checkpoint: Checkpoint, entries: &Entries) -> Checkpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fyrd_core::node::memory::Marks;
+    use fyrd_core::node::memory::{Marks, Record, SeenEvent};
 
     #[test]
     fn clocks_are_above_all_times_that_a_node_accepts() {
@@ -201,5 +201,26 @@ mod tests {
             let Checkpoint { marks, key, .. } = merged.checkpoint;
             assert_eq!((marks.event, marks.query, key.map(u64::from)), (9, 8, Some(2)));
         }
+    }
+
+    #[test]
+    fn unreadable_entries_are_counted() {
+        let mut batch = Batch::default();
+        batch.note(Record::Event(SeenEvent {
+            ltime: 1,
+            place: 0,
+            name: "deploy".into(),
+            payload: [].into(),
+        }));
+        let mut image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
+        assert_eq!(image.memory(Time::ZERO).1, 0);
+        image
+            .entries
+            .values_mut()
+            .for_each(|event| *event = IVec::default());
+        for tree in [MEMBERS, codec::SEEN] {
+            image.entries.insert((tree, "?".into()), "?".into());
+        }
+        assert_eq!(image.memory(Time::ZERO).1, 3);
     }
 }

@@ -97,3 +97,33 @@ pub(super) fn start_pool() {
 /// Does nothing: only Linux has timer slack.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn start_pool() {}
+
+#[cfg(test)]
+mod tests {
+    // On Windows, sled's lock keeps the test from reading the file.
+    #![cfg(unix)]
+
+    use super::*;
+
+    #[test]
+    fn a_flush_that_does_not_return_is_repeated() {
+        const VALUE: &[u8] = b"only in a buffer";
+        let directory = tempfile::tempdir().unwrap();
+        let config = sled::Config::new().path(directory.path()).flush_every_ms(None);
+        let db = config.open().unwrap();
+        let is_written = || {
+            let file = std::fs::read(directory.path().join("db")).unwrap();
+            file.windows(VALUE.len()).any(|bytes| bytes == VALUE)
+        };
+        db.insert("key", VALUE).unwrap();
+        assert!(!is_written());
+
+        let (watchdog, begun) = (Watchdog::start(), Instant::now());
+        *lock(&watchdog.flushing) = Some((db.clone(), begun));
+        watchdog.begun.send(()).unwrap();
+        while !is_written() {
+            assert!(begun.elapsed() < Duration::from_secs(60), "no second flush");
+            thread::sleep(Duration::from_millis(100));
+        }
+    }
+}

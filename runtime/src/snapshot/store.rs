@@ -365,16 +365,18 @@ pub(super) fn is_refused(trouble: &Trouble) -> bool {
     matches!(trouble, Trouble::Io(error) if REFUSALS.contains(&error.kind()) || lock_error(error).0)
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
-    use std::os::fd::OwnedFd;
-    use std::os::unix::net::UnixStream;
-
     use super::*;
+    use crate::snapshot::{Run, RunId, Stage};
 
     /// A power cut would take what the system has not written yet.
+    #[cfg(target_os = "linux")]
     #[test]
     fn a_flush_syncs_the_file() {
+        use std::os::fd::OwnedFd;
+        use std::os::unix::net::UnixStream;
+
         let folder = tempfile::tempdir().unwrap();
         let mut store = Store::create(&folder.path().join("store"), &Image::default()).unwrap();
         // A socket cannot be synced.
@@ -393,9 +395,12 @@ mod tests {
         assert!(matches!(store.read(), Err(Trouble::Empty)));
         store.seen.insert("key", "value").unwrap();
         assert!(matches!(store.read(), Err(Trouble::Damaged)));
+        store.meta.insert("schema", &0_u32.to_be_bytes()).unwrap();
+        assert!(matches!(store.read(), Err(Trouble::Damaged)));
     }
 
     /// Otherwise an intact store would be set aside as damaged.
+    #[cfg(target_os = "linux")]
     #[test]
     fn a_locked_store_is_waited_for() {
         let folder = tempfile::tempdir().unwrap();
@@ -408,5 +413,44 @@ mod tests {
         assert!(hear.recv_timeout(Duration::from_millis(300)).is_err());
         drop(holder);
         assert_eq!(hear.recv(), Ok(true));
+    }
+
+    /// The log would hide a loss until it is damaged itself.
+    #[test]
+    fn a_rewritten_store_has_the_queued_runs() {
+        let run = Run {
+            handler: None,
+            stage: Stage::Waiting,
+            ltime: 1,
+            name: "deploy".to_owned(),
+            payload: b"v2".to_vec(),
+        };
+        let mut batch = Batch::default();
+        batch.runs.insert(RunId(0), Some(run.clone().into()));
+        let image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = Store::create(&directory.path().join("store"), &image).unwrap();
+        assert_eq!(store.read_whole().unwrap().runs(), [(RunId(0), Some(run))].into());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_store_may_shrink_only_by_whole_segments() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = Store::create(&directory.path().join("store"), &Image::default()).unwrap();
+        let file = File::options()
+            .write(true)
+            .open(store.dir.join(DATABASE))
+            .unwrap();
+        store.len = 2 * SEGMENT + 1;
+        for (len, is_there) in [
+            (store.len, true),
+            (SEGMENT + 1, false),
+            (SEGMENT, true),
+            (0, false),
+        ] {
+            file.set_len(len).unwrap();
+            assert_eq!(store.is_there(), is_there, "{len} bytes");
+        }
     }
 }

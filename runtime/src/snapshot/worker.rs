@@ -453,4 +453,16 @@ mod tests {
             assert_eq!(bench.progress().beginning, 2);
         }
     }
+
+    /// Otherwise the thread would spin, or sync the disk for each commit.
+    #[test]
+    fn the_next_flush_and_the_next_check_wait_for_their_intervals() {
+        let mut bench = Bench::new();
+        let before = Instant::now();
+        bench.worker.write(&parcel(1, 1));
+        assert!(bench.worker.due >= before + SNAPSHOT_FLUSH);
+        assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
+        bench.worker.look();
+        assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
+    }
 }
