@@ -61,6 +61,8 @@ FIGURES = [
     Figure("rpc", "stats_rate", "`stats` a second", "1/s", more_is_better=True),
     Figure("rpc", "event_cpu", "`event`: CPU of the agent a call", "us"),
     Figure("rpc", "event_rate", "`event` a second", "1/s", more_is_better=True),
+    Figure("rpc", "event_delivered", "of these events, all members get", "events", more_is_better=True),
+    Figure("rpc", "event_share", "as a share of the accepted ones", "%", more_is_better=True),
 ]
 ROWS = list(dict.fromkeys(figure.row for figure in FIGURES))
 

@@ -1,6 +1,7 @@
 """The measurements for each row of the comparison. Both contenders run under the same conditions: they take turns with
 short steps, and wait at the same time."""
 import dataclasses
+import itertools
 import os
 import random
 import signal
@@ -318,30 +319,49 @@ def together(name: str, binary: str, options: list[str], samples: Samples, numbe
         end(cluster)
 
 
-RPC_REQUESTS = {
-    "members": packed("members"),
-    "stats": packed("stats"),
-    "event": packed("event", {"Name": "e", "Payload": b"x", "Coalesce": True}),
-}
-
-
 def rpc(contenders: Contenders, seconds: float, rounds: int) -> None:
     """Measures how many pipelined requests the first agent can answer while the rest of its cluster is at rest."""
 
-    def step(contender: Contender) -> None:
-        for name, request in RPC_REQUESTS.items():
-            for other in contenders:
-                calm_down(other)
-            agent = contender.cluster.agents[0]
-            caller = agent.caller()
-            before, start = cpu_s(agent.pid), time.perf_counter()
-            calls = caller.load(request, seconds)
-            elapsed, spent = time.perf_counter() - start, cpu_s(agent.pid) - before
-            caller.close()
-            contender.add(f"{name}_cpu", 1e6 * spent / calls)
-            contender.add(f"{name}_rate", calls / elapsed)
+    def load(contender: Contender, command: str, body: dict | None = None) -> int:
+        for other in contenders:
+            calm_down(other)
+        agent = contender.cluster.agents[0]
+        caller = agent.caller()
+        before, start = cpu_s(agent.pid), time.perf_counter()
+        calls = caller.load(packed(command, body), seconds)
+        elapsed, spent = time.perf_counter() - start, cpu_s(agent.pid) - before
+        caller.close()
+        contender.add(f"{command}_cpu", 1e6 * spent / calls)
+        contender.add(f"{command}_rate", calls / elapsed)
+        return calls
 
+    def step(contender: Contender) -> None:
+        load(contender, "members")
+        load(contender, "stats")
+        # Each round has its own name, so that late events of the last one do not count.
+        name = f"e{next(numbers)}"
+        others = contender.cluster.agents[1:]
+        listeners = [COLLECTOR.add(Listener(agent.rpc, "stream", {"Type": f"user:{name}"})) for agent in others]
+        sent = load(contender, "event", {"Name": name, "Payload": b"x", "Coalesce": False})
+        delivered = reported_by_all(listeners, sent)
+        contender.add("event_delivered", delivered)
+        contender.add("event_share", 100 * delivered / sent)
+        for listener in listeners:
+            COLLECTOR.remove(listener)
+
+    numbers = itertools.count()
     turns(contenders, rounds, step)
+
+
+def reported_by_all(listeners: list[Listener], sent: int) -> int:
+    """Counts the events of one sender that all streams report. Waits for missing ones until the streams are quiet."""
+    ltimes: list[set[int]] = [set() for _ in listeners]
+    start = time.perf_counter()
+    while min(map(len, ltimes)) < sent and time.perf_counter() - max(start, COLLECTOR.last) < BURST_S:
+        time.sleep(1)
+        for seen, listener in zip(ltimes, listeners):
+            seen.update(record["LTime"] for _, record in listener.records())
+    return len(set.intersection(*ltimes))
 
 
 def calm_down(contender: Contender) -> None:
