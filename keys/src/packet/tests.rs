@@ -439,7 +439,7 @@ fn the_longest_stream_is_sealed_and_opened_and_no_longer_one() {
     let ring = Keyring::new(key(Cipher::Aes128Gcm, 1));
     let mut plain = vec![7; MAX_STREAM_BLOCK - OVERHEAD];
     let mut stream = ring.seal_stream(&NONCE, b"", &plain).unwrap();
-    assert_eq!(stream.len(), STREAM_HEADER_LEN + MAX_STREAM_BLOCK);
+    assert_eq!(stream.len(), STREAM_HEADER_LEN + (20 << 20), "as with Serf");
     let (header, block) = stream.split_first_chunk_mut().unwrap();
     assert!(ring.open_stream(header, b"", block, None).unwrap().0 == plain);
     plain.push(7);
