@@ -98,11 +98,10 @@ pub(super) fn start_pool() {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn start_pool() {}
 
+// On Windows, sled's lock keeps the test from reading the file.
+#[cfg(unix)]
 #[cfg(test)]
 mod tests {
-    // On Windows, sled's lock keeps the test from reading the file.
-    #![cfg(unix)]
-
     use super::*;
 
     #[test]
