@@ -260,7 +260,8 @@ fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeStat
                 });
             }
             // An accusation in this node's name counts as a confirmation, which all members broadcast again.
-            if state == State::Suspect.code() && cx.slowness.is_overloaded(cx.now, &liveness.view.members) {
+            let is_other_suspect = state == State::Suspect.code() && !cx.is_me(node.name);
+            if is_other_suspect && cx.slowness.is_overloaded(cx.now, &liveness.view.members) {
                 return;
             }
             liveness.suspect(cx, node.name, node.incarnation, &cx.config.facts.name);
@@ -352,5 +353,15 @@ mod tests {
             merge_node(&mut lab.at(Time::ZERO), liveness, &wire_node(&listed));
             assert_eq!(liveness.suspects.len(), suspects, "{late_timers}, {state:?}");
         }
+    }
+
+    #[test]
+    fn an_overloaded_node_refutes_a_list_that_suspects_it() {
+        let (mut swim, mut lab) = after_late_timers(99, 2);
+        let mut listed = swim.members().own().unwrap().clone();
+        listed.state = State::Suspect;
+        let liveness = &mut swim.detector.liveness;
+        merge_node(&mut lab.at(Time::ZERO), liveness, &wire_node(&listed));
+        assert!(swim.members().own().unwrap().incarnation > listed.incarnation);
     }
 }
