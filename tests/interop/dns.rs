@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::port::Port;
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, signal, until};
+use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, signal, until};
 
 /// The zone of SRV targets stands after the address.
 const WEB: &str = "_http._tcp.web.role.fyrd";
@@ -199,6 +199,58 @@ fn an_agent_that_has_met_nobody_fails_and_one_that_is_cut_off_remembers() {
     until("it is not cut off any more", || {
         server.dig(&["web.role.fyrd"]).contains("\t1\tIN\tA\t")
     });
+}
+
+#[test]
+#[ignore = "needs dig"]
+fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected() {
+    let key = format!("-encrypt={KEY_32}");
+    let plain = ["-profile=wan", "-snapshot=snapshot", &key];
+    let server = Server::start("balancer", &[&plain[..], &["-config-dir=."]].concat());
+    let balancer = &server.agent;
+    balancer.write(
+        "servers.j2",
+        "{% for m in alive | role('web') %}\n{{ m.name }}\n{% endfor %}\n",
+    );
+    balancer.write(
+        "a.json",
+        r#"{"templates": [{"src": "servers.j2", "dst": "servers"}]}"#,
+    );
+    balancer.signal("HUP");
+    let start = |number| plan(number, balancer).args(plain).start();
+    let lists = |count: usize| {
+        eventually(&format!("{count} servers are listed"), PATIENCE / 3, || {
+            let found = (
+                balancer.lines("servers").len(),
+                server.short(&["web.role.fyrd"]).len(),
+            );
+            (found == (count, count))
+                .then_some(())
+                .ok_or(format!("{found:?}"))
+        });
+    };
+    let old = Vec::from_iter((1..=5).map(start));
+    lists(5);
+    old.iter().for_each(|agent| agent.signal("STOP"));
+    balancer.says("this host may be isolated");
+    let new = [6, 7].map(start);
+    let has = |number: usize| {
+        let in_file = balancer.lines("servers").contains(&format!("web-{number:03}"));
+        (
+            in_file,
+            server
+                .short(&["web.role.fyrd"])
+                .contains(&format!("127.0.1.{number}")),
+        )
+    };
+    eventually("the new hosts are listed", PATIENCE / 3, || {
+        let found = [6, 7].map(has);
+        (found == [(true, true); 2])
+            .then_some(())
+            .ok_or(format!("{found:?}"))
+    });
+    new[0].cli(&["leave"]).success();
+    until("a leave counts", || has(6) == (false, false));
 }
 
 #[test]

@@ -60,15 +60,14 @@ impl<S: Source> Directory<S> {
         let kept = self.kept.borrow();
         Known {
             living: (kept.trust != Trust::Unmet).then(|| Rc::clone(&kept.living)),
-            may_be_old: kept.trust == Trust::CutOff,
+            may_be_old: matches!(kept.trust, Trust::CutOff | Trust::Minority),
         }
     }
 
-    /// Reads the members at the moment at which this host is cut off. Soon after that, this host sees the
-    /// other members as failed, and perhaps no client asks in between.
+    /// Reads the members when an isolation begins or ends, because perhaps no client asks at that time.
     pub(super) async fn watch(self: Rc<Self>, mut events: Subscription) {
         while let Some(event) = events.recv().await {
-            if matches!(*event, Event::Isolation { isolated: true }) {
+            if matches!(*event, Event::Isolation { .. }) {
                 self.ask(Instant::now()).await;
             }
         }
@@ -89,7 +88,7 @@ impl Kept {
     fn take(&mut self, mut view: View, now: Instant) {
         let stays_cut_off = (self.trust, view.trust) == (Trust::CutOff, Trust::CutOff);
         if self.version != Some(view.version) && !stays_cut_off {
-            let mut living = view.take_reached();
+            let mut living = view.take_for_routing();
             living.retain(|member| member.status == MemberStatus::Alive);
             self.living = living.into();
             self.version = Some(view.version);
@@ -157,6 +156,7 @@ mod tests {
             (3, Trust::Full, Some((3, false))),
             (3, Trust::CutOff, Some((3, true))),
             (0, Trust::CutOff, Some((3, true))),
+            (4, Trust::Minority, Some((4, true))),
             (0, Trust::Full, Some((0, false))),
         ]) {
             agent.version.set(version);

@@ -1,11 +1,11 @@
 //! The members, and the events from now on, for the servers and the templates of an agent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::hub::Subscription;
-use fyrd_core::serf::Member;
+use fyrd_core::serf::{Member, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_runtime::members::reached;
@@ -18,6 +18,8 @@ pub enum Trust {
     Unmet,
     /// This host is cut off, and the list is out of date.
     CutOff,
+    /// This host is cut off together with some members. The list is out of date for all others.
+    Minority,
     /// The list is as good as it can be. This host hears other members, or has no members to join.
     Full,
 }
@@ -33,6 +35,8 @@ pub struct View {
     pub members: Vec<Arc<Member>>,
     /// The addresses of members that only hosts near them can use, and that answer this host.
     pub nearby: BTreeMap<Arc<str>, SocketAddr>,
+    /// The failed members that may only be on the other side of a partition.
+    pub unconfirmed: BTreeSet<Arc<str>>,
     /// The reliability of the list.
     pub trust: Trust,
     /// The reasons why the list may be incomplete; empty if it is reliable.
@@ -47,6 +51,17 @@ impl View {
     /// Takes the members out, under the addresses at which programs on this host reach them.
     pub fn take_reached(&mut self) -> Vec<Arc<Member>> {
         reached(std::mem::take(&mut self.members), &self.nearby, &self.me)
+    }
+
+    /// Like [`View::take_reached`], with unconfirmed failures listed as alive. Otherwise a load balancer that is cut off
+    /// would drop healthy hosts one by one, and send all traffic to the last of them when the partition heals.
+    pub fn take_for_routing(&mut self) -> Vec<Arc<Member>> {
+        for member in &mut self.members {
+            if self.unconfirmed.contains(&member.name) {
+                Arc::make_mut(member).status = MemberStatus::Alive;
+            }
+        }
+        self.take_reached()
     }
 }
 

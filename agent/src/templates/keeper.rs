@@ -2,7 +2,7 @@
 //! and happens only if it is safe.
 //!
 //! A file stays as it is in three cases:
-//! - This node may not know all members, because it has met no member yet, is isolated, or leaves.
+//! - This node may not know all members, because it has met no member yet, hears none, or leaves.
 //! - The output would contain too few members.
 //! - The check fails.
 //!
@@ -273,7 +273,7 @@ impl<S: Source> Task<S> {
             let Some(mut seen) = self.source.view(None).await else {
                 return;
             };
-            seen.members = seen.take_reached();
+            seen.members = seen.take_for_routing();
             let names = seen.members.iter().map(|member| Arc::clone(&member.name));
             let Some(details) = self.source.details(names.collect()).await else {
                 return;

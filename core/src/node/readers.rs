@@ -1,6 +1,6 @@
 //! What users and tests read from a node: members, health, clocks and statistics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,6 +109,19 @@ impl Node {
             refused_messages: stats.refused_messages + self.shared.refused(),
             ..stats
         }
+    }
+
+    /// Returns true if [`Stats::isolated`] holds, but this node is in contact with at least one other member.
+    #[doc(hidden)]
+    pub fn is_in_minority(&self, now: Time) -> bool {
+        self.swim.is_in_minority(now, self.profile().probe_interval)
+    }
+
+    /// The names of the members that were declared failed while this node was isolated, and may be alive on the other
+    /// side of a partition. After the isolation, only those that a peer reports as alive, until they answer or fail again.
+    #[doc(hidden)]
+    pub fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
+        self.serf.unconfirmed_failures()
     }
 
     /// The node that refuses this node. There is a refusal only while this node is alone, and all nodes that

@@ -1,6 +1,7 @@
 //! The interface to the SWIM layer: handles its reports, and answers its questions
 //! (docs/internals/protocol.md#b5-member-table).
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,10 @@ impl Serf {
     /// The failed members that [`Serf::members`] does not list, each with the time of its failure.
     pub fn inherited_failures(&self) -> Vec<(Arc<Member>, Time)> {
         self.members.inherited()
+    }
+
+    pub(crate) fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
+        self.members.unconfirmed_failures()
     }
 
     /// The number of members of the last run that have not been met.
@@ -148,6 +153,7 @@ impl Delegate for Serf {
                  marked as failed"
             );
         }
+        self.members.note_isolation(isolated);
         self.cx.tell(Event::Isolation { isolated });
     }
 

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::delegate::{Contact, ExchangeId, JoinId, StreamId};
 use super::detector::Detector;
@@ -17,6 +18,7 @@ use super::questions::Exchange;
 use super::sites::SiteSettings;
 use super::{Context, Shared};
 use crate::envelope::Mismatch;
+use crate::time::Time;
 use crate::wire::message::{Message, StreamMessage};
 
 /// The SWIM layer, which decides which members are alive. [`Node`](crate::node::Node) passes all inputs about
@@ -358,6 +360,11 @@ impl Swim {
     /// Returns true if this node seems to be isolated, alone or with a few other members, or if no member reaches it.
     pub fn is_isolated(&self) -> bool {
         self.detector.liveness.cut_off.is_told() || self.path.address.is_unreachable()
+    }
+
+    /// Returns true if this node is isolated together with at least one other member.
+    pub(crate) fn is_in_minority(&self, now: Time, interval: Duration) -> bool {
+        self.detector.liveness.cut_off.is_in_minority(now, interval) && !self.path.address.is_unreachable()
     }
 
     /// The number of recent accusations by other members that this node does not answer. It is 0 if there are

@@ -35,8 +35,11 @@ pub enum User {
 /// A state in which the member list may be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The node is isolated, or all members refuse it.
+    /// The node is isolated and hears no member, or all members refuse it.
     CutOff,
+    /// The node is isolated, but in contact with some members. DNS and templates go on, and ignore the
+    /// [failures](Node::unconfirmed_failures) that it declares meanwhile.
+    Minority,
     /// No member can reach the node's address.
     Unreachable,
     /// The node has missed a key change, and lost its cluster.
@@ -62,6 +65,7 @@ impl State {
         use User::{Dns, Http, Library, Once, Owner, Ready, Resumed, Templates};
         match self {
             State::CutOff      => (&[Ready, Dns, Templates, Http, Owner, Library, Once         ], &[]),
+            State::Minority    => (&[                       Http, Owner, Library, Once         ], &[]),
             State::Unreachable => (&[Ready,      Templates, Http, Owner, Library, Once         ], &[]),
             State::Behind      => (&[                       Http, Owner, Library, Once         ], &[]),
             State::Left        => (&[Ready,      Templates                                     ], &[]),
@@ -77,7 +81,7 @@ impl State {
     pub fn is_unmet(self) -> bool {
         !matches!(
             self,
-            State::CutOff | State::Unreachable | State::Behind | State::Left
+            State::CutOff | State::Minority | State::Unreachable | State::Behind | State::Left
         )
     }
 }
@@ -155,7 +159,9 @@ impl Search {
         let refusal = node.refusal().cloned().map(Reason::Refused);
         let mut states = Vec::from_iter(refusal.map(|reason| (State::CutOff, reason)));
         let obstacle = node.reachability().obstacle().map(Reason::Unreachable);
-        states.extend(match stats.isolated {
+        let is_in_minority = node.is_in_minority(clock::now());
+        states.extend(is_in_minority.then_some((State::Minority, Reason::Other(MINORITY))));
+        states.extend(match stats.isolated && !is_in_minority {
             true => Some((State::CutOff, obstacle.unwrap_or(Reason::Other(ISOLATED)))),
             false => obstacle.map(|reason| (State::Unreachable, reason)),
         });
@@ -211,6 +217,7 @@ fn is_in_company(stats: &Stats) -> bool {
 const FIRST_MINUTE: Duration = Duration::from_secs(60);
 
 const ISOLATED: &str = "no other member is in contact, this host may be isolated";
+const MINORITY: &str = "most other members are not in contact, this host may be isolated with a minority";
 const NO_MEMBER: &str = "no member of the last run has answered yet";
 const NO_SEED: &str = "no seed has answered yet";
 const STILL_NO_SEED: &str = "no seed has answered yet (on the first host of a cluster, list the host itself as a \
@@ -236,6 +243,27 @@ mod tests {
         assert!(is_in_company(&stats(true, 3, 1)));
         for stats in [stats(false, 1, 0), stats(false, 3, 0), stats(true, 3, 2)] {
             assert!(!is_in_company(&stats), "{stats:?}");
+        }
+    }
+
+    #[test]
+    fn a_minority_serves_traffic_but_owns_no_jobs() {
+        use User::{Dns, Http, Library, Once, Owner, Ready, Resumed, Templates};
+        for (states, expected) in [
+            (&[State::Minority][..], &[Ready, Dns, Templates, Resumed][..]),
+            (&[State::CutOff], &[Resumed]),
+            (&[State::Minority, State::Unreachable], &[Dns, Resumed]),
+        ] {
+            for is_first_minute in [false, true] {
+                let outlook = Outlook {
+                    states: states.iter().map(|&state| (state, Reason::Other(""))).collect(),
+                    is_first_minute,
+                };
+                let mut users = vec![Ready, Dns, Templates, Http, Owner, Library, Once, Resumed];
+                users.retain(|&user| outlook.allows(user));
+                assert_eq!(users, expected, "{states:?}");
+            }
+            assert!(!states.iter().any(|state| state.is_unmet()), "{states:?}");
         }
     }
 

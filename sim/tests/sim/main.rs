@@ -18,6 +18,7 @@ mod islands;
 mod lost;
 mod membership;
 mod memory;
+mod minority;
 mod moves;
 mod needs;
 mod neighbours;

@@ -8,25 +8,27 @@ use crate::events::source::{Details, Source, Trust, View};
 use fyrd_core::node::Node;
 use fyrd_core::serf::Member;
 use fyrd_runtime::members::inherited;
-use fyrd_runtime::members::outlook::User;
+use fyrd_runtime::members::outlook::{State, User};
 
 impl Source for Agent {
     async fn view(&self, known: Option<u64>) -> Option<View> {
         let read = self.0.driver.read_outlook(move |node| {
             let version = node.members_version();
-            let list = (known != Some(version)).then(|| (node.members(), node.nearby()));
-            (version, list.unwrap_or_default())
+            let list = || (node.members(), node.nearby(), node.unconfirmed_failures());
+            (version, (known != Some(version)).then(list).unwrap_or_default())
         });
-        let (outlook, (version, (members, nearby))) = read.await.ok()?;
+        let (outlook, (version, (members, nearby, unconfirmed))) = read.await.ok()?;
         Some(View {
             me: self.0.name.clone(),
             version,
             members,
             nearby,
+            unconfirmed,
             trust: match outlook.objections(User::Dns).any(|(state, _)| state.is_unmet()) {
                 true => Trust::Unmet,
-                false if outlook.allows(User::Dns) => Trust::Full,
-                false => Trust::CutOff,
+                false if !outlook.allows(User::Dns) => Trust::CutOff,
+                false if outlook.explain(State::Minority).is_some() => Trust::Minority,
+                false => Trust::Full,
             },
             doubts: outlook.doubts(User::Http),
             owner_doubts: outlook.doubts(User::Owner),

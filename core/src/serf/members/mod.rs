@@ -13,7 +13,7 @@ mod restart;
 mod status;
 mod unlisted;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,8 +157,11 @@ pub(super) struct MemberList {
     /// Failed or left members that are back, but only by the word of other members. The value is the state of
     /// the member that listeners still know.
     unannounced: BTreeMap<MemberId, MemberEntry>,
-    /// The number of unannounced members that have answered since the start.
-    answered: u64,
+    is_isolated: bool,
+    /// The members whose last failure was declared during this node's present or last isolation.
+    failed_in_isolation: BTreeSet<MemberId>,
+    /// The number of changes that readers see although `table` stays the same.
+    other_changes: u64,
     /// The number of times that a member began to leave, or stayed after all. As in Serf, neither is an
     /// event.
     pub silent_changes: u64,
@@ -184,7 +187,9 @@ impl MemberList {
             gone_since: BTreeMap::new(),
             departures: VecDeque::new(),
             unannounced: BTreeMap::new(),
-            answered: 0,
+            is_isolated: false,
+            failed_in_isolation: BTreeSet::new(),
+            other_changes: 0,
             silent_changes: 0,
             early_intents: BTreeMap::new(),
             absent: BTreeMap::new(),
@@ -267,7 +272,7 @@ impl MemberList {
 
     /// A counter that grows with each change of [`MemberList::snapshots`], and sometimes without one.
     pub fn version(&self) -> u64 {
-        self.table.changes() + self.answered + self.inherited.changes
+        self.table.changes() + self.other_changes + self.inherited.changes
     }
 
     /// The failed members, each with the time of its failure.

@@ -58,6 +58,7 @@ impl MemberList {
             return;
         };
         let since = self.gone_since.remove(&id);
+        self.failed_in_isolation.remove(&id);
         let (name, addr) = (&entry.facts.name, entry.facts.addr);
         if is_forced {
             self.inherited.note_prune(&entry, since.unwrap_or(cx.now));

@@ -1,5 +1,6 @@
 //! Applies the reports of the SWIM layer: a member has joined, answered, changed, failed or left.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,7 +88,7 @@ impl MemberList {
     pub fn answered(&mut self, cx: &mut Context, facts: &Facts) {
         let id = self.table.find(&facts.name);
         if let Some(id) = id.filter(|id| self.unannounced.remove(id).is_some()) {
-            self.answered += 1;
+            self.other_changes += 1;
             self.announce(cx, MemberEventKind::Join, id, "");
         }
     }
@@ -138,10 +139,33 @@ impl MemberList {
             {}
             self.departures.push_back((cx.now, Arc::clone(&facts.name)));
         }
+        if !self.is_isolated {
+            self.silent_changes += u64::from(self.failed_in_isolation.remove(&id));
+        } else if kind == Some(MemberEventKind::Failed) {
+            self.failed_in_isolation.insert(id);
+        }
         self.record(cx, id);
         if let Some(kind) = kind {
             self.announce(cx, kind, id, "");
         }
+    }
+
+    /// Call this when this node's isolation begins or ends.
+    pub fn note_isolation(&mut self, is_isolated: bool) {
+        self.is_isolated = is_isolated;
+        if is_isolated {
+            self.failed_in_isolation.clear();
+        }
+        self.other_changes += 1;
+    }
+
+    /// See [`Node::unconfirmed_failures`](crate::node::Node::unconfirmed_failures).
+    pub fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
+        let listed = |id| self.table.get(id).filter(|_| self.is_isolated);
+        let ids = self.failed_in_isolation.iter();
+        let shown = ids.filter_map(|id| self.unannounced.get(id).or(listed(*id)));
+        let failed = shown.filter(|entry| entry.status == MemberStatus::Failed);
+        failed.map(|entry| Arc::clone(&entry.facts.name)).collect()
     }
 
     /// The members that have left by themselves within [`RESTART_TIME`], and have not returned. A name may repeat.

@@ -20,6 +20,9 @@ const MEMBERS: usize = 3;
 /// The number of silent members, and of heard members, that are remembered and compared. The latest count.
 const WEIGHED: usize = 8;
 
+/// The number of probe intervals without a message after which an isolated node has lost its last contact.
+const CONTACT: u32 = 3;
+
 /// Detects whether this node is isolated.
 #[derive(Debug)]
 pub struct CutOff {
@@ -134,6 +137,12 @@ impl CutOff {
     /// usually gets one ack and one ping.
     pub fn is_silent(&self, cx: &Context<'_>, interval: Duration) -> bool {
         is_long(cx, interval, cx.now.since(self.heard))
+    }
+
+    /// Returns true if this node seems to be isolated, but still hears a member. The survivors of a mass failure do.
+    pub fn is_in_minority(&self, now: Time, interval: Duration) -> bool {
+        let is_in_contact = now.since(self.heard) <= CONTACT * interval;
+        is_in_contact && self.isolation.told.is_some_and(|since| self.heard > since)
     }
 
     /// Returns true if no message arrives although another member is listed as alive.
