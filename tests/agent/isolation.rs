@@ -1,6 +1,58 @@
-//! An isolated agent reports it at once.
+//! An isolated agent reports it at once, and stays in service while it hears other members.
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, http};
+
+fn plan(name: &str) -> Plan {
+    Plan::new(Kind::Fyrd, name)
+        .key(Some(KEY_32))
+        .args(["-profile=wan", "-snapshot=snapshot"])
+}
+
+#[test]
+fn the_survivors_of_half_a_cluster_stay_ready() {
+    let first = plan("n0").arg(http::FLAG).start();
+    let others =
+        Vec::from_iter((1..6).map(|number| plan(&format!("n{number}")).arg(http::FLAG).join(&first).start()));
+    let all = Vec::from_iter([&first].into_iter().chain(&others));
+    all_alive(&all);
+    let (survivors, lost) = all.split_at(3);
+    lost.iter().for_each(|agent| agent.signal("STOP"));
+    eventually("the survivors agree on the failures", 3 * PATIENCE, || {
+        let mut failed = 0;
+        for agent in survivors {
+            let answer = http::get(agent, "/readyz");
+            assert_eq!(answer.status, 200, "{}: {}", agent.name(), answer.body);
+            failed += agent
+                .statuses()?
+                .values()
+                .filter(|status| *status == "failed")
+                .count();
+        }
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        (failed == 9).then_some(()).ok_or(format!("{failed} of 9"))
+    });
+}
+
+#[test]
+fn a_renamed_seed_is_joined_again() {
+    let mut seed = plan("seed").start();
+    let member = plan("member")
+        .arg(format!("-retry-join={}", seed.address()))
+        .start();
+    all_alive(&[&seed, &member]);
+    // The member ties the address to the name when it looks up its seeds again, after at most 15 s.
+    let joined = std::time::Instant::now();
+    crate::support::until("the member has looked again", || joined.elapsed().as_secs() > 16);
+    seed.signal("INT");
+    seed.ended();
+    seed.rename("Seed");
+    seed.restart();
+    all_see(
+        &[&member],
+        &[("Seed", "alive"), ("member", "alive"), ("seed", "left")],
+    );
+    assert_eq!(seed.statuses().unwrap()["member"], "alive");
+}
 
 #[test]
 fn isolation_and_its_end_are_reported_by_event_info_and_log() {

@@ -260,6 +260,7 @@ impl Endpoint {
             self.node.drop_key_messages();
         }
         self.node.set_holding(self.now, holding);
+        self.node.set_encrypted(self.keyring().is_some());
         result
     }
 

@@ -16,6 +16,11 @@ impl Node {
         self.serf.pause_host_keys(now, self.is_unencrypted());
     }
 
+    /// Says whether the endpoint accepts only encrypted messages.
+    pub(crate) fn set_encrypted(&mut self, is_encrypted: bool) {
+        self.serf.set_encrypted(is_encrypted);
+    }
+
     /// Returns true if the node has a keyring, but has not finished turning encryption on.
     pub(crate) fn is_unencrypted(&self) -> bool {
         self.serf.holding() == Holding::Unencrypted

@@ -33,6 +33,8 @@ pub(super) struct Context {
     /// True if this node has begun to leave.
     pub is_leaving: bool,
     pub holding: Holding,
+    /// True if this node has a keyring, and rejects plaintext.
+    pub is_encrypted: bool,
     /// Cleared by the next change of the keyring.
     pub missed_switch: Option<MissedSwitch>,
     pub rng: Xoshiro256PlusPlus,
@@ -56,6 +58,7 @@ impl Context {
             facts,
             is_leaving: false,
             holding: Holding::Nothing,
+            is_encrypted: false,
             missed_switch: None,
             rng,
             timers: Timers::default(),

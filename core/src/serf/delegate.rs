@@ -166,6 +166,10 @@ impl Delegate for Serf {
         self.members.sought().cloned().collect()
     }
 
+    fn is_encrypted_seed(&self, addr: SocketAddr) -> bool {
+        self.cx.is_encrypted && self.dialer.has_seed_at(addr)
+    }
+
     fn unmet(&self) -> Vec<(Record, u64)> {
         self.members.unmet().collect()
     }

@@ -78,6 +78,11 @@ pub trait Delegate {
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
     /// The nodes that the layer above tries to join by their names: failed members, and those of the last run.
     fn sought(&self) -> Vec<Arc<Facts>>;
+    /// Returns true if this is the address of a seed, and this node accepts only encrypted streams.
+    #[doc(hidden)]
+    fn is_encrypted_seed(&self, _addr: SocketAddr) -> bool {
+        false
+    }
     /// The members of the last run that this node has not met, each with the Lamport time of its last intent. A peer
     /// probably lists them in the same way.
     fn unmet(&self) -> Vec<(Record, u64)> {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use fyrd_core::serf::{Command, RetryJoin, Seeds};
-use fyrd_keys::Key;
+use fyrd_core::swim::profile::Profile;
+use fyrd_keys::{Cipher, Key};
 use fyrd_sim::{HostId, World, WorldConfig};
 
 const SEEDS: std::ops::Range<u64> = 1..11;
@@ -101,15 +102,59 @@ fn a_seed_that_has_left_and_is_back_without_a_word_is_joined_again() {
     }
 }
 
+fn some_key() -> Option<Key> {
+    Key::from_bytes(Cipher::Aes256Gcm, &[1; 32]).ok()
+}
+
+/// A renamed host knows no member. Without a key, or at another address than a seed's, it could be any agent.
+#[test]
+fn a_lone_host_with_a_new_name_is_joined_only_at_a_seed_address_and_with_a_key() {
+    for seed in SEEDS {
+        for case @ (has_key, is_seed, leaves) in [
+            (true, true, true),
+            (true, true, false),
+            (false, true, true),
+            (true, false, false),
+        ] {
+            let mut world = World::new(WorldConfig {
+                key: some_key().filter(|_| has_key),
+                profile: Profile::builtin("wan").unwrap(),
+                ..WorldConfig::new(seed)
+            });
+            let hosts = world.cluster(3);
+            let address = world.host(hosts[0]).addr();
+            for &host in hosts[1..].iter().filter(|_| is_seed) {
+                let joined = vec![address.to_string()];
+                world.seeds(host, Seeds { joined, retry: None });
+            }
+            world.run_for(secs(60));
+            if leaves {
+                world.ask(hosts[0], Command::Leave);
+            }
+            world.crash(hosts[0]);
+            world.move_away(hosts[0]);
+            // Gossip for the old name would reveal the members.
+            world.run_for(secs(120));
+            let renamed = world.add_with("renamed", |config| config.addr = address.ip().into());
+            let all = [renamed, hosts[1], hosts[2]];
+            let is_joined =
+                world.run_until(secs(if leaves { 30 } else { 180 }), |world| world.all_alive(&all));
+            assert_eq!(is_joined, has_key && is_seed, "seed {seed}: {case:?}");
+        }
+    }
+}
+
 /// The address of a member that is gone now belongs to another cluster with the same key.
 #[test]
 fn strangers_at_an_old_address_are_not_joined() {
-    for seed in SEEDS {
+    for (seed, key) in SEEDS.flat_map(|seed| [(seed, None), (seed, some_key())]) {
         // The dead are tried again as failed members, and the seed as one given by its address.
-        let mut world = World::new(WorldConfig::new(seed));
+        let mut world = World::new(WorldConfig {
+            key,
+            ..WorldConfig::new(seed)
+        });
         let ours = world.cluster(3);
         let address = world.host(ours[0]).addr();
-        world.name_hosts(&address.to_string(), &ours[..1]);
         let joined = vec![address.to_string()];
         world.seeds(ours[1], Seeds { joined, retry: None });
         world.run_for(secs(60));
@@ -123,7 +168,6 @@ fn strangers_at_an_old_address_are_not_joined() {
             }),
             world.add("theirs2"),
         ];
-        world.name_hosts(&address.to_string(), &theirs[..1]);
         world.join(theirs[1], theirs[0]);
         world.run_for(secs(300));
         // Forgotten, so that only the seed is left.

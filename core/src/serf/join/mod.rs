@@ -96,6 +96,11 @@ impl Dialer {
         self.is_seed
     }
 
+    /// Returns true if the last look-up of the seeds has found this address.
+    pub fn has_seed_at(&self, addr: SocketAddr) -> bool {
+        self.targets.contains(&TargetId::Seed(addr))
+    }
+
     /// Returns true if an attempt to join has ended, and no other is under way.
     pub fn has_tried(&self) -> bool {
         (self.last_join > 0 || self.is_seed) && self.joins.is_empty()

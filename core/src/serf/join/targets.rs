@@ -264,6 +264,10 @@ impl Targets {
         self.targets.len() + self.ready.len() + self.gathered.addrs.len()
     }
 
+    pub fn contains(&self, who: &TargetId) -> bool {
+        self.targets.contains_key(who)
+    }
+
     /// The number of peers of the last run that have answered.
     pub fn reached(&self) -> usize {
         self.reached

@@ -30,6 +30,10 @@ impl Serf {
         self.cx.holding = holding;
     }
 
+    pub(crate) fn set_encrypted(&mut self, is_encrypted: bool) {
+        self.cx.is_encrypted = is_encrypted;
+    }
+
     pub(crate) fn drop_key_broadcasts(&mut self) {
         let queries = &mut self.cx.broadcasts.queries;
         queries.retain(|message| !Holding::Primary.blocks(&message[1..]));

@@ -224,7 +224,7 @@ impl Joins {
             {
                 failure
             }
-            _ if may_hold_missing_member(cx, members, to) => {
+            _ if is_worth_identifying(cx, members, to) => {
                 let exchange = Exchange::Identify(id, to, Arc::from(name));
                 return cx.dial(exchange, to, empty_state(), cx.config.profile.tcp_timeout);
             }
@@ -235,6 +235,9 @@ impl Joins {
 
     /// Takes the member list of a target that has not answered to `name`. Hosts can come back with each other's
     /// addresses, so the push/pull begins if the node there is any member that this node is looking for.
+    ///
+    /// It also begins with a seed that has the key and is alone, as a renamed seed is. One with other members may be in
+    /// another cluster with the same key.
     pub fn identified(
         &mut self,
         cx: &mut Context<'_>,
@@ -245,6 +248,8 @@ impl Joins {
     ) {
         let sought = cx.above.sought();
         let nodes = list.into_iter().flat_map(|list| &list.nodes);
+        let live = nodes.clone().filter(|node| node.state < State::Dead.code());
+        let is_lone_seed = live.count() == 1 && cx.above.is_encrypted_seed(to);
         let mut there = nodes.filter(|node| {
             let addr = RawAddr::from_bytes(node.addr).map(|addr| addr.socket(node.port));
             node.state == State::Alive.code() && addr == Some(to)
@@ -252,7 +257,7 @@ impl Joins {
         // The member may have been met by another join in the meantime.
         let is_known =
             |name: &str| sought.iter().any(|facts| *facts.name == *name) || members.by_name(name).is_some();
-        if there.any(|node| !cx.is_me(node.name) && is_known(node.name)) {
+        if there.any(|node| !cx.is_me(node.name) && (is_lone_seed || is_known(node.name))) {
             return dial(cx, members, id, to, self.mode);
         }
         let failure = stranger(cx, to, name);
@@ -329,10 +334,11 @@ pub fn empty_state() -> Vec<u8> {
     encoded(|out| StreamMessage::PushPull(nothing).encode(out))
 }
 
-/// Returns true if members are missing, and no living member has this address.
-fn may_hold_missing_member(cx: &Context<'_>, members: &Members, addr: SocketAddr) -> bool {
+/// Returns true if no living member has this address, and a missing member or a renamed seed may be there.
+fn is_worth_identifying(cx: &Context<'_>, members: &Members, addr: SocketAddr) -> bool {
     let mut living = members.iter().filter(|record| !record.state.is_gone());
-    !living.any(|record| record.facts.socket() == addr) && !cx.above.sought().is_empty()
+    !living.any(|record| record.facts.socket() == addr)
+        && (cx.above.is_encrypted_seed(addr) || !cx.above.sought().is_empty())
 }
 
 /// Logs that a target is not the expected member, and returns that as a failure.
