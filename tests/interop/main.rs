@@ -11,6 +11,7 @@ mod cli_against_serf;
 mod cluster;
 mod containers;
 mod dns;
+mod drain;
 mod driver;
 mod events;
 mod evidence;

@@ -296,7 +296,7 @@ pub(super) fn ip(member: &Member) -> Option<IpAddr> {
 }
 
 /// The member's address as `IP:PORT`, with brackets around IPv6.
-fn address(member: &Member) -> String {
+pub(super) fn address(member: &Member) -> String {
     let bytes = &member.addr;
     match ip(member) {
         Some(ip) => std::net::SocketAddr::new(ip, member.port).to_string(),

@@ -82,7 +82,7 @@ fn run_connected<'a>(
     result
 }
 
-async fn connect(flags: &Flags) -> Result<Client, ClientError> {
+pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
     let address = setting(flags, "rpc-addr", ["SERF_RPC_ADDR", "FYRD_RPC_ADDR"]);
     let token = setting(flags, "rpc-auth", ["SERF_RPC_AUTH", "FYRD_RPC_AUTH"])
         .map(Zeroizing::new)
