@@ -1,6 +1,8 @@
 //! Coalesces user events if their sender allows it. Events are held back for a while. Then, for each name, only the
 //! events with the highest Lamport time are delivered (docs/internals/protocol.md#b12-coalescing).
 //!
+//! An event that repeats a held one supersedes only that one. Its sender may not have seen the others that are tied with it.
+//!
 //! Events leave in the order of Lamport time, then of name and payload, so all hosts end on the same one. An event that
 //! may not be coalesced, such as one from a push/pull, does not wait, and takes the older events with it.
 
@@ -22,9 +24,19 @@ pub struct UserCoalescer<T> {
     window: Window,
     /// The events that are held back, by Lamport time and arrival.
     held: BTreeMap<(u64, u64), (Arc<Event>, T)>,
-    /// For each name, the Lamport time and the arrivals of its held events.
-    newest: HashMap<String, (u64, Vec<u64>)>,
+    names: HashMap<String, Newest>,
     arrivals: u64,
+}
+
+/// The held events of one name.
+#[derive(Debug, Default)]
+struct Newest {
+    /// Events before this Lamport time are superseded.
+    first: u64,
+    /// The highest Lamport time.
+    last: u64,
+    /// For each payload, its key in [`UserCoalescer::held`].
+    payloads: HashMap<Vec<u8>, (u64, u64)>,
 }
 
 impl<T> UserCoalescer<T> {
@@ -33,31 +45,32 @@ impl<T> UserCoalescer<T> {
         UserCoalescer {
             window: Window::new(period, quiet),
             held: BTreeMap::new(),
-            newest: HashMap::new(),
+            names: HashMap::new(),
             arrivals: 0,
         }
     }
 
     /// Adds a user event whose sender allows coalescing. Returns the attachments of the superseded events.
     pub fn handle(&mut self, now: Time, event: Arc<Event>, attached: T) -> Vec<T> {
-        let Event::User { ltime, ref name, .. } = *event else {
+        let Some((ltime, name, payload)) = rank(&event) else {
             return vec![attached];
         };
         self.window.extend(now);
-        let (newest, arrivals) = self.newest.entry(name.clone()).or_insert((ltime, Vec::new()));
-        if ltime < *newest {
+        let newest = self.names.entry(name.to_owned()).or_default();
+        let equal = newest.payloads.get(payload).copied();
+        if ltime < equal.map_or(newest.first, |(ltime, _)| ltime) {
             return vec![attached];
         }
-        let mut superseded = Vec::new();
-        if ltime > *newest {
-            let older = arrivals
-                .drain(..)
-                .filter_map(|arrival| self.held.remove(&(*newest, arrival)));
-            superseded.extend(older.map(|(_, attached)| attached));
-            *newest = ltime;
+        let mut older = Vec::from_iter(equal);
+        if ltime > newest.last && equal.is_none() {
+            older.extend(newest.payloads.drain().map(|(_, key)| key));
+            newest.first = ltime;
         }
+        newest.last = newest.last.max(ltime);
         self.arrivals += 1;
-        arrivals.push(self.arrivals);
+        newest.payloads.insert(payload.to_vec(), (ltime, self.arrivals));
+        let older = older.iter().filter_map(|key| self.held.remove(key));
+        let superseded = older.map(|(_, attached)| attached).collect();
         self.held.insert((ltime, self.arrivals), (event, attached));
         if self.held.len() >= USER_EVENTS_HELD_BACK {
             self.window.end(now);
@@ -82,8 +95,10 @@ impl<T> UserCoalescer<T> {
     pub fn release_until(&mut self, ltime: u64) -> Vec<(Arc<Event>, T)> {
         let mut released = Vec::new();
         while let Some(first) = self.held.first_entry().filter(|first| first.key().0 <= ltime) {
-            if let Event::User { name, .. } = &*first.get().0 {
-                self.newest.remove(name);
+            if let Some((ltime, name, _)) = rank(&first.get().0)
+                && self.names.get(name).is_some_and(|newest| newest.last == ltime)
+            {
+                self.names.remove(name);
             }
             released.push(first.remove());
         }
@@ -153,11 +168,17 @@ mod tests {
     fn the_newest_of_a_name_are_delivered() {
         type Row<'a> = (&'a [(u64, u64, &'a str, &'a str)], &'a [(u64, &'a str)]);
         #[rustfmt::skip]
-        let table: [Row<'_>; 6] = [
+        let table: [Row<'_>; 11] = [
             (&[(0, 5, "a", "1")], &[(1000, "a@5=1")]),
             (&[(0, 5, "a", "1"), (10, 6, "a", "2"), (20, 4, "a", "3")], &[(1020, "a@6=2")]),
             (&[(0, 5, "a", "1"), (10, 5, "a", "2"), (20, 5, "a", "1")],
-             &[(1020, "a@5=1"), (1020, "a@5=1"), (1020, "a@5=2")]),
+             &[(1020, "a@5=1"), (1020, "a@5=2")]),
+            // A repetition keeps the events that are tied with its original, in any order of arrival.
+            (&[(0, 5, "a", "ok"), (10, 5, "a", "fail"), (20, 6, "a", "ok")], &[(1020, "a@5=fail"), (1020, "a@6=ok")]),
+            (&[(0, 5, "a", "ok"), (10, 6, "a", "ok"), (20, 5, "a", "fail")], &[(1020, "a@5=fail"), (1020, "a@6=ok")]),
+            (&[(0, 5, "a", "1"), (10, 7, "a", "1"), (20, 6, "a", "1")], &[(1020, "a@7=1")]),
+            (&[(0, 5, "a", "1"), (10, 6, "a", "1"), (20, 6, "a", "2")], &[(1020, "a@6=1"), (1020, "a@6=2")]),
+            (&[(0, 5, "a", "up"), (10, 6, "a", "down"), (20, 7, "a", "up")], &[(1020, "a@7=up")]),
             (&[(0, 5, "a", "1"), (10, 5, "a", "2"), (20, 6, "a", "3")], &[(1020, "a@6=3")]),
             (&[(0, 5, "b", "1"), (10, 3, "a", "2"), (20, 6, "b", "3")], &[(1020, "a@3=2"), (1020, "b@6=3")]),
             // A new window ignores the Lamport times of the last one.
@@ -181,6 +202,18 @@ mod tests {
         assert_eq!(superseded, [1]);
         assert_eq!(ltimes(coalescer.release_until(4)), [2, 3]);
         assert_eq!(ltimes(coalescer.poll_events(at(1000))), [5]);
+    }
+
+    #[test]
+    fn a_repetition_is_still_superseded_after_its_tied_events_have_left() {
+        let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
+        for (ltime, payload) in [(1, "ok"), (1, "fail"), (2, "ok")] {
+            coalescer.handle(at(0), event(ltime, "a", payload), ltime);
+        }
+        assert_eq!(coalescer.release_until(1).len(), 1);
+        assert_eq!(coalescer.handle(at(0), event(3, "a", "new"), 3), [2]);
+        coalescer.poll_events(at(1000));
+        assert!(coalescer.names.is_empty());
     }
 
     #[test]

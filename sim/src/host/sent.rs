@@ -10,11 +10,8 @@ use fyrd_core::node::CommandId;
 use fyrd_core::serf::{Answer, Command, Event, MemberStatus};
 use fyrd_core::time::Time;
 
-/// The longest time for which an event waits for its sender's join (docs/guarantees.md#events-at-boot).
-pub(crate) const JOIN_WAIT: Duration = Duration::from_secs(10);
-
-/// The time after a start in which events wait.
-const BOOT: Duration = Duration::from_secs(60);
+/// The time after a start in which events wait for the join, and the longest wait (docs/guarantees.md#events-at-boot).
+pub(crate) const JOIN_WAIT: Duration = Duration::from_secs(60);
 
 /// What a listener sees of an event: Lamport time, name and payload.
 pub(crate) type Key = (u64, String, Vec<u8>);
@@ -78,7 +75,7 @@ impl Host {
                 .sent
                 .starts
                 .last()
-                .is_some_and(|(_, start)| now.since(*start) < BOOT);
+                .is_some_and(|(_, start)| now.since(*start) < JOIN_WAIT);
         for ltime in stats.event_time.saturating_sub(count)..stats.event_time {
             let Some((
                 _,

@@ -132,7 +132,7 @@ fn an_event_waits_no_longer_than_the_join_can_help() {
     for (seeds, wait) in [
         (&[live][..], 0),
         (&[live, silent], 1000),
-        (&[refusing], 10_000),
+        (&[refusing], 60_000),
         (&[itself], 0),
         (&[itself, refusing], 0),
     ] {
@@ -145,12 +145,33 @@ fn an_event_waits_no_longer_than_the_join_can_help() {
         assert!(heard(&world, itself).is_empty());
         let start = world.now();
         seed_with(&mut world, itself, seeds);
-        world.run_until(ms(20_000), |world| heard(world, itself) == ["up"]);
+        world.run_until(ms(70_000), |world| heard(world, itself) == ["up"]);
         let waited = world.now().since(start);
         assert!(
             (ms(wait)..=ms(wait + 100)).contains(&waited),
             "{seeds:?}: {waited:?}"
         );
+    }
+}
+
+#[test]
+fn an_event_at_boot_reaches_a_seed_that_starts_after_the_first_tries_to_join() {
+    for late in [3_000, 45_000] {
+        let (mut world, hosts) = cluster(1, 2);
+        send(&mut world, hosts[0], "earlier");
+        world.run_for(ms(5000));
+        world.crash(hosts[0]);
+        let new = add(&mut world);
+        boot(&mut world, new);
+        seed_with(&mut world, new, &hosts[..1]);
+        world.run_for(ms(500));
+        send(&mut world, new, "up");
+        world.run_for(ms(late));
+        world.start(hosts[0]);
+        world.run_for(ms(120_000));
+        for host in hosts {
+            assert_eq!(heard(&world, host), ["earlier", "up"], "{late} ms");
+        }
     }
 }
 
@@ -229,6 +250,30 @@ fn only_prompt_coalescable_events_of_one_name_and_different_hosts_tie() {
                     _ => None,
                 });
             assert_eq!(Vec::from_iter(ltimes), events.map(|event| event.4), "{events:?}");
+        }
+    }
+}
+
+/// Coalescing may have delivered the earlier event already, and then nothing would run after the later one.
+#[test]
+fn an_event_that_only_repeats_its_lamport_time_gets_the_next_one() {
+    for (payloads, expected) in [
+        (["ok", "ok", "ok"], &[(1, "ok"), (2, "ok"), (3, "ok")][..]),
+        (["ok", "fail", "ok"], &[(1, "ok"), (1, "fail")]),
+        (["ok", "ok", "fail"], &[(1, "ok"), (2, "ok"), (2, "fail")]),
+    ] {
+        let (mut world, hosts) = cluster(1, 3);
+        for (&host, payload) in hosts.iter().zip(payloads) {
+            world.command(host, event("a", payload, true));
+            world.run_for(ms(100));
+        }
+        for host in hosts {
+            let events = world.host(host).events.iter();
+            let heard = events.filter_map(|(_, event)| match &**event {
+                Event::User { ltime, payload, .. } => Some((*ltime, str::from_utf8(payload).unwrap())),
+                _ => None,
+            });
+            assert_eq!(Vec::from_iter(heard), expected);
         }
     }
 }

@@ -12,11 +12,9 @@ use crate::serf::context::Context;
 use crate::time::Time;
 use crate::wire::UserEvent;
 
-/// The time after the start in which events are queued.
+/// The time after the start in which events are queued, and the longest time for which one waits for the join. It covers
+/// two tries of `-retry-join`.
 const START: Duration = Duration::from_secs(60);
-
-/// The longest time for which an event waits for the join.
-const EARLY_EVENT_WAIT: Duration = Duration::from_secs(10);
 
 /// The number of events that may wait for the join.
 const EARLY_EVENTS_MAX: usize = 256;
@@ -65,7 +63,7 @@ impl EarlyEvents {
     }
 
     pub fn push(&mut self, now: Time, event: Unstamped) {
-        self.queue.push_back((now + EARLY_EVENT_WAIT, event));
+        self.queue.push_back((now + START, event));
     }
 
     /// Call this after each input.

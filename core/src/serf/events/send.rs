@@ -74,7 +74,10 @@ impl UserEvents {
                 && !self
                     .admission
                     .is_too_old(opened, Source::Other, self.known.window_start());
-            coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW
+            // A mere repetition would vanish, although handlers may have run for the others before it was sent.
+            let mut others = self.known.since(opened);
+            let repeats = others.all(|other| *other.name == *name && *other.payload == *payload);
+            coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW && !repeats
         });
         let clock = &mut self.known.clock;
         let ltime = if ties { clock.share_stamp() } else { clock.stamp() };
