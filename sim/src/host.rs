@@ -376,7 +376,11 @@ impl Host {
         }
         self.vouched = self.node().is_none_or(Node::vouches);
         self.keyring_file = self.keyring().cloned();
-        if let Some(endpoint) = &self.endpoint {
+        if let Some(endpoint) = self
+            .endpoint
+            .as_ref()
+            .filter(|endpoint| !endpoint.node().keeps_last_key())
+        {
             self.last_primary = endpoint.installed_keyring().map(|ring| ring.primary().clone());
         }
         self.save_host_keys();

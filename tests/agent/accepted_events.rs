@@ -5,7 +5,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::rough::{RoughWays, Roughness};
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side, until};
+use crate::support::{
+    Agent, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side, until,
+};
 
 const WAITS: &str = "waits for the agent to join";
 
@@ -231,6 +233,33 @@ fn a_host_that_its_only_peer_has_forgotten_catches_up() {
     a.restart();
     b.restart();
     all_run(&[&a, &b], &["v1", "v2"]);
+}
+
+#[test]
+fn a_host_that_restarts_alone_with_a_new_key_gets_missed_events_and_passes_on_no_old_ones() {
+    let [mut a, mut b] = cluster(|plan| plan);
+    // Each host uses the first Lamport time while the other one is down.
+    stop(&mut b, "TERM");
+    deploy(&a, "missed");
+    stop(&mut a, "TERM");
+    b.restart();
+    deploy(&b, "old key");
+    stop(&mut b, "TERM");
+    let with_key = |key: &str| {
+        let flags = flags(&[]).into_iter();
+        Vec::from_iter(flags.map(|flag| flag.replace(&format!("-encrypt={KEY_32}"), key)))
+    };
+    b.set_args(with_key(&format!("-encrypt={KEY_16}")));
+    b.restart();
+    stop(&mut b, "TERM");
+    a.write("keyring", &format!(r#"["{KEY_16}", "{KEY_32}"]"#));
+    a.set_args(with_key("-keyring-file=keyring"));
+    a.restart();
+    b.restart();
+    until("b has caught up", || b.read("runs").contains("missed"));
+    a.cli(&["join", "-replay", &b.address()]).success();
+    deploy(&a, "end");
+    all_run(&[&a], &["missed", "end"]);
 }
 
 #[test]

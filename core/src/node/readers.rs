@@ -252,6 +252,13 @@ impl Node {
         self.swim.misplaced()
     }
 
+    /// Returns true while the store must go on naming the primary key of the last run, so that the next run starts
+    /// [with another key](crate::endpoint::Config::with_other_key) as this one did.
+    #[doc(hidden)]
+    pub fn keeps_last_key(&self) -> bool {
+        self.serf.keeps_last_key()
+    }
+
     /// The current clocks.
     pub fn marks(&self) -> Marks {
         Marks {

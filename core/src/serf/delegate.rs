@@ -30,6 +30,10 @@ impl Serf {
         self.members.inherited()
     }
 
+    pub(crate) fn keeps_last_key(&self) -> bool {
+        self.events.keeps_last_key(&self.members)
+    }
+
     pub(crate) fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
         self.members.unconfirmed_failures()
     }

@@ -570,7 +570,7 @@ impl Serf {
             member: self.members.clock.time(),
             event: self.events.known.clock.time(),
             query: self.queries.clock.time(),
-            event_floor: self.events.admission.next_floor(self.events.known.ring_start()),
+            event_floor: self.events.next_floor(&self.members),
             query_floor: self.queries.floor(),
         }
     }

@@ -175,7 +175,9 @@ impl Driver {
             }
             Effect::Commit(commit) => {
                 if let Some(recorder) = &mut self.recorder {
-                    recorder.note_keyring(self.endpoint.installed_keyring());
+                    if !self.endpoint.node().keeps_last_key() {
+                        recorder.note_keyring(self.endpoint.installed_keyring());
+                    }
                     recorder.commit(commit);
                 }
             }

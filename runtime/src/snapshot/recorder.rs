@@ -1,5 +1,6 @@
 //! The driver's end of the snapshot. It takes the node's records, and reports which of them are on the disk.
 
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,6 +122,8 @@ pub struct Recorder {
     parked: Vec<MemberRecord>,
     /// True if the node has begun to leave in this run.
     leaves: bool,
+    /// Identifies the primary key in each commit. It is that of the last run until another one is noted.
+    pub(super) key: Option<NonZeroU64>,
 }
 
 impl Recorder {
@@ -136,6 +139,7 @@ impl Recorder {
             told: (0, true),
             parked: Vec::new(),
             leaves: false,
+            key: None,
         }
     }
 
@@ -179,10 +183,9 @@ impl Recorder {
         });
     }
 
-    /// Notes which key is the primary one. Call this before each commit.
+    /// Notes which key is the primary one, for the next commit.
     pub(crate) fn note_keyring(&mut self, ring: Option<&Keyring>) {
-        let key = key_tag(ring.map(Keyring::primary));
-        self.mailbox.change(|parcel| parcel.batch.key = Some(key));
+        self.key = Some(key_tag(ring.map(Keyring::primary)));
     }
 
     /// Commits the records that were noted since the last commit, with these clocks. No clock runs backwards.
@@ -192,6 +195,7 @@ impl Recorder {
         let is_lost = self.is_lost();
         self.leaves |= commit.left;
         self.mailbox.change(|parcel| {
+            parcel.batch.key = self.key;
             parcel.batch.left = self.leaves || !self.parked.is_empty();
             parcel.batch.marks = highest(parcel.batch.marks, commit.marks);
             parcel.batch.marks.event_floor = commit.marks.event_floor;

@@ -167,7 +167,8 @@ fn begin(
     }
     let (progress, view) = watch::channel(begun);
     let (path, mailbox) = (config.path.clone(), Arc::new(Mailbox::new(runs)));
-    let recorder = Recorder::new(path.clone(), Arc::clone(&mailbox), view);
+    let mut recorder = Recorder::new(path.clone(), Arc::clone(&mailbox), view);
+    recorder.key = loaded.key;
     thread::Builder::new()
         .name("snapshot".to_owned())
         .spawn(move || Worker::new(config, owner, folder, disk, mailbox, progress).run())

@@ -16,7 +16,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// All lines in the order of time, together with the member events that the hosts have reported.
+    /// All lines in the order of time, together with the events that the hosts have reported.
     pub fn finish(mut self, world: &World) -> Vec<String> {
         for host in world.hosts() {
             for (at, event) in &world.host(host).events {
@@ -29,6 +29,9 @@ impl Journal {
                         )
                     });
                     self.lines.extend(line);
+                } else if let Event::User { ltime, name, .. } = &**event {
+                    self.lines
+                        .push((*at, format!("{} handles '{name}' ({ltime})", host.0)));
                 }
             }
         }
@@ -57,6 +60,7 @@ impl Run {
                 let (life, status) = (host.transport.life, node.status_of(host.name()));
                 let (address, reach) = (node.address(), node.reachability().reach);
                 state += &format!(", life {life}, {status:?}, at {address} {reach:?}");
+                state += &format!(", event floor {}", node.marks().event_floor);
             }
             if journal.states.insert(id, state.clone()).as_ref() != Some(&state) {
                 journal.lines.push((self.world.now(), state));

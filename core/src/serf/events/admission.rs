@@ -47,10 +47,9 @@ impl Admission {
         self.floor
     }
 
-    /// The floor for the next run. That run knows only the events of the store, so it must ignore all earlier
-    /// events.
-    pub fn next_floor(&self, ring_start: u64) -> u64 {
-        self.floor.max(self.next_floor).max(ring_start)
+    /// The floor that keeps the next run from offering disowned events.
+    pub fn next_floor(&self) -> u64 {
+        self.floor.max(self.next_floor)
     }
 
     /// Ignores events before this Lamport time from now on.

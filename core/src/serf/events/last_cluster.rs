@@ -114,6 +114,11 @@ impl LastCluster {
         }
     }
 
+    /// Returns true if the node remembers members, and lacks the key that it had among them.
+    pub fn has_other_key(&self) -> bool {
+        !self.shares_key && !self.names.is_empty()
+    }
+
     /// Call this when the event clock may have moved.
     pub fn note_clock(&mut self, now: Time, clock: u64) {
         if clock > 1 {

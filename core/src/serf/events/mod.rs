@@ -80,6 +80,21 @@ impl UserEvents {
         self.last_cluster.meet(cx, members, known, admission, order, peer);
     }
 
+    /// Returns true if the node has a new key, and has neither met a peer nor handled an event with it. The store then keeps
+    /// the old key instead of a floor, which would also hide the events that the node has missed below its stored ones.
+    pub fn keeps_last_key(&self, members: &MemberList) -> bool {
+        self.last_cluster.has_other_key() && !members.has_merged() && self.known.clock.time() == self.restored
+    }
+
+    /// The floor for the next run. That run knows only the events of the store, so it must ignore all earlier events.
+    pub fn next_floor(&self, members: &MemberList) -> u64 {
+        let floor = match self.keeps_last_key(members) {
+            true => self.admission.floor(),
+            false => self.admission.next_floor(),
+        };
+        floor.max(self.known.ring_start())
+    }
+
     /// Call this when a join has reached a node.
     pub fn end_join(&mut self, has_company: bool) {
         self.admission.end_doubt();

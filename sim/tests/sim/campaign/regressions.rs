@@ -426,3 +426,48 @@ fn a_member_that_has_missed_a_move_is_told_when_the_old_address_comes_back() {
         assert!(follows, "seed {seed}");
     }
 }
+
+/// The host lacks an event whose Lamport time it has used itself. With a new key, it starts twice before it finds a member.
+#[test]
+fn a_host_that_restarts_alone_with_a_new_key_still_gets_the_events_that_it_missed() {
+    let key = |byte| fyrd_keys::Key::from_bytes(fyrd_keys::Cipher::Aes256Gcm, &[byte; 32]).ok();
+    let named = |name: &str| Command::UserEvent {
+        name: name.to_owned(),
+        payload: Vec::new(),
+        coalesce: false,
+    };
+    for sends in [false, true] {
+        let (mut world, hosts) = cluster(
+            WorldConfig {
+                key: key(1),
+                ..WorldConfig::new(1)
+            },
+            3,
+        );
+        let [member, _, away] = hosts[..] else {
+            unreachable!()
+        };
+        world.net.links.partition(&hosts[..2], &[away]);
+        world.ask(member, named("missed"));
+        world.ask(away, named("old key"));
+        world.run_for(secs(5));
+        world.crash(away);
+        hosts.iter().for_each(|&host| world.set_key(host, key(2)));
+        world.start(away);
+        if sends {
+            world.ask(away, named("new key"));
+        }
+        world.run_for(secs(70));
+        world.crash(away);
+        world.net.links.heal();
+        world.start(away);
+        world.run_for(secs(120));
+        let has = |host, name: &str| world.host(host).user_events().iter().any(|event| event.0 == name);
+        assert!(sends || has(away, "missed"));
+        assert!(
+            !has(member, "old key"),
+            "the host may have been moved to another cluster"
+        );
+        assert_eq!(has(member, "new key"), sends);
+    }
+}
