@@ -380,12 +380,16 @@ pub fn parent(path: &Path) -> &Path {
 }
 
 /// Syncs a directory to disk (fsync). On Windows this does nothing: directories cannot be opened as files there, and
-/// the journal keeps renames in order.
+/// the journal keeps renames in order. It also succeeds on a file system that cannot sync directories, such as a
+/// VirtualBox share.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
-    if cfg!(unix) {
-        File::open(path)?.sync_all()?;
+    if !cfg!(unix) {
+        return Ok(());
     }
-    Ok(())
+    match File::open(path)?.sync_all() {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOTSUP)) => Ok(()),
+        result => result,
+    }
 }
 
 fn prefix(path: &Path) -> OsString {
