@@ -253,6 +253,10 @@ impl<'a> Contents<'a> {
             });
         }
         for slot in self.serf.events.iter().flatten() {
+            if slot.events.is_empty() {
+                let hash = WordHash::new(4).word(slot.ltime);
+                each(Subject::Events(slot.ltime), hash.finish(), ENTRY_OVERHEAD);
+            }
             for event in &slot.events {
                 let (name, payload) = (event.name.as_bytes(), event.payload);
                 let hash = WordHash::new(4).word(slot.ltime).bytes(name).bytes(payload);
@@ -350,7 +354,7 @@ mod tests {
 
     #[test]
     fn each_change_that_a_peer_must_learn_changes_one_digest() {
-        let changes: [fn(&mut Contents<'static>); 11] = [
+        let changes: [fn(&mut Contents<'static>); 12] = [
             |it| it.nodes[0].incarnation += 1,
             |it| it.nodes[0].state = 1,
             |it| it.nodes[0].state = 2,
@@ -368,6 +372,7 @@ mod tests {
                 })
             },
             |it| it.serf.events[0].as_mut().unwrap().events.truncate(1),
+            |it| it.serf.events.push(Some(UserEvents::default())),
         ];
         for (row, change) in changes.into_iter().enumerate() {
             let pairs = digests(change).into_iter().zip(digests(|_| {}));

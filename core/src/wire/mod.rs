@@ -59,11 +59,11 @@ pub use lzw::deflate;
 pub use message::{
     Ack, Alive, Dead, IndirectPing, Message, Nack, Ping, PushNodeState, PushPull, StreamMessage, Suspect,
 };
-pub(crate) use serf::is_query_response;
 pub use serf::{
     FLAG_ACK, FLAG_NO_BROADCAST, FLAG_STREAM_ANSWERS, JoinIntent, KeyRequest, KeyResponse, LeaveIntent,
     QUERY_FILTERS_MAX, Query, QueryResponse, Relay, SerfMessage, UserEvent,
 };
+pub(crate) use serf::{is_query_response, unreadable_event};
 pub(crate) use serf_state::Wishes;
 pub use serf_state::{
     PUSH_PULL_NODES_MAX, PushPullState, RING_EVENTS_MAX, RingEvent, UserEvents, WireMember,

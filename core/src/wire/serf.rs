@@ -129,6 +129,22 @@ table! {
 }
 
 table! {
+    /// The part of a [`UserEvent`] that can be read whatever its name is.
+    #[derive(Default)]
+    struct EventTime, "user event" {
+        0 LTime: Plain => ltime: u64,
+    }
+}
+
+/// The Lamport time of a message that is a user event whose name is not UTF-8.
+pub(crate) fn unreadable_event(message: &[u8]) -> Option<u64> {
+    let body = message.strip_prefix(&[kind::USER_EVENT])?;
+    let fault = Reader::new(body).table::<UserEvent<'_>>().err()?.fault;
+    let time: EventTime = Reader::new(body).table().ok()?;
+    (fault == msgpack::Fault::Utf8).then_some(time.ltime)
+}
+
+table! {
     /// A question to the cluster.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Query<'a>, "query", kind::QUERY {

@@ -80,8 +80,9 @@ table! {
     /// The user events of one Lamport time, as the ring of a push/pull holds them.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct UserEvents<'a>, "user events" {
-        /// The events, in the order in which the sender received them.
-        1 Events: List<Nested, RING_EVENTS_MAX> => pub events: Vec<RingEvent<'a>>,
+        /// The events, in the order in which the sender received them. Those whose names are not UTF-8 are left out,
+        /// so an empty list means that this Lamport time had only such events.
+        1 Events: Readable => pub events: Vec<RingEvent<'a>>,
         /// The Lamport time of the events.
         0 LTime: Plain => pub ltime: u64,
     }
@@ -95,6 +96,28 @@ table! {
         0 Name: Plain => pub name: &'a str,
         /// The payload. An empty payload is the same as nil.
         1 Payload: OrNil<Plain> => pub payload: &'a [u8],
+    }
+}
+
+/// The form of the events in a slot. Serf allows any bytes in a name, and such an event must not spoil the whole state.
+struct Readable;
+
+impl<'a> Form<'a, Vec<RingEvent<'a>>> for Readable {
+    fn read(reader: &mut Reader<'a>) -> Result<Vec<RingEvent<'a>>, Fault> {
+        let mut events = Vec::new();
+        reader.array(RING_EVENTS_MAX, |reader| {
+            match reader.table_or_skip().flatten() {
+                Ok(event) => events.push(event),
+                Err(error) if error.fault == Fault::Utf8 => {}
+                Err(error) => return Err(error.fault),
+            }
+            Ok(())
+        })?;
+        Ok(events)
+    }
+
+    fn write(events: &Vec<RingEvent<'a>>, writer: &mut Writer<'_>) {
+        List::<Nested, RING_EVENTS_MAX>::write(events, writer);
     }
 }
 
@@ -288,6 +311,22 @@ mod tests {
         assert_eq!(read.status_ltimes, [("a", 4), (longest.as_str(), 6)]);
         assert_eq!(read.left_members, ["a"]);
         assert_eq!((read.ltime, read.event_ltime), (5, 7));
+    }
+
+    #[test]
+    fn an_event_whose_name_is_not_utf8_is_left_out_and_other_faults_spoil_the_state() {
+        let with = |event: &[u8]| {
+            let slot = b"\x02\x81\xa6Events\x91\x82\xa6Events\x92";
+            [slot, event, b"\x81\xa4Name\xa2ok\xa5LTime\x07"].concat()
+        };
+        let (name, payload) = ("ok", &b""[..]);
+        let (ltime, events) = (7, vec![RingEvent { name, payload }]);
+        let latin1 = with(b"\x82\xa4Name\xa4caf\xe9\xa7Payload\xa1x");
+        assert_eq!(
+            state(&latin1).unwrap().events,
+            [Some(UserEvents { ltime, events })]
+        );
+        assert!(state(&with(b"\x81\xa4Name\x01")).is_err());
     }
 
     #[test]
