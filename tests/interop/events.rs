@@ -2,9 +2,12 @@
 //! at the selected ones, answers come with relays, and a new member gets past events.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::process::Command;
 
 use crate::support::{
-    Agent, Kind, PATIENCE, Plan, all_alive, eventually, heard, side_by_side, spreads_within_a_second,
+    Agent, Kind, PATIENCE, Plan, all_alive, eventually, heard, side_by_side, spreads_within_a_second, until,
 };
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
@@ -147,6 +150,46 @@ fn a_new_member_gets_past_events_only_on_request() {
             assert_eq!(past.len(), if replay { 5 } else { 0 }, "{name}");
             assert!(past.values().all(|count| *count == 1), "{name}: {past:?}");
             joiner.cli(&["leave"]).success();
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the real Serf (tests/run)"]
+fn an_event_name_in_latin1_loses_only_that_event() {
+    let serf = plan(Kind::Serf, "serf", "web").start();
+    let present = plan(Kind::Fyrd, "present", "web").join(&serf).start();
+    all_alive(&[&serf, &present]);
+    for name in [&b"e1"[..], b"caf\xe9", b"e2"] {
+        let sent = Command::new(Kind::Serf.program())
+            .args(["event", "-coalesce=false"])
+            .arg(format!("-rpc-addr=127.0.0.1:{}", serf.rpc_port()))
+            .arg(OsStr::from_bytes(name))
+            .output();
+        assert!(sent.expect("serf").status.success());
+    }
+    present.says("user-event: e2");
+    // Gossip has ended, so these get the events from a push/pull.
+    until("gossip has ended", || {
+        [&serf, &present]
+            .iter()
+            .all(|agent| agent.info()["serf"]["event_queue"] == "0")
+    });
+    let replaying = |kind, name, seed| plan(kind, name, "db").arg("-replay").join(seed).start();
+    let by_serf = replaying(Kind::Fyrd, "by-serf", &serf);
+    let by_fyrd = replaying(Kind::Fyrd, "by-fyrd", &present);
+    let late_serf = replaying(Kind::Serf, "late-serf", &present);
+    for agent in [&present, &by_serf, &by_fyrd, &late_serf] {
+        agent.says("user-event: e2");
+        let (log, want) = (agent.log(), [("e1".to_owned(), 1), ("e2".to_owned(), 1)]);
+        assert_eq!(heard(&log, "e"), want.into(), "{log}");
+        if agent.kind() == Kind::Fyrd {
+            assert_eq!(agent.times_said("user-event: "), 2, "{log}");
+            assert_eq!(agent.times_said("Refused "), 1, "{log}");
+            assert!(
+                log.contains("its name is not UTF-8") && !log.contains("Missed"),
+                "{log}"
+            );
         }
     }
 }

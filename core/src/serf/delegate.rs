@@ -22,7 +22,9 @@ use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::Pace;
 use crate::time::Time;
 use crate::wire::ranges::Ranges;
-use crate::wire::{PushPullState, SerfMessage, WireCoordinate, Wishes, add_failures, failures_in};
+use crate::wire::{
+    PushPullState, SerfMessage, WireCoordinate, Wishes, add_failures, failures_in, unreadable_event,
+};
 
 impl Serf {
     /// The failed members that [`Serf::members`] does not list, each with the time of its failure.
@@ -242,7 +244,12 @@ impl Delegate for Serf {
         self.cx.measures.received.add(bytes.len() as f64);
         let message = match SerfMessage::decode(bytes) {
             Ok(message) => message,
-            Err(error) => return self.cx.refuse(format_args!("a message: {error}")),
+            Err(error) => {
+                return match unreadable_event(bytes) {
+                    Some(ltime) => self.events.receive_unreadable(&mut self.cx, ltime, bytes),
+                    None => self.cx.refuse(format_args!("a message: {error}")),
+                };
+            }
         };
         let misses_events = self.misses_events();
         let (cx, members) = (&mut self.cx, &mut self.members);

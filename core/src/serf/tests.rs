@@ -833,3 +833,45 @@ fn a_failure_is_stored_when_its_member_is_no_longer_kept_as_lost() {
     });
     assert_eq!(next_run.inherited_failures().len(), 1);
 }
+
+/// A gossiped event whose name is not UTF-8.
+fn latin1(ltime: u64) -> Vec<u8> {
+    let mut message = encoded(event(ltime));
+    let name = message.windows(6).position(|bytes| bytes == b"deploy").unwrap();
+    message[name + 1] = 0xe9;
+    message
+}
+
+#[test]
+fn an_unreadable_event_is_passed_on_once_and_leaves_no_gap_here_or_at_peers() {
+    let [mut serf, mut peer] = [(); 2].map(|()| with_window(&Memory::default(), 8192));
+    for node in [&mut serf, &mut peer] {
+        gossip(node, event(1));
+        gossip(node, event(3));
+        assert_eq!(handled(node), [1]);
+    }
+    for _ in 0..2 {
+        serf.user_message(NOW, &latin1(2));
+        assert_eq!((serf.cx.broadcasts.events.len(), serf.cx.refused), (3, 1));
+    }
+    peer.merge_state(NOW, &serf.local_state(false), false);
+    for node in [&mut serf, &mut peer] {
+        assert_eq!((handled(node), node.gap()), (vec![3], None));
+        node.events.order.count_missed(&node.events.known, 1, 4);
+        assert_eq!(node.events.order.missed, 0);
+    }
+}
+
+#[test]
+fn unreadable_events_count_only_within_the_window() {
+    let mut serf = new();
+    for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
+        serf.user_message(NOW, &latin1(ltime));
+    }
+    // Its name is sound, and its payload is cut off.
+    let mut broken = encoded(event(2 * WINDOW + 1));
+    broken.pop();
+    serf.user_message(NOW, &broken);
+    assert!(serf.events.known.ltimes(0..u64::MAX).eq([2 * WINDOW]));
+    assert_eq!(serf.events.known.clock.time(), 2 * WINDOW + 1);
+}

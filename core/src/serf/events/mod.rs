@@ -149,6 +149,13 @@ impl UserEvents {
         cx.broadcasts.events.push(None, verbatim(message), None);
     }
 
+    /// Handles a user event whose name is not UTF-8. It is passed on, because Serf members can read it.
+    pub fn receive_unreadable(&mut self, cx: &mut Context, ltime: u64, message: &[u8]) {
+        if self.skip_unreadable(cx, ltime, Source::Gossip) {
+            cx.broadcasts.events.push(None, verbatim(message), None);
+        }
+    }
+
     /// Handles the ring of a push/pull. `clock` is the event clock of its sender.
     ///
     /// Its events are not gossiped, because the peer does that. The exception is an event that closes a gap: its
@@ -167,6 +174,9 @@ impl UserEvents {
         let mut slots: Vec<_> = ring.iter().flatten().collect();
         slots.sort_by_key(|slot| slot.ltime);
         for slot in slots {
+            if slot.events.is_empty() {
+                self.skip_unreadable(cx, slot.ltime, Source::Other);
+            }
             // Tied events get the order in which coalescing has delivered them on the other hosts.
             let mut events = slot.events.clone();
             events.sort_unstable_by_key(|event| (event.name, event.payload));
@@ -194,6 +204,21 @@ impl UserEvents {
     /// Stops the handling of events. Call this when the agent is about to end.
     pub fn end(&mut self) {
         self.has_ended = true;
+    }
+
+    /// Drops an event whose name is not UTF-8, so that later events do not wait for it. Returns true if it is new.
+    fn skip_unreadable(&mut self, cx: &mut Context, ltime: u64, source: Source) -> bool {
+        let is_old = self
+            .admission
+            .is_too_old(ltime, source, self.known.window_start());
+        let is_new = !is_old && self.known.clock.accepts(ltime) && self.known.remember_unreadable(ltime);
+        if is_new {
+            cx.refuse(format_args!(
+                "the user event at Lamport time {ltime}: its name is not UTF-8"
+            ));
+            self.order.has_changed = true;
+        }
+        is_new
     }
 
     /// Remembers a user event. Returns it if it is new, and not too old.

@@ -119,14 +119,8 @@ impl EventOrder {
             return known.clock.time();
         }
         let accepted = floor.max(known.window_start());
-        let mut missing = self.expected.max(accepted);
-        for &SeenEvent { ltime, .. } in known.since(missing) {
-            if ltime > missing {
-                break;
-            }
-            missing = ltime.saturating_add(1);
-        }
-        missing
+        let mut ltimes = self.expected.max(accepted)..u64::MAX;
+        ltimes.find(|ltime| !known.has_any(*ltime)).unwrap_or(u64::MAX)
     }
 
     /// The Lamport time for which events are held, if any are.

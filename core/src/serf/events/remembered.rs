@@ -5,7 +5,7 @@
 //! ring keep their contents for a minute or two, for members that miss some of them. After that, only their
 //! hashes are left.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -75,6 +75,8 @@ pub(in crate::serf) struct Remembered {
     bytes: usize,
     /// The Lamport times and hashes of events whose contents are forgotten, in order.
     older: VecDeque<(u64, u32)>,
+    /// The Lamport times of events whose names are not UTF-8. They are neither stored nor part of the digest.
+    unreadable: BTreeSet<u64>,
     /// Events before this Lamport time have had a minute or two to reach all members.
     settled: u64,
     /// The time of the clock when the running timer was set. When the timer fires, this becomes `settled`.
@@ -98,6 +100,7 @@ impl Remembered {
             recent: BTreeMap::new(),
             bytes: 0,
             older: VecDeque::new(),
+            unreadable: BTreeSet::new(),
             settled: marks.event,
             settling: None,
             exchanged: marks.event,
@@ -132,7 +135,13 @@ impl Remembered {
     /// The Lamport time of each event in this range, also of those of which only the hash is left.
     pub fn ltimes(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
         let known = self.recent.keys().chain(&self.older).map(|(ltime, _)| *ltime);
+        let known = known.chain(self.unreadable.iter().copied());
         known.filter(move |ltime| range.contains(ltime))
+    }
+
+    /// Returns true if a recent or an unreadable event has this Lamport time.
+    pub fn has_any(&self, ltime: u64) -> bool {
+        self.since(ltime).next().is_some_and(|event| event.ltime == ltime) || self.unreadable.contains(&ltime)
     }
 
     pub fn contains(&self, Previous { ltime, hash }: Previous) -> bool {
@@ -227,6 +236,13 @@ impl Remembered {
             self.begin_settling(cx);
         }
         true
+    }
+
+    /// Remembers the Lamport time of an event whose name is not UTF-8. Returns true if it is new.
+    pub fn remember_unreadable(&mut self, ltime: u64) -> bool {
+        self.clock.witness(ltime);
+        self.unreadable = self.unreadable.split_off(&self.window_start());
+        self.unreadable.insert(ltime)
     }
 
     /// Forgets the contents of the oldest events until `added` bytes fit. Returns false if events as new as
@@ -380,6 +396,11 @@ impl Remembered {
             }
         }
         let mut ring = vec![None; self.ring as usize];
+        // An empty slot tells a Fyrd peer not to wait for that Lamport time, and means nothing to Serf.
+        for &ltime in self.unreadable.range(start..) {
+            let events = Vec::new();
+            ring[(ltime % self.ring) as usize] = Some(WireSlot { ltime, events });
+        }
         for slot in slots {
             match ring.get_mut((slot.ltime % self.ring) as usize) {
                 Some(place) if slot.ltime >= start => *place = Some(slot),
