@@ -257,7 +257,7 @@ fn a_member_that_cannot_save_its_keyring_is_a_problem_and_no_reason_to_exclude_i
     let full = Plan::new(Kind::Fyrd, "full")
         .launcher(&disk.launcher())
         .join(&lead);
-    let full = full
+    let mut full = full
         .arg(format!("-keyring-file={}/ring", disk.path().display()))
         .start();
     all_alive(&[&lead, &lost, &full]);
@@ -274,4 +274,17 @@ fn a_member_that_cannot_save_its_keyring_is_a_problem_and_no_reason_to_exclude_i
         stopped.contains("Fix the errors above") && !stopped.contains("adding -without"),
         "{stopped}"
     );
+    // Its disk does not protect the stolen host: once its agent is stopped, it gets a recovery token.
+    full.cli(&["leave"]).success();
+    full.ended();
+    until("it has left", || {
+        lead.statuses().is_ok_and(|seen| seen["full"] == "left")
+    });
+    let told = rotate(&lead, &["-without=lost", "-since=2999-01-01"]).success();
+    assert!(
+        told.lines()
+            .any(|row| row.starts_with("away") && row.contains("full")),
+        "{told}"
+    );
+    assert_ne!(keys(&lead), keys(&lost));
 }

@@ -323,6 +323,60 @@ fn members_that_will_lose_the_key_are_named_and_a_full_disk_fails_no_change() {
 }
 
 #[test]
+fn a_rotation_stops_after_the_installation_while_a_member_cannot_store_the_key() {
+    let disk = Disk::new(4 << 20).expect("a small disk");
+    let a = plan("a", OLD).start();
+    let mut full = Plan::new(Kind::Fyrd, "full")
+        .launcher(&disk.launcher())
+        .key(Some(OLD))
+        .arg(format!("-snapshot={}/state", disk.path().display()))
+        .join(&a)
+        .start();
+    all_alive(&[&a, &full]);
+    disk.shell("cat /dev/zero >full");
+    let (old, new) = (fingerprint(OLD), fingerprint(NEW));
+    for leader in [&full, &a] {
+        let stopped = leader.cli(&["keys", "rotate", "-timeout=3s", NEW]);
+        assert_eq!(stopped.code, Some(1), "{stopped:?}");
+        for text in [
+            "in doubt:  full  cannot store the new key",
+            "not every member has stored the new key",
+            &format!("run 'keys use {new}' and 'keys remove {old}'"),
+            "Fix the errors above",
+        ] {
+            assert!(stopped.stdout.contains(text), "{stopped:?}");
+        }
+        assert_eq!(a.cli(&["keys", "list"]).success().matches("[2/2]").count(), 2);
+        assert_uses(&a, OLD);
+    }
+    disk.shell("rm full");
+    rotate(&a, &new);
+    crash(&mut full);
+    assert_uses(&full, NEW);
+}
+
+#[test]
+#[ignore = "needs strace (tests/run)"]
+fn keys_are_stored_on_a_file_system_that_cannot_sync_directories() {
+    let failing = |error: &str| {
+        let script = format!(
+            r#"[ "$1" = agent ] || exec "$0" "$@"
+            exec strace -D -f -o trace -e trace=fsync -e inject=fsync:error={error} -P "$PWD" -P "$PWD/state" "$0" "$@""#
+        );
+        plan("a", OLD).launcher(&["sh", "-c", &script].map(str::to_owned))
+    };
+    for error in ["EINVAL", "EOPNOTSUPP"] {
+        let mut agent = failing(error).start();
+        assert_eq!(rotate(&agent, NEW), "");
+        until("a sync has failed", || agent.read("trace").contains("(INJECTED)"));
+        assert!(!format!("{:?}", agent.info()).contains("degraded"));
+        crash(&mut agent);
+        assert_uses(&agent, NEW);
+    }
+    assert!(failing("EIO").try_start().is_err(), "other errors count");
+}
+
+#[test]
 fn a_keyring_file_that_changes_under_the_agent_is_reported() {
     let agent = Plan::new(Kind::Fyrd, "a")
         .with_file("ring", OLD)

@@ -72,7 +72,8 @@ pub enum RotateAction {
 pub struct RotateResponse {
     /// After `grants`: the hosts that have missed a key change without a grant, so that no later grant brings them back.
     pub behind: BTreeSet<String>,
-    /// After `inspect`: the members that have a host key and cannot save their keyring file.
+    /// After `inspect`: the members that have a host key and cannot save their keyring file. With `stopped`: those that
+    /// cannot store the new key in their snapshot.
     pub cannot_save: BTreeSet<String>,
     /// With `stopped`: why.
     pub cause: StopCause,

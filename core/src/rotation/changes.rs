@@ -1,7 +1,7 @@
 //! Changes the keyring, one request after the other.
 //!
 //! A change takes effect, and is answered, only when the caller has saved the new ring. So a crash never loses a change
-//! that this node has confirmed.
+//! that this node has confirmed, unless the caller has reported it as [unsaved](super::Input::Unsaved).
 
 use std::collections::VecDeque;
 

@@ -88,6 +88,8 @@ pub(super) struct Follower {
     challenge: Option<(Challenge, Time)>,
     jobs: BTreeMap<JobId, Waiting>,
     run: Option<u64>,
+    /// True if the last change of the keyring applies without having reached the disk.
+    is_unsaved: bool,
     /// Set by the last input, for the leader on this node.
     pub interference: Option<Interference>,
 }
@@ -98,6 +100,16 @@ impl Follower {
     }
 
     pub fn handle_saved(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
+        self.is_unsaved &= result.is_err();
+        self.finish_change(cx, result);
+    }
+
+    pub fn handle_unsaved(&mut self, cx: &mut Context<'_>) {
+        self.is_unsaved = true;
+        self.finish_change(cx, Ok(()));
+    }
+
+    fn finish_change(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
         if let Some(receipt) = self.changes.changing(cx).filter(|_| result.is_ok()) {
             let query = match receipt {
                 Receipt::Query(Source::Peer(id), _) => Some(*id),
@@ -150,7 +162,8 @@ impl Follower {
             let list = keyring::apply(cx.ring.as_mut(), op, &key);
             return self.answer_query(cx, source, claim, list);
         }
-        let rewrites = claim.is_none();
+        // A leader repeats the installation to learn whether the disk has recovered.
+        let rewrites = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
         self.change(
             cx,
             Request::Query { op, key, rewrites },
@@ -427,6 +440,7 @@ impl Follower {
         Some(Status {
             run: self.run?,
             holds_back: holds_back(cx),
+            is_unsaved: self.is_unsaved,
         })
     }
 }

@@ -173,6 +173,8 @@ pub(super) struct Status {
     /// Random for each run of the follower.
     pub run: u64,
     pub holds_back: bool,
+    /// True if a restart would undo the last change of the keyring.
+    pub is_unsaved: bool,
 }
 
 impl Reply {
@@ -181,7 +183,8 @@ impl Reply {
             let mut words = text.strip_prefix("ok run=")?.split(' ');
             Some(Reply::Done(Some(Status {
                 run: words.next()?.parse().ok()?,
-                holds_back: words.any(|word| word == "held"),
+                holds_back: words.clone().any(|word| word == "held"),
+                is_unsaved: words.any(|word| word == "unsaved"),
             })))
         };
         let busy = || {
@@ -204,8 +207,10 @@ impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Reply::Done(None) => Ok(()),
-            Reply::Done(Some(Status { run, holds_back })) => {
-                write!(f, "ok run={run}{}", if *holds_back { " held" } else { "" })
+            Reply::Done(Some(status)) => {
+                let held = if status.holds_back { " held" } else { "" };
+                let unsaved = if status.is_unsaved { " unsaved" } else { "" };
+                write!(f, "ok run={}{held}{unsaved}", status.run)
             }
             Reply::Busy { leader, idle } => write!(f, "busy idle_ms={} leader={leader}", idle.as_millis()),
             Reply::Failed(reason) => f.write_str(reason),
@@ -219,13 +224,20 @@ mod tests {
 
     #[test]
     fn replies_and_orders_are_read_as_they_are_written() {
-        let status = |holds_back| Reply::Done(Some(Status { run: 7, holds_back }));
+        let status = |holds_back, is_unsaved| {
+            Reply::Done(Some(Status {
+                run: 7,
+                holds_back,
+                is_unsaved,
+            }))
+        };
         let busy = Reply::Busy {
             leader: "web 1 leader=x".to_owned(),
             idle: Duration::from_millis(40),
         };
         let failed = Reply::Failed("ok run=out of space".to_owned());
-        for reply in [Reply::Done(None), status(true), status(false), busy, failed] {
+        let statuses = [status(true, false), status(false, true), status(true, true)];
+        for reply in [Reply::Done(None), busy, failed].into_iter().chain(statuses) {
             assert_eq!(Reply::parse(&reply.to_string()), reply);
         }
         for control in [

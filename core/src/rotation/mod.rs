@@ -192,6 +192,7 @@ impl Manager {
         match input {
             Input::Change { id, change } => self.follower.handle_operator(cx, id, change),
             Input::Saved(result) => self.follower.handle_saved(cx, result),
+            Input::Unsaved => self.follower.handle_unsaved(cx),
             Input::JobDone { id, result } => match &mut self.leader {
                 Some(leader) if leader.awaits(Ticket::Job(id)) => leader.handle_sealed(cx, id, result),
                 _ => self.follower.handle_job(cx, id, result),

@@ -31,6 +31,9 @@ pub enum Input {
     },
     /// The result of an [`Output::Save`].
     Saved(Result<(), String>),
+    /// The result of an [`Output::Save`] whose keyring applies although it is not on the disk yet.
+    #[doc(hidden)]
+    Unsaved,
     /// The result of an [`Output::Job`].
     JobDone {
         /// The id of the job.
@@ -267,6 +270,9 @@ pub enum Doubt {
     /// The member has refused for this reason.
     #[error("{0}")]
     Refused(String),
+    /// The member has the new key only in memory, because it cannot write to its snapshot.
+    #[error("cannot store the new key")]
+    Unsaved,
 }
 
 /// The state in which a rotation has stopped.

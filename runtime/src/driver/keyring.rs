@@ -87,7 +87,7 @@ impl Keys {
     }
 
     /// Waits until the keyring is saved or has failed. Never completes if none is being saved.
-    pub(super) async fn saved(&mut self) -> Result<(), Problem> {
+    pub(super) async fn saved(&mut self) -> Input {
         let Some((task, what)) = &mut self.saving else {
             return std::future::pending().await;
         };
@@ -98,7 +98,10 @@ impl Keys {
             info!(target: "serf", "{what}, {}", self.store.whereabouts());
         }
         self.saving = None;
-        result
+        match result {
+            Ok(()) if self.store.is_unsaved() => Input::Unsaved,
+            result => Input::Saved(result.map_err(|problem| problem.to_string())),
+        }
     }
 }
 

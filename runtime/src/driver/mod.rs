@@ -150,7 +150,7 @@ enum Wake {
     ForGuest(GuestDatagram),
     Tunnel(TunnelEvent),
     Addresses,
-    KeyringSaved(Result<(), Problem>),
+    KeyringSaved(rotation::Input),
     Store(StoreNews),
     Request(Option<Request>),
     Event(WaitingEvent),
@@ -324,11 +324,7 @@ impl Driver {
                 self.report_addresses(None);
                 self.flush();
             }
-            Wake::KeyringSaved(saved) => {
-                self.feed_keys(rotation::Input::Saved(
-                    saved.map_err(|problem| problem.to_string()),
-                ));
-            }
+            Wake::KeyringSaved(result) => self.feed_keys(result),
             Wake::Store(news) => self.feed(Input::Store(news)),
             Wake::Request(Some(request)) => self.request(request),
             Wake::Request(None) => self.ended = Some(Ended::Stopped),

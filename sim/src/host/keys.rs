@@ -201,15 +201,16 @@ impl Host {
             return;
         }
         let before = self.keyring().cloned();
-        let mut result = Ok(());
-        if self.can_save() {
+        let result = if self.can_save() {
             self.keys.on_disk = None;
+            Input::Saved(Ok(()))
         } else if self.keys.is_stored {
             self.keys.on_disk = self.keys.on_disk.take().or(before.clone());
+            Input::Unsaved
         } else {
-            result = Err("no space left on device".to_owned());
-        }
-        self.tell_keys(net, Input::Saved(result));
+            Input::Saved(Err("no space left on device".to_owned()))
+        };
+        self.tell_keys(net, result);
         self.drain_outputs(net);
         #[cfg(feature = "campaign")]
         super::fault::bend_keyring(self, before);

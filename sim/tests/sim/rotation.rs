@@ -334,6 +334,65 @@ fn no_member_switches_if_one_cannot_save_the_new_key() {
     assert_stops_before_the_switch(&mut world, hosts[0], Cause::Refused);
 }
 
+/// A cluster in which the hosts at these places cannot write their stored keyrings.
+fn with_failing_snapshots(failing: &[usize]) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = cluster(9, 4);
+    for &place in failing {
+        world.host_mut(hosts[place]).keys.is_stored = true;
+        world.set_disk(hosts[place], Disk::Fails);
+    }
+    (world, hosts)
+}
+
+#[test]
+fn all_get_the_new_key_and_none_switches_if_some_have_it_only_in_memory() {
+    for failing in [&[2][..], &[0], &[0, 1, 3]] {
+        let (mut world, hosts) = with_failing_snapshots(failing);
+        let name = |place: &usize| (world.host(hosts[*place]).name().to_owned(), Doubt::Unsaved);
+        let doubts = failing.iter().map(name).collect();
+        // The second attempt changes no keyring.
+        for _ in 0..2 {
+            rotate(&mut world, hosts[0], 1);
+            assert_stops_before_the_switch(&mut world, hosts[0], Cause::Timeout);
+            let end = outcome(&mut world, hosts[0]);
+            assert!(
+                matches!(&end, Progress::Stopped(stop) if stop.doubts == doubts),
+                "{end:?}"
+            );
+            assert_rings(&world, &hosts, &[0, 1]);
+        }
+    }
+}
+
+#[test]
+fn a_rotation_goes_on_when_the_new_key_is_stored_within_the_timeout() {
+    let (mut world, hosts) = with_failing_snapshots(&[2]);
+    rotate(&mut world, hosts[0], 1);
+    world.run_for(Duration::from_secs(20));
+    assert_rings(&world, &hosts, &[0, 1]);
+    world.set_disk(hosts[2], Disk::Swift);
+    assert!(matches!(outcome(&mut world, hosts[0]), Progress::Done { .. }));
+    assert_rings(&world, &hosts, &[1]);
+}
+
+#[test]
+fn an_unsaved_keyring_stops_neither_an_exclusion_nor_a_rotation_past_its_installation() {
+    let (mut world, hosts) = with_failing_snapshots(&[2]);
+    // The leader learns of the disk from a renewal, while it waits for this host.
+    world.host_mut(hosts[1]).keys.save_time = Duration::from_secs(7);
+    rotate_among(&mut world, hosts[0], &hosts[..3], 1);
+    world.run_for(Duration::from_secs(1));
+    world.host_mut(hosts[1]).keys.save_time = millis(5);
+    assert!(matches!(outcome(&mut world, hosts[0]), Progress::Done { .. }));
+
+    let (mut world, hosts) = cluster(9, 4);
+    world.host_mut(hosts[2]).keys.is_stored = true;
+    rotate(&mut world, hosts[0], 1);
+    run_to(&mut world, hosts[0], Stage::Use);
+    world.set_disk(hosts[2], Disk::Fails);
+    assert!(matches!(outcome(&mut world, hosts[0]), Progress::Done { .. }));
+}
+
 #[test]
 fn a_member_that_fails_after_its_confirmation_stops_the_rotation_unless_that_was_the_last() {
     let (mut world, hosts) = waiting_at(Stage::Install, Duration::from_secs(12));

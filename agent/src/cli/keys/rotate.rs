@@ -161,9 +161,11 @@ fn expect(
     if response.event == event {
         return Ok(response);
     }
+    let is_unsaved = !response.cannot_save.is_empty();
     let state = match (choice, response.primary) {
         _ if response.superseded => progress::ABANDONED.to_owned(),
         (None, _) => outcome::UNCHANGED.to_owned(),
+        (Some(choice), _) if is_unsaved => outcome::unsaved(choice),
         (Some(choice), RotationPrimary::Unchanged) => {
             outcome::unused(&choice.new, response.holders, response.members)
         }
@@ -174,6 +176,7 @@ fn expect(
         (Some(choice), primary) => outcome::switching(choice, primary == RotationPrimary::Restored),
     };
     let what = match response.stage {
+        _ if is_unsaved => "not every member has stored the new key",
         RotationStage::Survey if response.cause == StopCause::Refused => "some members rejected the request",
         RotationStage::Survey => "not every member answered",
         RotationStage::Install if response.primary == RotationPrimary::Unchanged => {
@@ -199,7 +202,7 @@ fn expect(
         .map(|(name, why)| format!("in doubt: |{name}|{why}"));
     Err(Stop::Doubt {
         rows: rows.collect(),
-        refused: response.cause == StopCause::Refused,
+        refused: response.cause == StopCause::Refused || is_unsaved,
         what,
         state,
     })

@@ -336,6 +336,7 @@ impl Leader {
         }
         if self.is_confirmed() {
             self.check_restarts(cx);
+            self.repeat_unsaved(cx);
         }
         let is_late = cx.now >= self.deadline;
         match self.is_confirmed() {

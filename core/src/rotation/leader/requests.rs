@@ -458,10 +458,11 @@ impl Leader {
                 return self.note_doubt(cx, name, Doubt::Busy(leader));
             }
         };
+        let is_unsaved = status.is_some_and(|status| status.is_unsaved) && self.needs_stored_key();
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
-        peer.doubt = None;
+        peer.doubt = is_unsaved.then_some(Doubt::Unsaved);
         if !self.kind.is_sealed() && matches!(asked.expects, Expects::KeyResponse) {
             peer.is_current = status.is_some();
         }
@@ -481,6 +482,15 @@ impl Leader {
         if has_restarted {
             self.void(cx, name);
         }
+    }
+
+    /// Returns true if the next task would lock out a member that restarts without the new key. That is too late to prevent
+    /// once members use the key, and an exclusive rotation accepts it, so that a full disk does not protect a stolen host.
+    fn needs_stored_key(&self) -> bool {
+        let is_used = |key: &Key| self.surveyed.primary_keys.contains_key(&KeyText(key.to_text()));
+        self.kind == Kind::Ordinary
+            && self.open == self.place_of(Task::Use)
+            && !self.key.as_ref().is_some_and(is_used)
     }
 
     fn note_doubt(&mut self, cx: &mut Context<'_>, name: &str, doubt: Doubt) {

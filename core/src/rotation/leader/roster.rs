@@ -21,6 +21,9 @@ const REFUSALS_MAX: u32 = 2;
 /// never end in a fleet that shrinks all the time.
 const LAST_RETURN_WAIT: Duration = Duration::from_secs(60);
 
+/// The pause before a member that could not store the new key tries again.
+const STORE_PAUSE: Duration = Duration::from_secs(1);
+
 /// Who takes part.
 #[derive(Debug)]
 pub(super) enum Scope {
@@ -117,6 +120,19 @@ impl Leader {
             .map(|(name, _)| Arc::clone(name))
             .collect();
         changed.iter().for_each(|name| self.void(cx, name));
+    }
+
+    /// Repeats the installation on members that could not store the key. Call this only when all have confirmed it, so
+    /// that all have the key even if the leader is among those members.
+    pub(super) fn repeat_unsaved(&mut self, cx: &Context<'_>) {
+        let install = self.place_of(Task::Install);
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.doubt == Some(Doubt::Unsaved))
+        {
+            (peer.done, peer.not_before) = (peer.done.min(install), cx.now + STORE_PAUSE);
+        }
     }
 
     /// Makes a member start again at the first task.

@@ -2,7 +2,7 @@
 //!
 //! An agent with a keyring file saves each change there, and refuses a change that it cannot save. An agent with a
 //! configured key and a snapshot stores its keyring in the snapshot directory. If that write fails, the change is made
-//! anyway and the write is retried, because such a host must not block a rotation. A change with `-here` is refused
+//! anyway and the write is retried, so that the operator can go on without that disk. A change with `-here` is refused
 //! instead, because a restart would bring back the key that a thief has.
 
 use std::io::Write;
@@ -209,6 +209,11 @@ impl KeyStore {
         let _ = timeout(patience, stored).await;
         self.0.changed.notify_one();
         Ok(())
+    }
+
+    /// True if the stored keyring lacks the last change.
+    pub(super) fn is_unsaved(&self) -> bool {
+        self.0.state().unsaved.is_some()
     }
 
     /// Where the last change went, for the log.

@@ -122,6 +122,18 @@ pub(super) fn unused(new: &Key, holders: impl Display, members: impl Display) ->
     )
 }
 
+/// The state of a rotation that has stopped because members have the new key only in memory.
+pub(super) fn unsaved(choice: &Choice) -> String {
+    let removal = |old: &Key| format!(" and 'keys remove {}'", old.fingerprint());
+    format!(
+        "{} is installed but is not in use, so all members can still communicate. To go on although a restart would \
+         lock these members out, run 'keys use {}'{}.",
+        name(&choice.new),
+        choice.new.fingerprint(),
+        choice.old.iter().map(removal).collect::<String>()
+    )
+}
+
 /// The state of a rotation that has stopped before any member removed a key.
 pub(super) fn switching(choice: &Choice, went_back: bool) -> String {
     let new = choice.new.fingerprint();

@@ -15,7 +15,7 @@ use crate::rpc::types::{
     RotationStage, StopCause,
 };
 use fyrd_core::node::Node;
-use fyrd_core::rotation::{Cause, Command, Doubts, Plan, Primary, Progress, Stage, Step, Stop};
+use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Step, Stop};
 use fyrd_runtime::hosts::lead::{Rotation, Wishes};
 use fyrd_runtime::hosts::{Exclusion, away};
 use fyrd_runtime::members::report::field_of;
@@ -244,6 +244,8 @@ fn note_stop(response: &mut RotateResponse, stop: Stop) {
         _ => RotationPrimary::Mixed,
     };
     (response.members, response.holders) = (stop.members as u64, stop.holders as u64);
+    let unsaved = stop.doubts.iter().filter(|(_, doubt)| **doubt == Doubt::Unsaved);
+    response.cannot_save = unsaved.map(|(name, _)| name.clone()).collect();
     response.doubts = texts(stop.doubts);
 }
 
