@@ -18,7 +18,7 @@
 use std::collections::HashMap;
 use std::pin::pin;
 
-use fyrd::{Agent, Event, Members, Query};
+use fyrd::{Agent, Error, Event, Members, Query};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -44,28 +44,37 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         };
         // If the agent has ended by itself, `leave` returns the reason.
         let Some(event) = event else { break };
-        match event {
-            Event::User(event) if event.name == "put" => cache.put(&event.payload, &agent),
-            Event::User(event) if event.name == "flush" => cache.0.clear(),
-            Event::Query(query) => {
-                if let Some(answer) = cache.answer(&query)
-                    && let Err(error) = query.answer(answer).await
-                {
-                    eprintln!("{} was not answered: {error}", query.from);
-                }
-            }
-            Event::Members(_) | Event::Lost(_) => cache.share_among(&agent.members().role("cache"), &agent),
-            _ => {}
-        }
+        cache.handle(event, &agent).await;
     }
-    agent.leave().await?;
-    Ok(())
+    let left = agent.leave().await;
+    // With a snapshot, the next start does not repeat the events that are still queued.
+    while let Some(event) = events.next().await {
+        cache.handle(event, &agent).await;
+    }
+    Ok(left?)
 }
 
 #[derive(Default)]
 struct Cache(HashMap<Vec<u8>, Vec<u8>>);
 
 impl Cache {
+    async fn handle(&mut self, event: Event, agent: &Agent) {
+        match event {
+            Event::User(event) if event.name == "put" => self.put(&event.payload, agent),
+            Event::User(event) if event.name == "flush" => self.0.clear(),
+            Event::Query(query) => {
+                if let Some(answer) = self.answer(&query)
+                    && let Err(error) = query.answer(answer).await
+                    && !matches!(error, Error::Stopped)
+                {
+                    eprintln!("{} was not answered: {error}", query.from);
+                }
+            }
+            Event::Members(_) | Event::Lost(_) => self.share_among(&agent.members().role("cache"), agent),
+            _ => {}
+        }
+    }
+
     /// Keeps an entry `KEY=VALUE` if it belongs to this member. All members receive every entry.
     fn put(&mut self, entry: &[u8], agent: &Agent) {
         if let Some(middle) = entry.iter().position(|byte| *byte == b'=') {

@@ -40,6 +40,7 @@
 //! | changes, user events, queries | [`Agent::events`] |
 //! | send an event, ask the members | [`Agent::user_event`], [`Agent::query`] |
 //! | do a job on one host of many | [`Agent::owner`] |
+//! | remove a member that has failed for good | [`Agent::force_leave`] |
 //! | replace the key of the cluster | [`Agent::keys`] |
 //!
 //! The agent has a thread of its own, so it works with any async runtime, or without one, and several agents can run in
@@ -51,7 +52,7 @@
 //! The default features build the `fyrd` binary. A program that only needs this library leaves them out:
 //!
 //! ```toml
-//! fyrd = { path = "../fyrd", default-features = false }
+//! fyrd = { git = "https://git.example.com/fyrd.git", rev = "COMMIT", default-features = false }
 //! ```
 
 mod embed;

@@ -92,8 +92,12 @@ impl Builder {
         self
     }
 
-    /// Stores the agent's state in this directory: the members, and the events that the agent has handled. After a
-    /// restart, the agent then rejoins the cluster by itself, and gets the events that it has missed.
+    /// Stores the agent's state in this directory: the members, and the events that the agent has received. After a
+    /// restart, even one with [`Agent::leave`], the agent then rejoins the cluster by itself, and gets the events that it
+    /// has missed. To leave for good, delete the directory afterwards.
+    ///
+    /// An event is recorded when it is queued for [`Agent::events`], so a crash loses the events that the program has not
+    /// read yet.
     pub fn snapshot(mut self, path: impl Into<PathBuf>) -> Builder {
         self.0.snapshot = Some(path.into());
         self

@@ -1,15 +1,28 @@
 //! The encryption keys of the cluster.
 
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use fyrd_core::rotation::RETURN_WAIT;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText};
 use fyrd_core::serf::{Answer, Command, KeyReport};
 use fyrd_keys::Key;
+use fyrd_runtime::clock;
+use fyrd_runtime::driver::Node;
 
 use super::{Agent, Error};
+
+/// The interval at which a key change checks whether restarting members are back.
+const RETURN_POLL: Duration = Duration::from_millis(200);
 
 /// Changes the keys of all live members.
 ///
 /// To replace a key, install the new key, use it, and then remove the old key. A step fails if a live member has not
 /// confirmed it, and can be repeated.
+///
+/// A member that has left in the last two minutes may be restarting. A step waits up to 30 s for it, and if it stays away,
+/// this step and later ones go on without it. [`Agent::force_leave`] ends the wait, and removes a member that has failed
+/// for good.
 ///
 /// Members that are down are not asked, so **a rotation locks them out**. The check below catches only the failures
 /// that this agent has seen before the first step. Prefer `fyrd keys rotate`, which stops for any failed member.
@@ -17,7 +30,7 @@ use super::{Agent, Error};
 /// ```no_run
 /// # async fn run(agent: fyrd::Agent, old: fyrd::Key, new: fyrd::Key) -> Result<(), Box<dyn std::error::Error>> {
 /// if agent.members().iter().any(|member| member.status() == fyrd::MemberStatus::Failed) {
-///     return Err("a member has failed and would be locked out; use `fyrd keys rotate`".into());
+///     return Err("a member has failed and would be locked out; start it or call `force_leave`".into());
 /// }
 /// agent.keys().install(&new).await?;
 /// agent.keys().use_key(&new).await?;
@@ -50,6 +63,7 @@ impl<'a> Keys<'a> {
     /// # Errors
     /// [`Error::Unconfirmed`] if some members have not confirmed the change.
     pub async fn install(&self, key: &Key) -> Result<(), Error> {
+        self.await_restarts().await?;
         self.change(KeyOp::Install, key).await
     }
 
@@ -58,6 +72,7 @@ impl<'a> Keys<'a> {
     /// # Errors
     /// Like [`install`](Keys::install).
     pub async fn use_key(&self, key: &Key) -> Result<(), Error> {
+        self.await_restarts().await?;
         self.change(KeyOp::Use, key).await
     }
 
@@ -67,6 +82,7 @@ impl<'a> Keys<'a> {
     /// Like [`install`](Keys::install). Also [`Error::Refused`] if some members, but not all, still encrypt with the
     /// key. Then no member has removed it.
     pub async fn remove(&self, key: &Key) -> Result<(), Error> {
+        self.await_restarts().await?;
         // Members that encrypt with the key would refuse to remove it, and the remaining members could not read their
         // messages any more.
         let report = self.ask(KeyOp::List, KeyBytes::default()).await?;
@@ -97,6 +113,35 @@ impl<'a> Keys<'a> {
             })
         });
         Ok(keys.collect())
+    }
+
+    /// Waits for the members that have just left, unless an earlier step has waited for them in vain.
+    async fn await_restarts(&self) -> Result<(), Error> {
+        let (agent, start) = (self.0, clock::now());
+        let awaited_before = || {
+            agent
+                .0
+                .awaited_before
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        let after = Some(*awaited_before());
+        let is_awaited = move |node: &Node| {
+            node.recently_left(clock::now())
+                .any(|name| node.since(name) >= after)
+        };
+        while clock::now() < start + RETURN_WAIT
+            && agent.explain(agent.0.driver.read(is_awaited).await).await?
+        {
+            // An error means that the agent has stopped, which the next read reports.
+            let _ = agent
+                .0
+                .runtime
+                .spawn(async { tokio::time::sleep(RETURN_POLL).await })
+                .await;
+        }
+        *awaited_before() = start;
+        Ok(())
     }
 
     async fn change(&self, op: KeyOp, key: &Key) -> Result<(), Error> {

@@ -17,10 +17,11 @@ mod view;
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 
 use fyrd_core::serf::{self, Command, Tags};
+use fyrd_core::time::Time;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use tokio::sync::{mpsc, oneshot};
@@ -55,6 +56,10 @@ struct Inner {
     /// dropped.
     joins: mpsc::UnboundedSender<Join>,
     has_left: AtomicBool,
+    /// The runtime of the agent's thread, for timers: the program may have none.
+    runtime: tokio::runtime::Handle,
+    /// Key changes have waited for the members that left before this time.
+    awaited_before: Mutex<Time>,
 }
 
 /// A request to join the cluster through these members, with the sender for the result.
@@ -73,6 +78,8 @@ impl Agent {
             view,
             joins,
             has_left: AtomicBool::new(false),
+            runtime: tokio::runtime::Handle::current(),
+            awaited_before: Mutex::default(),
         }))
     }
 
@@ -224,9 +231,22 @@ impl Agent {
             .await
     }
 
+    /// Marks a failed member as left on all members, as `fyrd force-leave` does. It then counts towards no quorum, and no
+    /// key change waits for it. A member that is running after all refutes this, and stays.
+    ///
+    /// # Errors
+    /// If the announcement could not be sent in time. It may still reach the other members, and can be repeated.
+    pub async fn force_leave(&self, name: impl Into<String>) -> Result<(), Error> {
+        let (name, prune) = (name.into(), false);
+        self.command(Command::ForceLeave { name, prune }).await?;
+        self.explain(self.0.view.refresh(&self.0.driver).await).await
+    }
+
     /// Announces to the other members that this member leaves, and ends the agent. This takes a second or
     /// two. Afterwards, the agent's port and snapshot are free. Further calls have the same result, even
     /// during the first call.
+    ///
+    /// Afterwards, read [`Events`] until `None`. The next start does not repeat the events that are still queued there.
     ///
     /// # Errors
     /// If the agent has already ended without a leave.

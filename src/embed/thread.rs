@@ -127,6 +127,8 @@ impl Running {
             .retain(|name, _| !ADDRESS_TAGS.contains(&name.as_str()));
         let node = NodeConfig {
             tags: settings.tags,
+            // Programs leave at each clean exit.
+            rejoin_after_leave: true,
             ..NodeConfig::new(&settings.name, bind, profile, seed)
         };
         let past = Past::open(settings.snapshot.as_deref(), &node)?;

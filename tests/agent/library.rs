@@ -353,24 +353,175 @@ fn a_slow_reader_is_told_how_many_events_it_has_lost() {
     assert!(read > 1000 && lost > 100, "{read} {lost}");
 }
 
+fn user_event_name(event: Event) -> Option<String> {
+    match event {
+        Event::User(event) => Some(event.name),
+        _ => None,
+    }
+}
+
+fn until_listed(agent: &Agent, name: &str, status: MemberStatus) {
+    until(&format!("{name} is {status:?}"), || {
+        agent.members().get(name).map(Member::status) == Some(status)
+    });
+}
+
 #[test]
 fn a_restarted_program_gets_the_events_that_it_has_missed() {
     let (one, two) = (Port::reserve(), Port::reserve());
     let folder = tempfile::tempdir().unwrap();
     let a = wait(on(&one, "a").start()).unwrap();
     let start = || wait(on(&two, "b").snapshot(folder.path().join("members")).start()).unwrap();
-    let b = start();
+    let mut b = start();
     wait(b.join([a.address().to_string()])).unwrap();
     wait(a.user_event("heard", "")).unwrap();
-    let is_user = |event| match event {
-        Event::User(event) => Some(event.name),
-        _ => None,
-    };
-    assert_eq!(next(&mut b.events(), is_user), "heard");
-    wait(b.stop());
-    wait(a.user_event("missed", "")).unwrap();
+    assert_eq!(next(&mut b.events(), user_event_name), "heard");
+    for leaves in [false, true] {
+        match leaves {
+            true => wait(b.leave()).unwrap(),
+            false => wait(b.stop()),
+        }
+        let missed: Vec<String> = (0..10)
+            .map(|number| format!("missed {leaves} {number}"))
+            .collect();
+        missed
+            .iter()
+            .for_each(|name| wait(a.user_event(name, "")).unwrap());
+        b = start();
+        let mut events = b.events();
+        for name in missed {
+            assert_eq!(next(&mut events, user_event_name), name);
+        }
+    }
+}
+
+#[test]
+fn a_program_that_has_left_owns_no_job_until_it_has_rejoined_or_lost_its_snapshot() {
+    let (one, two) = (Port::reserve(), Port::reserve());
+    let folder = tempfile::tempdir().unwrap();
+    let snapshot = folder.path().join("members");
+    let a = wait(on(&one, "a").start()).unwrap();
+    let start = || wait(on(&two, "b").snapshot(&snapshot).start()).unwrap();
     let b = start();
-    assert_eq!(next(&mut b.events(), is_user), "missed");
+    wait(b.join([a.address()])).unwrap();
+    wait(b.leave()).unwrap();
+    wait(a.stop());
+    let b = start();
+    assert!(matches!(wait(b.owner("backup")), Err(Error::Alone)));
+    wait(b.leave()).unwrap();
+    std::fs::remove_dir_all(&snapshot).unwrap();
+    assert_eq!(wait(start().owner("backup")).unwrap().name(), "b");
+}
+
+#[test]
+fn unread_events_can_be_read_after_a_leave_and_do_not_come_again() {
+    let (one, two) = (Port::reserve(), Port::reserve());
+    let folder = tempfile::tempdir().unwrap();
+    let a = wait(on(&one, "a").start()).unwrap();
+    let start = || wait(on(&two, "b").snapshot(folder.path()).join([a.address()]).start()).unwrap();
+    let b = start();
+    let (mut slow, mut quick) = (b.events(), b.events());
+    let names: Vec<String> = (0..20).map(|number| number.to_string()).collect();
+    names
+        .iter()
+        .for_each(|name| wait(a.user_event(name, "")).unwrap());
+    while next(&mut quick, user_event_name) != "19" {}
+    wait(b.leave()).unwrap();
+    let unread = std::iter::from_fn(|| wait(slow.next()));
+    assert_eq!(unread.filter_map(user_event_name).collect::<Vec<_>>(), names);
+    let b = start();
+    wait(a.user_event("new", "")).unwrap();
+    assert_eq!(next(&mut b.events(), user_event_name), "new");
+}
+
+#[test]
+fn each_step_of_a_rotation_waits_for_a_member_that_restarts() {
+    let (one, two) = (Port::reserve(), Port::reserve());
+    let folder = tempfile::tempdir().unwrap();
+    let (old, new) = (Key::parse(KEY_16).unwrap(), Key::parse(KEY_32).unwrap());
+    let a = wait(on(&one, "a").key(old.clone()).start()).unwrap();
+    let b = on(&two, "b").key(old.clone()).snapshot(folder.path());
+    let start = || wait(b.clone().join([a.address()]).start()).unwrap();
+    let mut b = start();
+    for step in ["install", "use", "remove"] {
+        until_listed(&a, "b", MemberStatus::Alive);
+        wait(b.leave()).unwrap();
+        until_listed(&a, "b", MemberStatus::Left);
+        b = thread::scope(|scope| {
+            let (done, result) = std::sync::mpsc::channel();
+            let (keys, old, new) = (a.keys(), &old, &new);
+            scope.spawn(move || {
+                done.send(match step {
+                    "install" => wait(keys.install(new)),
+                    "use" => wait(keys.use_key(new)),
+                    _ => wait(keys.remove(old)),
+                })
+            });
+            assert!(
+                result.recv_timeout(Duration::from_secs(1)).is_err(),
+                "{step} does not wait"
+            );
+            let b = start();
+            result.recv().unwrap().unwrap();
+            b
+        });
+    }
+    let keys = wait(b.keys().list()).unwrap();
+    assert!(
+        matches!(&keys[..], [only] if only.key == new && only.writers == 2),
+        "{keys:?}"
+    );
+}
+
+#[test]
+fn a_rotation_waits_only_once_for_a_member_that_stays_away() {
+    let (one, two) = (Port::reserve(), Port::reserve());
+    let (old, new) = (Key::parse(KEY_16).unwrap(), Key::parse(KEY_32).unwrap());
+    let a = wait(on(&one, "a").key(old.clone()).start()).unwrap();
+    let b = wait(on(&two, "b").key(old.clone()).join([a.address()]).start()).unwrap();
+    wait(b.leave()).unwrap();
+    until_listed(&a, "b", MemberStatus::Left);
+    let begun = Instant::now();
+    wait(a.keys().install(&new)).unwrap();
+    wait(a.keys().use_key(&new)).unwrap();
+    wait(a.keys().remove(&old)).unwrap();
+    assert!(
+        (30..60).contains(&begun.elapsed().as_secs()),
+        "{:?}",
+        begun.elapsed()
+    );
+}
+
+#[test]
+fn a_member_that_is_forced_to_leave_counts_for_no_quorum_and_delays_no_key_change() {
+    let ports = [(); 4].map(|()| Port::reserve());
+    let on = |port, name| on(port, name).profile("local").key(Key::parse(KEY_16).unwrap());
+    let a = wait(on(&ports[0], "a").start()).unwrap();
+    let start = |port, name| wait(on(port, name).join([a.address()]).start()).unwrap();
+    let (b, crashed, gone) = (
+        start(&ports[1], "b"),
+        start(&ports[2], "c"),
+        start(&ports[3], "d"),
+    );
+    until_listed(&b, "c", MemberStatus::Alive);
+    wait(gone.leave()).unwrap();
+    wait(crashed.stop());
+    until_listed(&a, "c", MemberStatus::Failed);
+    until_listed(&a, "d", MemberStatus::Left);
+    let job = || Job::new("backup").quorum(Quorum::Majority);
+    wait(a.force_leave("c")).unwrap();
+    assert_eq!(a.members().get("c").map(Member::status), Some(MemberStatus::Left));
+    until_listed(&b, "c", MemberStatus::Left);
+    wait(a.force_leave("d")).unwrap();
+    let begun = Instant::now();
+    wait(a.keys().install(&Key::parse(KEY_32).unwrap())).unwrap();
+    assert!(begun.elapsed() < Duration::from_secs(30));
+    // One of two is no majority.
+    wait(b.stop());
+    until_listed(&a, "b", MemberStatus::Failed);
+    assert!(wait(a.owner(job())).is_err());
+    wait(a.force_leave("b")).unwrap();
+    until("a is the majority", || wait(a.owner(job())).is_ok());
 }
 
 #[test]
