@@ -78,6 +78,12 @@ spec:
             - name: gossip-udp
               containerPort: 7946
               protocol: UDP
+          # A pod that uses more than it requests is evicted first. Add what your handlers need (docs/tuning.md#sizing).
+          resources:
+            requests:
+              cpu: 10m
+              memory: 64Mi
+              ephemeral-storage: 100Mi
           livenessProbe:
             httpGet:
               host: 127.0.0.1
@@ -98,7 +104,12 @@ spec:
           volumeMounts:
             - name: state
               mountPath: /var/lib/fyrd
+            - name: tmp
+              mountPath: /tmp
       volumes:
+        # For the temporary files of handlers, because the root file system is read-only.
+        - name: tmp
+          emptyDir: {}
         # It outlives restarts of the container. A new pod joins by name.
         - name: state
           emptyDir: {}

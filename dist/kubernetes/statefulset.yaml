@@ -82,6 +82,12 @@ spec:
               protocol: UDP
             - name: http
               containerPort: 7380
+          # A pod that uses more than it requests is evicted first. Add what your handlers need (docs/tuning.md#sizing).
+          resources:
+            requests:
+              cpu: 10m
+              memory: 64Mi
+              ephemeral-storage: 100Mi
           livenessProbe:
             httpGet:
               port: 7380
@@ -100,10 +106,15 @@ spec:
           volumeMounts:
             - name: state
               mountPath: /var/lib/fyrd
+            - name: tmp
+              mountPath: /tmp
             - name: secrets
               mountPath: /run/secrets/fyrd
               readOnly: true
       volumes:
+        # For the temporary files of handlers, because the root file system is read-only.
+        - name: tmp
+          emptyDir: {}
         - name: secrets
           secret:
             secretName: fyrd

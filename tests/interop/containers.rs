@@ -268,6 +268,32 @@ fn the_stateful_set_forms_a_cluster_that_survives_a_rotation() {
     kubernetes("kubernetes/statefulset.yaml");
 }
 
+#[test]
+#[ignore = "needs python3-yaml (tests/run)"]
+fn pods_request_resources_and_can_write_temporary_files() {
+    for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
+        let pod = &read(file)[1]["spec"]["template"]["spec"];
+        let container = &pod["containers"][0];
+        for resource in ["cpu", "memory", "ephemeral-storage"] {
+            assert!(
+                container["resources"]["requests"][resource].is_string(),
+                "{file}: {resource}"
+            );
+        }
+        let find = |list: &Value, key: &str, value: &Value| {
+            let mut entries = list.as_array().expect("a list").iter();
+            let found = entries.find(|entry| entry[key] == *value).cloned();
+            found.unwrap_or_else(|| panic!("{file} has no {key} {value}"))
+        };
+        let mount = find(&container["volumeMounts"], "mountPath", &"/tmp".into());
+        let volume = find(&pod["volumes"], "name", &mount["name"]);
+        assert!(
+            volume["emptyDir"].is_object() && mount["readOnly"] != true,
+            "{file}"
+        );
+    }
+}
+
 /// Some clusters give their pods IPv6 addresses, or IPv4 addresses that are not private.
 #[test]
 #[ignore = "needs root and python3-yaml (tests/run)"]
