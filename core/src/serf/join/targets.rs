@@ -173,6 +173,8 @@ pub struct Targets {
     pinger: Pinger,
     /// True if this node sees no other member.
     alone: bool,
+    /// True if the turns follow each other as quickly as if this node were alone.
+    pub hurries: bool,
     /// The number of peers of the last run whose first dial has not ended.
     untried: usize,
     /// The number of peers of the last run that have answered.
@@ -243,6 +245,7 @@ impl Targets {
             gathered: Gathered::default(),
             pinger: Pinger::default(),
             alone: true,
+            hurries: false,
             untried: 0,
             reached: 0,
             seed_backoff: Backoff::new(reconnect_interval * first, reconnect_interval * longest),
@@ -531,7 +534,7 @@ impl Targets {
             TargetId::Seed(_) | TargetId::Discovered(_) => return None,
         };
         self.turns_taken += 1;
-        let spacing = if self.alone {
+        let spacing = if self.alone || self.hurries {
             ALONE_SPACING
         } else {
             COMPANY_SPACING
