@@ -356,6 +356,7 @@ impl Delegate for Serf {
             .events_age(self.cx.now)
             .filter(|_| self.cx.repairs());
         Wishes {
+            behind: self.events.absence.behind(self.cx.now).unwrap_or(0),
             events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
             older_events,
         }
@@ -371,7 +372,7 @@ impl Delegate for Serf {
     }
 
     fn came_back(&mut self) {
-        self.events.missed_before = self.events.known.clock.time();
+        self.events.absence.came_back();
         self.members.came_back(&self.cx);
     }
 
@@ -425,20 +426,26 @@ impl Serf {
         self.members.inherit(&mut self.cx, failures.as_deref());
         let mut failed = failures.iter().flatten();
         let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));
-        // A peer may reconnect before this node's own join has ended. That join then finds this node listed as alive.
-        if is_first && has_failed_there {
-            self.came_back();
-        }
-        let age = Wishes::of(state).events_age;
+        let Wishes {
+            behind,
+            events_age: age,
+            ..
+        } = Wishes::of(state);
         let peer = Peer {
             state: &remote,
             is_whole: Ranges::of(state) == Ranges::default(),
             lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
             events_age: (age > 0).then(|| Duration::from_millis(age)),
+            behind: (behind > 0).then_some(behind),
             ignore_old,
             is_caller,
         };
         self.events.meet(&self.cx, &self.members, &peer, is_first);
+        // A peer may reconnect before this node's own join has ended. That join then finds this node listed as alive.
+        if is_first && has_failed_there {
+            self.came_back();
+        }
+        self.dialer.hurries_until = self.events.absence.waits_until(now);
         if !self.misses_events() {
             self.events
                 .merge(&mut self.cx, remote.event_ltime, &remote.events);

@@ -195,7 +195,7 @@ impl Serf {
         // A node that has merged a state and is still alone has joined itself.
         let is_founder = !self.dialer.rejoins && (self.is_seed() || self.members.has_merged());
         let is_current = if has_peer {
-            !self.events.order.is_catching_up
+            !self.events.order.is_catching_up && self.events.absence.waits_until(now).is_none()
         } else {
             is_founder
         };
@@ -502,7 +502,7 @@ impl Serf {
     /// The Lamport time before which events were sent while peers took this node for gone, or did not know
     /// it. Such events may still arrive.
     pub fn missed_before(&self) -> u64 {
-        self.events.missed_before
+        self.events.absence.missed_before
     }
 
     pub(crate) fn fetched_before(&self) -> u64 {

@@ -44,6 +44,8 @@ table! {
     /// encoded state, where Serf skips them.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct Wishes, "serf push/pull" {
+        /// While the sender may lack events after a restart: the highest restored event clock that it knows. Otherwise 0.
+        10 Behind: Omit<Plain> => pub(crate) behind: u64,
         /// The least number of milliseconds since the first user event in the sender's cluster; 0 if it has had none.
         9 EventsAge: Omit<Plain> => pub(crate) events_age: u64,
         /// True if the answer should also have user events from before the ring.
@@ -276,12 +278,13 @@ mod tests {
         Wishes::default().add_to(&mut bytes);
         assert_eq!((Wishes::of(&bytes), &bytes), (Wishes::default(), &plain));
         let wishes = Wishes {
+            behind: 3,
             events_age: 5,
             older_events: true,
         };
         wishes.add_to(&mut bytes);
         assert_eq!(Wishes::of(&bytes), wishes);
-        assert_eq!(bytes[1], plain[1] + 2);
+        assert_eq!(bytes[1], plain[1] + 3);
         assert_eq!(state(&bytes), Ok(PushPullState::default()));
         assert_eq!(Wishes::of(b""), Wishes::default());
     }

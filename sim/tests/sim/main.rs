@@ -1,5 +1,6 @@
 //! Whole clusters in the simulator.
 
+mod absence;
 mod address;
 mod bursts;
 mod campaign;

@@ -74,6 +74,8 @@ pub(in crate::serf) struct Peer<'a> {
     pub lists_me: bool,
     /// The least time since the first event in the peer's cluster. Serf and older versions do not tell.
     pub events_age: Option<Duration>,
+    /// See [`Absence::behind`](super::absence::Absence::behind). Serf and older versions do not tell.
+    pub behind: Option<u64>,
     /// True if the state answers a join that wants no events from before it.
     pub ignore_old: bool,
     /// True if the peer has started the push/pull.

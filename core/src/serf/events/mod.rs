@@ -4,6 +4,7 @@
 //! A new event is remembered and gossiped at once. It is recorded for the store only when [`EventOrder`] lets
 //! listeners have it, so the next run fetches a held event again.
 
+mod absence;
 mod admission;
 mod early;
 mod last_cluster;
@@ -18,6 +19,7 @@ pub(super) use last_cluster::Peer;
 pub use order::HELD_EVENT_BYTES_MAX;
 pub use remembered::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX};
 
+use super::Timer;
 use super::broadcasts::{user_message, verbatim};
 use super::context::Context;
 use super::members::MemberList;
@@ -25,6 +27,7 @@ use super::memory::{Memory, SeenEvent};
 use crate::time::Time;
 use crate::wire::previous::Previous;
 use crate::wire::{RingEvent, SerfMessage, UserEvent, UserEvents as WireSlot};
+use absence::Absence;
 use admission::{Admission, Source};
 use early::EarlyEvents;
 use last_cluster::LastCluster;
@@ -41,8 +44,7 @@ pub(super) struct UserEvents {
     pub last_cluster: LastCluster,
     pub order: EventOrder,
     pub early: EarlyEvents,
-    /// Events before this Lamport time were sent while peers took this node for gone, or did not know it.
-    pub missed_before: u64,
+    pub absence: Absence,
     /// The time of the clock at the start of this run.
     restored: u64,
     /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
@@ -64,7 +66,7 @@ impl UserEvents {
             last_cluster: LastCluster::of(memory, &cx.config, cx.now),
             order: EventOrder::new(memory),
             early: EarlyEvents::default(),
-            missed_before: 0,
+            absence: Absence::new(&cx.config, memory.marks.event),
             restored: memory.marks.event,
             tie: None,
             last_sent: None,
@@ -76,6 +78,10 @@ impl UserEvents {
     /// members are merged, and before its events are. `is_first` is true for the first push/pull of this run.
     pub fn meet(&mut self, cx: &Context, members: &MemberList, peer: &Peer<'_>, is_first: bool) {
         let (known, admission, order) = (&mut self.known, &mut self.admission, &mut self.order);
+        self.absence.peer_clock = peer.state.event_ltime;
+        if members.has_company() {
+            self.absence.meet(cx.now, peer.behind, order.first());
+        }
         order.meet(known, peer.state.event_ltime, is_first);
         self.last_cluster.meet(cx, members, known, admission, order, peer);
     }
@@ -111,6 +117,11 @@ impl UserEvents {
                 return;
             }
             self.order.expire(cx.now);
+        }
+        if let Some(until) = self.absence.waits_until(cx.now)
+            && (1..=HELD_EVENT_BYTES_MAX).contains(&self.order.bytes)
+        {
+            return cx.timers.set_earliest(until, Timer::Gap);
         }
         self.order
             .deliver(cx, &self.known, self.admission.floor(), members);

@@ -43,6 +43,9 @@ use targets::{Dial, DialStep, ENOUGH, KnownNode, TargetId, Targets};
 /// The shortest time between two warnings that no member of the last run answers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The number of peers that a node asks in quick succession for one that is up to date.
+const HURRIED_DIALS: usize = 8;
+
 /// The reason for a join.
 #[derive(Debug)]
 enum Purpose {
@@ -69,6 +72,8 @@ pub(super) struct Dialer {
     is_seed: bool,
     /// True if this node has started with members to rejoin.
     pub rejoins: bool,
+    /// Until this time, events wait for a peer that is up to date.
+    pub hurries_until: Option<Time>,
 }
 
 /// A contact that accepts any node at this address.
@@ -88,6 +93,7 @@ impl Dialer {
             reported: None,
             is_seed: false,
             rejoins: false,
+            hurries_until: None,
         }
     }
 
@@ -299,7 +305,9 @@ impl Dialer {
         }
         let next_look = self.look_up_seeds(cx);
         let next_dial = loop {
-            let has_enough = self.targets.reached() >= ENOUGH;
+            let reached = self.targets.reached();
+            self.targets.hurries = reached < HURRIED_DIALS && self.hurries_until > Some(cx.now);
+            let has_enough = reached >= ENOUGH && !self.targets.hurries;
             let step = self.targets.poll(cx.now, |who, dialled| match who {
                 // The first node that answers may have been away as well. So a few members of the last run
                 // are asked for the missed events.
