@@ -1,11 +1,12 @@
 //! Running scripts, and user events that wait for a handler, survive a restart (docs/handlers.md#restarts).
 
 use std::process::Command;
+use std::time::Duration;
 
 use fyrd_agent::rpc::client::Client;
 use fyrd_agent::rpc::types::EventRequest;
 
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, side_by_side, until};
+use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, side_by_side, signal, until};
 
 /// Notes its start and its end. The run for the payload `slow` lasts until the file `go` exists.
 const DEPLOY: &str = r#"#!/bin/sh
@@ -36,15 +37,19 @@ fn deploy(agent: &Agent, version: &str) {
         .success();
 }
 
-/// Starts a slow run, and queues `v2` and `v3` behind it.
 fn with_backlog(config: &str) -> Agent {
     let agent = plan("a", config).start();
-    deploy(&agent, "slow");
-    until("the first run starts", || agent.read("runs") == "begun slow\n");
-    deploy(&agent, "v2");
-    deploy(&agent, "v3");
-    is_stored(&agent, "v3");
+    queue_backlog(&agent);
     agent
+}
+
+/// Starts a slow run, and queues `v2` and `v3` behind it.
+fn queue_backlog(agent: &Agent) {
+    deploy(agent, "slow");
+    until("the first run starts", || agent.read("runs") == "begun slow\n");
+    deploy(agent, "v2");
+    deploy(agent, "v3");
+    is_stored(agent, "v3");
 }
 
 /// Waits until the snapshot has a run with this payload that names its handler.
@@ -78,7 +83,6 @@ fn waiting_runs_follow_the_restart_once_and_in_order_after_any_signal() {
         agent.restart();
         agent.says("Handler 'user:deploy=deploy' was running for event 'deploy' (Lamport time 1)");
         let figures = || agent.info()["handlers"]["user:deploy=./deploy s3cret"].clone();
-        assert!(figures().contains("ended=1"), "{}", figures());
         agent.says("is still running as process");
         until("both runs wait", || figures().starts_with("queued=2 running=1"));
         agent.write("go", "");
@@ -86,6 +90,7 @@ fn waiting_runs_follow_the_restart_once_and_in_order_after_any_signal() {
             runs(&agent),
             "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
         );
+        assert!(figures().contains("failed=0 ended=0"), "{}", figures());
         agent.signal("INT");
         agent.ended();
         agent.write("runs", "");
@@ -105,7 +110,73 @@ fn a_survivor_is_ended_at_the_handlers_timeout() {
     agent.restart();
     assert_eq!(runs(&agent), "begun slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n");
     agent.says("a handler of the last agent, timed out after 2s");
+    counts(&agent, "ended=1");
     assert!(!is_running(&agent.read("slow.pid")));
+}
+
+#[test]
+fn a_survivor_that_exits_before_the_next_start_has_not_failed() {
+    let mut agent = plan("a", HANDLER).start();
+    stop_with_backlog(&mut agent);
+    agent.restart();
+    agent.says("It may not have finished");
+    counts(&agent, "done=2 failed=0 ended=0");
+}
+
+/// An agent that is process 1, as in a container, with a slow run and two queued ones.
+fn container(leaves: bool) -> Agent {
+    let launcher = "unshare --map-root-user --pid --kill-child --mount-proc".split(' ');
+    let config = HANDLER.replace('}', &format!(r#", "leave_on_terminate": {leaves}}}"#));
+    let launcher: Vec<String> = launcher.map(str::to_owned).collect();
+    let agent = plan("a", &config).launcher(&launcher).start();
+    queue_backlog(&agent);
+    agent
+}
+
+/// Signals the first process of a container, and waits until it has begun its shutdown.
+fn stop_container(agent: &Agent, times: usize) {
+    let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", agent.pid()));
+    let init = children.expect("the children").trim().parse().expect("one child");
+    for _ in 0..times {
+        signal(init, "TERM");
+        agent.says("requesting serf shutdown");
+    }
+}
+
+#[test]
+#[ignore = "needs unshare (tests/run)"]
+fn a_container_that_is_stopped_waits_for_its_running_handler_and_starts_no_other() {
+    side_by_side(&[true, false], |&leaves| {
+        let mut agent = container(leaves);
+        stop_container(&agent, 1);
+        // Other agents wait for 3 s.
+        std::thread::sleep(Duration::from_secs(4));
+        agent.assert_running();
+        agent.write("go", "");
+        assert_eq!(agent.ended(), Some(i32::from(!leaves)));
+        assert_eq!(agent.read("runs"), "begun slow\ndone slow\n");
+        agent.says("finished event 'deploy' (Lamport time 1)");
+        agent.write("runs", "");
+        agent.restart();
+        assert_eq!(runs(&agent), "begun v2\ndone v2\nbegun v3\ndone v3\n");
+        assert_eq!(agent.times_said("when the agent stopped."), 0);
+    });
+}
+
+#[test]
+#[ignore = "needs unshare (tests/run)"]
+fn a_second_signal_or_a_leave_command_ends_a_container_with_its_handler() {
+    side_by_side(&[true, false], |&by_signal| {
+        let mut agent = container(true);
+        match by_signal {
+            true => stop_container(&agent, 2),
+            false => drop(agent.cli(&["leave"]).success()),
+        }
+        agent.ended();
+        agent.says("is still running, and is killed with the container");
+        agent.restart();
+        counts(&agent, "done=2 failed=0 ended=1");
+    });
 }
 
 #[test]
@@ -193,6 +264,46 @@ fn an_event_held_for_coalescing_survives_a_kill_with_its_owner_decided() {
         agent.restart();
         assert_eq!(runs(&agent), "begun v3\ndone v3\n");
     });
+}
+
+#[test]
+fn a_job_runs_once_if_its_owner_leaves_or_returns_while_the_event_is_held_for_coalescing() {
+    let once = r#"{"event_handlers": [{"command": "./deploy", "on": "user:deploy", "once": "yes"}]}"#;
+    let holding = |name| {
+        let profile =
+            "base = \"local\"\n[serf]\nuser_coalesce_period = \"1h\"\nuser_quiescent_period = \"1h\"\n";
+        plan(name, once)
+            .with_file("held.toml", profile)
+            .arg("-profile=./held.toml")
+    };
+    let a = holding("a").start();
+    let b = holding("b").join(&a).start();
+    all_alive(&[&a, &b]);
+    let is_a = a.cli(&["owner", "./deploy"]).success() == "a\n";
+    let (mut owner, other) = if is_a { (a, b) } else { (b, a) };
+    // An event that is not coalesced releases the held ones.
+    let release = || drop(other.cli(&["event", "-coalesce=false", "release"]).success());
+    let leave = |owner: &mut Agent| {
+        owner.signal("INT");
+        owner.ended();
+        until("the owner has left", || {
+            other.cli(&["owner", "-self", "./deploy"]).code == Some(0)
+        });
+    };
+
+    other.cli(&["event", "deploy", "stored"]).success();
+    is_stored(&owner, "stored");
+    leave(&mut owner);
+    release();
+    other.cli(&["event", "deploy", "missed"]).success();
+    owner.restart();
+    all_alive(&[&owner, &other]);
+    release();
+    until("the next owner has run a job", || {
+        other.read("runs").contains("done")
+    });
+    assert_eq!(other.read("runs"), "begun missed\ndone missed\n");
+    assert_eq!(runs(&owner), "begun stored\ndone stored\n");
 }
 
 #[test]
@@ -355,11 +466,7 @@ fn the_next_agent_waits_for_the_script_of_a_member_event() {
 
 /// A stopped agent whose snapshot has the runs `v2` and `v3`.
 fn stop_with_backlog(agent: &mut Agent) {
-    deploy(agent, "slow");
-    until("the first run starts", || agent.read("runs") == "begun slow\n");
-    deploy(agent, "v2");
-    deploy(agent, "v3");
-    is_stored(agent, "v3");
+    queue_backlog(agent);
     agent.signal("TERM");
     agent.ended();
     agent.write("go", "");

@@ -31,12 +31,13 @@ use tracing::{debug, error, info, warn};
 use super::environment;
 use super::filter::kind;
 use super::folder::{self, Folder, Ignored};
-use super::once::{LeftToOthers, View};
+use super::once::{LeftToOthers, OwnersAtArrival, View};
 use super::quorum::RollCall;
 use super::spec::HandlerSpec;
 use crate::go;
 use crate::scripts::environment::{WayIn, lasting_tmpdir};
 use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
+use crate::scripts::survivor;
 use fyrd_core::serf::{Answer, Command, Event, Member, MemberEventKind, NoAnswer, STREAM_ANSWER_MAX, Tags};
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
@@ -64,7 +65,7 @@ const SHOWN_LINES: usize = 100;
 /// The interval at which the agent reads the folder of handlers.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval at which the shutdown checks whether all scripts have started.
+/// The interval at which the shutdown checks whether all scripts have started or exited.
 const START_POLL: Duration = Duration::from_millis(10);
 
 /// The time that tasks get to let go of their scripts at the end of the shutdown.
@@ -149,6 +150,7 @@ struct Handler {
     has_unlogged_drops: Cell<bool>,
     /// Recent events that another host handles.
     left_to_others: LeftToOthers,
+    owners: OwnersAtArrival,
 }
 
 /// The counters of a handler.
@@ -162,7 +164,7 @@ pub struct HandlerFigures {
     pub done: u64,
     /// Runs that failed.
     pub failed: u64,
-    /// Runs that the agent ended, because of the timeout, and runs whose end the last agent did not see.
+    /// Runs that the agent ended, because of the timeout, and runs that ended with their host or container.
     pub ended: u64,
     /// Events that were dropped because too many were waiting.
     pub dropped: u64,
@@ -398,6 +400,15 @@ impl Handlers {
         self.surroundings.tasks.closed().await;
     }
 
+    /// Waits until no script runs. Unlike [`Handlers::all_exited`], this does not wait for a quorum or a rejoin.
+    pub async fn all_idle(&self) {
+        let answers_query = |handler: &Rc<Handler>| handler.running.get() > 0;
+        while self.surroundings.schedule.borrow().is_busy() || self.active.borrow().iter().any(answers_query)
+        {
+            sleep(START_POLL).await;
+        }
+    }
+
     /// Starts no more scripts, and lets the running ones go on without the agent: one of them may be restarting it.
     pub async fn close(&self) {
         let (queued, keeps_runs) = (
@@ -520,6 +531,7 @@ impl Handler {
             drops_told: Pace::new(DROP_LOG_INTERVAL),
             has_unlogged_drops: Cell::default(),
             left_to_others: LeftToOthers::default(),
+            owners: OwnersAtArrival::default(),
         }
     }
 
@@ -582,7 +594,8 @@ impl Handler {
         }
         let Surroundings { node, name, .. } = surroundings;
         View::update(&surroundings.view, node).await;
-        let owner = surroundings.view.borrow().owner(&self.spec, event);
+        let noted = self.owners.take(&surroundings.view.borrow(), event);
+        let owner = noted.or_else(|| surroundings.view.borrow().owner(&self.spec, event));
         if owner.as_deref() != Some(&**name) {
             self.left_to_others.note(event, owner);
             return false;
@@ -664,7 +677,12 @@ impl Handler {
         let begun = Instant::now();
         let outcome = script::run_as_handler(&script, surroundings.stopped(), started).await;
         if outcome.result == Err(Failure::Stopped) {
-            info!(target: "agent", "Script '{command}' is still running, and continues without the agent");
+            let fate = if survivor::is_init() {
+                "is killed with the container"
+            } else {
+                "continues without the agent"
+            };
+            info!(target: "agent", "Script '{command}' is still running, and {fate}");
             return None;
         }
         self.log_output(event, &outcome);
@@ -680,12 +698,9 @@ impl Handler {
                     Failure::TimeLimit(_) => &self.ended,
                     _ => &self.failed,
                 });
-                let since = self.failing_since.get().unwrap_or_else(clock::now);
-                self.failing_since.set(Some(since));
                 let said = outcome.last_words();
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
-                self.last_failure
-                    .replace(Some((clock::now(), format!("{failure}{said}"))));
+                self.note_failure(format!("{failure}{said}"));
                 match *failure {
                     Failure::Status(status) | Failure::NotRunnable { status, .. } => {
                         NoAnswer::ExitStatus(status)
@@ -695,6 +710,18 @@ impl Handler {
                 }
             }
         })
+    }
+
+    fn note_failure(&self, reason: String) {
+        let now = clock::now();
+        self.failing_since.update(|since| since.or(Some(now)));
+        self.last_failure.replace(Some((now, reason)));
+    }
+
+    /// Counts a run of the last agent that was not allowed to finish.
+    fn note_ended(&self, reason: &str) {
+        count(&self.ended);
+        self.note_failure(reason.to_owned());
     }
 
     /// Records that this host has handled a user event. The payload and the output may contain secrets.

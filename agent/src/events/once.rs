@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::rule::Rule;
@@ -110,10 +110,39 @@ impl View {
     }
 
     fn came(&self, name: &str) -> Option<Time> {
+        self.find(name)?.1
+    }
+
+    fn find(&self, name: &str) -> Option<&(Arc<Member>, Option<Time>)> {
         let place = self
             .members
             .binary_search_by(|(member, _)| (*member.name).cmp(name));
-        self.members.get(place.ok()?)?.1
+        self.members.get(place.ok()?)
+    }
+}
+
+/// The owners of the user events that are held for coalescing. An owner may leave or return during that time, and then
+/// goes by the arrival: it has stored its run, or takes the event for a missed one. So all hosts go by the arrival.
+#[derive(Debug, Default)]
+pub(super) struct OwnersAtArrival(RefCell<Vec<(Weak<Event>, String)>>);
+
+impl OwnersAtArrival {
+    /// Finds and remembers the owner of an event that has just arrived.
+    pub(super) fn note(&self, view: &View, spec: &HandlerSpec, event: &Arc<Event>) -> Option<String> {
+        let (mut owners, owner) = (self.0.borrow_mut(), view.owner(spec, event)?);
+        owners.retain(|(event, _)| event.strong_count() > 0);
+        owners.push((Arc::downgrade(event), owner.clone()));
+        Some(owner)
+    }
+
+    /// Removes and returns the event's owner, unless that has failed since.
+    pub(super) fn take(&self, view: &View, event: &Arc<Event>) -> Option<String> {
+        let mut owners = self.0.borrow_mut();
+        let place = owners
+            .iter()
+            .position(|(of, _)| of.as_ptr() == Arc::as_ptr(event))?;
+        let (_, owner) = owners.remove(place);
+        (view.find(&owner)?.0.status != MemberStatus::Failed).then_some(owner)
     }
 }
 
@@ -166,6 +195,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::scripts::shell::Shell;
     use fyrd_core::serf::{RawAddr, Tags};
     use fyrd_runtime::members::owner::{Quorum, owner};
 
@@ -198,6 +228,23 @@ mod tests {
         left.note(&event(3), None);
         assert_eq!(left.take_over_from(&failed), [event(1)]);
         assert_eq!(left.take_over_from(&failed), []);
+    }
+
+    #[test]
+    fn the_owner_at_the_arrival_stays_the_owner_unless_it_fails() {
+        use MemberStatus::{Alive, Failed, Left};
+        let view = |status| View {
+            members: vec![(member("a", status), None)],
+            ..View::default()
+        };
+        let spec = &HandlerSpec::parse("user=job", Shell::System).unwrap();
+        let [event, other] = [(); 2].map(|()| Arc::new(Event::Isolation { isolated: true }));
+        for (status, owner) in [(Alive, Some("a")), (Left, Some("a")), (Failed, None)] {
+            let owners = OwnersAtArrival::default();
+            assert_eq!(owners.note(&view(Alive), spec, &event).as_deref(), Some("a"));
+            assert_eq!(owners.take(&view(status), &other), None);
+            assert_eq!(owners.take(&view(status), &event).as_deref(), owner);
+        }
     }
 
     #[test]

@@ -44,8 +44,18 @@ pub(crate) fn is_running(process: &Process) -> bool {
     birth(process.id).as_ref() == Some(&process.birth)
 }
 
-/// Waits until a script of the last agent has exited, and ends it once it has run for `limit`.
-pub(crate) async fn adopt(process: &Process, limit: Option<Duration>) {
+/// True if the agent is the first process of a container. The kernel kills all others when it exits.
+pub(crate) fn is_init() -> bool {
+    std::process::id() == 1
+}
+
+/// True if this script of the last agent is known to have ended with its container or host. Only Linux names the boot.
+pub(crate) fn was_killed(process: &Process) -> bool {
+    is_init() || cfg!(target_os = "linux") && !process.birth.starts_with(&boot())
+}
+
+/// Waits until a script of the last agent has exited. Ends it once it has run for `limit`, and then returns true.
+pub(crate) async fn adopt(process: &Process, limit: Option<Duration>) -> bool {
     #[cfg(target_os = "linux")]
     if let Some(pipe) = process.output.and_then(find_pipe) {
         // Without a reader, the script blocks once the pipe is full, and its timeout ends it.
@@ -62,7 +72,9 @@ pub(crate) async fn adopt(process: &Process, limit: Option<Duration>) {
     } else if !exits_within(process, limit.saturating_sub(age)).await {
         warn!(target: "agent", "Process {id}, a handler of the last agent, timed out after {limit:?}; ending it");
         end(process).await;
+        return true;
     }
+    false
 }
 
 /// Keeps warning that handlers wait for a survivor, which `what` describes. Another restart would not end it.
@@ -185,8 +197,13 @@ fn birth(id: u32) -> Option<String> {
     // The command's name, in parentheses, may contain anything. The state follows it, and 19 fields later the start.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     fields.next().filter(|state| !matches!(*state, "Z" | "X"))?;
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    Some(format!("{} {}", boot.trim(), fields.nth(18)?))
+    Some(format!("{} {}", boot(), fields.nth(18)?))
+}
+
+/// The ID of this boot; empty if the system does not tell.
+fn boot() -> String {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    id.unwrap_or_default().trim().to_owned()
 }
 
 /// A script leads its own process group. Another process with the same ID only costs a bounded wait.
@@ -217,5 +234,13 @@ mod tests {
         assert!(is_running(&own));
         let birth = format!("{}0", own.birth);
         assert!(!is_running(&Process { birth, ..own }));
+    }
+
+    #[test]
+    fn only_a_script_of_another_boot_was_killed() {
+        let own = identify(std::process::id(), None).unwrap();
+        assert!(!was_killed(&own));
+        let birth = format!("another {}", own.birth);
+        assert!(was_killed(&Process { birth, ..own }));
     }
 }

@@ -13,6 +13,7 @@ use super::service_manager::{self, News};
 use super::signals::{Signal, Signals};
 use crate::daemon::Agent;
 use crate::daemon::log::console::Console;
+use crate::scripts::survivor;
 use fyrd_core::node::Input;
 use fyrd_runtime::driver::Ended;
 use fyrd_runtime::problem::Problem;
@@ -49,9 +50,19 @@ enum Cause {
     Driver(Ended),
 }
 
+/// What the shutdown does about running scripts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scripts {
+    /// It waits only briefly. One of them may be waiting for the agent to exit.
+    LetGo,
+    /// It waits until they have exited, because they would be killed with the agent's container. The engine that has
+    /// sent the signal limits the wait.
+    Await,
+}
+
 /// Runs the agent until its end. Returns the exit code.
 pub(super) async fn watch(mut running: Running, console: &Console) -> u8 {
-    let code = loop {
+    let (code, scripts) = loop {
         let cause = tokio::select! {
             signal = running.signals.next() => Cause::Signal(signal),
             served = &mut running.rpc => match served {
@@ -66,17 +77,19 @@ pub(super) async fn watch(mut running: Running, console: &Console) -> u8 {
                 running.reload.request();
             }
             Cause::Signal(signal) => break end_by_signal(signal, &mut running, console).await,
-            Cause::Left => break 0,
+            Cause::Left => break (0, Scripts::LetGo),
             // The agent fails, so that its service manager restarts it.
-            Cause::Driver(Ended::LostName | Ended::NotJoined | Ended::Stopped) => break FAILED,
+            Cause::Driver(Ended::LostName | Ended::NotJoined | Ended::Stopped) => {
+                break (FAILED, Scripts::LetGo);
+            }
         }
     };
-    close(running).await;
+    close(running, scripts).await;
     code
 }
 
 /// Ends the agent's tasks, and closes its sockets last.
-pub(super) async fn close(mut running: Running) {
+pub(super) async fn close(mut running: Running, scripts: Scripts) {
     service_manager::tell(News::Stopping);
     info!(target: "agent", "requesting serf shutdown");
     let (node, rpc) = (running.agent.0.driver.clone(), running.rpc.abort_handle());
@@ -92,22 +105,37 @@ pub(super) async fn close(mut running: Running) {
         let _ = running.finish_events.send(());
         let _ = running.events.await;
     };
-    if running.agent.has_left() {
-        deliver_last_events.await;
-        in_time(handlers.all_exited(), signals).await;
-    } else {
-        warn!(target: "serf", "Shutdown without a Leave");
-        handlers.keep_view().await;
-        let _ = node.tell(Input::GatewayEnds(true)).await;
-        // Without a snapshot, the node must report no event that no script would handle. With one, it stops last: the
-        // snapshot closes with it, and has to learn of the scripts that start and exit until then.
-        if !keeps_runs {
-            node.stop().await;
+    let finish_scripts = async || {
+        if scripts == Scripts::Await {
+            handlers.all_idle().await;
         }
-        if !keeps_runs || in_time(handlers.all_started(), signals).await {
+    };
+    let handle_last_events = async {
+        if running.agent.has_left() {
             deliver_last_events.await;
-            in_time(handlers.all_started(), signals).await;
+            in_time(handlers.all_exited()).await;
+        } else {
+            warn!(target: "serf", "Shutdown without a Leave");
+            handlers.keep_view().await;
+            let _ = node.tell(Input::GatewayEnds(true)).await;
+            // Without a snapshot, the node must report no event that no script would handle. With one, it stops last: the
+            // snapshot closes with it, and has to learn of the scripts that start and exit until then.
+            if keeps_runs {
+                finish_scripts().await;
+            } else {
+                node.stop().await;
+            }
+            if !keeps_runs || in_time(handlers.all_started()).await {
+                deliver_last_events.await;
+                in_time(handlers.all_started()).await;
+            }
         }
+        finish_scripts().await;
+    };
+    tokio::select! {
+        biased;
+        () = handle_last_events => {}
+        _ = signals.next() => {}
     }
     handlers.close().await;
     rpc.abort();
@@ -115,26 +143,27 @@ pub(super) async fn close(mut running: Running) {
     info!(target: "agent", "shutdown complete");
 }
 
-/// Waits for the handlers. Returns false if the time is up or another signal comes first.
-async fn in_time(handled: impl Future<Output = ()>, signals: &mut Signals) -> bool {
-    tokio::select! {
-        () = handled => true,
-        _ = signals.next() => false,
-        () = tokio::time::sleep(HANDLER_PATIENCE) => false,
-    }
+/// Waits for the handlers. Returns false if the time is up.
+async fn in_time(handled: impl Future<Output = ()>) -> bool {
+    tokio::time::timeout(HANDLER_PATIENCE, handled).await.is_ok()
 }
 
 /// Leaves the cluster if the options ask for a leave at this signal. A second signal or the time limit ends the agent
-/// at once. Returns the exit code.
-async fn end_by_signal(signal: Signal, running: &mut Running, console: &Console) -> u8 {
+/// at once. Returns the exit code, and what to do about running scripts.
+async fn end_by_signal(signal: Signal, running: &mut Running, console: &Console) -> (u8, Scripts) {
     console.headline(&format!("Caught signal: {}", signal.as_str()));
     let graceful = match signal {
         Signal::Interrupt => !running.reload.in_force().skip_leave_on_interrupt,
         Signal::Terminate => running.reload.in_force().leave_on_terminate,
         Signal::Hangup => false,
     };
+    let scripts = if survivor::is_init() {
+        Scripts::Await
+    } else {
+        Scripts::LetGo
+    };
     if !graceful {
-        return FAILED;
+        return (FAILED, scripts);
     }
     running.agent.0.handlers.suspend();
     console.headline("Gracefully shutting down agent...");
@@ -149,8 +178,8 @@ async fn end_by_signal(signal: Signal, running: &mut Running, console: &Console)
         }
     };
     tokio::select! {
-        () = left => 0,
-        _ = running.signals.next() => FAILED,
-        () = tokio::time::sleep(LEAVE_PATIENCE) => FAILED,
+        () = left => (0, scripts),
+        _ = running.signals.next() => (FAILED, Scripts::LetGo),
+        () = tokio::time::sleep(LEAVE_PATIENCE) => (FAILED, scripts),
     }
 }

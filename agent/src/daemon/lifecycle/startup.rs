@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::reload::Reload;
 use super::service_manager::{self, News, SERVING};
-use super::shutdown::{self, FAILED, Running};
+use super::shutdown::{self, FAILED, Running, Scripts};
 use super::signals::{Signal, Signals, Source};
 use super::{file_limit, first_checks};
 use crate::checks::Checks;
@@ -286,7 +286,7 @@ async fn join(
     console: &Console,
 ) -> Result<Started, Problem> {
     if let Some(ended) = first_join(setup, &mut running, console).await {
-        shutdown::close(running).await;
+        shutdown::close(running, Scripts::LetGo).await;
         return ended.map(Started::Ended);
     }
     console.plain("");

@@ -132,6 +132,11 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         self.leaves_stored
     }
 
+    /// True if a script runs.
+    pub fn is_busy(&self) -> bool {
+        !self.running.is_empty()
+    }
+
     /// Ends the shutdown. No script starts any more.
     pub fn close(&mut self) {
         self.is_closed = true;

@@ -23,7 +23,6 @@ use crate::events::spec::HandlerSpec;
 use crate::scripts::survivor;
 use fyrd_core::node::Node;
 use fyrd_core::serf::Event;
-use fyrd_runtime::clock;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{Backlog, Edit, HandlerId, Run, RunId, Stage, State, Watch};
@@ -78,9 +77,6 @@ impl Handlers {
     /// host is its owner now, because the next agent cannot tell who the owner was.
     pub async fn reserve(&self, event: &Arc<Event>) -> Reserved {
         let surroundings = &self.surroundings;
-        if surroundings.stored.get().is_none() {
-            return Reserved::default();
-        }
         let mut handlers: Vec<_> = self
             .wanting(event)
             .into_iter()
@@ -89,8 +85,9 @@ impl Handlers {
         if handlers.iter().any(|handler| handler.spec.rule.once.is_some()) {
             View::update(&surroundings.view, &surroundings.node).await;
             let view = surroundings.view.borrow();
-            let is_owner = |spec: &HandlerSpec| view.owner(spec, event).as_ref() == Some(&surroundings.name);
-            handlers.retain(|handler| handler.spec.rule.once.is_none() || is_owner(&handler.spec));
+            let is_owner =
+                |it: &Handler| it.owners.note(&view, &it.spec, event).as_ref() == Some(&surroundings.name);
+            handlers.retain(|handler| handler.spec.rule.once.is_none() || is_owner(handler));
         }
         let reserved = surroundings.edit(|edit| {
             edit.remove_arrival(event);
@@ -184,14 +181,14 @@ impl Handlers {
         let ltime = event.as_ref().map(|_| format!(" (Lamport time {})", run.ltime));
         let (label, name, ltime) = (&wanted.label, &run.name, ltime.unwrap_or_default());
         let what = format!("Handler '{label}' was running for event '{name}'{ltime} when the agent stopped");
-        // Each shutdown starts the scripts for the last member events, so their unknown result is no failure.
-        let counted = found.as_ref().filter(|_| event.is_some());
-        counted.inspect(|handler| count(&handler.ended));
         let Some(process) = process.clone().filter(survivor::is_running) else {
             if event.is_some() {
                 warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
             }
-            counted.inspect(|handler| handler.failing_since.set(Some(clock::now())));
+            // Each shutdown starts the scripts for the last member events, so their end is no failure.
+            let killed =
+                found.filter(|_| event.is_some() && process.as_ref().is_some_and(survivor::was_killed));
+            killed.inspect(|handler| handler.note_ended("the host or container stopped during the run"));
             return self.surroundings.forget(Some(id));
         };
         let blocks = !run.is_query();
@@ -209,7 +206,10 @@ impl Handlers {
         found.as_ref().inspect(|handler| count(&handler.running));
         self.surroundings.spawn(async move {
             tokio::select! {
-                () = survivor::adopt(&process, limit) => surroundings.forget(Some(id)),
+                is_ended = survivor::adopt(&process, limit) => {
+                    found.as_ref().filter(|_| is_ended).inspect(|handler| handler.note_ended("timed out"));
+                    surroundings.forget(Some(id));
+                }
                 never = survivor::remind(&process, &what), if blocks => match never {},
                 // The next agent takes over the wait.
                 () = surroundings.stopped() => {}
