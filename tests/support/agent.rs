@@ -323,6 +323,15 @@ impl Agent {
         self.launch()
     }
 
+    /// Starts these ended agents at the same moment, and waits until all run.
+    #[track_caller]
+    pub fn restart_together(mut agents: Vec<&mut Agent>) {
+        let starts: Vec<usize> = agents.iter_mut().map(|agent| agent.spawn()).collect();
+        for (agent, start) in agents.into_iter().zip(starts) {
+            agent.await_start(start).expect("the agent starts");
+        }
+    }
+
     /// Waits until the wine server, which owns the sockets of its programs, has closed those of the ended agent.
     #[track_caller]
     fn wait_for_wine(&self) {
@@ -469,6 +478,12 @@ impl Agent {
     }
 
     fn launch(&mut self) -> Result<(), Ended> {
+        let start = self.spawn();
+        self.await_start(start)
+    }
+
+    /// Starts the process, and returns the length of the log before that.
+    fn spawn(&mut self) -> usize {
         let start = self.read(LOG).len();
         let log = File::options()
             .create(true)
@@ -485,6 +500,10 @@ impl Agent {
             .spawn()
             .unwrap_or_else(|error| panic!("{}: {error}", line[0]));
         self.child = Some(child);
+        start
+    }
+
+    fn await_start(&mut self, start: usize) -> Result<(), Ended> {
         eventually(
             &format!("{} runs", self.plan.name),
             Duration::from_secs(60),

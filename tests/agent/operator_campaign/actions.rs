@@ -36,6 +36,9 @@ pub enum Action {
     /// Signals these hosts at once, and waits until they have exited.
     Stop(Vec<usize>, Signal),
     Start(usize),
+    /// These hosts of a settled cluster leave in turn, and the other one sends an event. Then they start at the same
+    /// moment with each other as seeds, and the first one sends an event without waiting for its join.
+    RestartTogether(Vec<usize>, usize),
     /// Starts the agent with a `-join` address at which no agent runs.
     FailToStart(usize),
     /// Waits until the snapshot has all that this host has done, so that a crash excuses no repeat.

@@ -11,10 +11,11 @@ use super::findings::Finding;
 use super::host::{Config, Host, SECOND_KEY, key};
 use super::journal::Journal;
 use super::model::events::Events;
+use super::model::jobs::Jobs;
 use super::model::keys::Keys;
 use super::model::runs::{FAILING_START, Handler, Run};
 use crate::support::port::Port;
-use crate::support::{Finished, Kind, eventually};
+use crate::support::{Agent, Finished, Kind, eventually};
 
 /// Long enough for two push/pulls with `wan` on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(180);
@@ -26,6 +27,7 @@ pub struct Cluster {
     pub setup: Setup,
     pub hosts: Vec<Host>,
     pub events: Events,
+    pub jobs: Jobs,
     pub keys: Keys,
     key_command: Option<KeyCommand>,
     /// The last field, so that it is printed below the logs of the agents.
@@ -44,6 +46,7 @@ pub fn run(title: &str, setup: Setup, actions: &[Action]) {
         setup,
         hosts: Vec::new(),
         events: Events::default(),
+        jobs: Jobs::default(),
         keys: Keys::default(),
         key_command: None,
         journal: Journal::new(title),
@@ -64,12 +67,13 @@ impl Cluster {
             | Action::ForceLeave(host, _)
             | Action::Reload(host, _)
                 if !self.hosts[host].is_up => {}
-            Action::Send(host) => self.send(host),
+            Action::Send(host) => _ = self.send(host),
             Action::Keys(host, step) => self.begin_key_command(host, step),
             Action::AwaitKeys(limit) => self.await_key_command(limit),
             Action::ConfigureKey(host) => self.configure_key(host, self.keys.current),
             Action::Stop(ref hosts, signal) => self.stop(hosts, signal),
             Action::Start(host) => self.start(host),
+            Action::RestartTogether(ref hosts, sender) => self.restart_together(hosts, sender),
             Action::FailToStart(host) => self.fail_to_start(host),
             Action::Flush(host) => self.flush(host),
             Action::ForceLeave(by, host) => self.force_leave(by, host),
@@ -145,12 +149,12 @@ impl Cluster {
 
 /// Events and handlers.
 impl Cluster {
-    pub fn send(&mut self, host: usize) {
-        if self.events.may_send(host) {
-            let number = self.events.send(host).to_string();
-            self.cli(host, &["event", "-coalesce=false", "deploy", &number])
-                .success();
-        }
+    /// Returns the number of the event, if the host may send one.
+    pub fn send(&mut self, host: usize) -> Option<usize> {
+        let number = self.events.may_send(host).then(|| self.events.send(host))?;
+        self.cli(host, &["event", "-coalesce=false", "deploy", &number.to_string()])
+            .success();
+        Some(number)
     }
 
     pub fn flush(&mut self, host: usize) {
@@ -261,21 +265,34 @@ impl Cluster {
             self.hosts[host].agent.signal(&name);
         }
         for host in hosts {
-            self.hosts[host].agent.ended();
+            self.hosts[host].exit_code = self.hosts[host].agent.ended();
             self.hosts[host].is_up = false;
         }
     }
 
     pub fn start(&mut self, number: usize) {
-        let host = &mut self.hosts[number];
-        if host.is_up {
-            return;
+        if !self.hosts[number].is_up {
+            self.start_together(&[number]);
         }
-        self.journal
-            .command(&host.label, start_command(host, &host.config.flags()));
-        host.start();
-        self.keys.start(number, Instant::now());
-        self.observe_keys(number);
+    }
+
+    pub fn start_together(&mut self, numbers: &[usize]) {
+        let mut agents = Vec::new();
+        for (_, host) in self
+            .hosts
+            .iter_mut()
+            .enumerate()
+            .filter(|(number, _)| numbers.contains(number))
+        {
+            self.journal
+                .command(&host.label, start_command(host, &host.config.flags()));
+            agents.push(host.prepare_start());
+        }
+        Agent::restart_together(agents);
+        for &number in numbers {
+            self.keys.start(number, Instant::now());
+            self.observe_keys(number);
+        }
     }
 
     fn fail_to_start(&mut self, number: usize) {

@@ -18,6 +18,10 @@ pub enum Fault {
     KilledScript,
     /// A start that failed has begun a queued run.
     RunInFailedStart,
+    /// A handler with `once` has run an event nowhere, or not on a host that was sure to own it.
+    MissedJob,
+    /// A handler with `once` has run an event twice, although all hosts agreed on its owner.
+    RepeatedJob,
 
     /// A key that the host had removed is its primary key.
     RetiredKey,

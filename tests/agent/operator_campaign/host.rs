@@ -5,12 +5,16 @@ use serde_json::json;
 
 use super::actions::Setup;
 use super::model::events::Evidence;
+use super::model::jobs::{self, JOBS};
 use super::model::keys::Ring;
 use super::model::runs::{self, Run};
 use crate::support::{Agent, Kind, PATIENCE, Plan, eventually};
 
 /// The key of the second cluster, which no rotation of the first one reaches.
 pub const SECOND_KEY: usize = 99;
+
+/// The tag of the hosts that may own jobs, which are all but Serf's.
+pub const JOB_HOSTS: &str = "jobs=yes";
 
 pub fn key(number: usize) -> Key {
     let byte = u8::try_from(number + 1).expect("a small number");
@@ -36,6 +40,8 @@ pub struct Host {
     /// Its name in the journal, which differs between the clusters.
     pub label: String,
     pub is_up: bool,
+    /// The exit code of its last agent.
+    pub exit_code: Option<i32>,
     /// It has neither seeds nor a snapshot with members.
     pub needs_dial: bool,
     /// The length of the log before its latest start.
@@ -74,6 +80,7 @@ impl Config {
         if self.setup.has_independent_handlers && self.kind == Kind::Fyrd {
             flags.push("-handler-order=independent".to_owned());
         }
+        flags.extend((self.kind == Kind::Fyrd).then(|| format!("-tag={JOB_HOSTS}")));
         flags.extend(self.seeds.iter().map(|seed| format!("-retry-join={seed}")));
         flags.extend(self.seeds.first().map(|_| "-retry-interval=1s".to_owned()));
         flags
@@ -88,7 +95,12 @@ impl Config {
             }
         };
         let audit = format!("user:deploy=./handler audit {}", self.audit_version);
-        json!({"event_handlers": [deploy, audit]}).to_string()
+        let job = |job| json!({"command": format!("./job {job}"), "on": "user:deploy", "at": JOB_HOSTS, "once": "yes"});
+        let mut handlers = vec![deploy, json!(audit)];
+        if self.kind == Kind::Fyrd {
+            handlers.extend(JOBS.map(job));
+        }
+        json!({"event_handlers": handlers}).to_string()
     }
 
     /// The content of a keyring file with only the configured key.
@@ -102,6 +114,7 @@ impl Host {
     pub fn new(name: &str, label: String, cluster: usize, config: Config) -> Host {
         let agent = Plan::new(config.kind, name)
             .with_file("handler", runs::SCRIPT)
+            .with_file("job", jobs::SCRIPT)
             .with_file("handlers.json", &config.handlers())
             .with_file("ring", &config.keyring())
             .args(config.flags())
@@ -111,6 +124,7 @@ impl Host {
             cluster,
             label,
             is_up: true,
+            exit_code: None,
             needs_dial: false,
             log_start: 0,
             config,
@@ -121,15 +135,16 @@ impl Host {
         self.config.kind == Kind::Fyrd
     }
 
-    pub fn start(&mut self) {
+    /// Returns the agent, which the caller has to start.
+    pub fn prepare_start(&mut self) -> &mut Agent {
         // Serf does not replace the file atomically, so a kill can leave it empty.
         if !self.is_fyrd() && self.agent.read("ring").is_empty() {
             self.agent.write("ring", &self.config.keyring());
         }
         self.log_start = self.agent.log().len();
         self.agent.set_args(self.config.flags());
-        self.agent.restart();
         self.is_up = true;
+        &mut self.agent
     }
 
     /// Waits until the snapshot has all that the agent has done: the query moves a clock, and `info` answers only when

@@ -15,6 +15,7 @@ mod findings;
 mod host;
 mod journal;
 mod model;
+mod owners;
 mod scenarios;
 mod seeds;
 mod settle;

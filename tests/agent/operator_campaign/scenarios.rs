@@ -108,6 +108,13 @@ fn a_handler_keeps_its_queue_when_a_reload_changes_its_timeout() {
 }
 
 #[test]
+fn hosts_that_start_together_repeat_no_job_of_their_absence_and_run_later_ones() {
+    let rounds =
+        [(vec![0, 1, 2], 3), (vec![4, 3, 1], 0)].map(|(hosts, sender)| vec![RestartTogether(hosts, sender)]);
+    run("restarts together", Setup::default(), &rounds.join(&Settle));
+}
+
+#[test]
 fn a_configured_key_that_was_retired_does_not_come_back() {
     let mut actions = keys(KeyStep::Rotate);
     actions.push(Settle);

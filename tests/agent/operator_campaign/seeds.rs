@@ -49,7 +49,11 @@ pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
         backup: None,
         idle: Vec::new(),
     };
-    let rounds: Vec<Task> = (0..ROUNDS).map(|_| generator.round()).collect();
+    let mut rounds: Vec<Task> = (0..ROUNDS).map(|_| generator.round()).collect();
+    let place = generator.rng.random_range(0..2 * ROUNDS);
+    if place <= ROUNDS {
+        rounds.insert(place, generator.restart_together());
+    }
     (setup, rounds.join(&Action::Settle))
 }
 
@@ -86,6 +90,16 @@ impl Generator {
             round.push(Action::FormSecondCluster);
         }
         round
+    }
+
+    /// A round of its own, because the model has to know the owners. It takes only hosts that all rounds have.
+    fn restart_together(&mut self) -> Task {
+        let mut hosts = self.members.clone();
+        hosts.retain(|&host| host < HOSTS && self.is_fyrd(host));
+        hosts.shuffle(&mut self.rng);
+        let sender = hosts.pop().expect("a Fyrd host");
+        hosts.truncate(self.rng.random_range(1..HOSTS));
+        vec![Action::RestartTogether(hosts, sender)]
     }
 
     /// Merges the tasks so that all end at about the same time, and adds short pauses.
@@ -280,7 +294,7 @@ impl Generator {
 fn a_night_of_seeds_has_every_kind_of_trouble() {
     let actions = format!("{:?}", (0..150).map(generate).collect::<Vec<_>>());
     let kinds = "Install RotateOffline ConfigureKey Int Term Kill FailToStart ForceLeave Timeout Command \
-                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move";
+                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether";
     for kind in kinds.split(' ') {
         let count = actions.matches(kind).count();
         assert!(count >= 5, "{kind} occurs {count} times");

@@ -9,6 +9,7 @@ use super::cluster::{Cluster, PATIENCE, POLL_INTERVAL};
 use super::findings::{Fault, Finding};
 use super::host::{Host, key};
 use super::model::events::Evidence;
+use super::model::jobs::Jobs;
 use super::model::keys::Ring;
 use crate::theft_away::install;
 
@@ -42,7 +43,7 @@ impl Cluster {
     }
 
     /// Checks until no finding is pending or the patience has run out, and reports the last findings.
-    fn require(&mut self, mut check: impl FnMut(&mut Cluster) -> Vec<Finding>) {
+    pub fn require(&mut self, mut check: impl FnMut(&mut Cluster) -> Vec<Finding>) {
         let began = Instant::now();
         loop {
             let findings = check(self);
@@ -189,11 +190,12 @@ impl Cluster {
     fn settle_events(&mut self) {
         self.events.converge();
         self.require(|cluster| cluster.events.check(&cluster.evidence()));
-        for cluster in 0..2 {
-            if let Some(&first) = self.members(cluster).first() {
-                self.send(first);
-            }
+        if let Some(&first) = self.members(1).first() {
+            self.send(first);
         }
+        // An owner runs its job for this event after any repeat of an earlier one.
+        self.run_jobs(0);
+        self.jobs = Jobs::default();
         let mut evidence = Vec::new();
         self.require(|cluster| {
             evidence = cluster.evidence();

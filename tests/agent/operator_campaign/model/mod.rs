@@ -2,5 +2,6 @@
 //! the hosts show, and returns findings.
 
 pub mod events;
+pub mod jobs;
 pub mod keys;
 pub mod runs;

@@ -1,0 +1,72 @@
+//! The actions that put the handlers with `once` to the test.
+
+use super::actions::Signal;
+use super::cluster::Cluster;
+use super::findings::{Fault, Finding};
+use super::host::{Host, JOB_HOSTS};
+use super::model::jobs::{JOBS, Promise};
+
+impl Cluster {
+    /// See [`Action::RestartTogether`](super::actions::Action::RestartTogether).
+    pub fn restart_together(&mut self, hosts: &[usize], sender: usize) {
+        // Each host remembers those that stop after it, and may dial them first.
+        hosts.iter().for_each(|&host| self.stop(&[host], Signal::Int));
+        // A busy machine may cut a leave short, and the host then counts as crashed.
+        let have_left = hosts.iter().all(|&host| self.hosts[host].exit_code == Some(0));
+        if have_left {
+            self.run_jobs(sender);
+        }
+        let seeds: Vec<String> = hosts
+            .iter()
+            .map(|&host| self.hosts[host].agent.address())
+            .collect();
+        hosts
+            .iter()
+            .for_each(|&host| self.hosts[host].config.seeds = seeds.clone());
+        self.start_together(hosts);
+        let mut sure = self.members(0);
+        sure.retain(|host| !hosts[1..].contains(host));
+        if let Some(event) = self.send(hosts[0]).filter(|_| have_left) {
+            self.jobs.promise(event, Promise::RunsOn(sure));
+        }
+    }
+
+    /// Sends an event once the running hosts agree on the owners, and waits until each job has run.
+    pub fn run_jobs(&mut self, sender: usize) {
+        self.require(Cluster::check_owners);
+        let event = self.send(sender).expect("the sender has joined");
+        self.jobs.promise(event, Promise::Once);
+        self.require(Cluster::check_jobs);
+    }
+
+    fn check_jobs(&mut self) -> Vec<Finding> {
+        let records: Vec<String> = self.hosts.iter().map(|host| host.agent.read("jobs")).collect();
+        self.jobs.check(&records)
+    }
+
+    /// Each running Fyrd host lists exactly the running hosts as alive, and trusts its list.
+    fn check_owners(&mut self) -> Vec<Finding> {
+        let mut running = self.members(0);
+        running.retain(|&host| self.hosts[host].is_up);
+        let mut wanted: Vec<&str> = running
+            .iter()
+            .map(|&host| self.hosts[host].agent.name())
+            .collect();
+        wanted.sort_unstable();
+        let agrees = |host: &Host| {
+            let statuses = host.agent.statuses().expect("the agent answers");
+            let alive = statuses.iter().filter(|(_, status)| *status == "alive");
+            let owner = [
+                "owner",
+                &format!("-tag={JOB_HOSTS}"),
+                &format!("./job {}", JOBS[0]),
+            ];
+            alive.map(|(name, _)| name).eq(&wanted) && host.agent.cli(&owner).code == Some(0)
+        };
+        let other = running
+            .iter()
+            .find(|&&host| self.hosts[host].is_fyrd() && !agrees(&self.hosts[host]));
+        let detail = format!("it names no owner among exactly {wanted:?}");
+        Vec::from_iter(other.map(|&host| Finding::pending(Fault::NoConvergence, host, detail)))
+    }
+}
