@@ -103,3 +103,28 @@ fn a_host_leaves_at_shutdown_before_its_web_server_whatever_their_order() {
         hosts.succeed(0, "fyrd members -status=alive").contains("beta")
     });
 }
+
+/// The order is that of docs/operations.md#boot-and-shutdown-order.
+#[test]
+#[ignore = "needs root (tests/run)"]
+fn a_unit_that_starts_after_the_leave_unit_can_send_an_event_at_shutdown() {
+    let Some(hosts) = Hosts::cluster(&["alpha", "beta"]) else {
+        return;
+    };
+    hosts.succeed(
+        1,
+        r#"printf '[Unit]\nAfter=%s\n[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStop=%s\n[Install]\nWantedBy=%s\n' \
+            fyrd-leave.service '/usr/bin/fyrd event stopping 1' multi-user.target >/etc/systemd/system/app.service
+        systemctl enable --now app"#,
+    );
+    // The second shutdown follows a boot with this order.
+    for sent in ["1\n", "1\n1\n"] {
+        hosts.reboot(1);
+        until("the event has arrived", || {
+            hosts.run(0, &format!("cat {EVENTS}")).stdout == sent.as_bytes()
+        });
+        until("it is back", || {
+            hosts.succeed(0, "fyrd members -status=alive").contains("beta")
+        });
+    }
+}
