@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::host::{HostFileError, HostId, beside};
 use crate::replace::{Access, replace_bytes};
@@ -34,7 +35,7 @@ const HEADER: &str =
 /// The hosts whose public keys this host knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownHosts {
-    hosts: BTreeMap<String, KnownHost>,
+    hosts: BTreeMap<Arc<str>, KnownHost>,
     comments: Vec<String>,
     /// The lines of another form, each with its number.
     records: Vec<(usize, String)>,
@@ -81,35 +82,46 @@ impl KnownHosts {
     }
 
     fn parse(text: &str) -> KnownHosts {
-        let mut known = KnownHosts::default();
+        let (mut known, mut hosts) = (KnownHosts::default(), Vec::new());
         let lines = (1..).zip(text.lines());
         for (number, line) in lines.filter(|(_, line)| !line.trim().is_empty() && *line != HEADER) {
             match host(line) {
-                // Of two lines about a host, the first one counts.
-                Some((name, host)) => drop(known.hosts.entry(name.to_owned()).or_insert(host)),
+                Some((name, host)) => hosts.push((Arc::<str>::from(name), host)),
                 None if line.trim_start().starts_with('#') => known.comments.push(line.to_owned()),
                 None => known.records.push((number, line.to_owned())),
             }
         }
+        // Of two lines about a host, the first one counts. Insertions one by one would leave the map's nodes half empty.
+        hosts.sort_by(|(a, _), (b, _)| a.cmp(b));
+        hosts.dedup_by(|(a, _), (b, _)| a == b);
+        known.hosts = hosts.into_iter().collect();
         known
     }
 
     /// Saves the list. After a crash at any time, the file holds either the old list or the new one.
     pub fn save(&self, path: &Path) -> Result<(), HostFileError> {
-        replace_bytes(path, Access::Kept, self.to_text().as_bytes())?;
-        Ok(())
+        let text: String = self.lines([]).map(|line| line + "\n").collect();
+        Ok(replace_bytes(path, Access::Kept, text.as_bytes())?)
     }
 
-    fn to_text(&self) -> String {
-        let comments = self.comments.iter().cloned();
+    /// The lines of the file, with these additional comments.
+    #[doc(hidden)]
+    pub fn lines(&self, comments: impl IntoIterator<Item = String>) -> impl Iterator<Item = String> {
+        let comments = self.comments.iter().cloned().chain(comments);
         let records = self.records.iter().map(|(_, line)| line.clone());
         let hosts = self.hosts.iter();
         let hosts = hosts.map(|(name, host)| format!("{} {} {name}", host.day, host.id));
-        let lines = std::iter::once(HEADER.to_owned())
+        std::iter::once(HEADER.to_owned())
             .chain(comments)
             .chain(hosts)
-            .chain(records);
-        lines.map(|line| line + "\n").collect()
+            .chain(records)
+    }
+
+    /// A name for use in other tables. That of a listed host needs no allocation.
+    #[doc(hidden)]
+    pub fn share_name(&self, name: &str) -> Arc<str> {
+        let listed = self.hosts.get_key_value(name);
+        listed.map_or_else(|| name.into(), |(name, _)| Arc::clone(name))
     }
 
     /// Returns true if a line can hold this name.
@@ -124,7 +136,7 @@ impl KnownHosts {
 
     /// All hosts, by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &KnownHost)> {
-        self.hosts.iter().map(|(name, host)| (name.as_str(), host))
+        self.hosts.iter().map(|(name, host)| (&**name, host))
     }
 
     /// Adds a host that was learned on this day, or replaces its key. Returns false if a line cannot hold the name.
@@ -132,7 +144,7 @@ impl KnownHosts {
         let fits = can_be_listed(name);
         if fits {
             let day = day.to_owned();
-            self.hosts.insert(name.to_owned(), KnownHost { id, day });
+            self.hosts.insert(name.into(), KnownHost { id, day });
         }
         fits
     }
@@ -167,11 +179,15 @@ impl KnownHosts {
         if surplus == 0 {
             return;
         }
-        let ranked =
-            |(name, host): (&str, &KnownHost)| (rank(name, host), Reverse(host.day.clone()), name.to_owned());
-        let mut order: Vec<_> = self.iter().map(ranked).collect();
+        let hosts = self.hosts.iter();
+        let ranked = hosts.map(|(name, host)| (rank(name, host), Reverse(&host.day), name));
+        let mut order: Vec<_> = ranked.collect();
         order.sort_unstable();
-        for (_, _, name) in order.into_iter().take(surplus) {
+        let names = order
+            .into_iter()
+            .take(surplus)
+            .map(|(_, _, name)| Arc::clone(name));
+        for name in names.collect::<Vec<_>>() {
             self.hosts.remove(&name);
         }
     }
@@ -235,6 +251,14 @@ mod tests {
             saved.contains("\n# mine\n") && saved.contains("\njunk\n"),
             "{saved}"
         );
+    }
+
+    #[test]
+    fn the_first_of_two_lines_about_a_host_counts() {
+        let lines =
+            [(1, "b"), (2, "a"), (3, "b")].map(|(key, name)| format!("2026-03-01 {} {name}\n", id(key)));
+        let known = KnownHosts::parse(&lines.concat());
+        assert!(known.iter().map(|(_, host)| host.id).eq([id(2), id(1)]));
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl Hosts {
                 .token_key(name)
                 .is_some_and(|key| hosts.contains(&Grant::abbreviate(key)))
         };
-        let absent = || list.absent.keys().cloned();
+        let absent = || list.absent.keys().map(ToString::to_string);
         Ok((
             absent().filter(|name| is_in(&granted, name)).collect(),
             absent()
@@ -153,8 +153,8 @@ pub(super) fn drop_useless(list: &mut List, ring: &Keyring) {
 
 /// True if the host was last seen with a key that has been removed since.
 fn has_missed(list: &List, ring: &Keyring, name: &str) -> bool {
-    let is_removed = |last: &String| ring.keys().all(|key| key.fingerprint().to_string() != *last);
-    list.absent.get(name).is_some_and(is_removed)
+    let is_removed = |last: &str| ring.keys().all(|key| key.fingerprint().to_string() != last);
+    list.absent.get(name).is_some_and(|last| is_removed(last))
 }
 
 /// The grants that have not expired, and were made for this primary key.

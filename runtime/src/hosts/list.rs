@@ -3,12 +3,14 @@
 //! Each record begins with a keyword instead of a date, so versions that do not know records preserve them like
 //! comments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use chrono::NaiveDate;
-use fyrd_keys::{HostFileError, HostId, KnownHosts};
+use fyrd_keys::{HostFileError, HostId, KnownHosts, MAX_HOSTS};
 
+use super::lines::{self, Digest};
 use super::statement::{Claim, Entry, Statement, words};
 
 /// The number of former primary keys that a recovery token can replace.
@@ -17,21 +19,25 @@ pub const MAX_RETIRED_KEYS: usize = 64;
 /// Begins the record of an absent host. It is a comment, because released versions report unknown records as errors.
 const ABSENT: &str = "# absent since key";
 
+/// The content of the file. It names every host that has ever been a member, so clones share the tables of hosts, and
+/// these share the names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct List {
     /// The first key of each host, and the day on which it was learned.
-    pub first: KnownHosts,
+    pub first: Arc<KnownHosts>,
     pub owner: Option<Owner>,
-    pub seen: BTreeMap<String, Seen>,
+    pub seen: Arc<BTreeMap<Arc<str>, Seen>>,
     /// The statements, in the order of receipt.
     pub entries: Vec<Entry>,
     /// The fingerprints of the cluster keys that this host has encrypted with, the latest last.
     pub primaries: Vec<String>,
     /// The hosts that were absent when the primary key changed, each with the fingerprint of the key before. A host is
     /// listed until it is alive again.
-    pub absent: BTreeMap<String, String>,
+    pub absent: Arc<BTreeMap<Arc<str>, Arc<str>>>,
     /// The lines that cannot be read, with their numbers.
     pub invalid: Vec<(usize, String)>,
+    /// The digests of the file and of this list at the last load or save. They differ after an edit by hand.
+    stored: (Option<Digest>, Digest),
 }
 
 /// The host that the file belongs to.
@@ -47,7 +53,7 @@ pub(super) struct Owner {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Seen {
     /// The last day on which it was alive.
-    pub day: String,
+    pub day: NaiveDate,
     pub has_left: bool,
     /// The number of the owner's last statement that it has stored.
     pub delivered: u64,
@@ -65,40 +71,61 @@ pub(super) enum Answer {
 
 impl List {
     pub fn load(path: &Path) -> Result<List, HostFileError> {
+        // The digest comes first, so that an edit during the load causes another one.
+        let file = Digest::of_file(path);
         let mut first = KnownHosts::load(path)?;
-        let mut list = List::default();
+        let (mut list, mut seen) = (List::default(), Vec::new());
         for (number, line) in first.records() {
-            if list.read(line).is_none() {
-                list.invalid.push((number, line.to_owned()));
+            match read_seen(line) {
+                Some((name, last)) => seen.push((first.share_name(name), last)),
+                None if list.read(line).is_none() => list.invalid.push((number, line.to_owned())),
+                None => {}
             }
         }
+        list.seen = Arc::new(seen.into_iter().collect());
         first.set_records([]);
-        first.comments_mut().retain(|line| {
-            let absent = line.strip_prefix(ABSENT).and_then(words);
-            list.absent
-                .extend(absent.map(|([key], name)| (name.to_owned(), key.to_owned())));
-            absent.is_none()
-        });
-        list.first = first;
+        let (mut absent, mut keys) = (Vec::new(), BTreeSet::<Arc<str>>::new());
+        for line in std::mem::take(first.comments_mut()) {
+            let Some(([key], name)) = line.strip_prefix(ABSENT).and_then(words) else {
+                first.comments_mut().push(line);
+                continue;
+            };
+            keys.insert(key.into());
+            absent.extend(keys.get(key).map(|key| (first.share_name(name), Arc::clone(key))));
+        }
+        (list.first, list.absent) = (Arc::new(first), Arc::new(absent.into_iter().collect()));
         list.drop_orphans();
+        list.stored = (file, Digest::of(list.lines()));
         Ok(list)
     }
 
+    /// True if neither the file nor this list has changed since the last load or save.
+    pub fn is_current(&self, path: &Path) -> bool {
+        self.stored.0.is_some() && self.stored == (Digest::of_file(path), Digest::of(self.lines()))
+    }
+
+    /// Writes the list if it has changed.
     pub fn save(&mut self, path: &Path) -> Result<(), HostFileError> {
-        self.make_room();
-        let mut file = self.first.clone();
-        let absent = self
-            .absent
-            .iter()
-            .map(|(name, key)| format!("{ABSENT} {key} {name}"));
-        file.comments_mut().extend(absent);
-        let invalid = self.invalid.iter().map(|(_, line)| line.clone());
-        file.set_records(invalid.chain(self.lines()));
-        file.save(path)?;
-        for ((number, _), (saved, _)) in self.invalid.iter_mut().zip(file.records()) {
-            *number = saved;
+        let digest = Digest::of(self.lines());
+        if digest == self.stored.1 {
+            return Ok(());
+        }
+        lines::write(path, || self.lines())?;
+        self.stored = (Some(digest), digest);
+        if !self.invalid.is_empty() {
+            let numbers = self.host_lines().count() + 1..;
+            (self.invalid.iter_mut().zip(numbers)).for_each(|(line, number)| line.0 = number);
         }
         Ok(())
+    }
+
+    /// The last contact with a host. If there was none, it is today.
+    pub fn seen_mut(&mut self, name: &str, today: NaiveDate) -> &mut Seen {
+        let seen = Arc::make_mut(&mut self.seen).entry(self.first.share_name(name));
+        seen.or_insert_with(|| Seen {
+            day: today,
+            ..Seen::default()
+        })
     }
 
     /// The key in the last answer of a host; `None` if it has none, or is unknown.
@@ -168,26 +195,20 @@ impl List {
                     statement: Statement::parse(statement)?,
                 });
             }
-            ([status @ ("seen" | "left")], rest) => {
-                let ([last, delivered, answer], name) = words(rest)?;
-                let seen = Seen {
-                    day: day(last)?,
-                    has_left: status == "left",
-                    delivered: delivered.parse().ok()?,
-                    answer: match answer {
-                        "first" => Answer::First,
-                        "none" => Answer::NoKey,
-                        key => Answer::Other(key.parse().ok()?),
-                    },
-                };
-                self.seen.insert(name.to_owned(), seen);
-            }
             _ => return None,
         }
         Some(())
     }
 
+    /// The lines before the records.
+    fn host_lines(&self) -> impl Iterator<Item = String> {
+        let absent = self.absent.iter();
+        self.first
+            .lines(absent.map(|(name, key)| format!("{ABSENT} {key} {name}")))
+    }
+
     fn lines(&self) -> impl Iterator<Item = String> {
+        let invalid = self.invalid.iter().map(|(_, line)| line.clone());
         let owner = self.owner.iter();
         let owner = owner.map(|Owner { name, key, serial }| format!("self {key} {serial} {name}"));
         let primaries = self.primaries.iter().map(|key| format!("primary {key}"));
@@ -209,15 +230,19 @@ impl List {
             };
             format!("{status} {} {} {answer} {name}", seen.day, seen.delivered)
         });
-        owner.chain(primaries).chain(entries).chain(seen)
+        let records = invalid.chain(owner).chain(primaries).chain(entries);
+        self.host_lines().chain(records).chain(seen)
     }
 
     /// A full list drops hosts that have left, then those that were members for the shortest time.
-    fn make_room(&mut self) {
+    pub fn make_room(&mut self) {
+        if self.first.iter().count() <= MAX_HOSTS {
+            return;
+        }
         let seen = &self.seen;
-        self.first.make_room_by(|name, host| {
+        Arc::make_mut(&mut self.first).make_room_by(|name, host| {
             let seen = seen.get(name)?;
-            let span = seen.day.parse::<NaiveDate>().ok()? - host.day.parse::<NaiveDate>().ok()?;
+            let span = seen.day - host.day.parse::<NaiveDate>().ok()?;
             Some((!seen.has_left, span))
         });
         self.drop_orphans();
@@ -227,14 +252,32 @@ impl List {
     fn drop_orphans(&mut self) {
         let (mut seen, mut entries) = (std::mem::take(&mut self.seen), std::mem::take(&mut self.entries));
         let is_listed = |name: &str| self.first.get(name).is_some() || self.is_mistyped(name);
-        seen.retain(|name, seen| is_listed(name) || seen.answer == Answer::NoKey);
+        Arc::make_mut(&mut seen).retain(|name, seen| is_listed(name) || seen.answer == Answer::NoKey);
         entries.retain(|entry| match &entry.statement.claim {
             Claim::Confirm { name, .. } => is_listed(name) || (entry.is_own() && entry.is_renewal()),
             _ => true,
         });
         (self.seen, self.entries) = (seen, entries);
-        self.absent.retain(|name, _| self.first.get(name).is_some());
+        Arc::make_mut(&mut self.absent).retain(|name, _| self.first.get(name).is_some());
     }
+}
+
+/// Reads the record of the last contact with a host.
+fn read_seen(line: &str) -> Option<(&str, Seen)> {
+    let ([status @ ("seen" | "left"), day, delivered, answer], name) = words(line)? else {
+        return None;
+    };
+    let seen = Seen {
+        day: day.parse().ok()?,
+        has_left: status == "left",
+        delivered: delivered.parse().ok()?,
+        answer: match answer {
+            "first" => Answer::First,
+            "none" => Answer::NoKey,
+            key => Answer::Other(key.parse().ok()?),
+        },
+    };
+    Some((name, seen))
 }
 
 /// True for the fingerprint of a cluster key: eight hexadecimal digits. No key has this form.
@@ -244,20 +287,15 @@ pub fn is_fingerprint(word: &str) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use fyrd_keys::MAX_HOSTS;
-
     use super::*;
 
     pub fn key(number: u32) -> HostId {
         format!("x25519:{number:042}A=").parse().unwrap()
     }
 
-    fn seen(day: &str, has_left: bool) -> Seen {
-        Seen {
-            day: day.to_owned(),
-            has_left,
-            ..Seen::default()
-        }
+    /// Adds a host with its first key.
+    pub fn add(list: &mut List, name: &str, key: HostId, day: &str) {
+        Arc::make_mut(&mut list.first).insert(name, key, day);
     }
 
     #[test]
@@ -276,24 +314,48 @@ pub(super) mod tests {
         assert_eq!(list.invalid, [(3, format!("2026-3-01 {b} db"))]);
         assert_eq!((list.entries.len(), list.seen.len(), list.serial()), (4, 2, 7));
         assert_eq!((list.presented("web 1"), list.presented("serf")), (Some(b), None));
-        assert_eq!(list.absent["web 1"], "0123abcd");
+        assert_eq!(&*list.absent["web 1"], "0123abcd");
+        list.note_primaries(["4567cdef"]);
         list.save(&path).unwrap();
         assert_eq!(List::load(&path).unwrap(), list);
+    }
+
+    #[test]
+    fn a_list_is_current_until_it_or_its_file_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("list");
+        let mut list = List::load(&path).unwrap();
+        add(&mut list, "web-1", key(1), "2026-03-01");
+        list.save(&path).unwrap();
+        assert!(list.is_current(&path));
+        let mut unsaved = list.clone();
+        unsaved.note_primaries(["0123abcd"]);
+        assert!(!unsaved.is_current(&path));
+
+        // This edit keeps the file's length, inode and time.
+        let time = path.metadata().unwrap().modified().unwrap();
+        let edited = std::fs::read_to_string(&path).unwrap().replace("web-1", "web-2");
+        std::fs::write(&path, &edited).unwrap();
+        let file = std::fs::File::options().write(true).open(&path).unwrap();
+        file.set_modified(time).unwrap();
+        assert!(!list.is_current(&path));
+        list.save(&path).unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), edited, "nothing to save");
     }
 
     #[test]
     fn a_full_list_keeps_an_offline_host_that_was_a_member_for_long() {
         let mut list = List::default();
         for (name, first, last) in [
-            ("laptop", "2026-01-01", seen("2026-06-01", false)),
-            ("left", "2026-01-01", seen("2026-07-01", true)),
+            ("laptop", "2026-01-01", ("2026-06-01", false)),
+            ("left", "2026-01-01", ("2026-07-01", true)),
         ] {
-            list.first.insert(name, key(1), first);
-            list.seen.insert(name.to_owned(), last);
+            add(&mut list, name, key(1), first);
+            list.seen_mut(name, last.0.parse().unwrap()).has_left = last.1;
         }
         for name in (0..MAX_HOSTS).map(|number| format!("job-{number}")) {
-            list.first.insert(&name, key(2), "2026-08-01");
-            list.seen.insert(name, seen("2026-08-01", false));
+            add(&mut list, &name, key(2), "2026-08-01");
+            list.seen_mut(&name, "2026-08-01".parse().unwrap());
         }
         list.make_room();
         assert_eq!(

@@ -89,8 +89,29 @@ pub(super) struct View<'v> {
 
 impl<'v> View<'v> {
     pub fn new(list: &'v List, members: &'v Members, own: (&'v str, HostId), basis: Basis<'_>) -> View<'v> {
+        View::of(list.first.iter().map(|(name, _)| name), list, members, own, basis)
+    }
+
+    /// The number of [problems](Listing::problems). Only live hosts have or cause any, so the others cost nothing here.
+    pub fn count_problems(list: &'v List, members: &'v Members, own: (&'v str, HostId)) -> usize {
+        let names = || members.keys().map(|name| &**name);
+        let listed = names().filter(|name| list.first.get(name).is_some());
+        let view = View::of(listed, list, members, own, Basis::All);
+        names()
+            .filter(|name| view.is_problem(&view.describe(name)))
+            .count()
+    }
+
+    /// A view that knows the keys of only these hosts.
+    fn of(
+        names: impl Iterator<Item = &'v str>,
+        list: &'v List,
+        members: &'v Members,
+        own: (&'v str, HostId),
+        basis: Basis<'_>,
+    ) -> View<'v> {
         let mut holders: BTreeMap<HostId, Vec<&str>> = BTreeMap::from([(own.1, vec![own.0])]);
-        for (name, _) in list.first.iter().filter(|(name, _)| *name != own.0) {
+        for name in names.filter(|name| *name != own.0) {
             if let Some(key) = list.presented(name) {
                 holders.entry(key).or_default().push(name);
             }
@@ -113,15 +134,9 @@ impl<'v> View<'v> {
         let known = self.list.first.iter().map(|(name, _)| name);
         let names: BTreeSet<&str> = known.chain(live).chain([self.own.0]).collect();
         let hosts: Vec<ListedHost> = names.into_iter().map(|name| self.describe(name)).collect();
-        let is_problem = |host: &&ListedHost| match host.state {
-            _ if !self.is_alive(&host.name) => false,
-            KeyState::Trusted => self.live_twin(&host.name, host.key).is_some(),
-            KeyState::NoKey => false,
-            KeyState::Changed | KeyState::Revoked | KeyState::Stolen | KeyState::Unknown => true,
-        };
         let problems = hosts
             .iter()
-            .filter(is_problem)
+            .filter(|host| self.is_problem(host))
             .map(|host| format!("{}: {}", host.name, host.remark));
         let revocations = self.trust.revoked.iter().filter_map(|(key, entries)| {
             let (fingerprint, entry) = (key.fingerprint(), entries.first()?);
@@ -144,6 +159,15 @@ impl<'v> View<'v> {
         self.trust.recipient(name).filter(is_unshared)
     }
 
+    fn is_problem(&self, host: &ListedHost) -> bool {
+        match host.state {
+            _ if !self.is_alive(&host.name) => false,
+            KeyState::Trusted => self.live_twin(&host.name, host.key).is_some(),
+            KeyState::NoKey => false,
+            KeyState::Changed | KeyState::Revoked | KeyState::Stolen | KeyState::Unknown => true,
+        }
+    }
+
     fn describe(&self, name: &str) -> ListedHost {
         let is_own = name == self.own.0;
         let key = if is_own {
@@ -161,7 +185,7 @@ impl<'v> View<'v> {
                 .filter(|_| !is_own)
                 .map(|host| host.day.clone())
                 .unwrap_or_default(),
-            last_seen: seen.map(|seen| seen.day.clone()).unwrap_or_default(),
+            last_seen: seen.map(|seen| seen.day.to_string()).unwrap_or_default(),
             state,
             confirmed: confirmed.map(|entry| (self.sender(entry, name), entry.day.clone())),
             remark,

@@ -2,12 +2,12 @@
 //! (docs/key-recovery.md#host-keys).
 //!
 //! The core [exchanges](fyrd_core::serf::host_keys) the keys. This module stores them and decides which of them are
-//! trusted. The file is read again before each use, so people can edit it.
+//! trusted. The file is checked for changes before each use, so people can edit it.
 //!
 //! | file | part |
 //! | --- | --- |
 //! | `identity` | this host's key pair |
-//! | `list`, `sync` | the file `known-hosts`, and the task that keeps it up to date |
+//! | `list`, `lines`, `sync` | the file `known-hosts`, and the task that keeps it up to date |
 //! | `statement`, `delivery` | confirmations and revocations, and their way to other hosts |
 //! | `trust`, `listing` | which keys are trusted, and what operators see |
 //! | `away`, `grants` | recovery tokens, and who may fetch one |
@@ -17,6 +17,7 @@ mod delivery;
 mod grants;
 mod identity;
 pub mod lead;
+mod lines;
 mod list;
 mod listing;
 mod requests;
@@ -73,17 +74,16 @@ impl Hosts {
     /// and this host takes no part.
     pub fn open(keyring: &Path, node: Identity<'_>, driver: &Handle) -> Option<Arc<Hosts>> {
         let path = KnownHosts::path(keyring);
-        let list = List::load(&path).ok();
+        let mut list = List::load(&path).ok();
         let own = identity::open(keyring, node, list.as_ref());
         let own = own
             .inspect_err(|error| info!(target: "agent", "{CANNOT_TAKE_PART}: {error}"))
             .ok()?;
         // The owner is on the disk before the key is used. If that fails, the first update tries again and logs the error.
-        if let Some(mut list) = list {
-            let before = list.owner.clone();
-            if identity::note_owner(&mut list, node.name, &own, &today()).is_ok() && list.owner != before {
-                let _ = list.save(&path);
-            }
+        if let Some(list) = &mut list
+            && identity::note_owner(list, node.name, &own, &today().to_string()).is_ok()
+        {
+            let _ = list.save(&path);
         }
         Some(Arc::new(Hosts {
             name: node.name.to_owned(),
@@ -92,7 +92,7 @@ impl Hosts {
             driver: driver.clone(),
             own: Mutex::new(Arc::new(own)),
             file: Default::default(),
-            state: Mutex::default(),
+            state: Mutex::new(sync::State::new(list.unwrap_or_default())),
             changed: Notify::new(),
         }))
     }
@@ -321,10 +321,10 @@ const MAX_NEW_HOSTS: usize = trust::MAX_STATEMENTS_PER_HOST / 4;
 pub const CANNOT_TAKE_PART: &str =
     "This host has no host key, so a rotation that excludes a stolen host cannot reach it";
 
-/// The current day in UTC, such as `2026-03-01`.
-fn today() -> String {
+/// The current day in UTC.
+fn today() -> chrono::NaiveDate {
     let now = chrono::DateTime::from_timestamp_nanos(clock::to_unix(clock::now()).as_nanos() as i64);
-    now.date_naive().to_string()
+    now.date_naive()
 }
 
 fn unix_seconds() -> u64 {

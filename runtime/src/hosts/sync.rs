@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use chrono::NaiveDate;
 use fyrd_keys::{Fingerprint, HostFileError, KnownHosts};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -18,7 +19,7 @@ use crate::problem::Problem;
 use fyrd_core::serf::host_keys::{Directory, Event, Input, Peer};
 use fyrd_core::serf::{Member, MemberEventKind, MemberStatus};
 
-/// The pause between two background updates of the file, for each host. An update takes about 20 µs for each, so this
+/// The pause between two background updates of the file, for each host. An update takes a few µs for each, so this
 /// bounds their share of the CPU while a cluster forms or restarts. Commands update the file without a pause, and keys
 /// that a crash loses are requested again.
 const PAUSE_PER_HOST: Duration = Duration::from_millis(50);
@@ -40,6 +41,15 @@ pub(super) struct State {
     /// What is wrong with the file.
     troubles: Vec<String>,
     problems: usize,
+}
+
+impl State {
+    pub fn new(list: List) -> State {
+        State {
+            list: Arc::new(list),
+            ..State::default()
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -149,17 +159,23 @@ impl Hosts {
         self.update(change).await?.2
     }
 
-    /// Reads the file, adds what the node has learned, applies `change` and saves the list. Also returns the result of
-    /// saving.
+    /// Reads the file if it has changed, adds what the node has learned, applies `change` and saves the list. Also returns
+    /// the result of saving.
     async fn update(
         &self,
         change: impl FnOnce(&mut List, &str) -> Result<(), Problem>,
     ) -> Result<(Arc<List>, Members, Result<(), Problem>), Problem> {
         let _file = self.file.lock().await;
         let (path, today) = (KnownHosts::path(&self.keyring), today());
-        let source = path.clone();
-        let stored = blocking(move || List::load(&source)).await;
-        let stored = stored.inspect_err(|error| self.note_troubles(vec![error.to_string()]))?;
+        let (source, cached) = (path.clone(), self.cached());
+        let loaded = blocking(move || {
+            (!cached.is_current(&source))
+                .then(|| List::load(&source))
+                .transpose()
+        });
+        let loaded = loaded
+            .await
+            .inspect_err(|error| self.note_troubles(vec![error.to_string()]))?;
         let observed = lock(&self.state).unsaved.clone();
         let (members, newcomers, learned) = self
             .driver
@@ -167,33 +183,36 @@ impl Hosts {
             .await
             .map_err(|stopped| stopped.to_string())?;
         let keys = self.driver.keys().await.map_err(|stopped| stopped.to_string())?;
-
-        let mut list = stored.clone();
-        identity::note_owner(&mut list, &self.name, &self.key_pair(), &today)?;
-        let changed = note_answers(&mut list, &learned, &today);
-        note_presence(&mut list, &members, &observed.left, &today);
-        for primary in observed
-            .primaries
-            .iter()
-            .chain(keys.as_ref().map(|keys| &keys.fingerprint))
-        {
-            note_primary(&mut list, &members, &primary.to_string());
-        }
         let ring = self.settled_ring().await.ok();
-        if let Some(ring) = &ring {
-            grants::drop_useless(&mut list, ring);
-        }
-        let unchanged = list.clone();
-        change(&mut list, &today)?;
 
-        let mut saved = Ok(());
-        if list != stored {
-            let target = path.clone();
-            (list, saved) = match blocking(move || list.save(&target).map(|()| list)).await {
-                Ok(list) => (list, Ok(())),
-                Err(error) => (unchanged, Err(error)),
-            };
-        }
+        // The tables of hosts change in place. Only `change` works on a copy, because other tasks must not send
+        // statements that are not stored.
+        let (changed, mut list) = {
+            let mut state = lock(&self.state);
+            if let Some(loaded) = loaded {
+                state.list = Arc::new(loaded);
+            }
+            let list = Arc::make_mut(&mut state.list);
+            identity::note_owner(list, &self.name, &self.key_pair(), &today.to_string())?;
+            let changed = note_answers(list, &learned, today);
+            note_presence(list, &members, &observed.left, today);
+            let current = keys.as_ref().map(|keys| &keys.fingerprint);
+            for primary in observed.primaries.iter().chain(current) {
+                note_primary(list, &members, &primary.to_string());
+            }
+            if let Some(ring) = &ring {
+                grants::drop_useless(list, ring);
+            }
+            list.make_room();
+            (changed, list.clone())
+        };
+        change(&mut list, &today.to_string())?;
+
+        let target = path.clone();
+        let (list, saved) = match blocking(move || list.save(&target).map(|()| list)).await {
+            Ok(list) => (Arc::new(list), Ok(())),
+            Err(error) => (self.cached(), Err(error)),
+        };
         let invalid = list.invalid.iter().map(|(number, _)| {
             format!(
                 "ignoring invalid line {number} of {}: correct or remove it",
@@ -217,12 +236,16 @@ impl Hosts {
         }
         let mut settled = members.clone();
         settled.retain(|name, _| !newcomers.contains(name) || list.first.get(name).is_some());
-        let problems = self.listing(&list, &settled, Basis::All).problems.len();
-        let directory = self.directory(if saved.is_ok() { &list } else { &stored }, list.serial());
-        let list = Arc::new(list);
+        let problems = View::count_problems(&list, &settled, (&self.name, self.own()));
+        // The core keeps what it has learned until a directory has it, so that must not name unsaved keys.
+        let stored = match saved {
+            Ok(()) => Arc::clone(&list),
+            Err(_) => Arc::new(blocking(move || List::load(&path)).await?),
+        };
+        let directory = self.directory(&stored, list.serial());
         {
             let mut state = lock(&self.state);
-            (state.list, state.problems) = (Arc::clone(&list), problems);
+            (state.list, state.problems) = (Arc::clone(&list), problems + state.troubles.len());
         }
         let tickets = ring.map(|ring| grants::tickets(&list, ring.primary()));
         // An error shows in the next call.
@@ -252,15 +275,14 @@ impl Hosts {
     /// The list as the core needs it. Hosts whose keys are in doubt are left out, so that the core asks them again.
     fn directory(&self, list: &List, serial: u64) -> Directory {
         let trust = Trust::of(list, Basis::All);
-        let names = list
-            .first
-            .iter()
-            .map(|(name, _)| name)
-            .chain(list.seen.keys().map(String::as_str));
+        let listed = list.first.iter().map(|(name, _)| name);
+        let unlisted = list.seen.keys().filter(|name| list.first.get(name).is_none());
+        let names = listed.chain(unlisted.map(|name| &**name));
         let peers = names.filter_map(|name| {
             let key = list.presented(name);
             let delivered = list.seen.get(name).map_or(0, |seen| seen.delivered);
-            (key.is_none() || key == trust.key(name)).then(|| (name.into(), Peer::new(key, delivered)))
+            (key.is_none() || key == trust.key(name))
+                .then(|| (list.first.share_name(name), Peer::new(key, delivered)))
         });
         Directory::new(self.own(), serial, Arc::new(peers.collect()))
     }
@@ -290,74 +312,69 @@ fn look(node: &Node) -> (Members, BTreeSet<Arc<str>>, BTreeMap<Arc<str>, Peer>) 
 }
 
 /// Adds the answers of hosts. Returns the hosts that have answered with another key than before.
-fn note_answers<'n>(list: &mut List, learned: &'n BTreeMap<Arc<str>, Peer>, today: &str) -> Vec<&'n str> {
+fn note_answers<'n>(
+    list: &mut List,
+    learned: &'n BTreeMap<Arc<str>, Peer>,
+    today: NaiveDate,
+) -> Vec<&'n str> {
     let mut changed = Vec::new();
     for (name, peer) in learned {
         if !KnownHosts::can_list(name) || list.is_mistyped(name) {
             continue;
         }
         match (peer.key, list.first.get(name)) {
-            (Some(key), None) => drop(list.first.insert(name, key, today)),
+            (Some(key), None) => drop(Arc::make_mut(&mut list.first).insert(name, key, &today.to_string())),
             (Some(key), Some(_)) if list.presented(name) != Some(key) => changed.push(&**name),
             _ => {}
         }
         let first = list.first.get(name).map(|host| host.id);
-        let seen = list.seen.entry(name.to_string()).or_default();
+        let seen = list.seen_mut(name, today);
         seen.answer = match peer.key {
             None => Answer::NoKey,
             Some(key) if Some(key) == first => Answer::First,
             Some(key) => Answer::Other(key),
         };
         seen.delivered = peer.delivered;
-        if seen.day.is_empty() {
-            today.clone_into(&mut seen.day);
-        }
     }
     changed
 }
 
 /// Notes the key that this host encrypts with. If it is a new one, the hosts that are not alive have missed it.
 fn note_primary(list: &mut List, members: &Members, primary: &str) {
+    let absent = Arc::make_mut(&mut list.absent);
     if let Some(old) = list.primaries.last().filter(|old| *old != primary) {
-        for (name, _) in list.first.iter() {
-            list.absent.entry(name.to_owned()).or_insert_with(|| old.clone());
-        }
+        let old: Arc<str> = old.as_str().into();
+        let names = list.first.iter().map(|(name, _)| list.first.share_name(name));
+        let mut all: BTreeMap<_, _> = names.map(|name| (name, Arc::clone(&old))).collect();
+        // Hosts that were absent before keep their key.
+        all.append(absent);
+        *absent = all;
     }
-    list.absent
-        .retain(|name, _| members.get(name.as_str()) != Some(&MemberStatus::Alive));
+    absent.retain(|name, _| members.get(name) != Some(&MemberStatus::Alive));
     list.note_primaries([primary]);
 }
 
 /// Notes which hosts are alive, and which have left.
-fn note_presence(list: &mut List, members: &Members, left: &[Arc<str>], today: &str) {
+fn note_presence(list: &mut List, members: &Members, left: &[Arc<str>], today: NaiveDate) {
     let left = left.iter().map(|name| (name, &MemberStatus::Left));
     for (name, status) in left.chain(members) {
         if list.first.get(name).is_none() {
             continue;
         }
-        let seen = list.seen.entry(name.to_string()).or_default();
-        if *status == MemberStatus::Alive || seen.day.is_empty() {
-            today.clone_into(&mut seen.day);
-        }
+        let seen = list.seen_mut(name, today);
         match status {
-            MemberStatus::Alive => seen.has_left = false,
+            MemberStatus::Alive => (seen.day, seen.has_left) = (today, false),
             MemberStatus::Left => seen.has_left = true,
             _ => {}
         }
     }
     // After a restart the member list fills slowly, so a member without a key is kept until the day is over.
-    for (name, seen) in list
-        .seen
-        .iter_mut()
-        .filter(|(_, seen)| seen.answer == Answer::NoKey)
-    {
-        if members.get(name.as_str()) == Some(&MemberStatus::Alive) {
-            today.clone_into(&mut seen.day);
+    Arc::make_mut(&mut list.seen).retain(|name, seen| {
+        if seen.answer == Answer::NoKey && members.get(name) == Some(&MemberStatus::Alive) {
+            seen.day = today;
         }
-    }
-    let first = &list.first;
-    list.seen
-        .retain(|name, seen| first.get(name).is_some() || seen.day == today);
+        seen.day == today || list.first.get(name).is_some()
+    });
 }
 
 fn warn_of_changes(list: &List, changed: &[&str]) {

@@ -74,6 +74,9 @@ impl<'l> Trust<'l> {
                 break trust;
             }
         };
+        if suspects.is_empty() {
+            return trust;
+        }
         // A thief can present the public key of any host, so that key is stolen only if it counts for both.
         let in_use: BTreeSet<HostId> = list
             .first
@@ -97,8 +100,10 @@ impl<'l> Trust<'l> {
             (Basis::Excluding(exclusion), Some(host)) => exclusion.admits(name, &host.day),
             (_, host) => host.is_some(),
         };
-        // The keys whose statements count at this point of the replay.
-        let hosts = list.first.iter().filter(|(name, _)| is_admitted(name));
+        // The keys whose statements count at this point of the replay. Most hosts have never made one.
+        let senders: BTreeSet<HostId> = list.entries.iter().map(|entry| entry.by).collect();
+        let hosts = list.first.iter();
+        let hosts = hosts.filter(|(name, host)| senders.contains(&host.id) && is_admitted(name));
         let mut speakers: BTreeSet<(HostId, &str)> = hosts.map(|(name, host)| (host.id, name)).collect();
         let void = |entry: &Entry| match entry.statement.claim {
             Claim::Void(id) => Some(id),
@@ -129,7 +134,8 @@ impl<'l> Trust<'l> {
                         continue;
                     }
                     trust.confirmed.entry(name).or_default().push((*key, entry));
-                    if speakers.remove(&(old, name.as_str())) {
+                    speakers.remove(&(old, name.as_str()));
+                    if is_admitted(name) {
                         speakers.insert((*key, name));
                     }
                 }
@@ -236,8 +242,8 @@ fn keys_of<'l>(list: &'l List, names: &BTreeSet<String>) -> Vec<(HostId, &'l str
 
 #[cfg(test)]
 mod tests {
-    use super::super::list::tests::key;
-    use super::super::list::{Answer, Seen};
+    use super::super::list::Answer;
+    use super::super::list::tests::{add, key};
     use super::*;
 
     const A: u32 = 1;
@@ -248,9 +254,9 @@ mod tests {
     fn list() -> List {
         let mut list = List::default();
         for (name, number) in [("a", A), ("b", B), ("thief", THIEF)] {
-            list.first.insert(name, key(number), "2026-03-01");
+            add(&mut list, name, key(number), "2026-03-01");
         }
-        list.first.insert("young", key(YOUNG), "2026-06-02");
+        add(&mut list, "young", key(YOUNG), "2026-06-02");
         list
     }
 
@@ -266,11 +272,7 @@ mod tests {
     }
 
     fn present(list: &mut List, name: &str, new: u32) {
-        let seen = Seen {
-            answer: Answer::Other(key(new)),
-            ..Seen::default()
-        };
-        list.seen.insert(name.to_owned(), seen);
+        list.seen_mut(name, Default::default()).answer = Answer::Other(key(new));
     }
 
     fn confirm(list: &mut List, by: u32, name: &str, new: u32) -> u64 {
@@ -329,7 +331,7 @@ mod tests {
         let mut list = list();
         present(&mut list, "thief", A);
         confirm(&mut list, THIEF, "thief", A);
-        list.first.insert("clone", key(THIEF), "2026-03-01");
+        add(&mut list, "clone", key(THIEF), "2026-03-01");
         let trust = Trust::of(&list, Basis::Excluding(&theft()));
         assert_eq!(
             (trust.recipient("a"), trust.recipient("clone")),
