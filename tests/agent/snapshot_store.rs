@@ -403,7 +403,7 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
             stage: Stage::Waiting,
             ltime: 5,
             name: "deploy".to_owned(),
-            payload: Vec::new(),
+            payload: snapshot::Payload::Own(Vec::new()),
         };
         recorder.watch().backlog().edit(|edit| edit.add(queued)).unwrap();
         recorder.finish(PATIENCE).await;

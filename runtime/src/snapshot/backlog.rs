@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::batch::Batch;
-use super::runs::{Run, RunId, Stage};
+use super::runs::{Payload, Run, RunId, Stage};
 use fyrd_core::serf::Event;
 
 /// The maximum size of all stored runs. Further runs wait in memory only.
@@ -123,11 +123,8 @@ impl Edit<'_> {
 
 impl Run {
     /// A run of this event that has no handler yet. `None` unless it is a user event.
-    pub fn waiting(event: &Event) -> Option<Run> {
-        let Event::User {
-            ltime, name, payload, ..
-        } = event
-        else {
+    pub fn waiting(event: &Arc<Event>) -> Option<Run> {
+        let Event::User { ltime, name, .. } = &**event else {
             return None;
         };
         Some(Run {
@@ -135,7 +132,7 @@ impl Run {
             stage: Stage::Waiting,
             ltime: *ltime,
             name: name.clone(),
-            payload: payload.clone(),
+            payload: Payload::Of(Arc::clone(event)),
         })
     }
 
@@ -144,7 +141,7 @@ impl Run {
         Event::User {
             ltime: self.ltime,
             name: self.name.clone(),
-            payload: self.payload.clone(),
+            payload: self.payload.to_vec(),
             coalesce: false,
         }
     }
@@ -185,7 +182,7 @@ mod tests {
             stage,
             ltime: 1,
             name: "deploy".to_owned(),
-            payload: vec![0; bytes],
+            payload: Payload::Own(vec![0; bytes]),
         }
     }
 

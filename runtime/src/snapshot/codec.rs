@@ -515,7 +515,7 @@ mod tests {
             stage: crate::snapshot::runs::Stage::Waiting,
             ltime: 5,
             name: "deploy".into(),
-            payload: vec![7; 2 * SNAPSHOT_PART_MAX],
+            payload: crate::snapshot::Payload::Own(vec![7; 2 * SNAPSHOT_PART_MAX]),
         };
         let parts = encode_run(RunId(3), &run);
         let entries = || parts.iter().map(|(key, part)| (&key[..], &part[..]));
@@ -524,6 +524,25 @@ mod tests {
             let rest = entries().filter(|(key, _)| *key != missing);
             assert_eq!(decode_runs(rest), [(RunId(3), None)].into());
         }
+    }
+
+    #[test]
+    fn a_run_that_shares_its_event_has_the_released_format() {
+        let event = Arc::new(fyrd_core::serf::Event::User {
+            ltime: 5,
+            name: "e".into(),
+            payload: b"v2".to_vec(),
+            coalesce: false,
+        });
+        let mut run = Run::waiting(&event).unwrap();
+        assert_eq!(Arc::strong_count(&event), 2);
+        run.handler = Some(Arc::new(crate::snapshot::HandlerFacts {
+            digest: vec![1],
+            label: "h".into(),
+        }));
+        let released = b"\x85\xa7handler\x82\xa6digest\xc4\x01\x01\xa5label\xa1h\xa5stage\xa7Waiting\
+            \xa5ltime\x05\xa4name\xa1e\xa7payload\xc4\x02v2";
+        assert_eq!(encode_run(RunId(3), &run)[0].1, released);
     }
 
     #[test]

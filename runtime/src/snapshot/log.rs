@@ -161,39 +161,38 @@ fn write<'a>(
     after: Option<u64>,
     changes: impl Iterator<Item = (u8, &'a [u8], Option<&'a [u8]>)>,
 ) -> io::Result<u64> {
-    let (mut parts, mut last) = (Vec::new(), [Vec::new(), Vec::new()]);
-    for (tree, key, value) in changes {
-        if last[0].len() + last[1].len() >= FRAME {
-            parts.push(std::mem::take(&mut last));
-        }
-        let part = &mut last[usize::from(tree == RUNS)];
-        part.push(tree);
-        part.extend((key.len() as u16).to_be_bytes());
-        part.extend(value.map_or(REMOVED, |value| value.len() as u32).to_be_bytes());
-        part.extend(key);
-        part.extend(value.unwrap_or_default());
-    }
-    parts.push(last);
     let (identity, checkpoint_bytes) = (owner.identity.to_be_bytes(), codec::encode_checkpoint(checkpoint));
-    let (last, mut len) = (parts.len() - 1, 0);
-    for (part, [changes, runs]) in parts.iter().enumerate() {
+    let (mut rest, mut len) = (changes.peekable(), 0);
+    for part in 0.. {
+        let (mut changes, mut runs) = (Vec::new(), Vec::new());
+        while let Some((tree, key, value)) = rest.next_if(|_| changes.len() + runs.len() < FRAME) {
+            let bytes = if tree == RUNS { &mut runs } else { &mut changes };
+            bytes.push(tree);
+            bytes.extend((key.len() as u16).to_be_bytes());
+            bytes.extend(value.map_or(REMOVED, |value| value.len() as u32).to_be_bytes());
+            bytes.extend(key);
+            bytes.extend(value.unwrap_or_default());
+        }
         let frame = Frame {
             version: VERSION,
             node: &owner.node,
             identity: Bytes::new(&identity),
             serial: checkpoint.serial,
             after,
-            part: part as u32,
-            more: part < last,
+            part,
+            more: rest.peek().is_some(),
             left,
             checkpoint: Bytes::new(&checkpoint_bytes),
-            changes: Bytes::new(changes),
-            runs: (!runs.is_empty()).then(|| Bytes::new(runs)),
+            changes: Bytes::new(&changes),
+            runs: (!runs.is_empty()).then(|| Bytes::new(&runs)),
         };
         let body = rmp_serde::to_vec_named(&frame).map_err(io::Error::other)?;
         let (size, sum) = (body.len() as u32, crc32fast::hash(&body));
         out.write_all(&[&MAGIC[..], &size.to_be_bytes(), &sum.to_be_bytes(), &body].concat())?;
         len += (HEAD + body.len()) as u64;
+        if !frame.more {
+            break;
+        }
     }
     Ok(len)
 }

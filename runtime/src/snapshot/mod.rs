@@ -46,7 +46,7 @@ pub use folder::SNAPSHOT_ASIDE;
 pub use last_run::Past;
 pub use mailbox::Backlog;
 pub use recorder::{Recorder, State, Status, Watch};
-pub use runs::{HandlerId, Process, Run, RunId, Stage};
+pub use runs::{HandlerFacts, HandlerId, Payload, Process, Run, RunId, Stage};
 
 /// The schema of the store that this program writes.
 pub const SCHEMA: u32 = 1;

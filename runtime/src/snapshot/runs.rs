@@ -4,16 +4,22 @@
 //! with named fields. Released versions ignore the tree, and write checkpoints without its sum. So the entries
 //! count only while the checkpoint has that sum: after a downgrade they are outdated.
 
-use serde::{Deserialize, Serialize};
+use std::ops::Deref;
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use fyrd_core::serf::Event;
 
 /// The number of a run. Runs start in the order of their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunId(pub(super) u64);
 
 /// A user event on its way to one handler, or another event whose script has started.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     /// The handler; `None` until the event has been matched against the handlers.
+    #[serde(default, serialize_with = "write_handler", deserialize_with = "read_handler")]
     pub handler: Option<HandlerId>,
     /// How far the run has come.
     pub stage: Stage,
@@ -22,14 +28,25 @@ pub struct Run {
     /// The name of a user event, or the type of another event.
     pub name: String,
     /// The event's payload; empty once the script has started.
-    #[serde(with = "serde_bytes")]
-    pub payload: Vec<u8>,
+    pub payload: Payload,
 }
 
-/// Identifies a handler. The snapshot holds no command line: nothing in it can be executed, and arguments may
+/// The payload of a run. A queue can hold many megabytes of them, so its runs share their events.
+#[derive(Clone, Debug)]
+pub enum Payload {
+    /// The payload of this user event.
+    Of(Arc<Event>),
+    /// These bytes.
+    Own(Vec<u8>),
+}
+
+/// Identifies a handler. All its runs share this.
+pub type HandlerId = Arc<HandlerFacts>;
+
+/// What is stored about a handler. The snapshot holds no command line: nothing in it can be executed, and arguments may
 /// contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HandlerId {
+pub struct HandlerFacts {
     /// The SHA-256 of the command line.
     #[serde(with = "serde_bytes")]
     pub digest: Vec<u8>,
@@ -63,6 +80,38 @@ pub struct Process {
     pub output: Option<u64>,
 }
 
+impl Deref for Payload {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Payload::Own(bytes) => bytes,
+            Payload::Of(event) => match &**event {
+                Event::User { payload, .. } => payload,
+                _ => &[],
+            },
+        }
+    }
+}
+
+impl PartialEq for Payload {
+    fn eq(&self, other: &Payload) -> bool {
+        **self == **other
+    }
+}
+
+impl Serialize for Payload {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Payload {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Payload, D::Error> {
+        serde_bytes::deserialize(deserializer).map(Payload::Own)
+    }
+}
+
 impl RunId {
     /// The prefix in the keys of the run's parts.
     pub(super) fn prefix(self) -> [u8; 8] {
@@ -81,4 +130,12 @@ impl Run {
         const OVERHEAD: usize = 192;
         self.name.len() + self.payload.len() + OVERHEAD
     }
+}
+
+fn write_handler<S: Serializer>(handler: &Option<HandlerId>, serializer: S) -> Result<S::Ok, S::Error> {
+    handler.as_deref().serialize(serializer)
+}
+
+fn read_handler<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<HandlerId>, D::Error> {
+    Ok(Option::deserialize(deserializer)?.map(Arc::new))
 }

@@ -368,7 +368,7 @@ pub(super) fn is_refused(trouble: &Trouble) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::{Run, RunId, Stage};
+    use crate::snapshot::{Payload, Run, RunId, Stage};
 
     /// A power cut would take what the system has not written yet.
     #[cfg(target_os = "linux")]
@@ -423,7 +423,7 @@ mod tests {
             stage: Stage::Waiting,
             ltime: 1,
             name: "deploy".to_owned(),
-            payload: b"v2".to_vec(),
+            payload: Payload::Own(b"v2".to_vec()),
         };
         let mut batch = Batch::default();
         batch.runs.insert(RunId(0), Some(run.clone().into()));

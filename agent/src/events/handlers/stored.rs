@@ -25,7 +25,9 @@ use fyrd_core::node::Node;
 use fyrd_core::serf::Event;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::owner::Quorum;
-use fyrd_runtime::snapshot::{Backlog, Edit, HandlerId, Run, RunId, Stage, State, Watch};
+use fyrd_runtime::snapshot::{
+    Backlog, Edit, HandlerFacts, HandlerId, Payload, Run, RunId, Stage, State, Watch,
+};
 
 /// The longest time that a script waits for its start to be on the disk.
 const FLUSH_WAIT: Duration = Duration::from_millis(250);
@@ -57,10 +59,10 @@ impl Reserved {
 
 /// Identifies a handler by its command line, so that a new timeout or condition does not cost it its runs.
 pub(super) fn identify(spec: &HandlerSpec) -> HandlerId {
-    HandlerId {
+    Arc::new(HandlerFacts {
         digest: Sha256::digest(spec.script.as_bytes()).to_vec(),
         label: label(&spec.text),
-    }
+    })
 }
 
 impl Handlers {
@@ -269,20 +271,16 @@ impl Handler {
         }
     }
 
-    fn stored_run(&self, event: &Event, stage: Stage) -> Option<Run> {
-        let (ltime, name, payload) = match (event, &stage) {
-            (Event::User { ltime, name, .. }, Stage::Started(_)) => (*ltime, name.clone(), Vec::new()),
-            (
-                Event::User {
-                    ltime, name, payload, ..
-                },
-                _,
-            ) => (*ltime, name.clone(), payload.clone()),
-            (_, Stage::Started(Some(_))) => (NO_LTIME, kind(event).to_owned(), Vec::new()),
+    fn stored_run(&self, event: &Arc<Event>, stage: Stage) -> Option<Run> {
+        let none = Payload::Own(Vec::new());
+        let (ltime, name, payload) = match (&**event, &stage) {
+            (Event::User { ltime, name, .. }, Stage::Started(_)) => (*ltime, name.clone(), none),
+            (Event::User { ltime, name, .. }, _) => (*ltime, name.clone(), Payload::Of(Arc::clone(event))),
+            (_, Stage::Started(Some(_))) => (NO_LTIME, kind(event).to_owned(), none),
             _ => return None,
         };
         Some(Run {
-            handler: Some(self.id.clone()),
+            handler: Some(Arc::clone(&self.id)),
             stage,
             ltime,
             name,
