@@ -1,6 +1,7 @@
 //! The memory of an agent.
 
-use crate::support::{Agent, Kind, Plan};
+use crate::support::theft::with_keyring;
+use crate::support::{Agent, Kind, Plan, until};
 
 /// The store behind a snapshot takes less than one megabyte.
 const SNAPSHOT_BYTES: u64 = 4 << 20;
@@ -22,5 +23,40 @@ fn an_agent_with_a_snapshot_has_little_more_memory_of_its_own_than_one_without()
     assert!(
         with < without + SNAPSHOT_BYTES,
         "{with} bytes, without a snapshot {without}"
+    );
+}
+
+#[test]
+fn hosts_that_have_left_cost_little_memory_and_keep_their_records() {
+    const HOSTS: usize = 16_000;
+    let gone = |n| format!("2026-01-02 x25519:{n:042}A= gone-{n}\nleft 2026-01-03 0 first gone-{n}\n");
+    let unit = include_str!("../../dist/systemd/fyrd.service").lines();
+    let variables = unit.filter_map(|line| line.strip_prefix("Environment="));
+    let variables = variables.flat_map(str::split_whitespace);
+    let launcher: Vec<String> = ["env"].into_iter().chain(variables).map(String::from).collect();
+    let new = with_keyring("new").launcher(&launcher).start();
+    let old = with_keyring("old")
+        .launcher(&launcher)
+        .with_file("ring.known-hosts", &(0..HOSTS).map(gone).collect::<String>())
+        .start();
+    // The exchange of host keys begins when the first update of the list is complete.
+    let _young = [&new, &old].map(|agent| {
+        let young = with_keyring("young").join(agent).start();
+        until("the agent has answered with its key", || {
+            young
+                .read("ring.known-hosts")
+                .contains(&format!("= {}\n", agent.name()))
+        });
+        young
+    });
+    let (new_bytes, old_bytes) = (private_bytes(&new), private_bytes(&old));
+    assert!(
+        old_bytes < new_bytes + 6_000_000,
+        "{old_bytes} bytes, when new {new_bytes}"
+    );
+    let list = old.read("ring.known-hosts");
+    assert_eq!(
+        (list.matches(" gone-").count(), list.matches("\nself ").count()),
+        (2 * HOSTS, 1)
     );
 }

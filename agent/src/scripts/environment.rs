@@ -16,14 +16,15 @@ pub const SECRET_VARIABLES: [&str; 3] = ["FYRD_ENCRYPT_KEY", "FYRD_RPC_AUTH", HA
 const HANDLERS_TOKEN: &str = "SERF_RPC_AUTH";
 
 /// Variables with which the agent reaches the service manager. A script that inherited them could send messages in the
-/// agent's name.
-pub const SERVICE_VARIABLES: [&str; 6] = [
+/// agent's name. Also the allocator settings of the systemd unit, which would slow down scripts with many threads.
+pub const SERVICE_VARIABLES: [&str; 7] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_USEC",
     "WATCHDOG_PID",
     "LISTEN_FDS",
     "LISTEN_PID",
     "LISTEN_FDNAMES",
+    "GLIBC_TUNABLES",
 ];
 
 /// The way by which commands in event handlers, such as `tags`, reach the agent.
