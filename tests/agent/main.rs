@@ -36,6 +36,7 @@ mod memory;
 mod offline;
 mod operator_campaign;
 mod orders;
+mod overload;
 mod owner;
 mod owners;
 mod page;

@@ -29,6 +29,8 @@ pub struct Figures {
     pub uptime: Duration,
     /// Facts that the node reports about itself.
     pub stats: Stats,
+    /// True while the node is short of CPU time, and so detects failures later.
+    pub is_overloaded: bool,
     /// The number of user events that this node has missed. It may have missed more.
     pub missed_events: u64,
     /// The number of user events that were delivered after one with a higher Lamport time.

@@ -216,6 +216,11 @@ impl Own {
             "Whether this agent has lost contact with the other members",
             f64::from(u8::from(stats.isolated)),
         )?;
+        page.gauge(
+            "overloaded",
+            "Whether this agent is short of CPU time, and so detects failures later",
+            f64::from(u8::from(self.figures.is_overloaded)),
+        )?;
         reachability(page, &self.figures.reachability)?;
         page.gauge(
             "accused",

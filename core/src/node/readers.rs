@@ -124,6 +124,12 @@ impl Node {
         self.serf.unconfirmed_failures()
     }
 
+    /// Returns true while this node is short of CPU time, and so gossips less and detects failures later.
+    #[doc(hidden)]
+    pub fn is_overloaded(&self, now: Time) -> bool {
+        self.shared.is_overloaded(now, self.swim.members())
+    }
+
     /// The node that refuses this node. There is a refusal only while this node is alone, and all nodes that
     /// it reaches refuse it.
     pub fn refusal(&self) -> Option<&Refusal> {

@@ -202,6 +202,11 @@ impl Shared {
         self.slowness.health_score()
     }
 
+    /// See [`Slowness::is_overloaded`].
+    pub(crate) fn is_overloaded(&self, now: Time, members: &Members) -> bool {
+        self.slowness.is_overloaded(now, members)
+    }
+
     /// The counts since the last call.
     pub fn take_measures(&mut self) -> SwimMeasures {
         std::mem::take(&mut self.measures)

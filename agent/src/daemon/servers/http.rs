@@ -85,14 +85,20 @@ impl http::Backend for Agent {
         telemetry::fetch(&shared.telemetry, &shared.driver).await.ok()?;
         let read = move |node: &Node| {
             (
-                (node.stats(), node.reachability()),
+                (
+                    node.stats(),
+                    node.reachability(),
+                    node.is_overloaded(clock::now()),
+                ),
                 is_drained(node.tags()),
                 (node.missed_events(), node.late_events()),
                 node.guest_counts(clock::now()),
             )
         };
-        let (outlook, ((stats, reachability), is_drained, (missed_events, late_events), guests)) =
-            shared.driver.read_outlook(read).await.ok()?;
+        let (
+            outlook,
+            ((stats, reachability, is_overloaded), is_drained, (missed_events, late_events), guests),
+        ) = shared.driver.read_outlook(read).await.ok()?;
         let mut unready = outlook.reasons(User::Ready);
         if shared.checks.is_booting() {
             unready.push(Reason::Other("this host's web servers have not started yet"));
@@ -102,6 +108,7 @@ impl http::Backend for Agent {
             unready,
             checks: shared.checks.reports(),
             is_drained,
+            is_overloaded,
             name: shared.name.clone(),
             profile: shared.profile.clone(),
             started: shared.started,

@@ -30,7 +30,8 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let read = driver.read_outlook(move |node| {
         let groups = (gateway(node, ports), dead_links(node), node.early_events());
         let own = (node.stats(), Some(node.reachability()), node.missed_switch());
-        (own, node.tags().clone(), groups, restarting(node))
+        let states = (restarting(node), node.is_overloaded(clock::now()));
+        (own, node.tags().clone(), groups, states)
     });
     // Together, the requests wake the driver only once.
     let (read, keys, held) = tokio::join!(read, driver.installed_keys(), held_back(driver));
@@ -38,7 +39,8 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
         let _ = driver.settled().await;
     }
-    let (outlook, (own, tags, (gateway, site_links, early_events), restarting)) = read.unwrap_or_default();
+    let (outlook, (own, tags, (gateway, site_links, early_events), states)) = read.unwrap_or_default();
+    let (restarting, is_overloaded) = states;
     let (stats, reachability, missed) = own;
     let keys = keys.unwrap_or_default();
     let is_encrypted = keys.is_some() && warning_for(keys).is_none();
@@ -92,6 +94,11 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         let warning = "several members do not answer, and few or no others are in contact: this host may be \
             isolated, and its member list out of date";
         groups.add("isolation", group([("warning", warning.into())]));
+    }
+    if is_overloaded {
+        let warning = "this agent is short of CPU time: it gossips less often, and waits up to 30s longer before \
+            it suspects a silent member";
+        groups.add("overload", group([("warning", warning.into())]));
     }
     if stats.accused > 0 {
         let warning = format!(
