@@ -23,6 +23,7 @@ use tracing::{error, info};
 
 pub use lifecycle::startup::{run, run_on};
 pub use lifecycle::{service_manager, signals};
+pub use setup::keys::next_keys;
 pub use setup::{findings, validate};
 pub use status::member_reports::read_report;
 pub(crate) use status::stats::uptime;

@@ -218,7 +218,7 @@ fn wanted(kind: &Kind, value: &Value) -> String {
 }
 
 /// The key of the object that contains an option, and the option's key in that object.
-fn place(entry: &Entry) -> (&'static str, &'static str) {
+pub(super) fn place(entry: &Entry) -> (&'static str, &'static str) {
     match entry.key.split_once('_') {
         Some((GROUP, key)) => (GROUP, key),
         _ => ("", entry.key),

@@ -1,6 +1,6 @@
 //! Reads the files of an agent's configuration: configuration files, directories, profiles, and the tags file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -32,8 +32,10 @@ pub const SERVICE_TOKEN_FILE: &str = "00-rpc.json";
 pub struct Sources {
     /// Remarks about the files.
     pub remarks: Vec<String>,
-    /// The files that were read.
-    files: BTreeSet<String>,
+    /// The files that were read, in the order in which they were merged.
+    pub files: Vec<String>,
+    /// The last file that sets a key, and the last one that sets a keyring file.
+    key_files: [Option<String>; 2],
     /// The read files that contain secrets.
     pub with_secrets: Vec<String>,
     /// The empty files in directories.
@@ -183,9 +185,39 @@ impl Sources {
             let line = format!("Warning: {key} appears more than once in '{path}'; the last value is used");
             self.remarks.push(line);
         }
-        self.files.insert(path.to_owned());
+        for (file, is_set) in self.key_files.iter_mut().zip(key_settings(&options)) {
+            if is_set {
+                *file = Some(path.to_owned());
+            }
+        }
+        self.files.push(path.to_owned());
         Ok(options)
     }
+
+    /// Names the sources of a key and a keyring file, if both are set.
+    fn key_conflict(&self, environment: &Options, flags: &Options) -> Option<String> {
+        let [key, keyring] = [0, 1].map(|setting| {
+            let sets = |options| key_settings(options)[setting];
+            match &self.key_files[setting] {
+                _ if sets(flags) => Some("a flag".to_owned()),
+                _ if sets(environment) => Some("an environment variable".to_owned()),
+                file => file.as_ref().map(|path| format!("'{path}'")),
+            }
+        });
+        Some(format!(
+            "The key is set by {}, and keyring_file by {}. Remove one of them. To keep the keyring file, put the \
+             cluster's current key into it, and remove encrypt_key or encrypt_key_file.",
+            key?, keyring?
+        ))
+    }
+}
+
+/// Whether these options set a key, and whether they set a keyring file.
+fn key_settings(options: &Options) -> [bool; 2] {
+    [
+        !options.encrypt_key.is_empty() || !options.encrypt_key_file.is_empty(),
+        !options.keyring_file.is_empty(),
+    ]
 }
 
 /// Reads and merges the options of all sources, in this order: the defaults, the configuration files and
@@ -219,6 +251,7 @@ pub fn read_all(
     let environment = environment.map_err(|e| mistakes.push(e)).unwrap_or_default();
     sources.remarks.extend(options.other_key(&environment, flags));
     sources.has_variables = environment != Options::default();
+    options.key_conflict = sources.key_conflict(&environment, flags);
     options.merge_last(environment, flags);
     sources.remarks.extend(seeds::warnings(&options));
     sources.remarks.extend(paths::warnings(&options));
@@ -275,8 +308,9 @@ fn files_in(path: &str) -> io::Result<Vec<Listed>> {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_read = name.ends_with(".json");
-        // Notepad saves such a file as agent.json.txt.
-        let is_meant = name.to_lowercase().contains(".json") && !is_leftover(&name);
+        // Notepad saves such a file as agent.json.txt. Up to version 0.1.6, from-serf left its backups here.
+        let is_backup = is_leftover(&name) || name.contains(".json.before-");
+        let is_meant = name.to_lowercase().contains(".json") && !is_backup;
         if !is_read && !is_meant {
             continue;
         }

@@ -1,6 +1,7 @@
 //! Reads the agent's options from flags, environment variables and files.
 
 pub mod decode;
+pub mod encode;
 pub mod files;
 pub(super) mod fingerprint;
 pub mod groups;

@@ -146,6 +146,8 @@ macro_rules! options {
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct Options {
             $($(#[doc = $help] pub $key: place!($kind),)?)*
+            /// If the merged sources set both a key and a keyring file: which sources do, and how to fix it.
+            pub key_conflict: Option<String>,
         }
 
         /// All options. Do not reorder them: the configuration fingerprint and the order of errors depend on it.
@@ -531,7 +533,8 @@ impl Options {
         self.differs(new, |entry| entry.reloads)
     }
 
-    fn differs(&self, new: &Options, concerns: impl Fn(&&Entry) -> bool) -> Vec<&'static str> {
+    /// The keys of the options that differ in `new`, among the rows for which `concerns` is true.
+    pub fn differs(&self, new: &Options, concerns: impl Fn(&&Entry) -> bool) -> Vec<&'static str> {
         let differs = TABLE.iter().filter(concerns).filter(|entry| {
             let (mut changed, mut new) = (self.clone(), new.clone());
             entry.kind.swap(&mut changed, &mut new);

@@ -5,6 +5,7 @@
 
 pub(super) mod dry_run;
 pub mod findings;
+pub(super) mod keys;
 pub(super) mod own_address;
 pub mod validate;
 
@@ -440,7 +441,8 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
         return Some(None);
     }
     if !options.encrypt_key.is_empty() || !options.encrypt_key_file.is_empty() {
-        found.add(StopsStart, "Encryption key not allowed while using a keyring");
+        let problem = Problem::from("Encryption key not allowed while using a keyring");
+        found.add(StopsStart, problem.with_causes(options.key_conflict.clone()));
     }
     let explain = |error| Problem::from(error).with_causes(files::cause_in_keyring(path));
     let ring = fyrd_keys::file::load(Path::new(path)).map_err(explain);
@@ -524,6 +526,34 @@ mod tests {
             resolve(given).unwrap().node().profile,
             Profile::builtin("lan").unwrap()
         );
+    }
+
+    #[test]
+    fn a_key_beside_a_keyring_file_names_both_sources() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, json: &str| {
+            let path = directory.path().join(name).display().to_string();
+            std::fs::write(&path, json).unwrap();
+            path
+        };
+        let ring = write("ring.json", r#"{"keyring_file": "k"}"#);
+        let key = write("key.json", r#"{"encrypt_key": "YWJj"}"#);
+        let flag = decode::decode(br#"{"encrypt_key": "YWJj"}"#).unwrap();
+        for (variable, flags, source) in [
+            ("", Options::default(), format!("'{key}'")),
+            (
+                "FYRD_ENCRYPT_KEY",
+                Options::default(),
+                "an environment variable".to_owned(),
+            ),
+            ("FYRD_ENCRYPT_KEY", flag, "a flag".to_owned()),
+        ] {
+            let variable = |name: &str| (name == variable).then(|| "YWJj".to_owned());
+            let (options, ..) = files::read_all(&[key.clone(), ring.clone()], variable, &flags);
+            let causes = resolve(options).unwrap_err().causes().concat();
+            let expected = format!("The key is set by {source}, and keyring_file by '{ring}'. Remove one");
+            assert!(causes.starts_with(&expected), "{causes}");
+        }
     }
 
     #[test]
