@@ -2,44 +2,55 @@
 # On a host of hosts.sh: from-serf carries over all that serf.service has, or changes nothing. Here serf.service already runs
 # Fyrd; docs/moving-from-serf.md tests the real Serf. Arguments select cases.
 set -Eeuo pipefail
-trap 'echo "$0: line $LINENO fails" >&2; cat /tmp/said >&2' ERR
+trap 'echo "$0: line $LINENO fails in ${case-}" >&2; cat /tmp/said >&2' ERR
 
 KEY=5K9OtfP7efFrNKe5WCQvXvnaXJ5cWP0SvXJJnCBh9e0=
 
-# serf_has SETTINGS [FLAGS [UNIT_LINE]]
+# serf_has SETTINGS [FLAGS [UNIT_LINE...]]
 serf_has() {
     echo "{$1}" >/etc/serf/agent.json
     printf '%s\n' '[Service]' Type=notify KillSignal=SIGINT WorkingDirectory=/var/lib/serf \
-        "ExecStart=/usr/bin/fyrd agent -config-dir=/etc/serf/ ${2-}" "${3-}" >/etc/systemd/system/serf.service
+        "ExecStart=/usr/bin/serf agent -config-dir=/etc/serf/ ${2-}" "${@:3}" >/etc/systemd/system/serf.service
     systemctl daemon-reload
 }
 
-files() { find /etc/fyrd /var/lib/fyrd -type f -exec sha256sum {} + | sort; }
+files() { find /etc/fyrd /var/lib/fyrd -mindepth 1 \( -type f -exec sha256sum {} + -o -print \) | sort; }
 primary() { fyrd info | grep primary_key; }
-lacks() { ! grep -F "$1" /tmp/said; }
+says() { grep -qF -e "$1" /tmp/said; }
+lacks() { ! grep -F -e "$1" /tmp/said; }
+handlers() { fyrd handlers list | grep -c "$1"; }
 
-# from_serf EXIT_CODE [-check]
+# from_serf EXIT_CODE [ARGUMENT...]
 from_serf() {
     local before code=0
     before=$(files)
-    /usr/share/fyrd/from-serf "${@:2}" >/tmp/said 2>&1 || code=$?
+    /usr/share/fyrd/from-serf "${@:2}" >/tmp/said 2>/tmp/errors || code=$?
+    [ "$code" = 0 ] || [ -s /tmp/errors ]
+    cat /tmp/errors >>/tmp/said
     lacks "${KEY%=}"
     [ "$code" = "$1" ]
-    [ "$*" = 0 ] || [ "$(files)" = "$before" ]
+    if [ "$1" = 0 ] && [ "${2-}" != -check ]; then
+        [ "$(tail -n 1 /tmp/said)" = 'Ready: systemctl enable --now fyrd' ]
+    else
+        [ "$(files)" = "$before" ]
+    fi
 }
 
+# Leaves the output of the first run.
 migrate() {
-    from_serf 0 -check
-    systemctl stop serf
-    from_serf 0
-    from_serf 0
+    from_serf 0 -check "$@"
+    systemctl stop serf || true
+    from_serf 0 "$@"
+    cp /tmp/said /tmp/first
+    from_serf 0 "$@"
+    cp /tmp/first /tmp/said
     systemctl start fyrd
 }
 
 is_refused() {
-    from_serf 1 -check
-    from_serf 1
-    grep -qF -e "$1" /tmp/said
+    from_serf 1 -check "${@:2}"
+    from_serf 1 "${@:2}"
+    says "$1"
 }
 
 a_rotated_key_and_the_drain_are_kept_and_a_later_run_is_refused() {
@@ -47,8 +58,17 @@ a_rotated_key_and_the_drain_are_kept_and_a_later_run_is_refused() {
     systemctl start serf
     fyrd keys rotate
     fyrd drain -reason=repair
+    fyrd keygen | fyrd keys install -here
     key=$(primary)
+    from_serf 1
+    says 'serf.service runs'
     migrate
+    says 'must not write encrypt_key'
+    grep '^# held back' /var/lib/fyrd/keyring
+    cmp /etc/fyrd/agent.json /tmp/agent.json
+    [ "$(grep -ril encrypt_key /etc/fyrd)" = '' ]
+    [ ! -e /var/lib/fyrd/snapshot/.keyring-1 ]
+    fyrd keys hosts | grep 'this host'
     [ "$(primary)" = "$key" ]
     fyrd members | grep repair
     systemctl stop fyrd
@@ -66,12 +86,26 @@ the_host_key_and_tags_are_kept() {
     fyrd members | grep role=db
 }
 
-flags_are_kept() {
-    serf_has '"node_name": "other"' "-rejoin --node db1 -encrypt=$KEY -tag a=b -tag=c=d;e -retry-join=127.0.0.1"
+# shellcheck disable=SC2016
+flags_are_kept_and_beat_every_file() {
+    echo '{"tags": {"a": "file"}, "Node_Name": "file"}' >/etc/serf/zzz.json
+    serf_has '"node_name": "other", "tags": {"a": "first", "z": "first"}' "-role \"\" -rejoin --node %H-db -encrypt=$KEY \
+        -tag a=b -tag=c=d;e -retry-max 3 -event-handler 'member-join=echo \"a  b\" \$SERF_EVENT >/run/fyrd/heard'"
     migrate
     fyrd keys -list | grep -F "$KEY"
-    fyrd members -name=db1 -tag=a=b '-tag=c=d;e' | grep db1
+    fyrd members -name=web-db -tag=a=b '-tag=c=d;e' -tag=z=first | grep web-db
+    timeout 30 sh -c 'until grep -sx "a  b member-join" /run/fyrd/heard; do sleep 0.1; done'
+    [ "$(grep -il node_name /etc/fyrd/*.json)" = /etc/fyrd/host.json ]
     [ -z "$(find /etc/fyrd -name '*.json' -perm /o+r)" ]
+}
+
+settings_of_one_host_join_its_own_file() {
+    echo '{"tags": {"rack": "7"}}' >/etc/serf/host.json
+    serf_has '"bind": "10.0.0.1", "http_addr": "10.0.0.1:7380", "dns_addr": "127.0.0.1:8653"' -advertise=10.0.0.1
+    migrate
+    says 'must not copy: advertise, bind, http_addr'
+    [ "$(grep -lE '10.0.0.1|rack' /etc/fyrd/*.json)" = /etc/fyrd/host.json ]
+    fyrd members | grep '10.0.0.1.*rack=7'
 }
 
 a_key_file_of_root_is_kept() {
@@ -90,7 +124,19 @@ what_cannot_be_carried_over_changes_nothing() {
     serf_has '' '$OPTIONS' "Environment=OPTIONS=-encrypt=$KEY"
     is_refused 'a variable'
     serf_has '' '-encrypt=${KEY}' "Environment=KEY=$KEY"
-    is_refused 'the flag -encrypt'
+    is_refused 'a variable'
+    serf_has '' "---encrypt=$KEY"
+    is_refused 'the flags'
+    serf_has '' '' ExecStart= "ExecStart=/bin/sh -c 'serf agent -encrypt=$KEY'"
+    is_refused wrapper
+    printf '#!/bin/sh\nexec serf "$@" -encrypt=%s\n' "$KEY" | install /dev/stdin /opt/wrapper
+    serf_has '' '' ExecStart= 'ExecStart=/opt/wrapper agent -config-dir=/etc/serf'
+    is_refused wrapper
+    serf_has '"event_handlers": ["/missing"]'
+    is_refused 'nothing was changed'
+    from_serf 2 -nosuch
+    from_serf 2 one two
+    DBUS_SYSTEM_BUS_ADDRESS=unix:path=/missing is_refused D-Bus
     echo "FYRD_ENCRYPT_KEY=$KEY" >/etc/serf/environment
     serf_has '' '' EnvironmentFile=/etc/serf/environment
     is_refused FYRD_ENCRYPT_KEY
@@ -99,7 +145,9 @@ what_cannot_be_carried_over_changes_nothing() {
 # shellcheck disable=SC2016
 handlers_get_their_warnings() {
     printf '#!/bin/sh\n# Not member-update.\ncase $SERF_EVENT in member-join) ;; esac\n' | install /dev/stdin /opt/hosts
-    serf_has ''
+    rm /etc/fyrd/*.json
+    serf_has '' '-rejoin -snapshot=/var/lib/serf/snapshot'
+    sed -i /^WorkingDirectory/d /etc/systemd/system/serf.service
     from_serf 0 -check
     grep -x Nothing. /tmp/said
     for handler in member-join=true /opt/hosts member-join,member-update=/opt/hosts; do
@@ -113,12 +161,124 @@ handlers_get_their_warnings() {
     lacks member-update
 }
 
-[ $# != 0 ] || set -- a_rotated_key_and_the_drain_are_kept_and_a_later_run_is_refused the_host_key_and_tags_are_kept \
-    flags_are_kept a_key_file_of_root_is_kept what_cannot_be_carried_over_changes_nothing handlers_get_their_warnings
+directives_are_named_until_they_are_copied() {
+    serf_has '' '' "Environment=TOKEN=$KEY" EnvironmentFile=-/etc/default/serf ExecStartPost=/bin/true User=nobody KillSignal=SIGTERM
+    from_serf 0 -check
+    says "has Environment= EnvironmentFile= ExecStartPost= WorkingDirectory=, which fyrd.service lacks"
+    says 'User= and Group='
+    says KillSignal=
+    says 'snapshot_path is set'
+    says 'rejoin_after_leave is on'
+    mkdir /etc/systemd/system/fyrd.service.d
+    printf '[Service]\nExecStartPost=/bin/true\nEnvironment=FYRD_PROFILE=wan\n' >/etc/systemd/system/fyrd.service.d/own.conf
+    systemctl daemon-reload
+    from_serf 0 -check
+    says 'has Environment= EnvironmentFile= WorkingDirectory=,'
+    says 'profile differs'
+}
+
+programs_that_the_service_cannot_run_are_named() {
+    install -D /bin/true /home/ops/handler
+    ln -sf /home/ops/handler /opt/link
+    echo '#!/home/ops/handler' | install /dev/stdin /opt/venv
+    printf '#!/bin/sh\nsystemctl reload nginx\n' | install -m 744 /dev/stdin /opt/private
+    for handler in /home/ops/handler /opt/link /opt/venv; do
+        serf_has '' "-event-handler user=$handler"
+        from_serf 0 -check
+        says ProtectHome=
+    done
+    serf_has '"event_handlers": ["/opt/private"]'
+    from_serf 0 -check
+    says '/opt/private: not executable by the fyrd user'
+    says '/opt/private: may need more permissions (line 2)'
+    lacks ProtectHome=
+}
+
+another_unit_must_be_named() {
+    serf_has '' "-encrypt=$KEY"
+    mv /etc/systemd/system/serf.service /etc/systemd/system/serf-agent.service
+    systemctl daemon-reload
+    is_refused -unit=serf-agent.service
+    is_refused -unit=nosuch -unit=nosuch
+    migrate -unit=serf-agent
+    fyrd keys -list | grep -F "$KEY"
+}
+
+a_wrapper_in_another_unit_is_noticed_while_it_runs() {
+    serf_has ''
+    printf '[Unit]\nDescription=serf agent watchdog\n' >/etc/systemd/system/serf-watchdog.service
+    from_serf 0 -check
+    systemd-run --quiet --unit=gossip --service-type=notify serf agent
+    is_refused -unit=gossip.service
+    systemctl stop gossip
+}
+
+a_directory_alone_must_have_a_key() {
+    echo '{}' >/etc/serf/agent.json
+    systemctl mask serf
+    is_refused -unit
+    is_refused 'no flags were read' /etc/serf
+    echo "{\"encrypt_key\": \"$KEY\"}" >/etc/serf/agent.json
+    migrate /etc/serf
+    says 'no flags were read'
+    fyrd keys -list | grep -F "$KEY"
+}
+
+own_files_stay_and_no_handler_runs_twice() {
+    serf_has "\"encrypt_key\": \"$KEY\", \"event_handlers\": [\"user:old=true\"]"
+    cp /etc/serf/agent.json /etc/fyrd/own.json
+    is_refused "would not use Serf's keys"
+    echo '{"event_handlers": ["user:old=true"]}' >/etc/fyrd/own.json
+    is_refused 'would run twice'
+    echo '{"event_handlers": ["user:own=true"]}' >/etc/fyrd/own.json
+    from_serf 0
+    says 'still apply: own.json'
+    says 'event_handlers differs'
+    mv /etc/serf/agent.json /etc/serf/renamed.json
+    migrate
+    [ "$(handlers user:old) $(handlers user:own)" = '1 1' ]
+    ls /etc/fyrd/before-from-serf/*/00-rpc.json
+    [ "$(fyrd validate -config-dir=/etc/fyrd | grep Skipping)" = '' ]
+}
+
+the_files_of_version_0_1_6_are_replaced() {
+    serf_has '"event_handlers": ["user:old=true"]' "-encrypt=$KEY"
+    mv /etc/fyrd/agent.json /etc/fyrd/agent.json.before-20260101-000000
+    cp /etc/serf/agent.json /etc/fyrd
+    echo "{\"encrypt_key\": \"$KEY\"}" >/etc/fyrd/zz-flags.json
+    echo '{"snapshot_path": "/var/lib/fyrd/snapshot"}' >/etc/fyrd/zz-fyrd.json
+    [ "$(fyrd validate -config-dir=/etc/fyrd | grep Skipping)" = '' ]
+    migrate
+    [ "$(handlers user:old)" = 1 ]
+    ls /etc/fyrd/before-from-serf/*/agent.json.before-*
+}
+
+a_failed_rename_is_undone() {
+    serf_has '' "-encrypt=$KEY"
+    mount --bind /etc/fyrd/00-rpc.json /etc/fyrd/00-rpc.json
+    from_serf 1
+    umount /etc/fyrd/00-rpc.json
+    says 'cannot move /etc/fyrd/00-rpc.json'
+}
+
+an_upgrade_names_the_unit_to_restart() {
+    serf_has ''
+    systemctl start serf
+    [ -z "$(/usr/share/fyrd/after-upgrade systemctl 2>&1)" ]
+    dpkg --install /tmp/package.deb >/tmp/said 2>&1
+    says 'systemctl restart serf.service'
+}
+
+ln -sf fyrd /usr/bin/serf
+[ -e /tmp/agent.json ] || cp /etc/fyrd/agent.json /tmp
+# The cases are the functions whose names have at least four words.
+# shellcheck disable=SC2046
+[ $# != 0 ] || set -- $(compgen -A function | grep '_.*_.*_')
 for case in "$@"; do
     systemctl stop fyrd serf || true
-    rm -rf /etc/serf /var/lib/serf /etc/fyrd/* /var/lib/fyrd/*
+    rm -rf /etc/serf /var/lib/serf /etc/fyrd/* /var/lib/fyrd/* /etc/systemd/system/{serf*,fyrd.service.d}
+    systemctl daemon-reload
     mkdir /etc/serf /var/lib/serf
-    cp /usr/share/fyrd/00-rpc.json /etc/fyrd
+    install -g fyrd -m 640 /usr/share/fyrd/00-rpc.json /tmp/agent.json /etc/fyrd
     "$case"
 done

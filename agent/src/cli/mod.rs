@@ -12,6 +12,7 @@ mod diff;
 mod drain;
 mod event;
 mod force_leave;
+mod from_serf;
 mod handlers;
 mod info;
 mod join;
@@ -82,6 +83,10 @@ const SUBCOMMANDS: &[Subcommand] = &[
     Subcommand {
         define: force_leave::define,
         run: force_leave::run,
+    },
+    Subcommand {
+        define: from_serf::define,
+        run: from_serf::run,
     },
     Subcommand {
         define: handlers::define,

@@ -1,0 +1,307 @@
+//! The steps of a migration: stage the copies, compare the configuration before and after, validate, and commit.
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::SystemTime;
+
+use fyrd_keys::stored::StoredKeyring;
+use fyrd_keys::{Keyring, file::to_json};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{Uid, User};
+
+use super::changes::{self, Migration};
+use super::config_files::{self, ConfigFiles, FLAGS_FILE, PATHS_FILE};
+use super::source::{CommandLine, Source};
+use super::staging::{self, Staging, failed};
+use super::unit::Unit;
+use crate::cli::Terminal;
+use crate::daemon::config::options::Options;
+use crate::daemon::next_keys;
+use fyrd_runtime::problem::Problem;
+
+const ETC: &str = "/etc/fyrd";
+const STATE: &str = "/var/lib/fyrd";
+
+/// The file in [`ETC`] with shell variables: Serf's paths for a rollback, and the files that the next run replaces.
+const RECORD: &str = "from-serf.env";
+
+pub fn migrate(
+    terminal: &mut Terminal<'_>,
+    unit: Option<&str>,
+    directory: Option<&OsString>,
+    is_check: bool,
+) -> Result<(), Problem> {
+    if !Uid::effective().is_root() {
+        return Err("run it as root".into());
+    }
+    let source = Source::read(unit, directory)?;
+    let service = Unit::load("fyrd")?.ok_or("there is no fyrd.service; install the package first")?;
+    let user = User::from_name("fyrd")
+        .ok()
+        .flatten()
+        .ok_or("there is no user fyrd; install the package first")?;
+    check_state(&source, &service, is_check)?;
+
+    let signals = defer_signals().map_err(|error| format!("cannot block signals: {error}"))?;
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    let (mut state, mut etc) = (Staging::new(STATE)?, Staging::new(ETC)?);
+    let (keys, copied) = stage_state(&source.options, &mut state)?;
+    let files = config_files::convert(&source, &state_paths(&source.options, &format!("{STATE}/")))?;
+    let kept = stage_config(&source, &files, &mut etc)?;
+    state.finish("fyrd:fyrd", "u+rwX,go=")?;
+    etc.finish("root:fyrd", "g+rX")?;
+
+    let staged = state_paths(&source.options, &state.path(""));
+    let after = resolve_after(&service, &etc, &staged, keys.as_ref())?;
+    let migration = Migration {
+        source: &source,
+        service: &service,
+        user: &user,
+        files: &files,
+        kept: &kept,
+        displaced: &etc.displaced(),
+        keys: keys.as_ref(),
+        after: &after,
+    };
+    terminal.line(changes::report(&migration)?);
+    let (is_valid, findings) = validate(&service, &user, &etc, &staged, &after)?;
+    let findings = findings.replace(&etc.path(""), &format!("{ETC}/"));
+    let findings = findings.replace(&state.path(""), &format!("{STATE}/"));
+    if !is_valid {
+        terminal.line(findings);
+        return Err("nothing was changed; fix these errors, and run this again".into());
+    }
+    if terminal.is_broken() || signals.read_signal().is_ok_and(|signal| signal.is_some()) {
+        return Err("interrupted; nothing was changed".into());
+    }
+    if !is_check {
+        let moved = staging::commit(&[state, etc])?;
+        let ready = "Ready: systemctl enable --now fyrd".to_owned();
+        terminal.line([copied, moved, vec![findings, ready]].concat().join("\n"));
+    }
+    Ok(())
+}
+
+/// Fails if an agent is using the files, or if the migration would overwrite newer state.
+fn check_state(source: &Source, service: &Unit, is_check: bool) -> Result<(), Problem> {
+    if let Some(Unit { name, .. }) = source.unit.as_ref().filter(|unit| !is_check && unit.is_running()) {
+        let advice = "stop it first, so that its snapshot is complete: systemctl disable --now";
+        return Err(format!("{name} runs; {advice} {name}").into());
+    }
+    if service.is_running() {
+        return Err("fyrd.service already runs".into());
+    }
+    // Serf's keys may have been retired since an earlier migration.
+    let of_serf = [&source.options.snapshot_path, &source.options.keyring_file];
+    let of_serf = of_serf
+        .into_iter()
+        .filter_map(|path| modified(Path::new(path)))
+        .max();
+    if Path::new(ETC).join(PATHS_FILE).exists() && modified(&Path::new(STATE).join("snapshot")) > of_serf {
+        return Err(format!(
+            "this host is already migrated, and {STATE} is newer than Serf's files; to replace it anyway, delete \
+             {ETC}/{PATHS_FILE}"
+        )
+        .into());
+    }
+    Ok(())
+}
+
+/// The time at which a file, or the newest file below a directory, was modified.
+fn modified(path: &Path) -> Option<SystemTime> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries
+            .flatten()
+            .filter_map(|entry| modified(&entry.path()))
+            .max(),
+        Err(_) => path.metadata().ok()?.modified().ok(),
+    }
+}
+
+/// Blocks the signals that would leave staged keys behind, or stop a commit halfway. The result tells if one has arrived.
+fn defer_signals() -> nix::Result<SignalFd> {
+    let signals = SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM]);
+    signals.thread_block()?;
+    SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+}
+
+/// The options for the state of an agent with the options `old`, in a directory whose path ends with a slash.
+fn state_paths(old: &Options, directory: &str) -> Options {
+    let path = |is_used: bool, name: &str| match is_used {
+        true => format!("{directory}{name}"),
+        false => String::new(),
+    };
+    Options {
+        keyring_file: path(old.has_key(), "keyring"),
+        tags_file: path(!old.tags_file.is_empty(), "tags.json"),
+        snapshot_path: path(true, "snapshot"),
+        ..Options::default()
+    }
+}
+
+/// Stages the keyring, the host key, the tags and the snapshot. Returns the keys, and a line for each copy.
+fn stage_state(old: &Options, state: &mut Staging) -> Result<(Option<Keyring>, Vec<String>), Problem> {
+    let mut copied = Vec::new();
+    for (path, name, suffix) in [
+        (&old.keyring_file, "keyring", ""),
+        (&old.keyring_file, "keyring", ".host-key"),
+        (&old.keyring_file, "keyring", ".known-hosts"),
+        (&old.tags_file, "tags.json", ""),
+        (&old.snapshot_path, "snapshot", ""),
+    ] {
+        let (original, name) = (format!("{path}{suffix}"), format!("{name}{suffix}"));
+        if !path.is_empty() && Path::new(&original).exists() {
+            state.copy(&original, &name)?;
+            copied.push(format!("Copied {original} to {STATE}/{name}"));
+        }
+    }
+    state.obsolete = vec!["tags.json".to_owned(), "snapshot".to_owned()];
+    // Reading the keys cleans up the snapshot, which the old agent may still be using.
+    let snapshot_path = state.path("snapshot");
+    let stored = StoredKeyring::in_directory(Path::new(&snapshot_path));
+    let keys = next_keys(&Options {
+        snapshot_path,
+        ..old.clone()
+    })?;
+    if let Some(keys) = keys.as_ref().filter(|_| old.keyring_file.is_empty()) {
+        state.write("keyring", to_json(keys).as_bytes())?;
+        stored.delete().map_err(failed(STATE))?;
+    }
+    Ok((keys, copied))
+}
+
+/// Stages the configuration, with links to the operator's own files in [`ETC`]. Returns the names of those.
+fn stage_config(source: &Source, files: &ConfigFiles, etc: &mut Staging) -> Result<Vec<String>, Problem> {
+    let old = &source.options;
+    let mut record =
+        String::from("# Written by 'fyrd from-serf': Serf's paths, and the files that it created here.\n");
+    let paths = [
+        ("keyring_file", &old.keyring_file),
+        ("tags_file", &old.tags_file),
+        ("snapshot_path", &old.snapshot_path),
+    ];
+    for (key, path) in paths {
+        let path = std::path::absolute(path).unwrap_or_default();
+        record += &format!("{key}={}\n", shell_words::quote(&path.to_string_lossy()));
+    }
+    record.extend(
+        files
+            .contents
+            .keys()
+            .map(|name| format!("file={}\n", shell_words::quote(name))),
+    );
+    etc.write(RECORD, record.as_bytes())?;
+    for (name, content) in &files.contents {
+        etc.write(name, content)?;
+    }
+    let earlier = earlier_files(source);
+    let mut kept = Vec::new();
+    for entry in fs::read_dir(ETC).map_err(failed(ETC))?.flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // Serf lets every local user control the agent, and scripts may rely on that.
+        if name == "00-rpc.json" || earlier.contains(&name) || name.contains(".json.before-") {
+            etc.obsolete.push(name);
+        } else if name.ends_with(".json") && !files.contents.contains_key(&name) {
+            std::os::unix::fs::symlink(entry.path(), etc.path(&name)).map_err(failed(ETC))?;
+            kept.push(name);
+        }
+    }
+    kept.sort();
+    Ok(kept)
+}
+
+/// The files in [`ETC`] that an earlier migration has written.
+fn earlier_files(source: &Source) -> Vec<String> {
+    let read = |name| fs::read_to_string(Path::new(ETC).join(name));
+    if let Ok(record) = read(RECORD) {
+        let words = shell_words::split(&record).unwrap_or_default();
+        return words
+            .iter()
+            .filter_map(|word| Some(word.strip_prefix("file=")?.to_owned()))
+            .collect();
+    }
+    // Up to version 0.1.6, there was no record, and every copy had the name of its original.
+    let copies = source.files.iter().map(|path| config_files::usual_name(path));
+    let others = read(PATHS_FILE).is_ok().then_some([FLAGS_FILE, "encrypt.key"]);
+    copies
+        .chain(others.into_iter().flatten().map(str::to_owned))
+        .collect()
+}
+
+/// The options that `fyrd.service` would have with the staged files. Fails unless it would have the same keys.
+fn resolve_after(
+    service: &Unit,
+    etc: &Staging,
+    staged: &Options,
+    keys: Option<&Keyring>,
+) -> Result<Options, Problem> {
+    let mut line = CommandLine::of(service)?;
+    let path = line
+        .paths
+        .iter_mut()
+        .find(|path| Path::new(path) == Path::new(ETC));
+    *path.ok_or(format!(
+        "fyrd.service does not have -config-dir={ETC}; see 'systemctl cat fyrd'"
+    ))? = etc.path("");
+    let (after, _) = line.resolve(&service.variables())?;
+    let mut probe = Options {
+        snapshot_path: String::new(),
+        ..after.clone()
+    };
+    if probe.keyring_file == format!("{STATE}/keyring") && keys.is_some() {
+        probe.keyring_file.clone_from(&staged.keyring_file);
+    }
+    let problem = format!(
+        "fyrd.service would not use Serf's keys; remove the key settings from it and from your files in {ETC}"
+    );
+    match next_keys(&probe) {
+        Ok(found) if found.as_ref().map(to_json) == keys.map(to_json) => Ok(after),
+        _ => Err(problem.into()),
+    }
+}
+
+/// Runs `fyrd validate` on the staged files, with the binary, user and variables of the service. Returns whether they
+/// are valid, and the output.
+fn validate(
+    service: &Unit,
+    user: &User,
+    etc: &Staging,
+    staged: &Options,
+    after: &Options,
+) -> Result<(bool, String), Problem> {
+    // systemd creates this directory only when the service starts.
+    if changes::text_of(after).contains("/run/fyrd/") && !Path::new("/run/fyrd").exists() {
+        staging::run("install", &["-d", "-o", "fyrd", "-g", "fyrd", "/run/fyrd"])?;
+    }
+    let paths = [
+        ("config-dir", &etc.path("")),
+        ("keyring-file", &staged.keyring_file),
+        ("tags-file", &staged.tags_file),
+        ("snapshot", &staged.snapshot_path),
+    ];
+    let paths = paths.into_iter().filter(|(_, path)| !path.is_empty());
+    let output = Command::new(service.program())
+        .arg("validate")
+        .args(paths.map(|(flag, path)| format!("-{flag}={path}")))
+        .env_clear()
+        .env(
+            "PATH",
+            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+        )
+        .envs(service.variables())
+        .current_dir(service.working_directory())
+        .uid(user.uid.as_raw())
+        .gid(user.gid.as_raw())
+        .output()
+        .map_err(failed(service.program()))?;
+    let text = [output.stdout, output.stderr].concat();
+    Ok((
+        output.status.success(),
+        String::from_utf8_lossy(&text).trim_end().to_owned(),
+    ))
+}

@@ -1,0 +1,139 @@
+//! Finds the unit that runs Serf, and reads its configuration as the agent does.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+
+use super::unit::{self, Unit};
+use crate::cli::agent;
+use crate::cli::flags::{self, FlagError};
+use crate::daemon::config::files;
+use crate::daemon::config::options::Options;
+use crate::go;
+use fyrd_runtime::problem::Problem;
+
+/// The configuration to migrate.
+pub struct Source {
+    /// `None` if there is only a directory.
+    pub unit: Option<Unit>,
+    pub flags: Options,
+    /// The values of `-config-dir` and `-config-file`.
+    pub paths: Vec<String>,
+    /// The configuration files, in the order in which they are merged.
+    pub files: Vec<String>,
+    /// The options of all sources.
+    pub options: Options,
+    /// What was not read, although the agent may have used it or was meant to.
+    pub unread: Vec<String>,
+}
+
+/// The command line of an agent.
+#[derive(Default)]
+pub struct CommandLine {
+    pub paths: Vec<String>,
+    pub flags: Options,
+    has_ignored_words: bool,
+}
+
+impl Source {
+    /// Changes to the unit's working directory, because the options may have relative paths.
+    pub fn read(name: Option<&str>, directory: Option<&OsString>) -> Result<Source, Problem> {
+        let directory = directory.map(std::path::absolute).transpose();
+        let directory = directory.map_err(|error| format!("DIR: {}", go::os_error(&error)))?;
+        let unit = find_unit(name, directory.is_some())?;
+        let (mut line, mut unread) = (CommandLine::default(), Vec::new());
+        if let Some(unit) = &unit {
+            if let Some(variable) = unit.variables().keys().find(|name| name.starts_with("FYRD_")) {
+                let advice = "move the setting to a file in its -config-dir, and run this again";
+                return Err(format!(
+                    "cannot convert the variable {variable} of {}: {advice}",
+                    unit.name
+                )
+                .into());
+            }
+            line = CommandLine::of(unit)?;
+            std::env::set_current_dir(unit.working_directory()).map_err(|error| go::os_error(&error))?;
+        }
+        if line.has_ignored_words {
+            unread.push("an argument is not a flag, so the agent ignores it and all later ones".to_owned());
+        }
+        let is_known = |directory: &Path| line.paths.iter().any(|path| Path::new(path) == directory);
+        let other = directory.filter(|directory| !is_known(directory));
+        if let Some(directory) = &other {
+            unread.push(match &unit {
+                Some(unit) => format!("the config files that {} names were not read", unit.name),
+                None => "no flags were read, because there is no serf.service".to_owned(),
+            });
+            line.paths = vec![directory.to_string_lossy().into_owned()];
+        }
+        let (options, files) = line.resolve(&BTreeMap::new())?;
+        if files.is_empty() && line.flags == Options::default() {
+            let paths = line.paths.join(", ");
+            return Err(format!("found no flags, and no .json file in '{paths}'; {ASK_FOR_UNIT}").into());
+        }
+        if let Some(reason) = unread.last().filter(|_| other.is_some() && !options.has_key()) {
+            return Err(format!(
+                "found no encryption key, but {reason}. To avoid running unencrypted, add the key to a file in \
+                 DIR, or {ASK_FOR_UNIT} and omit DIR"
+            )
+            .into());
+        }
+        Ok(Source {
+            unit,
+            flags: line.flags,
+            paths: line.paths,
+            files,
+            options,
+            unread,
+        })
+    }
+}
+
+impl CommandLine {
+    pub fn of(unit: &Unit) -> Result<CommandLine, Problem> {
+        let about = format!("cannot convert the flags of {}", unit.name);
+        let flags =
+            flags::parse_front(agent::define(), &unit.agent_arguments()?).map_err(|error| match error {
+                FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),
+                // The parser quotes the argument, which may be a key.
+                _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),
+            })?;
+        let variables = unit.variables();
+        Ok(CommandLine {
+            paths: agent::paths(&flags, |name| variables.get(name).cloned()),
+            flags: agent::options(&flags).map_err(|problem| problem.about(about))?,
+            has_ignored_words: !flags.words().is_empty(),
+        })
+    }
+
+    /// The options of an agent with this command line and environment, and the files that it reads.
+    pub fn resolve(&self, variables: &BTreeMap<String, String>) -> Result<(Options, Vec<String>), Problem> {
+        let variable = |name: &str| variables.get(name).cloned();
+        let (options, sources, mistakes) = files::read_all(&self.paths, variable, &self.flags);
+        mistakes
+            .into_iter()
+            .next()
+            .map_or(Ok((options, sources.files)), Err)
+    }
+}
+
+/// The unit with this name. Without a name it is `serf.service`, but only if no other unit could be meant.
+fn find_unit(name: Option<&str>, has_directory: bool) -> Result<Option<Unit>, Problem> {
+    let unit = Unit::load(name.unwrap_or(DEFAULT_UNIT))?;
+    let mut others = unit::running_serf().into_iter();
+    if let Some(other) = others.find(|other| name.is_none() && other != DEFAULT_UNIT) {
+        return Err(format!("{other} runs Serf; {ASK_FOR_UNIT}, such as -unit={other}").into());
+    }
+    match name {
+        _ if unit.is_some() => Ok(unit),
+        None if has_directory => Ok(None),
+        None => Err(format!(
+            "there is no {DEFAULT_UNIT}; {ASK_FOR_UNIT}, or give Serf's config directory if the unit is gone"
+        )
+        .into()),
+        Some(name) => Err(format!("-unit={name}: systemd cannot load such a service").into()),
+    }
+}
+
+const DEFAULT_UNIT: &str = "serf.service";
+const ASK_FOR_UNIT: &str = "name the unit to migrate with -unit";

@@ -1,0 +1,152 @@
+//! Prepares files beside their destinations, so that a full disk is noticed early and only renames remain.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::go;
+use fyrd_runtime::problem::Problem;
+
+/// The subdirectory for replaced files. The agent does not read it.
+const BACKUPS: &str = "before-from-serf";
+
+/// The changes to one directory. Dropping it discards them.
+pub struct Staging {
+    destination: &'static Path,
+    staged: TempDir,
+    /// The files to move from the staging directory to the destination.
+    pub new: Vec<String>,
+    /// The files to move from the destination to the backups, besides those that are replaced.
+    pub obsolete: Vec<String>,
+}
+
+impl Staging {
+    pub fn new(destination: &'static str) -> Result<Staging, Problem> {
+        let mut builder = tempfile::Builder::new();
+        builder
+            .prefix(".from-serf.")
+            .permissions(Permissions::from_mode(0o700));
+        Ok(Staging {
+            destination: Path::new(destination),
+            staged: builder.tempdir_in(destination).map_err(failed(destination))?,
+            new: Vec::new(),
+            obsolete: Vec::new(),
+        })
+    }
+
+    /// The path at which a file is staged. An empty name gives the directory.
+    pub fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.staged.path().display())
+    }
+
+    pub fn write(&mut self, name: &str, content: &[u8]) -> Result<(), Problem> {
+        self.new.push(name.to_owned());
+        fs::write(self.path(name), content).map_err(failed(self.destination.join(name)))
+    }
+
+    /// Copies a file or a directory, with its modification times.
+    pub fn copy(&mut self, original: &str, name: &str) -> Result<(), Problem> {
+        self.new.push(name.to_owned());
+        run(
+            "cp",
+            &["-RH", "--preserve=timestamps", "--", original, &self.path(name)],
+        )
+    }
+
+    /// Sets the owner and mode of the staged files, and syncs them. Links are not followed.
+    pub fn finish(&self, owner: &str, mode: &str) -> Result<(), Problem> {
+        run("chmod", &["-R", mode, &self.path("")])?;
+        run("chown", &["-R", owner, &self.path("")])?;
+        self.sync()
+    }
+
+    /// The existing files that a commit moves to the backups. A file whose content stays the same needs no backup.
+    pub fn displaced(&self) -> Vec<&str> {
+        let is_displaced = |name: &&String| {
+            let (old, new) = (self.destination.join(name), self.path(name));
+            let is_same = matches!((fs::read(&old), fs::read(new)), (Ok(old), Ok(new)) if old == new);
+            old.symlink_metadata().is_ok() && !is_same
+        };
+        let names = self.new.iter().chain(&self.obsolete).filter(is_displaced);
+        let names: std::collections::BTreeSet<&str> = names.map(String::as_str).collect();
+        names.into_iter().collect()
+    }
+
+    fn sync(&self) -> Result<(), Problem> {
+        let synced = File::open(self.destination).and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
+        synced.map_err(failed(self.destination))
+    }
+}
+
+/// Applies all changes, or none after an error. Returns a line for each directory with backups.
+pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
+    let run = format!(
+        "{}.{}",
+        chrono::Local::now().format("%Y%m%d-%H%M%S"),
+        std::process::id()
+    );
+    let (mut renames, mut lines, mut directories) = (Vec::new(), Vec::new(), Vec::new());
+    for staging in stagings {
+        let (destination, displaced) = (staging.destination, staging.displaced());
+        let backups = destination.join(BACKUPS).join(&run);
+        let to_backups = |name: &&str| (destination.join(name), backups.join(name));
+        let into_place = |name: &String| (staging.path(name).into(), destination.join(name));
+        renames.extend(displaced.iter().map(to_backups));
+        renames.extend(staging.new.iter().map(into_place));
+        if !displaced.is_empty() {
+            lines.push(format!("Moved {} to {}", displaced.join(", "), backups.display()));
+            directories.extend([backups, destination.join(BACKUPS)]);
+        }
+    }
+    let create = |path: &PathBuf| fs::create_dir_all(path).map_err(failed(path));
+    if let Err(problem) = directories
+        .iter()
+        .try_for_each(create)
+        .and_then(|()| rename_all(&renames))
+    {
+        // This spares a directory that still holds a file.
+        directories.iter().for_each(|path| drop(fs::remove_dir(path)));
+        return Err(problem);
+    }
+    stagings.iter().try_for_each(Staging::sync)?;
+    Ok(lines)
+}
+
+fn rename_all(renames: &[(PathBuf, PathBuf)]) -> Result<(), Problem> {
+    for (done, (from, to)) in renames.iter().enumerate() {
+        if let Err(error) = fs::rename(from, to) {
+            let undone = renames[..done]
+                .iter()
+                .rev()
+                .map(|(from, to)| fs::rename(to, from).map_err(failed(from)));
+            let stuck = undone.filter_map(|result| Some(format!("Not restored: {}", result.err()?)));
+            let context = format!("cannot move {}", from.display());
+            return Err(failed(to)(error).about(context).with_causes(stuck));
+        }
+    }
+    Ok(())
+}
+
+pub fn run(program: &str, arguments: &[&str]) -> Result<(), Problem> {
+    let output = Command::new(program)
+        .args(arguments)
+        .output()
+        .map_err(failed(program))?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(format!(
+            "{program} failed: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        )
+        .into()),
+    }
+}
+
+/// Turns an I/O error into one that names this path.
+pub fn failed(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Problem {
+    move |error| format!("{}: {}", path.as_ref().display(), go::os_error(&error)).into()
+}
