@@ -30,6 +30,8 @@
 //! with `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
 //! tests/house looks for blocks without a comment, and for documents that do not run.
 
+mod migrated;
+
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};

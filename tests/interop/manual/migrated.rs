@@ -1,0 +1,232 @@
+//! A migrated host is an ordinary host: the manual's recipes work on it. `alpha` and `gamma` begin with the real Serf, and
+//! `beta` is new.
+
+use super::{Output, Step, block, read, section, start, take};
+use crate::support::KEY_32;
+use crate::support::hosts::Hosts;
+
+const ALPHA: usize = 0;
+const BETA: usize = 1;
+const GAMMA: usize = 2;
+
+#[test]
+#[ignore = "needs the real Serf, python and root (tests/run)"]
+fn from_debians_package_with_a_keyring_file() {
+    let Some(hosts) = serf_hosts(
+        r#"echo "[\"$KEY\"]" >/var/lib/serf/ring
+        echo '{"keyring_file": "/var/lib/serf/ring", "snapshot_path": "/var/lib/serf/snap"}' >/etc/serf/agent.json
+        systemctl enable --now serf"#,
+    ) else {
+        return;
+    };
+    migrate(&hosts, "serf");
+    follow_the_recipes(&hosts);
+    roll_back(&hosts, "serf");
+}
+
+#[test]
+#[ignore = "needs the real Serf, python and root (tests/run)"]
+fn from_flags_and_an_environment_file_in_a_unit_of_another_name() {
+    let Some(hosts) = serf_hosts(
+        r#"echo GREETING=hello >/etc/default/serf
+        cat >/etc/systemd/system/serf-agent.service <<UNIT
+[Service]
+EnvironmentFile=/etc/default/serf
+ExecStart=/usr/bin/serf agent -node=%H -bind=$(hostname -i) -role "" -config-dir=/etc/serf -encrypt $KEY \\
+    -event-handler "query:greet=printenv GREETING"
+[Install]
+WantedBy=multi-user.target
+UNIT
+        systemctl enable --now serf-agent"#,
+    ) else {
+        return;
+    };
+    let advice = "if fyrd from-serf -check; then exit 1; fi
+        fyrd from-serf -check -unit=serf-agent | grep 'has EnvironmentFile=,'
+        mkdir /etc/systemd/system/fyrd.service.d
+        printf '[Service]\\nEnvironmentFile=-/etc/default/serf\\n' >/etc/systemd/system/fyrd.service.d/override.conf
+        systemctl daemon-reload";
+    on(&hosts, &[ALPHA, GAMMA], advice);
+    migrate(&hosts, "serf-agent");
+    follow_the_recipes(&hosts);
+    until(
+        &hosts,
+        BETA,
+        "fyrd query -wait=2 -timeout=2s greet | grep \"'gamma': hello\"",
+    );
+    let configure = "key=$(grep -m 1 '\"' /var/lib/fyrd/keyring | tr -d ' \",')
+        sed -i \"s#-encrypt [^ ]*#-encrypt $key#\" /etc/systemd/system/serf-agent.service";
+    on(&hosts, &[ALPHA], configure);
+    roll_back(&hosts, "serf-agent");
+}
+
+#[test]
+#[ignore = "needs the real Serf, python and root (tests/run)"]
+fn from_a_binary_in_opt_that_was_replaced_before_a_rotation() {
+    let Some(hosts) = serf_hosts(
+        r#"install -D /usr/bin/serf /opt/serf/0.9/serf
+        ln -s 0.9 /opt/serf/current
+        chown nobody /var/lib/serf
+        echo "{\"encrypt_key\": \"$KEY\", \"snapshot_path\": \"snap\"}" >/etc/serf/agent.json
+        cat >/etc/systemd/system/serf.service <<UNIT
+[Service]
+User=nobody
+WorkingDirectory=/var/lib/serf
+ExecStart=/opt/serf/current/serf agent -config-dir /etc/serf
+[Install]
+WantedBy=multi-user.target
+UNIT
+        systemctl enable --now serf"#,
+    ) else {
+        return;
+    };
+    let replace = recipe("moving-from-serf.md", "Option 1", "cat >replace-binary");
+    on(&hosts, &[ALPHA, GAMMA], &replace);
+    until(&hosts, ALPHA, "fyrd keys list | grep -F '[2/2]'");
+    on(
+        &hosts,
+        &[ALPHA],
+        &recipe("keys.md", "Rotate the key", "keys rotate"),
+    );
+    migrate(&hosts, "serf");
+    follow_the_recipes(&hosts);
+
+    // Both options are rolled back, in reverse order.
+    let configure = "key=$(grep -m 1 '\"' /var/lib/fyrd/keyring | tr -d ' \",')
+        echo \"{\\\"encrypt_key\\\": \\\"$key\\\"}\" >/etc/serf/key.json";
+    on(&hosts, &[ALPHA], configure);
+    on(
+        &hosts,
+        &[ALPHA],
+        &recipe("moving-from-serf.md", "Option 2", "cat >restore-service"),
+    );
+    until(&hosts, ALPHA, "fyrd keys list | grep -F '[3/3]'");
+    on(
+        &hosts,
+        &[ALPHA],
+        &recipe("moving-from-serf.md", "Option 1", "cat >restore-binary"),
+    );
+    is_serf_again(&hosts);
+}
+
+/// Up to version 0.1.6, `from-serf` left the key in the configuration, and removed the package's file.
+#[test]
+#[ignore = "needs the real Serf, python and root (tests/run)"]
+fn a_host_with_a_configured_key_is_restored() {
+    let Some(hosts) = serf_hosts(
+        r#"rm /etc/fyrd/*.json
+        cp /etc/serf/join.json /etc/fyrd
+        echo "{\"node_name\": \"$(hostname)\", \"encrypt_key\": \"$KEY\"}" >/etc/fyrd/zz-flags.json
+        systemctl enable --now fyrd"#,
+    ) else {
+        return;
+    };
+    on(
+        &hosts,
+        &[ALPHA],
+        &recipe("keys.md", "Rotate the key", "keys rotate"),
+    );
+    restore_gamma(&hosts);
+    until(&hosts, GAMMA, "fyrd keys list | grep -F '[2/2]'");
+}
+
+/// Starts hosts, and runs this script on `alpha` and `gamma`, which must then form a cluster.
+fn serf_hosts(script: &str) -> Option<Hosts> {
+    let hosts = start()?;
+    let seeds = r#"{"retry_join": ["10.0.0.1", "10.0.0.3"], "retry_interval": "1s"}"#;
+    let common = format!("KEY={KEY_32}; mkdir -p /var/lib/serf; echo '{seeds}' >/etc/serf/join.json");
+    on(&hosts, &[ALPHA, GAMMA], &format!("{common}\n{script}"));
+    until(&hosts, ALPHA, "serf members -status=alive | grep gamma");
+    Some(hosts)
+}
+
+fn migrate(hosts: &Hosts, unit: &str) {
+    let switch = recipe("moving-from-serf.md", "Option 2", "cat >switch-service");
+    for host in [ALPHA, GAMMA] {
+        on(
+            hosts,
+            &[host],
+            &switch.replace("service serf", &format!("service {unit}")),
+        );
+        until(hosts, host, "fyrd keys list | grep -F '[2/2]'");
+    }
+}
+
+/// Adds `beta`, rotates the key, restores `gamma` from its backup, and rotates again.
+fn follow_the_recipes(hosts: &Hosts) {
+    let add = recipe("production.md", "Add a host", "for host");
+    on(hosts, &[ALPHA], &add.replace(" 10.0.0.3", ""));
+    let rotate = || {
+        until(hosts, ALPHA, "fyrd keys list | grep -F '[3/3]'");
+        on(
+            hosts,
+            &[ALPHA],
+            &recipe("keys.md", "Rotate the key", "keys rotate"),
+        );
+        let old_key_is_gone = format!("fyrd keys -list >keys; grep -F '[3/3]' keys; ! grep -F {KEY_32} keys");
+        on(hosts, &[BETA], &old_key_is_gone);
+    };
+    rotate();
+    on(hosts, &[ALPHA, BETA, GAMMA], "fyrd keys hosts | grep 'this host'");
+    restore_gamma(hosts);
+    rotate();
+}
+
+fn restore_gamma(hosts: &Hosts) {
+    let section = "Back up and restore";
+    on(
+        hosts,
+        &[GAMMA],
+        &recipe("production.md", section, "-cf fyrd-config.tar"),
+    );
+    let lose = "systemctl stop fyrd; dpkg --purge fyrd; rm -rf /etc/systemd/system/fyrd.service.d";
+    on(hosts, &[GAMMA], lose);
+    on(hosts, &[GAMMA], &recipe("production.md", section, "hostnamectl"));
+    until(hosts, GAMMA, "fyrd members -status=alive | grep alpha");
+}
+
+fn roll_back(hosts: &Hosts, unit: &str) {
+    let restore = recipe("moving-from-serf.md", "Option 2", "cat >restore-service");
+    on(
+        hosts,
+        &[ALPHA],
+        &restore.replace("service serf", &format!("service {unit}")),
+    );
+    is_serf_again(hosts);
+}
+
+fn is_serf_again(hosts: &Hosts) {
+    until(
+        hosts,
+        ALPHA,
+        "serf info | grep 'version = go'; serf keys -list | grep -F '[3/3]'",
+    );
+}
+
+/// The block of a section of the manual that contains this text.
+fn recipe(page: &str, heading: &str, text: &str) -> String {
+    let page = read(page);
+    let section = section(&page, heading);
+    let mut blocks = section
+        .match_indices("```sh")
+        .map(|(start, _)| block(&section[start..]));
+    blocks.find(|block| block.contains(text)).expect(text)
+}
+
+fn on(hosts: &Hosts, on: &[usize], script: &str) {
+    take(hosts, &step(on, script, false), Output::Pipe);
+}
+
+fn until(hosts: &Hosts, host: usize, script: &str) {
+    take(hosts, &step(&[host], script, true), Output::Pipe);
+}
+
+fn step(hosts: &[usize], script: &str, again: bool) -> Step {
+    Step::Run {
+        hosts: hosts.to_vec(),
+        script: script.to_owned(),
+        again,
+        fails: false,
+        shown: None,
+    }
+}
