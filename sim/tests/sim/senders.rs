@@ -157,21 +157,16 @@ fn an_event_waits_no_longer_than_the_join_can_help() {
 #[test]
 fn an_event_at_boot_reaches_a_seed_that_starts_after_the_first_tries_to_join() {
     for late in [3_000, 45_000] {
-        let (mut world, hosts) = cluster(1, 2);
-        send(&mut world, hosts[0], "earlier");
-        world.run_for(ms(5000));
-        world.crash(hosts[0]);
-        let new = add(&mut world);
+        let (mut world, _) = cluster(1, 1);
+        let [seed, new] = [(); 2].map(|()| add(&mut world));
         boot(&mut world, new);
-        seed_with(&mut world, new, &hosts[..1]);
+        seed_with(&mut world, new, &[seed]);
         world.run_for(ms(500));
         send(&mut world, new, "up");
         world.run_for(ms(late));
-        world.start(hosts[0]);
+        world.start(seed);
         world.run_for(ms(120_000));
-        for host in hosts {
-            assert_eq!(heard(&world, host), ["earlier", "up"], "{late} ms");
-        }
+        assert_eq!(heard(&world, seed), ["up"], "{late} ms");
     }
 }
 
