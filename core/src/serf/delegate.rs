@@ -94,6 +94,9 @@ impl Delegate for Serf {
         self.cx.now = now;
         self.events.note_joined();
         let is_doubtful = self.members.joined(&mut self.cx, facts, is_news);
+        if self.members.is_first_to_return(&facts.name) {
+            self.dialer.note_healed(&mut self.cx, facts);
+        }
         self.dialer.note_company(&mut self.cx, &self.members);
         if let Some(exchange) = &mut self.keys.exchange {
             exchange.note_joined(&mut self.cx, &self.members, &facts.name);

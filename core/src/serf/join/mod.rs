@@ -7,6 +7,7 @@
 //! | a few reaped members | while this node has lost at least half of its cluster |
 //! | seeds: nodes that the user named to join through | until the process ends |
 //! | nodes that discovery finds | when it finds them |
+//! | the first member to return from a long partition | once |
 //! | a node that pings this one | while this node sees no other |
 //!
 //! After a crash of the whole cluster, members can find each other in separate groups that know nothing of
@@ -35,6 +36,7 @@ use super::types::{Answer, CommandId, Effect, JoinTarget, LookedUp, MemberStatus
 use super::{Ask, Timer};
 use crate::swim::delegate::{Contact, JoinId};
 use crate::swim::failure::{Cause, Failure};
+use crate::swim::members::Facts;
 use crate::time::Time;
 use refusals::Refusals;
 use seeds::{SeedStep, SeedWatch};
@@ -55,6 +57,8 @@ enum Purpose {
     Dial(Dial),
     /// `-retry-join`, which repeats the join until a seed answers. The value has the addresses of the seeds.
     RetryJoin(Vec<LookedUp>),
+    /// A partition has healed.
+    Healed,
 }
 
 /// Joins nodes without a user's command. Decides when to dial which node, and handles the results.
@@ -172,7 +176,7 @@ impl Dialer {
                 self.end_retry(cx, members, &looked_up, contacted, &errors);
                 true
             }
-            None => false,
+            Some(Purpose::Healed) | None => false,
         };
         by_user && contacted > 0
     }
@@ -246,6 +250,15 @@ impl Dialer {
         let (name, heard) = (Arc::from(name), cx.now);
         self.targets.knock(KnownNode { name, addr, heard });
         self.dial(cx, members);
+    }
+
+    /// Fetches the list of the first member that returns after a partition. Gossip brings back the others only one by one,
+    /// and a load balancer would meanwhile send all traffic to the first.
+    pub fn note_healed(&mut self, cx: &mut Context, member: &Facts) {
+        if !cx.is_leaving {
+            let contact = KnownNode::new(member, cx.now).contact();
+            self.start_join(cx, Purpose::Healed, vec![contact], false);
+        }
     }
 
     /// Selects some failed members to be joined next. Called once in each reconnect interval.

@@ -160,6 +160,8 @@ pub(super) struct MemberList {
     is_isolated: bool,
     /// The members whose last failure was declared during this node's present or last isolation.
     failed_in_isolation: BTreeSet<MemberId>,
+    /// True once one of them has returned after the isolation.
+    has_healed: bool,
     /// The number of changes that readers see although `table` stays the same.
     other_changes: u64,
     /// The number of times that a member began to leave, or stayed after all. As in Serf, neither is an
@@ -189,6 +191,7 @@ impl MemberList {
             unannounced: BTreeMap::new(),
             is_isolated: false,
             failed_in_isolation: BTreeSet::new(),
+            has_healed: false,
             other_changes: 0,
             silent_changes: 0,
             early_intents: BTreeMap::new(),

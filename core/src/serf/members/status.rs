@@ -152,11 +152,19 @@ impl MemberList {
 
     /// Call this when this node's isolation begins or ends.
     pub fn note_isolation(&mut self, is_isolated: bool) {
-        self.is_isolated = is_isolated;
+        (self.is_isolated, self.has_healed) = (is_isolated, false);
         if is_isolated {
             self.failed_in_isolation.clear();
         }
         self.other_changes += 1;
+    }
+
+    /// Call this when a member has joined. Returns true for the first to return from a partition that has outlasted this
+    /// node's isolation.
+    pub fn is_first_to_return(&mut self, name: &str) -> bool {
+        let was_cut_off = |id| self.failed_in_isolation.contains(&id);
+        let returns = !self.is_isolated && self.table.find(name).is_some_and(was_cut_off);
+        returns && !std::mem::replace(&mut self.has_healed, true)
     }
 
     /// See [`Node::unconfirmed_failures`](crate::node::Node::unconfirmed_failures).
