@@ -526,7 +526,9 @@ fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
             all_alive(&[&peer, &agent]);
         }
         deploy(&agent, "v4");
-        until("all three wait", || queued(&agent) == "queued=3 running=0");
+        // Without its peer, the agent has not sent the new event yet.
+        let waiting = format!("queued={} running=0", if *boots { 3 } else { 2 });
+        until("all runs wait", || queued(&agent) == waiting);
         assert_eq!(agent.read("runs"), "");
         match boots {
             true => std::fs::remove_dir(&marker).expect("the marker"),

@@ -49,11 +49,10 @@ fn hosts_that_have_left_cost_little_memory_and_keep_their_records() {
         });
         young
     });
-    let (new_bytes, old_bytes) = (private_bytes(&new), private_bytes(&old));
-    assert!(
-        old_bytes < new_bytes + 6_000_000,
-        "{old_bytes} bytes, when new {new_bytes}"
-    );
+    // An update that is under way has a second copy of a table. Each further copy of the whole list would exceed this.
+    until("the list costs less than 8 MB", || {
+        private_bytes(&old) < private_bytes(&new) + 8_000_000
+    });
     let list = old.read("ring.known-hosts");
     assert_eq!(
         (list.matches(" gone-").count(), list.matches("\nself ").count()),
