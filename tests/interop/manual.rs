@@ -60,7 +60,7 @@ echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 const BEFORE_JOIN: [&str; 3] = [
     "Warning: the member list may be incomplete: no member of the last run has answered yet",
     "Warning: the member list may be incomplete: no seed has answered yet",
-    "Note: the event waits for the agent to join its cluster, for at most 10 s. If the agent crashes before that, \
+    "Note: the event waits for the agent to join its cluster, for at most 60 s. If the agent crashes before that, \
      the event is lost.",
 ];
 
