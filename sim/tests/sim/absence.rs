@@ -182,3 +182,20 @@ fn a_job_from_after_the_return_runs_even_if_a_push_pull_brings_it() {
         fleet.assert_once(&format!("seed {seed}"));
     }
 }
+
+#[test]
+fn hosts_skip_the_jobs_of_their_absence_even_if_all_hosts_have_just_restarted() {
+    for seed in 0..8 {
+        let mut fleet = Fleet::new(seed, 5);
+        fleet.leave(0..5);
+        (0..5).for_each(|host| fleet.start(host, &[]));
+        fleet.run_for(secs(5));
+        fleet.leave(0..4);
+        fleet.send(4, "old");
+        fleet.run_for(secs(2));
+        (0..4).for_each(|host| fleet.start(host, &[0, 1]));
+        fleet.run_for(secs(2));
+        fleet.send(4, "new");
+        fleet.assert_once(&format!("seed {seed}"));
+    }
+}

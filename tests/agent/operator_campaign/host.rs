@@ -135,10 +135,6 @@ impl Host {
         self.config.kind == Kind::Fyrd
     }
 
-    pub fn has_restarted(&self) -> bool {
-        self.log_start > 0
-    }
-
     /// Returns the agent, which the caller has to start.
     pub fn prepare_start(&mut self) -> &mut Agent {
         // Serf does not replace the file atomically, so a kill can leave it empty.

@@ -1,26 +1,14 @@
 //! The actions that put the handlers with `once` to the test.
 
-use std::time::{Duration, Instant};
-
 use super::actions::Signal;
 use super::cluster::Cluster;
 use super::findings::{Fault, Finding};
 use super::host::{Host, JOB_HOSTS};
 use super::model::jobs::{JOBS, Promise};
-use crate::support::until;
-
-const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Cluster {
     /// See [`Action::RestartTogether`](super::actions::Action::RestartTogether).
     pub fn restart_together(&mut self, hosts: &[usize], sender: usize) {
-        // If all hosts have restarted, none counts as up to date for a while (docs/guarantees.md#handlers-with-once).
-        if self.hosts[sender].has_restarted() {
-            let settled = Instant::now();
-            until("the sender counts as up to date", || {
-                settled.elapsed() > RECONNECT_INTERVAL
-            });
-        }
         // Each host remembers those that stop after it, and may dial them first.
         hosts.iter().for_each(|&host| self.stop(&[host], Signal::Int));
         // A busy machine may cut a leave short, and the host then counts as crashed.

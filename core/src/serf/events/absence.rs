@@ -18,7 +18,8 @@ pub(in crate::serf) struct Absence {
     pub missed_before: u64,
     /// True if the last run ended with a leave.
     has_left: bool,
-    /// The highest event clock with which this node or a peer has restarted, until a peer is up to date.
+    /// The highest event clock with which this node or a peer has restarted or has seen a member join, until a peer is
+    /// up to date.
     restored: Option<u64>,
     /// The time after the first push/pull at which this node counts as up to date: all members may have restarted.
     patience: Duration,
@@ -38,7 +39,7 @@ impl Absence {
         }
     }
 
-    /// While this node may be behind its cluster: a Lamport time before which all events are older than a restart.
+    /// While this node may be behind its cluster: a Lamport time before which all events are older than a restart or a join.
     pub fn behind(&self, now: Time) -> Option<u64> {
         self.restored
             .filter(|_| self.first_peer.is_none_or(|met| now < met + self.patience))
@@ -67,6 +68,12 @@ impl Absence {
         self.first_peer.get_or_insert(now);
         let is_current = behind.is_none() && clock >= restored;
         self.restored = behind.max(Some(restored)).filter(|_| !is_current);
+    }
+
+    /// Call this with the event clock when a member joins. The jobs of all earlier events were assigned without it, and
+    /// its push/pull may come only after this node lists it as alive.
+    pub fn note_joined(&mut self, clock: u64) {
+        self.restored = self.restored.map(|restored| restored.max(clock));
     }
 
     /// Call this if the latest peer took this node for gone, or did not know it.
@@ -145,6 +152,17 @@ mod tests {
         assert_eq!(state(after(true, &[(0, 8, Some(6), None)]), 1), (Some(6), None));
         assert_eq!(state(after(true, &[STALE]), 30), (None, None));
         assert_eq!(state(after(true, &[STALE, (0, 5, None, None)]), 0), (None, None));
+    }
+
+    #[test]
+    fn a_node_that_is_behind_reports_the_events_from_before_the_last_join() {
+        let mut absence = after(true, &[STALE]);
+        absence.note_joined(7);
+        absence.note_joined(6);
+        assert_eq!((absence.behind(at(9)), absence.missed_before), (Some(7), 5));
+        let mut current = after(true, &[(0, 5, None, None)]);
+        current.note_joined(7);
+        assert_eq!(current.behind(at(9)), None);
     }
 
     #[test]

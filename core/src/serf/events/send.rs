@@ -113,5 +113,6 @@ impl UserEvents {
     /// Call this when a member has joined. It skips the Lamport times that are in use, so the next event needs a new one.
     pub fn note_joined(&mut self) {
         self.tie = None;
+        self.absence.note_joined(self.known.clock.time());
     }
 }
