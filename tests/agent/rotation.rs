@@ -249,7 +249,17 @@ fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
 }
 
 #[test]
-fn a_member_that_cannot_save_its_keyring_is_a_problem_and_no_reason_to_exclude_it() {
+fn a_full_disk_does_not_protect_a_stolen_host() {
+    rotate_without_beside_a_broken_disk("cat /dev/zero >full", "rm full");
+}
+
+#[test]
+fn a_read_only_disk_does_not_protect_a_stolen_host() {
+    rotate_without_beside_a_broken_disk("mount -o remount,bind,ro $PWD", "mount -o remount,bind,rw $PWD");
+}
+
+fn rotate_without_beside_a_broken_disk(damage: &str, repair: &str) {
+    const WITHOUT: [&str; 2] = ["-without=lost", "-since=2999-01-01"];
     let disk = Disk::new(1 << 20).expect("a small disk");
     disk.shell(&format!("echo {KEY_32} >ring"));
     let lead = with_keyring("lead").start();
@@ -261,30 +271,43 @@ fn a_member_that_cannot_save_its_keyring_is_a_problem_and_no_reason_to_exclude_i
         .arg(format!("-keyring-file={}/ring", disk.path().display()))
         .start();
     all_alive(&[&lead, &lost, &full]);
-    let readiness = || lead.cli(&["keys", "hosts", "-format=json"]).success();
-    until("there is no problem", || {
-        readiness().contains(r#""problems": []"#)
-    });
-    disk.shell("cat /dev/zero >full");
+    let readiness = |agent: &Agent| agent.cli(&["keys", "hosts", "-format=json"]).success();
+    for agent in [&lead, &full] {
+        until("there is no problem", || {
+            readiness(agent).contains(r#""problems": []"#)
+        });
+    }
+    let old = keys(&lead);
+    disk.shell(damage);
     until("the member is a problem", || {
-        readiness().contains("full: cannot save its keyring")
+        readiness(&lead).contains("full: cannot save its keyring")
     });
-    let stopped = rotate(&lead, &["-without=lost", "-since=2999-01-01", "-timeout=1s"]).stdout;
+    let refused = rotate(&full, &WITHOUT);
     assert!(
-        stopped.contains("Fix the errors above") && !stopped.contains("adding -without"),
-        "{stopped}"
+        refused.stdout.contains("run the command on another host"),
+        "{refused:?}"
     );
-    // Its disk does not protect the stolen host: once its agent is stopped, it gets a recovery token.
-    full.cli(&["leave"]).success();
-    full.ended();
-    until("it has left", || {
-        lead.statuses().is_ok_and(|seen| seen["full"] == "left")
+    assert_eq!(keys(&lead), old);
+
+    let warned = rotate(&lead, &WITHOUT);
+    assert_eq!(warned.code, Some(0), "{warned:?}");
+    assert!(
+        warned.stderr.contains("Warning: full will lose this change"),
+        "{warned:?}"
+    );
+    assert!(!warned.stderr.contains("cannot tell"), "{warned:?}");
+    let new = keys(&lead);
+    assert!(new.len() == 1 && new != old && keys(&lost) == old);
+    assert!(full.cli(&["keys", "token", "lost"]).stdout.contains("revoked"));
+
+    disk.shell(repair).success();
+    full.says("The keyring is now stored");
+    assert!(full.cli(&["keys", "hosts"]).success().contains("revoked"));
+    full.kill();
+    full.restart();
+    until("it is back with the new key", || {
+        full.statuses()
+            .is_ok_and(|seen| seen.get("lead").is_some_and(|status| status == "alive"))
     });
-    let told = rotate(&lead, &["-without=lost", "-since=2999-01-01"]).success();
-    assert!(
-        told.lines()
-            .any(|row| row.starts_with("away") && row.contains("full")),
-        "{told}"
-    );
-    assert_ne!(keys(&lead), keys(&lost));
+    assert!(full.cli(&["keys", "token", "lost"]).stdout.contains("revoked"));
 }

@@ -98,16 +98,6 @@ fn a_rotation_that_was_interrupted_goes_on_from_another_host() {
             .stdout
             .contains(&keys(&lead)[1])
     );
-    // The disk does not take the new key.
-    std::fs::rename(n3.file("ring"), n3.file("kept")).expect("the keyring");
-    n3.write("ring/obstacle", "");
-    let stopped = rotate(&n2, &["-without=lost", "-timeout=1s"]).stdout;
-    assert!(
-        stopped.contains("n3  The keyring could not be saved, so it is unchanged"),
-        "{stopped}"
-    );
-    std::fs::remove_dir_all(n3.file("ring")).expect("the obstacle");
-    std::fs::rename(n3.file("kept"), n3.file("ring")).expect("the keyring");
     rotate(&n2, &["-without=lost"]).success();
     assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
 }

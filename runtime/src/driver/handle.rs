@@ -226,6 +226,11 @@ impl Handle {
         &self.search
     }
 
+    /// True if the directory of the keyring file is read-only, or its disk is full.
+    pub async fn cannot_save_keyring(&self) -> bool {
+        self.key_store.cannot_save_file().await
+    }
+
     /// Answers a member that asks for this node's report. If this fails, the member does without the report.
     pub async fn report(
         self,
@@ -238,7 +243,7 @@ impl Handle {
         let installed = self.installed_keys().await.ok().flatten();
         let encryption = installed.map(|keys| (keys.step, keys.fingerprint));
         let host = host.filter(|_| matches!(encryption, Some((EncryptionStep::Done, _))));
-        let cannot_save = host.is_some() && self.key_store.cannot_save_file().await;
+        let cannot_save = host.is_some() && self.cannot_save_keyring().await;
         let look = move |node: &Node| {
             let report = Report {
                 newest_key: keys.newest,

@@ -79,6 +79,10 @@ impl Rotation {
         wishes: Wishes,
         timeout: Duration,
     ) -> Result<Rotation, Problem> {
+        // The leader has to store its revocations, because it goes on to send them to hosts that are offline.
+        if driver.cannot_save_keyring().await {
+            return Err("this agent's disk is full or read-only. Nothing was changed; run the command on another host".into());
+        }
         let keys = driver.keys().await.map_err(|stopped| stopped.to_string())?;
         let cipher = wishes.cipher.or(keys.map(|keys| keys.cipher));
         let fill = |bytes: &mut [u8]| SysRng.try_fill_bytes(bytes);

@@ -291,14 +291,11 @@ impl Hosts {
         else {
             return Ok(());
         };
+        if leader != self.name {
+            return self.take_from_leader(leader, statement).await;
+        }
         self.change(|list, today| {
-            if leader != self.name {
-                let by = list
-                    .presented(leader)
-                    .or(list.first.get(leader).map(|host| host.id));
-                let by = by.ok_or_else(|| format!("the host key of {leader} is unknown to this agent"))?;
-                delivery::store(list, leader, by, &statement, today);
-            } else if !list
+            if !list
                 .entries
                 .iter()
                 .any(|entry| entry.is_own() && entry.statement == statement)

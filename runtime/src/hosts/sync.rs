@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::NaiveDate;
-use fyrd_keys::{Fingerprint, HostFileError, KnownHosts};
+use fyrd_keys::{Fingerprint, HostFileError, HostId, KnownHosts};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::list::{Answer, List};
 use super::listing::{Listing, View};
+use super::statement::Statement;
 use super::trust::{Basis, Trust};
-use super::{Hosts, Members, grants, identity, lock, today};
+use super::{Hosts, Members, delivery, grants, identity, lock, today};
 use crate::clock;
 use crate::driver::{KeyNews, Node};
 use crate::problem::Problem;
@@ -56,6 +57,8 @@ impl State {
 struct Observed {
     left: Vec<Arc<str>>,
     primaries: Vec<Fingerprint>,
+    /// The statements of rotations, each with the name and key of its leader.
+    statements: Vec<(String, HostId, Statement)>,
 }
 
 impl Hosts {
@@ -151,6 +154,25 @@ impl Hosts {
         Ok((list, members))
     }
 
+    /// Adds a statement of a rotation's leader. A full disk does not prevent this, so that it protects no stolen host.
+    pub(super) async fn take_from_leader(&self, leader: &str, statement: Statement) -> Result<(), Problem> {
+        let (list, _) = self.read().await?;
+        let by = list
+            .presented(leader)
+            .or(list.first.get(leader).map(|host| host.id));
+        let by = by.ok_or_else(|| format!("the host key of {leader} is unknown to this agent"))?;
+        if Trust::of(&list, Basis::All).needs(by, &statement) {
+            // The update then changes the tables in place, instead of copying them.
+            drop(list);
+            lock(&self.state)
+                .unsaved
+                .statements
+                .push((leader.to_owned(), by, statement));
+            self.read().await?;
+        }
+        Ok(())
+    }
+
     /// Changes the current list. Succeeds only if the change is on the disk.
     pub(super) async fn change(
         &self,
@@ -200,6 +222,9 @@ impl Hosts {
             for primary in observed.primaries.iter().chain(current) {
                 note_primary(list, &members, &primary.to_string());
             }
+            for (leader, by, statement) in &observed.statements {
+                delivery::store(list, leader, *by, statement, &today.to_string());
+            }
             if let Some(ring) = &ring {
                 grants::drop_useless(list, ring);
             }
@@ -233,6 +258,7 @@ impl Hosts {
             let unsaved = &mut lock(&self.state).unsaved;
             unsaved.left.drain(..observed.left.len());
             unsaved.primaries.drain(..observed.primaries.len());
+            unsaved.statements.drain(..observed.statements.len());
         }
         let mut settled = members.clone();
         settled.retain(|name, _| !newcomers.contains(name) || list.first.get(name).is_some());

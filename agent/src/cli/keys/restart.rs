@@ -12,15 +12,30 @@ use fyrd_runtime::members::report::KeysAtRestart;
 /// Asks the live members whether they keep their keys, and warns on stderr about those that do not or cannot tell.
 /// Call this last: a Serf agent closes the connection at this request.
 pub(super) async fn warn(terminal: &mut Terminal<'_>, client: &mut Client) {
+    warn_of(terminal, client, |_| true).await;
+}
+
+/// Like [`warn`], but only about the members that `has_key` accepts.
+pub(super) async fn warn_of(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    has_key: impl Fn(&str) -> bool,
+) {
     // The keys have changed already, so errors of these requests do not fail the command.
     let members = client.members().await.unwrap_or_default();
-    let reports = match client.members_long(MembersFilteredRequest::default()).await {
+    // A host that was just locked out is leaving, and would keep the survey waiting.
+    let alive = MembersFilteredRequest {
+        status: "alive".to_owned(),
+        ..MembersFilteredRequest::default()
+    };
+    let mut reports: Vec<_> = match client.members_long(alive).await {
         Ok((reports, _)) => reports,
         Err(_) => members
             .into_iter()
             .map(|member| (member, MemberReport::default()))
             .collect(),
     };
+    reports.retain(|(member, _)| has_key(&member.name));
     for warning in warnings(&reports) {
         terminal.help(&format!("Warning: {warning}\n"));
     }
@@ -44,7 +59,7 @@ fn warnings(reports: &[(Member, MemberReport)]) -> Vec<String> {
                  -snapshot to persist future changes.",
             ),
             Some(KeysAtRestart::Unsaved) => (
-                "the keyring cannot be written to the snapshot",
+                "the keyring cannot be written",
                 "Free up space or repair the disk. The agent keeps retrying, and 'fyrd info' shows a warning \
                  until it succeeds.",
             ),

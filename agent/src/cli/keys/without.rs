@@ -126,6 +126,8 @@ pub(super) async fn rotate(
              run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
+    let has_key = |name: &str| name == plan.own || plan.chosen.contains(name);
+    super::restart::warn_of(terminal, client, has_key).await;
     Ok(())
 }
 

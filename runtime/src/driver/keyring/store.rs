@@ -4,6 +4,8 @@
 //! configured key and a snapshot stores its keyring in the snapshot directory. If that write fails, the change is made
 //! anyway and the write is retried, so that the operator can go on without that disk. A change with `-here` is refused
 //! instead, because a restart would bring back the key that a thief has.
+//!
+//! A step of an exclusive rotation is always made and retried, so that a full disk does not protect a stolen host.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -85,7 +87,9 @@ struct State {
     configured: Option<Fingerprint>,
     /// The content that the stored keyring must have; `None` before the first key change.
     content: Option<Content>,
-    /// Why that content is not on the disk.
+    /// The keys in use, if an exclusive rotation could not write them to the keyring file.
+    unwritten: Option<Keyring>,
+    /// Why that content or those keys are not on the disk.
     unsaved: Option<String>,
     /// True once the log has told that it is not.
     is_unsaved_logged: bool,
@@ -171,11 +175,20 @@ impl KeyStore {
     /// Saves a changed keyring. After an error, the change must not be made.
     pub(super) async fn save(self, old: Keyring, new: Keyring, is_by_hand: bool) -> Result<(), Problem> {
         if let Some(path) = self.0.file.clone() {
+            let is_exclusive = !is_by_hand && (old.holds_back() || new.holds_back());
             let saved = self.on_disk(move |shared| {
-                save_file(&path, &old, &new)?;
+                let unsaved = match save_file(&path, &old, &new) {
+                    Err(problem) if !is_exclusive => return Err(problem),
+                    saved => saved.err().map(|problem| problem.to_string()),
+                };
+                if let Some(reason) = &unsaved {
+                    warn!(target: "agent", "{}", unsaved_warning(path.display(), reason));
+                    shared.changed.notify_one();
+                }
                 let mut state = shared.state();
                 state.note_keys(&new);
-                state.file_trouble = None;
+                state.unwritten = unsaved.is_some().then_some(new);
+                (state.unsaved, state.file_trouble) = (unsaved, None);
                 Ok(())
             });
             return saved.await?;
@@ -211,7 +224,7 @@ impl KeyStore {
         Ok(())
     }
 
-    /// True if the stored keyring lacks the last change.
+    /// True if the disk lacks the last change.
     pub(super) fn is_unsaved(&self) -> bool {
         self.0.state().unsaved.is_some()
     }
@@ -220,7 +233,7 @@ impl KeyStore {
     pub(super) fn whereabouts(&self) -> String {
         let state = self.0.state();
         match (&self.0.file, &self.0.stored) {
-            (Some(file), _) => format!("saved to {}", file.display()),
+            (Some(file), _) if state.unsaved.is_none() => format!("saved to {}", file.display()),
             (None, Some(stored)) if state.unsaved.is_none() => format!("saved to {}", stored.pattern()),
             _ => "kept in memory only".to_owned(),
         }
@@ -275,11 +288,17 @@ impl KeyStore {
         has_met: impl Fn() -> F,
     ) {
         while let Some(has_met) = has_met().await {
-            let (is_obsolete, is_stored) = {
+            let (is_obsolete, is_stored, is_unwritten) = {
                 let state = self.0.state();
-                (state.obsolete.is_some(), state.content.is_some())
+                (
+                    state.obsolete.is_some(),
+                    state.content.is_some(),
+                    state.unwritten.is_some(),
+                )
             };
-            if is_stored {
+            if is_unwritten {
+                let _ = self.on_disk(Shared::rewrite_file).await;
+            } else if is_stored {
                 let _ = self.on_disk(Shared::verify_stored).await;
             } else if !is_obsolete {
                 self.0.changed.notified().await;
@@ -358,9 +377,20 @@ impl Shared {
         let was_logged = state.is_unsaved_logged;
         state.is_unsaved_logged = state.unsaved.is_some();
         match (&state.unsaved, was_logged) {
-            (Some(reason), false) => warn!(target: "agent", "{}", unsaved_warning(stored, reason)),
+            (Some(reason), false) => warn!(target: "agent", "{}", unsaved_warning(stored.pattern(), reason)),
             (None, true) => info!(target: "agent", "The keyring is now stored in {}", stored.pattern()),
             _ => {}
+        }
+    }
+
+    fn rewrite_file(&self) {
+        let unwritten = self.state().unwritten.clone();
+        if let (Some(path), Some(ring)) = (&self.file, unwritten)
+            && file::save(path, &ring).is_ok()
+        {
+            let mut state = self.state();
+            (state.unwritten, state.unsaved, state.file_trouble) = (None, None, None);
+            info!(target: "agent", "The keyring is now stored in {}", path.display());
         }
     }
 
@@ -452,6 +482,9 @@ impl Shared {
     fn restart_trouble(&self, state: &State) -> Option<(KeysAtRestart, String)> {
         let primary = state.keys.first()?;
         if let Some(file) = &self.file {
+            if let Some(reason) = &state.unsaved {
+                return Some((KeysAtRestart::Unsaved, unsaved_warning(file.display(), reason)));
+            }
             let (file, trouble) = (file.display(), state.file_trouble.as_ref()?);
             let warning = format!(
                 "The keyring file {file} {trouble}. To rewrite it with the keys in use, run 'fyrd keys use {primary}'"
@@ -461,7 +494,7 @@ impl Shared {
         let configured = state.configured?;
         let is_reconfigured = !state.storage_key.as_ref()?.opens_with(configured);
         if let Some(stored) = self.stored.as_ref().filter(|_| !is_reconfigured) {
-            let warning = unsaved_warning(stored, state.unsaved.as_ref()?);
+            let warning = unsaved_warning(stored.pattern(), state.unsaved.as_ref()?);
             return Some((KeysAtRestart::Unsaved, warning));
         }
         let (at_restart, advice) = match is_reconfigured {
@@ -549,11 +582,10 @@ fn discard_advice(files: &str) -> String {
     format!("to discard it, stop the agent and delete {files}")
 }
 
-fn unsaved_warning(stored: &StoredKeyring, reason: &str) -> String {
+fn unsaved_warning(files: impl std::fmt::Display, reason: &str) -> String {
     format!(
-        "Failed to store the keyring in {}: {reason}. The agent keeps retrying; until it succeeds, a restart loses \
-         the latest key changes",
-        stored.pattern()
+        "Failed to store the keyring in {files}: {reason}. The agent keeps retrying; until it succeeds, a restart \
+         loses the latest key changes"
     )
 }
 
