@@ -52,7 +52,7 @@ fn copy(top: &Path, source: &Path, target: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes the HTML comments that drive the tests of the manual (tests/interop/manual.rs), and the blank lines that they
+/// Removes the HTML comments that drive the tests of the manual (tests/agent/manual.rs), and the blank lines that they
 /// would leave. Code blocks are unchanged.
 pub fn without_directives(text: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The Windows side, as far as Linux can show it: builds the program for Windows, without warnings, and runs the unit tests
-# under wine. tests/windows/main.rs starts what this script leaves in target/: the program, and a wine prefix to run it in.
+# under wine. tests/agent/windows.rs starts what this script leaves in target/: the program, and a wine prefix to run it in.
 # `tests/windows.sh build` only builds, and `tests/windows.sh prefix` only makes the prefix.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -54,7 +54,7 @@ fi
 # One command for all, so that nothing is built twice with other features of the libraries. The core and the simulator
 # know no system, so only Linux tests them. The program comes with a test program of its package; that one is empty
 # here, for it runs on Linux.
-all=(--locked --target "$target" -p fyrd -p fyrd-agent -p fyrd-runtime -p fyrd-keys --lib --test windows)
+all=(--locked --target "$target" -p fyrd -p fyrd-agent -p fyrd-runtime -p fyrd-keys --lib --test agent)
 "${cargo[@]}" test "${all[@]}" --no-run
 [ "${1:-}" != build ] || exit 0
 

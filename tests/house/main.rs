@@ -11,15 +11,9 @@ mod generated;
 mod interfaces;
 mod limits;
 mod manual;
-#[cfg(target_os = "linux")]
-mod member;
 mod packages;
 mod picture;
 #[cfg(target_os = "linux")]
 mod runner;
 mod sources;
 mod surface;
-
-#[cfg(target_os = "linux")]
-#[path = "../support/mod.rs"]
-mod support;

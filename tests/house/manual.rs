@@ -1,4 +1,4 @@
-//! Checks that the manual quotes real messages, that its commands are run (tests/interop/manual.rs) or say why not, and
+//! Checks that the manual quotes real messages, that its commands are run (tests/agent/manual.rs) or say why not, and
 //! that every page is listed.
 //!
 //! Each line in a block after `<!-- said -->` must match a string in the sources. Words in capitals are placeholders for
@@ -34,7 +34,7 @@ fn what_is_quoted_is_said() {
 
 #[test]
 fn every_command_of_the_manual_is_run_or_says_why_not() {
-    let runner = read("tests/interop/manual.rs");
+    let runner = read("tests/agent/manual.rs");
     let pages: String = documents().iter().map(|name| read(name)).collect();
     let mut run = 0;
     for name in documents().into_iter().chain(["../README.md".to_owned()]) {
@@ -62,7 +62,7 @@ fn every_command_of_the_manual_is_run_or_says_why_not() {
             let is_continuation = pages.contains(&format!("<!-- then {file} -->"));
             assert!(
                 is_continuation || calls.iter().any(|call| runner.contains(call)),
-                "{name} is not run: tests/interop/manual.rs has no {}",
+                "{name} is not run: tests/agent/manual.rs has no {}",
                 calls[0]
             );
             run += 1;

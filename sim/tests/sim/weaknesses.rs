@@ -17,7 +17,7 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "mb#357: counts in a push/pull header allocate memory",
         &[
-            "tests/hostile/process.rs: headers_that_announce_too_much",
+            "tests/agent/network/hostile.rs: headers_that_announce_too_much",
             "core/tests/wire/properties.rs: a_header_that_promises_2_to_the_31_nodes_is_refused_before_any_comes",
         ],
     ),
@@ -25,19 +25,19 @@ const TABLE: &[(&str, &[&str])] = &[
         "mb#362: 198 KB of LZW become 256 MiB",
         &[
             "core/tests/wire/properties.rs: a_bomb_is_refused_with_bounded_memory",
-            "tests/hostile/process.rs: bombs_to_an_encrypted_agent",
+            "tests/agent/network/hostile.rs: bombs_to_an_encrypted_agent",
         ],
     ),
     (
         "mb#360: the length of a user message is believed",
-        &["tests/hostile/process.rs: headers_that_announce_too_much"],
+        &["tests/agent/network/hostile.rs: headers_that_announce_too_much"],
     ),
     (
         "mb#368, #369, #336: malformed packets panic",
         &[
             "tests/fuzz_corpus.rs: every_input_of_the_corpus_keeps_the_promises",
             "core/tests/wire/properties.rs: vectors_with_any_one_bit_flipped_never_panic",
-            "tests/hostile/process.rs: mutated_packets_to_a_plain_agent",
+            "tests/agent/network/hostile.rs: mutated_packets_to_a_plain_agent",
         ],
     ),
     (
@@ -75,13 +75,13 @@ const TABLE: &[(&str, &[&str])] = &[
         "mb#222, serf#605: partitions that outlast the dead-gossip window never heal",
         &[
             "sim/tests/sim/membership.rs: a_partition_of_equal_halves_heals_by_the_reconnect_rule",
-            "tests/interop/faults.rs: a_partition_of_two_minutes_heals_and_leaves_nothing_behind",
+            "tests/agent/network/faults.rs: a_partition_of_two_minutes_heals_and_leaves_nothing_behind",
             "sim/tests/sim/memory.rs: two_sides_that_forgot_each_other_meet_again_through_their_seeds",
         ],
     ),
     (
         "mb#342, serf#784: data races in keyring and state",
-        &["tests/interop/key_rotation.rs: rotations_under_load_lose_no_event_and_no_member"],
+        &["tests/agent/keys/rotation.rs: rotations_under_load_lose_no_event_and_no_member"],
     ),
     (
         "mb#350: in clusters of three the helper of a probe is missed now and then",
@@ -90,14 +90,14 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "serf#684, #315, #72: IPv6",
         &[
-            "tests/interop/addresses.rs: a_mixed_cluster_lives_on_ipv6",
-            "tests/interop/addresses.rs: every_form_of_a_join_address_works",
+            "tests/agent/network/addresses.rs: a_mixed_cluster_lives_on_ipv6",
+            "tests/agent/network/addresses.rs: every_form_of_a_join_address_works",
         ],
     ),
     (
         "consul#1465: the source port behind a NAT is not the advertised one",
         // There, each datagram comes from an address that is not its sender's.
-        &["tests/interop/faults.rs: loss_and_delay_end_in_agreement"],
+        &["tests/agent/network/faults.rs: loss_and_delay_end_in_agreement"],
     ),
     (
         "indirect pings are relayed to any address",
@@ -106,7 +106,7 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "serf#148: the RPC token comes late and in the open",
         &[
-            "tests/interop/rpc.rs: an_rpc_token_is_asked_for_and_honoured",
+            "tests/agent/interfaces/rpc_against_serf.rs: an_rpc_token_is_asked_for_and_honoured",
             "agent/src/rpc/server/tests.rs: a_token_guards_every_command",
         ],
     ),
@@ -124,7 +124,7 @@ const TABLE: &[(&str, &[&str])] = &[
         &[
             "sim/tests/sim/membership.rs: a_half_detached_node_makes_no_healthy_one_fail",
             "sim/tests/sim/silence.rs: hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves",
-            "tests/interop/faults.rs: cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back",
+            "tests/agent/network/faults.rs: cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back",
         ],
     ),
     (
@@ -144,13 +144,13 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "consul#719, serf#579: offline during a rotation means locked out",
         &[
-            "tests/interop/key_rotation.rs: a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back",
-            "tests/interop/key_rotation.rs: keys_are_not_used_or_removed_while_a_member_is_missing",
+            "tests/agent/keys/rotation.rs: a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back",
+            "tests/agent/keys/rotation.rs: keys_are_not_used_or_removed_while_a_member_is_missing",
         ],
     ),
     (
         "consul#835: keys must not be persisted on some sites",
-        &["tests/interop/key_rotation.rs: rotations_under_load_lose_no_event_and_no_member"],
+        &["tests/agent/keys/rotation.rs: rotations_under_load_lose_no_event_and_no_member"],
     ),
 ];
 

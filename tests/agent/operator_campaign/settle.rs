@@ -11,7 +11,7 @@ use super::host::{Host, key};
 use super::model::events::Evidence;
 use super::model::jobs::Jobs;
 use super::model::keys::Ring;
-use crate::theft_away::install;
+use crate::keys::recovery_tokens::install;
 
 impl Cluster {
     pub fn settle(&mut self) {

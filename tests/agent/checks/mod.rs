@@ -1,0 +1,6 @@
+//! Health checks and drains: how a host goes out of service and comes back.
+
+mod boot;
+mod drain;
+mod drain_full_disk;
+mod health;

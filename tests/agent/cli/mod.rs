@@ -1,0 +1,10 @@
+//! The command line: its output, errors and hints.
+
+mod against_serf;
+mod bad_input;
+mod hints;
+mod job_owner;
+mod join_hints;
+mod many_hosts;
+mod output;
+mod simulate;

@@ -1,0 +1,8 @@
+//! Flags, config files and variables, and reloading them.
+
+mod against_serf;
+mod environment;
+mod reload;
+mod saved_files;
+mod tags_file;
+mod validate;

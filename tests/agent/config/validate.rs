@@ -1,0 +1,378 @@
+//! `validate`: what an agent would refuse, and what it would not find, said before it is started.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde_json::json;
+
+use crate::support::{Finished, KEY_32, Kind, Plan};
+
+fn validate(folder: &Path, words: &[&str]) -> Finished {
+    let shell = format!("cd '{}' && exec \"$@\"", folder.display());
+    let launcher = ["sh".to_owned(), "-c".to_owned(), shell, "sh".to_owned()];
+    let words: Vec<&str> = ["validate"].iter().chain(words).copied().collect();
+    Kind::Fyrd.run_with(&words, &launcher, &[])
+}
+
+fn lines(finished: &Finished) -> BTreeSet<&str> {
+    finished.stdout.lines().filter(|line| !line.is_empty()).collect()
+}
+
+/// The files in a folder, with their modification times.
+fn traces(folder: &Path) -> Vec<(std::path::PathBuf, std::time::SystemTime)> {
+    let entries = fs::read_dir(folder).unwrap().map(Result::unwrap);
+    let mut traces: Vec<_> = entries
+        .map(|entry| (entry.path(), entry.metadata().unwrap().modified().unwrap()))
+        .collect();
+    traces.sort();
+    traces
+}
+
+#[test]
+fn a_good_configuration_is_valid_and_nothing_is_written() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+    at("ring", &format!("[\"{KEY_32}\"]"));
+    at("web.tmpl", "{% for m in alive %}{{ m.name }}{% endfor %}");
+    at("deploy.sh", "#!/bin/sh\n");
+    Command::new("chmod")
+        .args(["+x", "deploy.sh"])
+        .current_dir(&folder)
+        .status()
+        .unwrap();
+    Command::new("chmod")
+        .args(["600", "ring"])
+        .current_dir(&folder)
+        .status()
+        .unwrap();
+    at(
+        "a.json",
+        r#"{"keyring_file": "ring", "bind": "127.0.0.1:0", "rpc_addr": "127.0.0.1:0", "rpc_socket": "orders",
+            "snapshot_path": "snapshot",
+            "tags_file": "tags.json", "event_handlers": ["user:deploy=./deploy.sh", "if true; then :; fi"],
+            "templates": ["web.tmpl:out:true"], "http_addr": "unix:http.sock"}"#,
+    );
+    let before = traces(folder.path());
+    let found = validate(folder.path(), &["-config-file=a.json", "-join=127.0.0.1"]);
+    assert_eq!(
+        (found.code, found.stdout.as_str()),
+        (Some(0), "The configuration is valid\n"),
+        "{found:?}"
+    );
+    assert_eq!(traces(folder.path()), before);
+}
+
+#[test]
+fn all_errors_of_all_files_are_reported_at_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+    at("bad.json", r#"{"bind": 7, "nosuch": 1}"#);
+    at("cut.json", r#"{"bind": "#);
+    at("statsd.json", r#"{"statsd_addr": "127.0.0.1:-1"}"#);
+    fs::create_dir(folder.path().join("d")).unwrap();
+    at("d/1.json", r#"{"tags": [1]}"#);
+    at(
+        "d/2.json",
+        r#"{"syslog_facility": "NEWSY", "enable_syslog": true}"#,
+    );
+    at("d/3.json", "no");
+    at("broken.tmpl", "{% for %}");
+    at("plain.sh", "");
+    let found = validate(
+        folder.path(),
+        &[
+            "-config-file=bad.json",
+            "-config-file=cut.json",
+            "-config-dir=d",
+            "-config-file=missing.json",
+            "-bind=203.0.113.9",
+            "-advertise=0.0.0.0",
+            "-encrypt=AAAA",
+            "-keyring-file=none/ring",
+            "-tags-file=none/tags",
+            "-tag=a=b",
+            "-snapshot=none/snapshot",
+            "-event-handler=member-joined=x.sh",
+            "-event-handler=./plain.sh",
+            "-event-handler=user:a=nosuch-program b",
+            "-template=broken.tmpl:none/out",
+            "-template=missing.tmpl:out:/no/such --reload",
+            "-rpc-addr=nowhere",
+            "-http-addr=127.0.0.1:0",
+            "-http-token-file=none/token",
+            "-profile=wam",
+            "-log-level=loud",
+            "-protocol=9",
+            "-handler-order=random",
+            "-retry-join=exec=nosuch-program",
+            "-join=:::",
+            "-join=127.0.0.1:99999",
+            "-config-file=statsd.json",
+        ],
+    );
+    assert_eq!(found.code, Some(1), "{found:?}");
+    let text = &found.stdout;
+    for wanted in [
+        "error: Error decoding 'bad.json': 2 error(s) decoding:",
+        "'' has invalid keys: nosuch",
+        "error: Error decoding 'cut.json': unexpected EOF",
+        "error: Error decoding 'd/1.json'",
+        "error: Error decoding 'd/3.json'",
+        "error: Error reading 'missing.json': open missing.json: no such file or directory",
+        "error: bind: 203.0.113.9 is not an address of this host",
+        "error: Invalid advertise address: address 0.0.0.0",
+        "error: Invalid encryption key: ",
+        "error: Encryption key not allowed while using a keyring",
+        "error: keyring_file: the directory 'none' does not exist",
+        "error: tags_file: the directory 'none' does not exist",
+        "error: snapshot_path: the directory 'none' does not exist",
+        "member-joined",
+        "    A handler is SCRIPT, or FILTERS=SCRIPT",
+        "error: event handler './plain.sh': ./plain.sh: it is not executable: chmod +x ./plain.sh",
+        "error: event handler 'user:a=nosuch-program b': nosuch-program: not found in this user's PATH",
+        "error: template none/out: broken.tmpl:1: syntax error",
+        "error: template none/out: the directory 'none' does not exist",
+        "error: template out: open missing.tmpl: no such file or directory",
+        "error: command of the template out: /no/such: no such file or directory",
+        "error: rpc_addr: ",
+        "none/token",
+        "error: Unknown profile: wam",
+        "Invalid log level: LOUD",
+        "error: Protocol version '9' too high",
+        "random",
+        "error: seed 'exec=nosuch-program': nosuch-program: not found in this user's PATH",
+        "warning: seed ':::': ",
+        "warning: seed '127.0.0.1:99999': address 99999: invalid port",
+        "warning: statsd_addr: address -1: invalid port",
+    ] {
+        assert!(text.contains(wanted), "{wanted:?} is not in:\n{text}");
+    }
+    assert!(!text.contains("AAAA"), "a key is shown: {text}");
+}
+
+#[test]
+fn a_gossip_port_that_is_taken_for_tcp_only_is_noticed() {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = taken.local_addr().unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let found = validate(
+        folder.path(),
+        &[&format!("-bind={addr}"), "-rpc-addr=127.0.0.1:0"],
+    );
+    let wanted = format!("warning: bind: {addr} is already in use");
+    assert!(
+        lines(&found).iter().any(|line| line.starts_with(&wanted)),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn an_impossible_discovery_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let long = format!("-discover={}", "c".repeat(58));
+    for (flags, wanted) in [
+        (&[long.as_str()][..], "is too long, the limit is 57 bytes"),
+        (
+            &["-discover=c", "-mdns-disable-ipv4", "-mdns-disable-ipv6"],
+            "both are disabled",
+        ),
+    ] {
+        let ports = ["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"];
+        let found = validate(folder.path(), &[&ports, flags].concat());
+        assert_eq!(found.code, Some(1), "{found:?}");
+        assert!(found.stdout.contains(wanted), "{found:?}");
+    }
+}
+
+#[test]
+fn doubtful_settings_are_warned_about() {
+    let agent = Plan::new(Kind::Fyrd, "runs").start();
+    let folder = tempfile::tempdir().unwrap();
+    let bind = format!("-bind={}", agent.address());
+    let rpc = format!("-rpc-addr=0.0.0.0:{}", agent.rpc_port());
+    let found = validate(
+        folder.path(),
+        &[
+            &bind,
+            &rpc,
+            "-rejoin",
+            "-retry-join=no.such.host.invalid",
+            "-via=127.0.0.1:99999",
+        ],
+    );
+    assert_eq!(found.code, Some(0), "{found:?}");
+    let found = lines(&found);
+    for wanted in [
+        format!("warning: bind: {} is already in use", agent.address()),
+        "warning: gossip is not encrypted".to_owned(),
+        "warning: Anyone who can reach 0.0.0.0:".to_owned(),
+        "warning: 'RejoinAfterLeave' enabled without snapshot file".to_owned(),
+        "warning: seed 'no.such.host.invalid': ".to_owned(),
+        "warning: via '127.0.0.1:99999': address 99999: invalid port".to_owned(),
+    ] {
+        assert!(
+            found.iter().any(|line| line.starts_with(&wanted)),
+            "{wanted:?} is not in {found:#?}"
+        );
+    }
+}
+
+/// Users forget such files, and folders do not show them.
+#[test]
+fn errors_name_the_hidden_files_that_count() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join(".old.json"), r#"{"encrypt_key": "no"}"#).unwrap();
+    let flags = ["-config-dir=.", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"];
+    let wanted = "illegal base64 data at input byte 0\nReading hidden file '.old.json'\n";
+    let found = validate(folder.path(), &flags);
+    assert!(found.stdout.contains(wanted), "{found:?}");
+    let launcher = ["env".to_owned(), format!("--chdir={}", folder.path().display())];
+    let started = Kind::Fyrd.run_with(&[&["agent"], &flags[..]].concat(), &launcher, &[]);
+    assert_eq!(started.code, Some(1), "{started:?}");
+    assert!(
+        started.stderr.contains("Reading hidden file '.old.json'"),
+        "{started:?}"
+    );
+}
+
+#[test]
+fn words_and_wrong_flags_are_mistakes() {
+    let folder = tempfile::tempdir().unwrap();
+    for (words, wanted) in [
+        (["-bind=127.0.0.1:0", "tag"], "error: 'tag' is not a flag"),
+        (
+            ["-bind=127.0.0.1:0", "-retry-interval=5"],
+            "error: time: missing unit",
+        ),
+        (["-bind=127.0.0.1:0", "-encrypt="], "error: -encrypt is empty"),
+    ] {
+        let found = validate(folder.path(), &words);
+        assert!(found.stdout.starts_with(wanted), "{found:?}");
+        assert_eq!(found.code, Some(1));
+    }
+}
+
+#[test]
+fn what_only_the_node_refuses_is_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let tag = format!("-tag=role={}", "x".repeat(600));
+    let found = validate(
+        folder.path(),
+        &["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &tag],
+    );
+    assert_eq!(found.code, Some(1), "{found:?}");
+    assert!(
+        found
+            .stdout
+            .contains("Encoded length of tags exceeds limit of 512 bytes"),
+        "{found:?}"
+    );
+}
+
+/// The schema and the decoder have the same rules, except for input that only the decoder accepts, as Serf
+/// does: null, keys in other cases, and numbers with a fraction.
+#[test]
+#[ignore = "needs python3-jsonschema (tests/run)"]
+fn the_schema_and_the_agent_refuse_the_same() {
+    const CHECK: &str = "import json, jsonschema, sys
+folder = sys.argv[1]
+schema = json.load(open(folder + '/schema'))
+jsonschema.Draft202012Validator.check_schema(schema)
+valid = jsonschema.Draft202012Validator(schema).is_valid
+print(json.dumps([valid(config) for config in json.load(open(folder + '/configs'))]))";
+    let shipped = include_str!("../../../dist/agent.json");
+    let table = [
+        (json!({}), true),
+        (serde_json::from_str(shipped).unwrap(), true),
+        (
+            json!({"$schema": "fyrd.schema.json", "node_name": "a", "tags": {"role": "web"}}),
+            true,
+        ),
+        (
+            json!({"mdns": {"interface": "eth0", "disable_ipv4": true}, "discover": "c"}),
+            true,
+        ),
+        (
+            json!({"retry_interval": "1h30m", "retry_max_attempts": 3, "leave_on_terminate": true}),
+            true,
+        ),
+        (
+            json!({"templates": ["a:b", {"src": "a", "dst": "b", "min": 2, "mode": "0644"}]}),
+            true,
+        ),
+        (json!({"reconnect_timeout": ""}), true),
+        (json!({"node": "a"}), false),
+        (json!({"node_name": 1}), false),
+        (json!({"tags": {"role": 1}}), false),
+        (json!({"mdns": {"nosuch": "eth0"}}), false),
+        (json!({"retry_interval": 30}), false),
+        (json!({"retry_interval": "30"}), false),
+        (json!({"retry_interval": "-3s"}), false),
+        (json!({"leave_on_terminate": "yes"}), false),
+        (json!({"start_join": "a"}), false),
+    ];
+    let folder = tempfile::tempdir().unwrap();
+    let schema = Kind::Fyrd.run(&["validate", "-schema"]).success();
+    let configs: Vec<_> = table.iter().map(|(config, _)| config).collect();
+    fs::write(folder.path().join("schema"), schema).unwrap();
+    fs::write(
+        folder.path().join("configs"),
+        serde_json::to_vec(&configs).unwrap(),
+    )
+    .unwrap();
+    let judged = Command::new("python3")
+        .args(["-c", CHECK, folder.path().to_str().unwrap()])
+        .stderr(Stdio::inherit())
+        .output()
+        .expect("python3 runs");
+    let judged: Vec<bool> = serde_json::from_slice(&judged.stdout).expect("a judgement of each");
+    for ((config, is_valid), judged) in table.iter().zip(judged) {
+        assert_eq!(judged, *is_valid, "{config}");
+        let decoded = fyrd_agent::daemon::config::decode::decode(config.to_string().as_bytes());
+        assert_eq!(decoded.is_ok(), *is_valid, "{config}: {decoded:?}");
+    }
+}
+
+#[test]
+fn validate_says_on_stderr_that_it_has_read_no_file() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("a.json"), "{}").unwrap();
+    let plain = validate(folder.path(), &["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"]);
+    assert!(
+        plain.stderr.starts_with("No configuration file was read"),
+        "{plain:?}"
+    );
+    assert!(plain.stderr.contains("fyrd validate -config-dir=/etc/fyrd"));
+    let with_file = validate(
+        folder.path(),
+        &[
+            "-bind=127.0.0.1:0",
+            "-rpc-addr=127.0.0.1:0",
+            "-config-file=a.json",
+        ],
+    );
+    assert_eq!(with_file.stderr, "");
+    assert_eq!(plain.success(), with_file.success());
+}
+
+#[test]
+fn handlers_that_would_miss_a_new_address_are_warned_about() {
+    let folder = tempfile::tempdir().unwrap();
+    for (events, warns) in [
+        (["member-join,member-leave", "user"], true),
+        (["member-join", "member-update"], false),
+        (["member-join", "*"], false),
+        (["member-failed", "user"], false),
+    ] {
+        let [first, second] = events.map(|events| format!("-event-handler={events}=true"));
+        let flags = ["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &first, &second];
+        let found = validate(folder.path(), &flags).success();
+        assert_eq!(
+            found.contains("none takes member-update"),
+            warns,
+            "{events:?}: {found}"
+        );
+    }
+}

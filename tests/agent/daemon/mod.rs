@@ -1,0 +1,9 @@
+//! The agent as a process: its start and exit, its log, and its use of the host.
+
+mod file_owner;
+mod lifecycle;
+mod logs;
+mod memory;
+mod overload;
+mod service_manager;
+mod syslog;

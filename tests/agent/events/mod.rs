@@ -1,0 +1,6 @@
+//! The delivery of user events and queries.
+
+mod accepted;
+mod mixed_cluster;
+mod queries;
+mod queries_with_loss;

@@ -1,0 +1,130 @@
+//! The handlers of `examples/handlers`, on real hosts with the package.
+
+use crate::support::hosts::Hosts;
+use crate::support::{side_by_side, until};
+
+/// Takes posts on the first host, and appends their bodies to a file.
+const HOOK: &str = r#"
+import http.server
+class Hook(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        open("/root/told", "ab").write(body + b"\n")
+        self.send_response(200)
+        self.end_headers()
+http.server.HTTPServer(("10.0.0.1", 9000), Hook).serve_forever()
+"#;
+
+/// The rule of the examples, for the service of this test.
+fn rule() -> String {
+    let page = include_str!("../../../examples/handlers/README.md");
+    let (_, rule) = page.split_once("```js\n").expect("the rule");
+    let (rule, _) = rule.split_once("\n```").expect("the end of the rule");
+    rule.replace("nginx.service", "web.service")
+}
+
+const WEB: [usize; 3] = [1, 2, 3];
+
+fn start() -> Option<Hosts> {
+    let hosts = Hosts::cluster(&["hook", "w1", "w2", "w3"])?;
+    hosts.succeed(0, &format!("systemd-run --unit=hook python3 -c '{HOOK}'"));
+    let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/handlers");
+    side_by_side(&[0, 1, 2, 3], |&host| {
+        let folder = hosts.root(host).join("etc/fyrd/handlers");
+        let copied = std::process::Command::new("cp")
+            .arg("-r")
+            .arg(examples)
+            .arg(&folder)
+            .status();
+        assert!(copied.is_ok_and(|status| status.success()), "cp");
+        let role = if host == 0 { "hook" } else { "web" };
+        let rule = rule();
+        hosts.succeed(
+            host,
+            &format!(
+                r#"mkdir -p /etc/polkit-1/rules.d /etc/systemd/system/fyrd.service.d
+                cat >/etc/polkit-1/rules.d/50-fyrd.rules <<'RULE'
+{rule}
+RULE
+                printf '[Service]\nEnvironment=HOOK=http://10.0.0.1:9000/ CALM=2\n' >/etc/systemd/system/fyrd.service.d/hook.conf
+                printf '[Service]\nExecStart=/usr/bin/python3 -m http.server 8080\n' >/etc/systemd/system/web.service
+                chown -R root: /etc/fyrd/handlers
+                echo '{{"handler_dir": "/etc/fyrd/handlers", "tags": {{"role": "{role}"}}}}' >/etc/fyrd/handlers.json
+                systemctl daemon-reload
+                systemctl start web
+                systemctl restart fyrd"#
+            ),
+        );
+    });
+    for host in 0..4 {
+        until("the cluster is whole again", || {
+            hosts
+                .run(
+                    host,
+                    "test \"$(fyrd members -status=alive -tag=role='.+' | wc -l)\" = 4",
+                )
+                .status
+                .success()
+        });
+    }
+    Some(hosts)
+}
+
+#[test]
+#[ignore = "needs root (tests/run)"]
+fn the_example_handlers_work_on_real_hosts() {
+    let Some(hosts) = start() else { return };
+    let list = hosts.succeed(1, "fyrd handlers list");
+    assert!(!list.contains("ignored"), "{list}");
+    for (query, answer) in [("load", "."), ("facts", "\"processors\""), ("units", "none")] {
+        let answers = hosts.succeed(0, &format!("fyrd query -wait=4 -no-ack {query}"));
+        assert_eq!(answers.matches(answer).count().min(4), 4, "{query}: {answers}");
+    }
+
+    // Each host restarts its service, one after the other, and is in service again afterwards.
+    let started = "systemctl show -p ExecMainStartTimestampMonotonic --value web";
+    let before = WEB.map(|host| hosts.succeed(host, started));
+    hosts.succeed(0, "fyrd event rolling-restart web.service");
+    let after = || {
+        WEB.map(|host| {
+            hosts
+                .succeed(host, started)
+                .trim()
+                .parse::<u64>()
+                .expect("a time")
+        })
+    };
+    until("all have restarted", || {
+        let times = after();
+        times
+            .iter()
+            .zip(&before)
+            .all(|(after, before)| after.to_string() != before.trim())
+    });
+    let times = after();
+    assert!(times.is_sorted(), "one after the other: {times:?}");
+    until("no host is drained", || {
+        hosts.succeed(0, "fyrd members -tag=drain='.+'").trim().is_empty()
+    });
+
+    // The hook hears of a failure once.
+    hosts.power(3, false);
+    let told = || hosts.succeed(0, "grep member-failed /root/told || :");
+    until("the hook is told", || told().contains("w3"));
+    assert_eq!(told().lines().count(), 1, "{}", told());
+
+    // A service that does not start stops the rest.
+    hosts.succeed(1, "printf '[Service]\\nExecStart=/usr/bin/false\\nType=oneshot\\n' >/etc/systemd/system/web.service; systemctl daemon-reload");
+    let second = hosts.succeed(2, started);
+    hosts.succeed(0, "fyrd event rolling-restart web.service");
+    until("w1 stays drained", || {
+        hosts.succeed(0, "fyrd members -tag=drain='.+'").contains("w1")
+    });
+    until("the failure is an event", || {
+        hosts
+            .run(0, "grep -q 'does not start' /var/lib/fyrd/events")
+            .status
+            .success()
+    });
+    assert_eq!(hosts.succeed(2, started), second);
+}

@@ -1,0 +1,8 @@
+//! Event handlers: when they run, and what their scripts see.
+
+mod directory;
+mod examples;
+mod once;
+mod restarts;
+mod scripts;
+mod typical_uses;

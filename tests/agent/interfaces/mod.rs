@@ -1,0 +1,14 @@
+//! RPC, HTTP, the web UI and DNS, with good and hostile clients.
+
+mod dns;
+mod dns_hostile;
+mod http;
+mod http_hostile;
+mod http_proxies;
+mod rpc_against_serf;
+mod rpc_clients;
+mod rpc_hostile;
+mod rpc_permissions;
+mod rpc_stream;
+mod untrusted_clients;
+mod web_ui;

@@ -1,0 +1,295 @@
+//! A rotation that leaves a stolen host out. The stolen host is an agent that goes on, and answers every question.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
+
+use fyrd_agent::rpc::client::Client;
+use fyrd_core::serf::host_keys::ticket;
+use fyrd_keys::packet::stream_block_len;
+use fyrd_keys::{HostKey, Key, Keyring, KnownHosts, STREAM_HEADER_LEN};
+
+use crate::library::embedded::{on, wait};
+use crate::support::port::Port;
+use crate::support::rough::RoughWays;
+use crate::support::theft::{acquainted, assert_is_out, keys, rotate};
+use crate::support::{Agent, KEY_32, PATIENCE, Plan, all_alive, side_by_side, until};
+
+/// Three agents and the lost one.
+pub fn cluster() -> [Agent; 4] {
+    let mut agents: Vec<Agent> = Vec::new();
+    for plan in acquainted(&["lead", "n2", "n3", "lost"]) {
+        let plan = agents.iter().take(1).fold(plan, Plan::join);
+        agents.push(plan.start());
+    }
+    all_alive(&agents.iter().collect::<Vec<_>>());
+    agents.try_into().expect("four agents")
+}
+
+#[test]
+fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
+    let [lead, n2, n3, lost] = cluster();
+    let refused = rotate(&lead, &["-without=lots"]);
+    let told = format!("{}{}", refused.stdout, refused.stderr);
+    assert!(
+        refused.code == Some(1) && told.contains("no host 'lots'"),
+        "{told}"
+    );
+    assert_eq!(keys(&lead), [KEY_32]);
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        // The thief asks for keys all the time, and the others go on with their work.
+        let thief = scope.spawn(|| {
+            let mut heard = String::new();
+            while !is_over.load(Relaxed) {
+                let told = lost.cli(&["keys", "list", "-print"]);
+                heard.push_str(&format!("{}{}", told.stdout, told.stderr));
+            }
+            heard
+        });
+        let worker = scope.spawn(|| {
+            let mut sent = 0;
+            while !is_over.load(Relaxed) {
+                n2.cli(&["event", &format!("job-{sent}.")]).success();
+                sent += 1;
+            }
+            sent
+        });
+        let told = rotate(&lead, &["-without=lost"]);
+        is_over.store(true, Relaxed);
+        assert!(
+            told.stderr.contains("stays in the member list until"),
+            "{}",
+            told.stderr
+        );
+        let told = told.success();
+        assert!(told.contains("the only key on 3 hosts"), "{told}");
+        let heard = thief.join().expect("the thief");
+        assert!(
+            heard.contains(KEY_32) && !heard.contains(&keys(&lead)[0]),
+            "{heard}"
+        );
+        for event in 0..worker.join().expect("the worker") {
+            for agent in [&lead, &n3] {
+                agent.says_times(&format!("user-event: job-{event}."), 1);
+            }
+        }
+    });
+    assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
+    // The next rotation, on another host.
+    let old = keys(&n3).remove(0);
+    rotate(&n3, &["-without=n2"]).success();
+    assert_is_out(&n2, &old, &[&lead, &n3]);
+}
+
+#[test]
+fn a_rotation_that_was_interrupted_goes_on_from_another_host() {
+    let [lead, n2, n3, lost] = cluster();
+    n3.signal("STOP");
+    let stopped = rotate(&lead, &["-without=lost", "-timeout=1s"]);
+    n3.signal("CONT");
+    let told = format!("{}{}", stopped.stdout, stopped.stderr);
+    assert!(stopped.code == Some(1) && told.contains("n3"), "{told}");
+    assert!(told.contains("all hosts can still communicate"), "{told}");
+    all_alive(&[&lead, &n2, &n3, &lost]);
+    assert!(
+        !lost
+            .cli(&["keys", "list", "-print"])
+            .stdout
+            .contains(&keys(&lead)[1])
+    );
+    rotate(&n2, &["-without=lost"]).success();
+    assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
+}
+
+/// The steps of a rotation, in the order of the command.
+const STEPS: [(&str, &str); 9] = [
+    ("begin", "lead"),
+    ("install", "n2"),
+    ("install", "n3"),
+    ("use", "n2"),
+    ("use", "n3"),
+    ("use", "lead"),
+    ("remove", "n2"),
+    ("remove", "n3"),
+    ("remove", "lead"),
+];
+
+/// The command is the program that ends at any time. Then its agent is killed, too.
+#[test]
+fn a_rotation_goes_on_from_another_host_whatever_step_its_leader_was_killed_at() {
+    side_by_side(&[2, 4, 5, 7, 8], |&taken| {
+        let [mut lead, n2, n3, lost] = cluster();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("a runtime").block_on(async {
+            let address = format!("127.0.0.1:{}", lead.rpc_port());
+            let mut client = Client::connect(&address, None).await.expect("the agent");
+            for (step, host) in &STEPS[..taken] {
+                let begun = Instant::now();
+                loop {
+                    let doubts = client.rotate_without(step, vec![(*host).to_owned()]).await;
+                    let doubts = doubts.expect("an answer").doubts;
+                    if doubts.is_empty() {
+                        break;
+                    }
+                    assert!(begun.elapsed() < PATIENCE, "{step}: {doubts:?}");
+                }
+            }
+        });
+        lead.kill();
+        lead.restart();
+        let others = [&lead, &n2, &n3];
+        until("all others see each other", || {
+            others.iter().all(|agent| {
+                let seen = agent.statuses().unwrap_or_default();
+                others
+                    .iter()
+                    .all(|other| seen.get(other.name()).is_some_and(|status| status == "alive"))
+            })
+        });
+        let told = rotate(&n3, &["-without=lost"]).success();
+        assert!(told.contains("the only key on 3 hosts"), "{told}");
+        assert_is_out(&lost, KEY_32, &others);
+    });
+}
+
+#[test]
+fn a_program_with_the_library_gets_the_key() {
+    let mut plans = acquainted(&["lead", "lost"]).into_iter();
+    let lead = plans.next().expect("a plan").start();
+    let lost = plans.next().expect("a plan").join(&lead).start();
+    let (port, folder) = (Port::reserve(), tempfile::tempdir().expect("a folder"));
+    let ring = folder.path().join("ring");
+    std::fs::write(&ring, KEY_32).expect("a keyring");
+    let program = on(&port, "program").keyring_file(&ring).join([lead.address()]);
+    let program = wait(program.start()).expect("the program's agent");
+    let knows = |agent: &Agent| agent.cli(&["keys", "hosts"]).success();
+    until("both know each other's hosts", || {
+        let known = KnownHosts::load(&KnownHosts::path(&ring)).expect("a list");
+        known.get("lead").is_some() && knows(&lead).lines().any(|line| line.starts_with("program  20"))
+    });
+    let told = rotate(&lead, &["-without=lost", "-trust=program"]).success();
+    assert!(told.contains("the only key on 2 hosts"), "{told}");
+    let new = keys(&lead);
+    assert_ne!(new, [KEY_32]);
+    let own = fyrd_keys::file::load(&ring).expect("the keyring");
+    let own: Vec<String> = own.keys().map(|key| key.to_text().to_string()).collect();
+    assert_eq!(own, new);
+    assert_eq!(keys(&lost), [KEY_32]);
+    wait(program.user_event("still-here", "")).expect("an event");
+    lead.says("user-event: still-here");
+}
+
+/// Opens a recorded datagram or stream.
+fn open(ring: &Keyring, packet: &[u8]) -> Option<Vec<u8>> {
+    let mut packet = packet.to_vec();
+    let opened = match packet.split_first_chunk_mut::<STREAM_HEADER_LEN>() {
+        Some((header, rest)) if header[0] == 10 => {
+            let block = rest.get_mut(..stream_block_len(header).ok()?)?;
+            ring.open_stream(header, b"", block, None)
+        }
+        _ => ring.open_datagram(b"", &mut packet, None),
+    };
+    opened.ok().map(|(plain, _)| plain.to_vec())
+}
+
+/// The parts of a text between a mark and so many bytes later.
+fn behind<'t>(texts: &'t [Vec<u8>], mark: &'t [u8], len: usize) -> impl Iterator<Item = &'t [u8]> {
+    texts.iter().flat_map(move |text| {
+        let marks = (0..text.len()).filter(move |&at| text[at..].starts_with(mark));
+        marks.filter_map(move |at| text.get(at + mark.len()..at + mark.len() + len))
+    })
+}
+
+/// All keys that a host finds in its files, in recorded messages, and in the texts there that are sealed for a host.
+fn found(host: &Agent, plain: &[Vec<u8>]) -> Vec<Key> {
+    let files = ["ring", "ring.host-key", "ring.known-hosts"]
+        .map(|file| host.read(file))
+        .join(" ");
+    let words = files.split(|sign: char| sign.is_whitespace() || "\"[]:,".contains(sign));
+    let mut found: Vec<Key> = words.filter_map(|word| Key::parse(word).ok()).collect();
+    let pair = HostKey::open(&host.file("ring")).expect("a key pair");
+    let known = KnownHosts::load(&host.file("ring.known-hosts")).expect("a list");
+    // The payload of an answer with a challenge, and that of a question with a sealed key.
+    let challenges: Vec<&[u8]> = behind(plain, b"Payload\xb0", 16).collect();
+    for sealed in behind(plain, b"rotate=", 32 + KEY_32.len() + 16) {
+        for (challenge, (leader, from)) in challenges
+            .iter()
+            .flat_map(|&one| known.iter().map(move |host| (one, host)))
+        {
+            let mut context = b"fyrd rotation\0".to_vec();
+            for part in [
+                b"key".as_slice(),
+                b"",
+                b"install",
+                leader.as_bytes(),
+                host.name().as_bytes(),
+                challenge,
+            ] {
+                context.extend((part.len() as u64).to_be_bytes());
+                context.extend(part);
+            }
+            let text = pair.open_sealed(&from.id, &context, sealed);
+            found.extend(
+                text.map(|text| Key::parse(std::str::from_utf8(&text).expect("a text")).expect("a key")),
+            );
+        }
+    }
+    found
+}
+
+#[test]
+fn a_recording_and_the_files_of_the_stolen_host_open_no_later_packet() {
+    let ways = RoughWays::new(1);
+    let start = |plan: Plan| {
+        let agent = plan
+            .args(["-advertise=127.0.0.2:{port}", "-disable-compression"])
+            .start();
+        let public = SocketAddr::from(([127, 0, 0, 2], agent.gossip_port()));
+        ways.add(public, agent.address().parse().expect("an address"));
+        agent
+    };
+    let names = ["lead", "n2", "n3", "lost"];
+    let [lead, n2, n3, mut lost] = acquainted(&names)
+        .try_into()
+        .map(|plans: [Plan; 4]| plans.map(start))
+        .expect("four");
+    for agent in [&n2, &n3, &lost] {
+        agent
+            .cli(&["join", &format!("127.0.0.2:{}", lead.gossip_port())])
+            .success();
+    }
+    all_alive(&[&lead, &n2, &n3, &lost]);
+    rotate(&lead, &["-without=lost"]).success();
+    // From here on, all packets are those of the others.
+    lost.kill();
+    let before = ways.recorded();
+    n2.cli(&["event", "secret"]).success();
+    n3.says("user-event: secret");
+    until("the others have talked on", || {
+        ways.recorded().len() > before.len() + 20
+    });
+    let after = ways.recorded().split_off(before.len());
+
+    let old = Keyring::new(Key::parse(KEY_32).expect("a key"));
+    let plain: Vec<Vec<u8>> = before.iter().filter_map(|packet| open(&old, packet)).collect();
+    let new = Key::parse(&keys(&lead)[0]).expect("a key");
+    // The same search finds the key in the files of a host that has got it, even if its keyring is left out.
+    n2.write("ring", "");
+    assert!(found(&n2, &plain).contains(&new));
+    let ring = Keyring::from_keys(found(&lost, &plain)).expect("keys");
+    assert!(ring.len() > 4 && ring.contains(old.primary()));
+    assert!(plain.len() > 20, "{} of {}", plain.len(), before.len());
+    let is_there = |secret: &[u8]| {
+        plain
+            .iter()
+            .any(|text| text.windows(secret.len()).any(|part| part == secret))
+    };
+    assert!(!is_there(new.to_text().as_bytes()) && !is_there(&new.to_wire()));
+    // A member whose key the stolen host has rejected asks it for a token, under a key derived from the new one.
+    let current = Keyring::from_keys(vec![ticket(&new), new]).expect("keys");
+    for packet in after {
+        assert_eq!(open(&ring, &packet), None);
+        assert!(open(&current, &packet).is_some());
+    }
+}

@@ -1,0 +1,61 @@
+//! The example of `fyrd-core` is a member of real clusters.
+
+use std::net::SocketAddr;
+
+use crate::support::port::Port;
+use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, eventually};
+use fyrd_keys::Keyring;
+
+// Its `main` reads a command line, which no test has.
+#[allow(dead_code)]
+#[path = "../../../core/examples/member.rs"]
+mod example;
+
+#[test]
+fn a_program_around_the_library_is_a_member_beside_fyrd() {
+    takes_part_beside(Kind::Fyrd, "127.0.0.31");
+}
+
+#[test]
+#[ignore = "needs the real Serf (tests/run)"]
+fn a_program_around_the_library_is_a_member_beside_serf() {
+    takes_part_beside(Kind::Serf, "127.0.0.32");
+}
+
+fn takes_part_beside(kind: Kind, host: &str) {
+    let agent = Plan::new(kind, "agent").key(Some(KEY_32)).start();
+    let port = Port::reserve();
+    let bind: SocketAddr = format!("{host}:{}", port.number()).parse().expect("an address");
+    let seed: SocketAddr = agent.address().parse().expect("an address");
+    let keyring = Keyring::new(KEY_32.parse().expect("a key"));
+    let member = std::thread::spawn(move || example::run("program", bind, keyring, &[seed]));
+
+    shows(&agent, "alive", "v1");
+    agent.cli(&["event", "deploy", "v2"]).success();
+    shows(&agent, "alive", "v2");
+    eventually("the program answers a query", PATIENCE, || {
+        let answers = agent.cli(&["query", "-timeout=2s", "version"]).success();
+        let is_answered = answers.contains("Response from 'program': v2");
+        is_answered.then_some(()).ok_or(answers)
+    });
+    agent.cli(&["event", "retire"]).success();
+    let ended = member.join().expect("the program does not panic");
+    ended.expect("the program leaves as it should");
+    shows(&agent, "left", "v2");
+}
+
+/// Waits until the agent lists the program with this status and version.
+fn shows(agent: &Agent, status: &str, version: &str) {
+    eventually(
+        &format!("the program is {status}, with {version}"),
+        PATIENCE,
+        || {
+            let members = agent.members()?;
+            let program = members.iter().find(|member| member.name == "program");
+            let is_shown = program.is_some_and(|program| {
+                program.status == status && program.tags.get("version").is_some_and(|tag| tag == version)
+            });
+            is_shown.then_some(()).ok_or(format!("{members:?}"))
+        },
+    );
+}

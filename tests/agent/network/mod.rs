@@ -1,0 +1,18 @@
+//! Addresses, discovery, NAT and sites, and networks that fail or attack.
+
+mod addresses;
+mod announced;
+mod bad_routes;
+mod faults;
+mod gateways;
+mod guests;
+mod hostile;
+mod islands;
+mod labels;
+mod link_local;
+mod mdns;
+mod moves;
+mod ping;
+mod ping_on_bad_networks;
+mod roaming;
+mod sites;

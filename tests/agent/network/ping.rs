@@ -1,0 +1,134 @@
+//! `ping` between agents on this host. `tests/agent/network/ping_on_bad_networks.rs` has broken networks and Serf.
+
+use std::io::Write;
+use std::net::TcpListener;
+
+use serde_json::Value;
+
+use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, all_see};
+
+fn plan(name: &str) -> Plan {
+    Plan::new(Kind::Fyrd, name)
+}
+
+/// The exit code, and the only result.
+fn ping(agent: &Agent, target: &str) -> (Option<i32>, Value) {
+    let run = agent.cli(&["ping", "-format=json", target]);
+    let json: Value = serde_json::from_str(&run.stdout).unwrap_or_else(|_| panic!("{run:?}"));
+    (run.code, json["results"][0].clone())
+}
+
+#[test]
+fn a_member_answers_every_test() {
+    let a = plan("a").key(Some(KEY_32)).arg("-label=blue").start();
+    let mut b = plan("b").key(Some(KEY_32)).arg("-label=blue").join(&a).start();
+    all_alive(&[&a, &b]);
+    for target in ["b", &b.address()] {
+        let (code, result) = ping(&a, target);
+        assert_eq!(code, Some(0), "{result}");
+        for (field, value) in [("name", "b"), ("path", "direct"), ("key", "ok"), ("label", "ok")] {
+            assert_eq!(result[field], value, "{result}");
+        }
+        assert!(
+            ["udp_ms", "full_udp_ms", "tcp_ms"]
+                .iter()
+                .all(|test| result[test].is_f64()),
+            "{result}"
+        );
+    }
+    assert!(a.cli(&["ping", "a"]).success().contains("UDP, 1400 bytes  ok, "));
+    assert_eq!(
+        a.cli(&["ping", "-all"]).success(),
+        "Members tested: 1, with problems: 0\n"
+    );
+
+    b.kill();
+    all_see(&[&a], &[("a", "alive"), ("b", "failed")]);
+    let (code, result) = ping(&a, "b");
+    assert_eq!(
+        (code, &result["problems"][0]["kind"]),
+        (Some(3), &"no-agent".into()),
+        "{result}"
+    );
+    let all = a.cli(&["ping", "-all"]).success();
+    assert!(all.contains("\nFailed members skipped: 1 "), "{all}");
+}
+
+#[test]
+fn an_rpc_port_is_named_as_the_cause() {
+    let [own, other] = ["own", "other"].map(|name| plan(name).key(Some(KEY_32)).start());
+    let (code, result) = ping(&own, &format!("127.0.0.1:{}", other.rpc_port()));
+    assert_eq!((code, &result["label"]), (Some(3), &"none".into()), "{result}");
+    let advice = result["problems"][0]["advice"].to_string();
+    assert!(advice.contains("is an agent's RPC port"), "{result}");
+}
+
+#[test]
+fn a_host_that_has_not_joined_answers_and_does_not_join() {
+    let (a, b) = (plan("a").start(), plan("b").start());
+    for (from, to) in [(&a, &b), (&b, &a), (&a, &b)] {
+        assert_eq!(ping(from, &to.address()).0, Some(0));
+    }
+    for agent in [&a, &b] {
+        assert_eq!(agent.members().expect("members").len(), 1);
+    }
+}
+
+#[test]
+fn another_key_or_label_is_named_as_the_cause() {
+    let own = plan("own").key(Some(KEY_32)).start();
+    let plain = plan("plain").start();
+    let other_key = plan("key").key(Some(KEY_16)).start();
+    let other_label = plan("label").key(Some(KEY_32)).arg("-label=blue").start();
+    let cases = [
+        (&own, &plain, "key", "the target does not"),
+        (&plain, &own, "key", "this host does not"),
+        (&own, &other_key, "key", "a key that this host does not have"),
+        (&own, &other_label, "label", "-label"),
+    ];
+    std::thread::scope(|scope| {
+        for (from, to, kind, advice) in cases {
+            scope.spawn(move || {
+                let (code, result) = ping(from, &to.address());
+                assert_eq!((code, &result[kind]), (Some(3), &"mismatch".into()), "{result}");
+                assert!(
+                    result["problems"][0]["advice"].to_string().contains(advice),
+                    "{result}"
+                );
+            });
+        }
+    });
+}
+
+#[test]
+fn the_bytes_of_another_program_are_not_shown() {
+    let agent = plan("a").start();
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = server.local_addr().expect("its address").to_string();
+    let serving = std::thread::spawn(move || {
+        let (mut stream, _) = server.accept().expect("the ping");
+        stream.write_all(b"SSH-2.0-banner\r\n").expect("written");
+        stream
+    });
+    let run = agent.cli(&["ping", &address]);
+    assert_eq!(run.code, Some(3), "{run:?}");
+    assert!(!format!("{run:?}{}", agent.log()).contains("banner"), "{run:?}");
+    drop(serving.join());
+}
+
+#[test]
+fn a_bad_target_is_an_error() {
+    let agent = plan("a").start();
+    for (words, error) in [
+        (&["127.0.0.1:0"][..], "not a unicast address with a port"),
+        (&["a:b:c"], "neither a member nor an address"),
+        (&["-all", "a"], "Give one member name or address"),
+        (&[], "Give one member name or address"),
+    ] {
+        let run = agent.cli(&[&["ping"], words].concat());
+        assert!(
+            run.code == Some(1) && format!("{run:?}").contains(error),
+            "{words:?}: {run:?}"
+        );
+    }
+}

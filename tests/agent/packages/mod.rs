@@ -1,0 +1,7 @@
+//! The Debian package and the container files, on hosts with systemd.
+
+mod containers;
+mod files;
+mod host_failures;
+mod restarts;
+mod upgrades;

@@ -1,0 +1,87 @@
+//! Upgrades of the Debian package on real hosts. `tests/upgrade/run` begins with the packages of released versions.
+
+use crate::support::hosts::Hosts;
+
+/// Installs the package once more, which is an upgrade for its scripts, and prints what they say.
+const UPGRADE: &str = "dpkg --install --force-unsafe-io /tmp/package.deb 2>&1 | sed -n '/^fyrd: /,$p'";
+
+const PROCESS: &str = "systemctl show --property=MainPID --value fyrd";
+
+#[test]
+#[ignore = "needs root (tests/run)"]
+fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
+    let Some(hosts) = Hosts::start(&["alpha"]) else {
+        return;
+    };
+    let on = |script: &str| hosts.succeed(0, script);
+    on("useradd --system site; groupadd extra
+        install -d -o site /srv/site
+        install -m 640 -g extra /dev/null /srv/site/key; fyrd keygen >/srv/site/key
+        mkdir -p /etc/systemd/system/fyrd.service.d
+        echo '{}' >/etc/fyrd/agent.json");
+    // Lines of a drop-in, a configuration, and what else happens before the upgrade.
+    let table = [
+        (
+            "SupplementaryGroups=extra",
+            r#"{"encrypt_key_file": "/srv/site/key", "event_handlers": ["user:deploy=/opt/app/bin/deploy"]}"#,
+            "",
+        ),
+        (
+            "User=site\nStateDirectory=site\nExecStart=\nExecStart=/usr/bin/fyrd agent -config-dir=/srv/site",
+            r#"{"no such key": "in a folder that the agent does not read"}"#,
+            "",
+        ),
+        ("ExecReload=\nExecReload=/bin/false", "{}", ""),
+        ("", "{}", "systemctl stop dbus.socket dbus"),
+    ];
+    for (lines, configuration, more) in table {
+        on(&format!(
+            "printf '[Service]\n%s\n' '{lines}' >/etc/systemd/system/fyrd.service.d/site.conf
+            echo '{configuration}' >/etc/fyrd/site.json
+            systemctl daemon-reload; systemctl restart fyrd; {more}"
+        ));
+        let before = on(PROCESS);
+        assert_eq!(on(UPGRADE), "", "{lines} {more}");
+        assert_ne!(on(PROCESS), before, "{lines} {more}");
+        on("systemctl is-active fyrd");
+    }
+    on(r#"echo '{"nodename": "x"}' >/etc/fyrd/site.json"#);
+    let before = on(PROCESS);
+    let said = on(UPGRADE);
+    assert!(said.contains("line 1: unknown key 'nodename'"), "{said}");
+    assert!(said.contains("the old version keeps running"), "{said}");
+    assert_eq!(on(PROCESS), before);
+}
+
+/// dpkg calls the script that starts the agent with the same words in both cases.
+#[test]
+#[ignore = "needs root (tests/run)"]
+fn a_reinstalled_agent_starts_if_enabled_and_an_upgrade_starts_no_stopped_one() {
+    let Some(hosts) = Hosts::start(&["alpha"]) else {
+        return;
+    };
+    let on = |script: &str| hosts.succeed(0, script);
+    let state = || on("systemctl is-active fyrd fyrd-leave || true");
+    on("echo '{}' >/etc/fyrd/agent.json; systemctl enable --now fyrd");
+    assert_eq!(state(), "active\nactive\n");
+    on("dpkg --remove fyrd");
+    assert_eq!(state(), "inactive\ninactive\n");
+    assert_eq!(on(UPGRADE), "");
+    assert_eq!(state(), "active\nactive\n");
+    on("systemctl stop fyrd");
+    assert_eq!(on(UPGRADE), "");
+    assert_eq!(state(), "inactive\ninactive\n");
+    on("systemctl disable fyrd; dpkg --remove fyrd");
+    assert_eq!(on(UPGRADE), "");
+    assert_eq!(state(), "inactive\ninactive\n");
+}
+
+#[test]
+#[ignore = "needs root (tests/run)"]
+fn a_handler_that_upgrades_the_package_finishes() {
+    let Some(hosts) = Hosts::start(&["alpha"]) else {
+        return;
+    };
+    let script = include_str!("../../upgrade/by_handler.sh");
+    hosts.succeed(0, &format!("set -- /tmp/package.deb /tmp/package.deb\n{script}"));
+}

@@ -1,0 +1,527 @@
+//! The snapshot with processes that are killed as they start, disks that are full from any write on, no
+//! locks, power cuts and mounts of every kind: it keeps its promises (docs/internals/design.md#the-snapshot), and the
+//! agent starts.
+//!
+//! Each campaign is a small sample. The variable beside each constant sets its full size.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use fyrd_core::node::StoreNews;
+use fyrd_core::node::memory::{Commit, Marks, Memory, Record, SeenEvent};
+use fyrd_core::time::Time;
+use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+use crate::support::device::Device;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
+
+/// Set for a process that runs an agent's part of a test; its value is the path of the snapshot.
+const LIFE: &str = "FYRD_TEST_LIFE";
+
+fn times(variable: &str, sample: usize) -> usize {
+    std::env::var(variable).map_or(sample, |text| text.parse().expect("a number"))
+}
+
+fn settings(path: &Path) -> SnapshotConfig {
+    SnapshotConfig {
+        path: path.to_owned(),
+        node: "a".to_owned(),
+        forget_left_members: true,
+    }
+}
+
+fn run<T>(future: impl Future<Output = T>) -> T {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_all().build().unwrap().block_on(future)
+}
+
+/// All clocks at this time.
+fn marks(at: u64) -> Marks {
+    Marks {
+        incarnation: 1,
+        member: at,
+        event: at,
+        query: at,
+        ..Marks::default()
+    }
+}
+
+/// The event of this Lamport time.
+fn record(at: u64) -> Record {
+    Record::Event(SeenEvent {
+        ltime: at - 1,
+        place: 0,
+        name: format!("event-{at}").into(),
+        payload: vec![7; 500].into(),
+    })
+}
+
+/// Waits until everything up to this time is stored. Returns false if the disk fails.
+async fn store(recorder: &mut Recorder, at: u64) -> bool {
+    recorder.note(record(at));
+    recorder.commit(Commit {
+        number: at,
+        marks: marks(at),
+        left: false,
+        hurry: true,
+    });
+    let told = tokio::time::timeout(PATIENCE, async {
+        loop {
+            match recorder.news().await {
+                StoreNews::Stored(number) if number >= at => return true,
+                StoreNews::Stored(_) => {}
+                StoreNews::Fails | StoreNews::WantsEverything => return false,
+            }
+        }
+    });
+    told.await.expect("the disk answers or fails")
+}
+
+/// Checks that a memory has everything up to this time.
+#[track_caller]
+fn check(memory: &Memory, at: u64, what: &str) {
+    // Nothing has happened at time 1.
+    if at == 1 {
+        return;
+    }
+    assert!(
+        memory.marks.cover(&marks(at)),
+        "{what}: {:?} instead of {at}",
+        memory.marks
+    );
+    let known: BTreeSet<u64> = memory.events.iter().map(|event| event.ltime + 1).collect();
+    let missing: Vec<u64> = (2..=at).filter(|at| !known.contains(at)).collect();
+    assert!(missing.is_empty(), "{what}: events {missing:?} are missing");
+}
+
+/// Writes a snapshot with everything up to this time.
+fn prepared(path: &Path, at: u64) {
+    run(async {
+        let (_, mut recorder) = snapshot::open(settings(path), NOW).unwrap();
+        for at in 2..=at {
+            assert!(store(&mut recorder, at).await);
+        }
+        recorder.finish(PATIENCE).await;
+    });
+}
+
+/// Runs this test again in a process of its own, with the snapshot at a path.
+fn life(test: &str, path: &Path) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command
+        .args([
+            "--exact",
+            &format!("snapshot::faults::{test}"),
+            "--include-ignored",
+            "--nocapture",
+            // With one thread, the name of the test would stand before the first line of the output.
+            "--test-threads=2",
+        ])
+        .env(LIFE, path)
+        .stderr(Stdio::inherit());
+    command
+}
+
+/// Prints `start N` for the state in the snapshot, then stores some events, with `stored N` after each, and
+/// ends without closing the snapshot.
+fn lead_life(path: &Path, steps: u64) -> ! {
+    run(async {
+        let (loaded, mut recorder) = snapshot::open(settings(path), NOW).expect("the agent starts");
+        let mut at = loaded.memory.marks.event.max(1);
+        check(&loaded.memory, at, "at the start");
+        println!("start {at}");
+        for _ in 0..steps {
+            at += 1;
+            if !store(&mut recorder, at).await {
+                println!("fails");
+                break;
+            }
+            println!("stored {at}");
+        }
+        std::process::exit(0);
+    })
+}
+
+/// The output of [`lead_life`]: the first state, and the last one that was stored.
+fn told(output: &std::process::Output, what: &str) -> (u64, Option<u64>) {
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{what}: {text}");
+    let last = |word: &str| {
+        let mut lines = text.lines().filter_map(|line| line.strip_prefix(word));
+        lines
+            .next_back()
+            .map(|number| number.trim().parse().expect("a number"))
+    };
+    (last("start ").expect("a start"), last("stored "))
+}
+
+/// FYRD_KILLED_STARTS: 3,000 for all.
+#[test]
+fn starts_that_are_killed_within_30_ms_lose_nothing() {
+    const SAMPLE: usize = 60;
+    const LANES: usize = 3;
+    let killed = AtomicUsize::new(0);
+    let starts = times("FYRD_KILLED_STARTS", SAMPLE).div_ceil(LANES);
+    std::thread::scope(|scope| {
+        for lane in 0..LANES {
+            let killed = &killed;
+            scope.spawn(move || {
+                let folder = tempfile::tempdir().unwrap();
+                let path = folder.path().join("snapshot");
+                prepared(&path, 30);
+                let mut rng = Xoshiro256PlusPlus::seed_from_u64(lane as u64);
+                for start in 0..starts {
+                    let what = format!("start {start} of lane {lane}");
+                    let pause = Duration::from_micros(rng.random_range(0..30_000));
+                    let mut agent = Command::new(env!("CARGO_BIN_EXE_fyrd"))
+                        .args(["agent", "-node=a", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
+                        .arg(format!("-snapshot={}", path.display()))
+                        .stdin(Stdio::null())
+                        .stdout(Stdio::null())
+                        .spawn()
+                        .unwrap();
+                    std::thread::sleep(pause);
+                    assert!(agent.try_wait().unwrap().is_none(), "{what}: it ended by itself");
+                    agent.kill().unwrap();
+                    agent.wait().unwrap();
+                    killed.fetch_add(1, Ordering::Relaxed);
+                    let contents = snapshot::read(&path).unwrap_or_else(|error| panic!("{what}: {error}"));
+                    check(&contents.memory, 30, &what);
+                }
+                let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
+                assert_eq!(loaded.warnings, [] as [&str; 0], "lane {lane}");
+                check(&loaded.memory, 30, "in the end");
+                run(recorder.finish(PATIENCE));
+            });
+        }
+    });
+    println!("{} starts were killed", killed.into_inner());
+}
+
+/// A library in C that replaces calls of the system.
+fn shim(folder: &Path) -> PathBuf {
+    const SOURCE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stdarg.h>
+#include <stdlib.h>
+#include <string.h>
+#include <stdio.h>
+#include <sys/stat.h>
+#include <sys/types.h>
+#include <unistd.h>
+
+static int count;
+
+/* Whether this call, one of those that take room, is to fail: from the FYRD_FAIL_AT'th on. */
+static int full(void) {
+    const char *at = getenv("FYRD_FAIL_AT");
+    if (!at) return 0;
+    if (__atomic_fetch_add(&count, 1, __ATOMIC_SEQ_CST) < atoi(at)) return 0;
+    const char *mark = getenv("FYRD_FAIL_MARK");
+    if (mark) {
+        int (*real)(const char *, int, ...) = dlsym(RTLD_NEXT, "open");
+        int fd = real(mark, O_CREAT | O_WRONLY, 0600);
+        if (fd >= 0) close(fd);
+    }
+    errno = ENOSPC;
+    return 1;
+}
+
+static int is_file(int fd) {
+    struct stat found;
+    return fstat(fd, &found) == 0 && S_ISREG(found.st_mode);
+}
+
+ssize_t write(int fd, const void *bytes, size_t len) {
+    ssize_t (*real)(int, const void *, size_t) = dlsym(RTLD_NEXT, "write");
+    return is_file(fd) && full() ? -1 : real(fd, bytes, len);
+}
+ssize_t pwrite64(int fd, const void *bytes, size_t len, off64_t at) {
+    ssize_t (*real)(int, const void *, size_t, off64_t) = dlsym(RTLD_NEXT, "pwrite64");
+    return is_file(fd) && full() ? -1 : real(fd, bytes, len, at);
+}
+int mkdir(const char *path, mode_t mode) {
+    int (*real)(const char *, mode_t) = dlsym(RTLD_NEXT, "mkdir");
+    return full() ? -1 : real(path, mode);
+}
+int open64(const char *path, int flags, ...) {
+    int (*real)(const char *, int, ...) = dlsym(RTLD_NEXT, "open64");
+    va_list rest;
+    va_start(rest, flags);
+    int mode = va_arg(rest, int);
+    va_end(rest);
+    if ((flags & O_CREAT) && access(path, F_OK) != 0 && full()) return -1;
+    return real(path, flags, mode);
+}
+int flock(int fd, int how) {
+    int (*real)(int, int) = dlsym(RTLD_NEXT, "flock");
+    if (getenv("FYRD_NO_LOCKS")) { errno = ENOLCK; return -1; }
+    return real(fd, how);
+}
+"#;
+    let (source, library) = (folder.join("shim.c"), folder.join("shim.so"));
+    fs::write(&source, SOURCE).unwrap();
+    let built = Command::new("cc")
+        .args(["-shared", "-fPIC", "-O1", "-o"])
+        .args([&library, &source])
+        .arg("-ldl")
+        .status();
+    assert!(built.unwrap().success(), "the shim is built");
+    library
+}
+
+/// There is no room from the first write on, then from the second, and so on.
+#[test]
+#[ignore = "needs a C compiler (tests/run)"]
+fn a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts() {
+    const TEST: &str = "a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts";
+    if let Some(path) = std::env::var_os(LIFE) {
+        lead_life(Path::new(&path), 4);
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let shim = shim(folder.path());
+    for is_new in [true, false] {
+        let mut tried = 0;
+        for fail_at in 0.. {
+            let what = format!("no room from write {fail_at} on, a new one: {is_new}");
+            let path = folder.path().join(format!("{is_new}-{fail_at}"));
+            let mut before = 1;
+            if !is_new {
+                before = 20;
+                prepared(&path, before);
+            }
+            let mark = folder.path().join("mark");
+            let _ = fs::remove_file(&mark);
+            let on_full_disk = |fail_at: usize| {
+                let output = life(TEST, &path)
+                    .env("LD_PRELOAD", &shim)
+                    .env("FYRD_FAIL_AT", fail_at.to_string())
+                    .env("FYRD_FAIL_MARK", &mark)
+                    .output();
+                output.unwrap()
+            };
+            let (start, stored) = told(&on_full_disk(fail_at), &what);
+            assert!(start >= before, "{what}: {start}");
+            let was_full = mark.exists();
+            let mut least = stored.unwrap_or(before).max(before);
+            // The disk is still full when it starts again, and once more.
+            for life in 2..4 {
+                let (start, stored) = told(&on_full_disk(0), &what);
+                assert!(start >= least, "{what}, life {life}: {start} instead of {least}");
+                least = stored.unwrap_or(start).max(start);
+            }
+            let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
+            check(&loaded.memory, least, &what);
+            assert_eq!(recorder.watch().status().state, State::Recording, "{what}");
+            run(recorder.finish(PATIENCE));
+            tried += 1;
+            if !was_full {
+                break;
+            }
+        }
+        println!("{tried} writes, a new one: {is_new}");
+        assert!(tried > 2, "the disk was never full");
+    }
+}
+
+/// The killed start leaves a store that is not complete.
+#[test]
+#[ignore = "needs a C compiler (tests/run)"]
+fn an_agent_starts_on_a_full_disk_after_a_killed_first_start() {
+    const TEST: &str = "an_agent_starts_on_a_full_disk_after_a_killed_first_start";
+    if let Some(path) = std::env::var_os(LIFE) {
+        lead_life(Path::new(&path), 1);
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("begun");
+    prepared(&path, 1);
+    for entry in fs::read_dir(&path).unwrap().map(Result::unwrap) {
+        if entry.file_type().unwrap().is_file() {
+            fs::remove_file(entry.path()).unwrap();
+        }
+    }
+    let mut life = life(TEST, &path);
+    let output = life
+        .env("LD_PRELOAD", shim(folder.path()))
+        .env("FYRD_FAIL_AT", "0");
+    assert_eq!(told(&output.output().unwrap(), "on a full disk"), (1, None));
+}
+
+#[test]
+#[ignore = "needs a C compiler (tests/run)"]
+fn a_start_without_file_locks_reads_the_snapshot() {
+    const TEST: &str = "a_start_without_file_locks_reads_the_snapshot";
+    if let Some(path) = std::env::var_os(LIFE) {
+        lead_life(Path::new(&path), 1);
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("snapshot");
+    let shim = shim(folder.path());
+    let without_locks = || {
+        let output = life(TEST, &path)
+            .env("LD_PRELOAD", &shim)
+            .env("FYRD_NO_LOCKS", "1")
+            .output();
+        told(&output.unwrap(), "no locks")
+    };
+    assert_eq!(without_locks().0, 1);
+    fs::remove_dir_all(&path).unwrap();
+    prepared(&path, 20);
+    assert_eq!(without_locks().0, 20);
+}
+
+/// Ends a process when the test ends.
+struct Ends(Child);
+
+impl Drop for Ends {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// After a power cut there is only what the device has, and not what the system still holds in memory. Half
+/// of the cuts come in the first second. FYRD_POWER_CUTS: 100 for all.
+#[test]
+#[ignore = "needs root, ext4 and loop devices (tests/run)"]
+fn power_cuts_lose_nothing_that_was_stored() {
+    const TEST: &str = "power_cuts_lose_nothing_that_was_stored";
+    const SAMPLE: usize = 4;
+    if let Some(path) = std::env::var_os(LIFE) {
+        lead_life(Path::new(&path), u64::MAX);
+    }
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(7);
+    for cut in 0..times("FYRD_POWER_CUTS", SAMPLE) {
+        let folder = tempfile::tempdir().unwrap();
+        let mut device = Device::format();
+        let path = device.path().join("snapshot");
+        let said = folder.path().join("said");
+        let life = life(TEST, &path).stdout(fs::File::create(&said).unwrap()).spawn();
+        let life = Ends(life.unwrap());
+        let longest = if cut % 2 == 0 { 1_000 } else { 4_000 };
+        std::thread::sleep(Duration::from_millis(rng.random_range(20..longest)));
+        // These events must be on the device, which is copied after this.
+        let stored = fs::read_to_string(&said).unwrap();
+        let mut stored = stored.lines().filter_map(|line| line.strip_prefix("stored "));
+        let stored: Option<u64> = stored.next_back().and_then(|number| number.parse().ok());
+        drop(life);
+        device.cut_power();
+        let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
+        let what = format!("cut {cut}, {stored:?}: {:?}", loaded.warnings);
+        check(&loaded.memory, stored.unwrap_or(1), &what);
+        assert_eq!(recorder.watch().status().state, State::Recording, "{what}");
+        run(recorder.finish(PATIENCE));
+    }
+}
+
+/// Runs a shell script in a mount namespace of its own.
+fn in_namespace(script: &str, words: &[&str]) -> String {
+    let id = Command::new("id").arg("-u").output().unwrap();
+    let flags: &[&str] = if id.stdout == b"0\n" {
+        &["-m"]
+    } else {
+        &["-m", "-r"]
+    };
+    let output = Command::new("unshare")
+        .args(flags)
+        .args(["sh", "-ec", script])
+        .args(words)
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(
+        output.status.success(),
+        "{text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    text
+}
+
+/// The snapshot is a mount point, came with the image of a container, or is on a read-only disk; and in each
+/// case, it is damaged or not.
+#[test]
+#[ignore = "needs a mount namespace (tests/run)"]
+fn a_start_reads_the_snapshot_on_every_kind_of_mount() {
+    const TEST: &str = "a_start_reads_the_snapshot_on_every_kind_of_mount";
+    if let Some(path) = std::env::var_os(LIFE) {
+        lead_life(Path::new(&path), 2);
+    }
+    let scripts = [
+        ("a mount point", "mount --bind $1/snapshot $1/snapshot", true),
+        (
+            "a tmpfs",
+            "mount -t tmpfs none $1/tmp; cp -r $1/snapshot/. $1/tmp; mount --bind $1/tmp $1/snapshot",
+            true,
+        ),
+        (
+            "an overlay",
+            "mount -t tmpfs none $1/tmp; mkdir $1/tmp/up $1/tmp/work; \
+             mount -t overlay none -o lowerdir=$1/snapshot,upperdir=$1/tmp/up,workdir=$1/tmp/work $1/snapshot",
+            true,
+        ),
+        (
+            "a read-only mount",
+            "mount --bind $1/snapshot $1/snapshot; mount -o remount,bind,ro $1/snapshot",
+            false,
+        ),
+    ];
+    for (what, mount, is_writable) in scripts {
+        for is_damaged in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join("snapshot");
+            prepared(&path, 20);
+            if is_damaged {
+                let database = path.join("gen-000001/db");
+                let len = fs::metadata(&database).unwrap().len() as usize;
+                fs::write(database, vec![7; len]).unwrap();
+            }
+            fs::create_dir(folder.path().join("tmp")).unwrap();
+            let script =
+                format!("{mount}; \"$2\" --exact snapshot::faults::{TEST} --include-ignored --nocapture");
+            let script = format!("export {LIFE}=$1/snapshot; {script}");
+            let program = std::env::current_exe().unwrap();
+            let words = ["sh", folder.path().to_str().unwrap(), program.to_str().unwrap()];
+            let said = in_namespace(&script, &words);
+            let what = format!("{what}, damaged: {is_damaged}: {said}");
+            assert!(said.contains("start 20"), "{what}");
+            assert_eq!(said.contains("stored 22"), is_writable, "{what}");
+        }
+    }
+}
+
+/// FYRD_IMPORTED_MEMBERS: 100,000 for the largest clusters.
+#[test]
+fn a_text_with_many_members_is_imported() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("snapshot");
+    let members = times("FYRD_IMPORTED_MEMBERS", 3_000);
+    let mut text = String::new();
+    for member in 0..members {
+        let [_, a, b, c] = (member as u32).to_be_bytes();
+        text.push_str(&format!("alive: member-{member} 10.{a}.{b}.{c}:7946\n"));
+    }
+    fs::write(&path, text).unwrap();
+    let begun = Instant::now();
+    let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
+    println!("{members} members in {:?}", begun.elapsed());
+    assert_eq!(loaded.memory.members.len(), members);
+    run(recorder.finish(PATIENCE));
+    if let Ok(status) = fs::read_to_string("/proc/self/status") {
+        let sizes = status
+            .lines()
+            .filter(|line| line.starts_with("VmHWM") || line.starts_with("VmRSS"));
+        println!("{}", sizes.collect::<Vec<_>>().join(", "));
+    }
+    assert_eq!(snapshot::read(&path).unwrap().memory.members.len(), members);
+}

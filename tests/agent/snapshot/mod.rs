@@ -1,0 +1,16 @@
+//! The snapshot: what a restart preserves, even after crashes and on failing disks.
+
+mod back_to_serf;
+mod commands;
+mod crash;
+mod damage;
+mod faults;
+mod from_serf;
+mod full_disk;
+mod idle;
+mod mixed_cluster;
+mod power_cuts;
+mod rejoin;
+mod serf_format;
+mod store;
+mod sync_order;
