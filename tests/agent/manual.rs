@@ -28,7 +28,7 @@
 //!
 //! A document runs with `cargo test --test interop manual::NAME -- --include-ignored`, as root. To try its steps by hand, start hosts
 //! with `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
-//! tests/house looks for blocks without a comment, and for documents that do not run.
+//! tests/tidy looks for blocks without a comment, and for documents that do not run.
 
 mod migrated;
 

@@ -7,7 +7,7 @@ use super::generated::{assert_current, markdown};
 const INTRODUCTION: &str = "\
 # Commands
 
-<!-- Generated from agent/src/cli. To update: FYRD_WRITE_DOCS=1 cargo test --test house commands -->
+<!-- Generated from agent/src/cli. To update: FYRD_WRITE_DOCS=1 cargo test --test tidy commands -->
 
 This page has the same content as `fyrd COMMAND -help` and `man fyrd-COMMAND`.
 

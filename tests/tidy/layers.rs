@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::circles::circles;
+use crate::cycles::circles;
 use crate::sources::{House, Place};
 
 /// The crates, and their roots.

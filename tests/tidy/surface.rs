@@ -1,12 +1,12 @@
 //! The public items of the libraries that programs of others use stay as they are.
 //!
-//! `tests/house/surface.txt` lists the released items, and the test looks for each of them in the source. It also
+//! `tests/tidy/surface.txt` lists the released items, and the test looks for each of them in the source. It also
 //! refuses additions that break a program: a variant of an exhaustive enum, a field of a struct whose fields are all
 //! public, and a trait method without a default. A new `#[doc(hidden)]` item is never listed, and a listed item stays listed
 //! when it is hidden later. At a release, replace the list with the output of this command:
 //!
 //! ```text
-//! FYRD_SURFACE=/tmp/all.txt cargo test --test house surface
+//! FYRD_SURFACE=/tmp/all.txt cargo test --test tidy surface
 //! ```
 //!
 //! Types that macros make are read by their words, so their fields stand without types. The keys of profiles have a test of

@@ -8,7 +8,7 @@ use super::generated::{assert_current, markdown};
 /// The text before the tables.
 const INTRODUCTION: &str = r#"# Configuration
 
-<!-- Generated from agent/src/daemon/config. To update: FYRD_WRITE_DOCS=1 cargo test --test house configuration -->
+<!-- Generated from agent/src/daemon/config. To update: FYRD_WRITE_DOCS=1 cargo test --test tidy configuration -->
 
 This page lists all options of [`fyrd agent`](commands.md#agent). You can set them in config files, in environment
 variables, or with flags. A typical config file:

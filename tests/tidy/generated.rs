@@ -16,7 +16,7 @@ pub fn assert_current(page: &str, wanted: &str) {
     let first = lines.find(|(wanted, found)| wanted != found);
     assert!(
         wanted == found,
-        "docs/{page}.md is out of date: FYRD_WRITE_DOCS=1 cargo test --test house {page}\n{first:#?}"
+        "docs/{page}.md is out of date: FYRD_WRITE_DOCS=1 cargo test --test tidy {page}\n{first:#?}"
     );
 }
 
