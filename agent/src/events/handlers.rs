@@ -11,6 +11,7 @@
 //! are dropped, counted and logged.
 
 mod queue;
+mod run;
 mod schedule;
 mod stored;
 mod waiting;
@@ -26,25 +27,20 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, watch};
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, error, info, warn};
+use tracing::{info, warn};
 
-use super::environment;
-use super::filter::kind;
 use super::folder::{self, Folder, Ignored};
 use super::once::{LeftToOthers, OwnersAtArrival, View};
 use super::quorum::RollCall;
 use super::spec::HandlerSpec;
 use crate::go;
-use crate::scripts::environment::{WayIn, lasting_tmpdir};
-use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
-use crate::scripts::survivor;
-use fyrd_core::serf::{Answer, Command, Event, Member, MemberEventKind, NoAnswer, STREAM_ANSWER_MAX, Tags};
+use crate::scripts::environment::WayIn;
+use fyrd_core::serf::{Event, Member, MemberEventKind, NoAnswer, Tags};
 use fyrd_core::time::Time;
-use fyrd_runtime::clock;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::pace::Pace;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot::{HandlerId, Stage};
+use fyrd_runtime::snapshot::HandlerId;
 use queue::{Job, Lane};
 pub use schedule::Readiness;
 use schedule::Schedule;
@@ -53,14 +49,11 @@ use stored::Stored;
 use waiting::Waiting;
 
 /// The number of bytes that the log shows from the end of a script's output. Serf has the same limit. The
-/// answer to a query is the whole output, up to [`STREAM_ANSWER_MAX`].
+/// answer to a query is the whole output, up to [`STREAM_ANSWER_MAX`](fyrd_core::serf::STREAM_ANSWER_MAX).
 pub const HANDLER_OUTPUT: usize = 8 * 1024;
 
 /// The minimum time between two log lines about dropped events of one handler.
 const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The number of output lines that each get a log line. All further output lines share one log line.
-const SHOWN_LINES: usize = 100;
 
 /// The interval at which the agent reads the folder of handlers.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(1);
@@ -585,197 +578,6 @@ impl Handler {
             unsent: self.unsent.get(),
             failing_since: self.failing_since.get(),
         }
-    }
-
-    /// True if this host handles the event. If a handler runs once, only its owner handles the event.
-    async fn is_turn_of(&self, surroundings: &Surroundings, event: &Arc<Event>) -> bool {
-        if self.spec.rule.once.is_none() {
-            return true;
-        }
-        let Surroundings { node, name, .. } = surroundings;
-        View::update(&surroundings.view, node).await;
-        let noted = self.owners.take(&surroundings.view.borrow(), event);
-        let owner = noted.or_else(|| surroundings.view.borrow().owner(&self.spec, event));
-        if owner.as_deref() != Some(&**name) {
-            self.left_to_others.note(event, owner);
-            return false;
-        }
-        self.finds_quorum(surroundings).await
-    }
-
-    async fn finds_quorum(&self, surroundings: &Surroundings) -> bool {
-        let Surroundings { node, name, .. } = surroundings;
-        tokio::select! {
-            found = surroundings.roll_call.finds_quorum(node, name, &self.spec) => found,
-            () = surroundings.stopped() => false,
-        }
-    }
-
-    /// Runs the script if the event is still due. Until the script starts, the event counts as waiting. Returns the
-    /// reason to give if the event is a query and stays unanswered.
-    async fn run(&self, surroundings: &Surroundings, mut job: Job) -> NoAnswer {
-        let is_due = self.is_due(surroundings, &job.event).await;
-        if is_due {
-            job.store_start_if_repeatable(surroundings).await;
-        }
-        self.dismiss(&job.event);
-        if *surroundings.stop.borrow() {
-            job.store(surroundings, Stage::Waiting);
-            return NoAnswer::Failed;
-        }
-        let mut ended = Some(NoAnswer::NoHandler);
-        if is_due {
-            self.running.update(|running| running + 1);
-            ended = self.invoke(surroundings, &mut job).await;
-            self.running.update(|running| running - 1);
-        }
-        if ended.is_some() {
-            surroundings.forget(job.stored);
-        }
-        ended.unwrap_or(NoAnswer::Failed)
-    }
-
-    async fn is_due(&self, surroundings: &Surroundings, event: &Arc<Event>) -> bool {
-        if *surroundings.stop.borrow() {
-            return false;
-        }
-        // For other events, the owner was found before the run was scheduled.
-        if matches!(**event, Event::Query { .. }) && !self.is_turn_of(surroundings, event).await {
-            return false;
-        }
-        match &self.spec.file {
-            Some(file) => folder::is_written(file).await,
-            None => true,
-        }
-    }
-
-    /// Returns the same as [`Handler::run`], or `None` if the script outlives the agent.
-    async fn invoke(&self, surroundings: &Surroundings, job: &mut Job) -> Option<NoAnswer> {
-        let event = &*Arc::clone(&job.event);
-        let command = self.spec.script.as_str();
-        // Read at the start of the script, because the tags may have changed while the event waited.
-        let mut variables = environment::variables(event, &surroundings.name, &surroundings.tags.borrow());
-        variables.extend(surroundings.way_in.variables().chain(lasting_tmpdir()));
-        let script = Script {
-            command,
-            shell: self.spec.shell,
-            variables,
-            input: environment::input(event),
-            time_limit: self.spec.rule.timeout.or(surroundings.time_limit.get()),
-            keep: match event {
-                Event::Query { .. } => Keep::Whole(STREAM_ANSWER_MAX),
-                _ => Keep::Last(HANDLER_OUTPUT),
-            },
-            complaints_apart: false,
-        };
-        let started = |process| {
-            // All that the next agent does for the script of a query is to enforce its timeout.
-            if script.time_limit.is_some() || !matches!(event, Event::Query { .. }) {
-                job.store(surroundings, Stage::Started(process));
-            }
-        };
-        let begun = Instant::now();
-        let outcome = script::run_as_handler(&script, surroundings.stopped(), started).await;
-        if outcome.result == Err(Failure::Stopped) {
-            let fate = if survivor::is_init() {
-                "is killed with the container"
-            } else {
-                "continues without the agent"
-            };
-            info!(target: "agent", "Script '{command}' is still running, and {fate}");
-            return None;
-        }
-        self.log_output(event, &outcome);
-        self.log_result(event, &outcome, begun.elapsed());
-        Some(match &outcome.result {
-            Ok(()) => {
-                count(&self.done);
-                self.failing_since.set(None);
-                self.respond(&surroundings.node, event, outcome).await
-            }
-            Err(failure) => {
-                count(match failure {
-                    Failure::TimeLimit(_) => &self.ended,
-                    _ => &self.failed,
-                });
-                let said = outcome.last_words();
-                error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
-                self.note_failure(format!("{failure}{said}"));
-                match *failure {
-                    Failure::Status(status) | Failure::NotRunnable { status, .. } => {
-                        NoAnswer::ExitStatus(status)
-                    }
-                    Failure::TimeLimit(_) => NoAnswer::TimedOut,
-                    _ => NoAnswer::Failed,
-                }
-            }
-        })
-    }
-
-    fn note_failure(&self, reason: String) {
-        let now = clock::now();
-        self.failing_since.update(|since| since.or(Some(now)));
-        self.last_failure.replace(Some((now, reason)));
-    }
-
-    /// Counts a run of the last agent that was not allowed to finish.
-    fn note_ended(&self, reason: &str) {
-        count(&self.ended);
-        self.note_failure(reason.to_owned());
-    }
-
-    /// Records that this host has handled a user event. The payload and the output may contain secrets.
-    fn log_result(&self, event: &Event, outcome: &Outcome, duration: Duration) {
-        if let Event::User { name, ltime, .. } = event {
-            let result = outcome
-                .result
-                .as_ref()
-                .map_or_else(Failure::to_string, |()| "success".to_owned());
-            let (label, seconds) = (&self.id.label, duration.as_secs_f64());
-            info!(target: "agent", "Handler '{label}' finished event '{name}' (Lamport time {ltime}) in {seconds:.3}s: {result}");
-        }
-    }
-
-    fn log_output(&self, event: &Event, outcome: &Outcome) {
-        let start = outcome.output.len().saturating_sub(HANDLER_OUTPUT);
-        let shown = script::text(outcome.output.get(start..).unwrap_or_default());
-        // The log accepts this many lines at once. The rest of a long output becomes one line.
-        for line in shown.trim_end().splitn(SHOWN_LINES, '\n') {
-            debug!(target: "agent", "Event '{}' script output: {line}", kind(event));
-        }
-        // The output for a query is the answer, which is not truncated.
-        if !matches!(event, Event::Query { .. }) && outcome.written > HANDLER_OUTPUT as u64 {
-            warn!(
-                target: "agent",
-                "Script '{}' generated {} bytes of output, truncated to {HANDLER_OUTPUT}",
-                self.spec.script, outcome.written
-            );
-        }
-    }
-
-    /// Answers a query with the script's output, unless the output is empty. Returns the same as [`Handler::run`]:
-    /// the node refuses an answer to an open query only for its size.
-    async fn respond(&self, node: &Handle, event: &Event, outcome: Outcome) -> NoAnswer {
-        let (Event::Query { ltime, id, name, .. }, 1..) = (event, outcome.written) else {
-            return NoAnswer::NoOutput;
-        };
-        let refused = if outcome.written > STREAM_ANSWER_MAX as u64 {
-            Some(format!(
-                "script '{}' generated {} bytes of output, but a response is limited to {STREAM_ANSWER_MAX}",
-                self.spec.script, outcome.written
-            ))
-        } else {
-            let (ltime, id, payload) = (*ltime, *id, outcome.output);
-            match node.command(Command::Respond { ltime, id, payload }).await {
-                Ok(Answer::Failed(reason)) => Some(reason),
-                _ => None,
-            }
-        };
-        if let Some(reason) = refused {
-            count(&self.unsent);
-            warn!(target: "agent", "Failed to respond to query 'query: {name}': {reason}");
-        }
-        NoAnswer::TooLarge
     }
 }
 
