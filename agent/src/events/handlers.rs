@@ -43,7 +43,7 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::HandlerId;
 use queue::{Job, Lane};
 pub use schedule::Readiness;
-use schedule::Schedule;
+use schedule::{REJOIN_WAIT, Schedule};
 pub use stored::Reserved;
 use stored::Stored;
 use waiting::Waiting;
@@ -108,6 +108,8 @@ struct Surroundings {
     /// This node's tags, from the last event about itself.
     tags: RefCell<Tags>,
     time_limit: Cell<Option<Duration>>,
+    /// The longest time that a resumed run waits for the rejoin before its quorum is checked.
+    rejoin_timeout: Duration,
     roll_call: RollCall,
     view: RefCell<View>,
     /// Turns `true` when the agent no longer waits for anything. Running scripts go on without it.
@@ -197,6 +199,7 @@ impl Handlers {
                 way_in,
                 tags: RefCell::default(),
                 time_limit: Cell::new(None),
+                rejoin_timeout: REJOIN_WAIT,
                 roll_call: RollCall::default(),
                 view: RefCell::default(),
                 stop: watch::Sender::new(false),
@@ -229,15 +232,19 @@ impl Handlers {
             let Ok(read) = spawn_blocking(move || Folder::read(&path)).await else {
                 return;
             };
-            // An incomplete file may lack its conditions, so the old handler gets the events until the file is
-            // complete.
-            if read.as_ref().is_ok_and(|read| read.is_changing) && waited < folder::QUIET_PATIENCE {
-                waited += 1;
-            } else {
-                waited = 0;
-                self.take_folder(&folder, read);
-            }
+            self.take_folder_if_quiet(&folder, read, &mut waited);
             sleep(FOLDER_INTERVAL).await;
+        }
+    }
+
+    /// An incomplete file may lack its conditions, so the old handler gets the events until the file is complete.
+    /// `waited` counts the reads that were skipped in a row.
+    fn take_folder_if_quiet(&self, path: &Path, read: io::Result<Folder>, waited: &mut u32) {
+        if read.as_ref().is_ok_and(|read| read.is_changing) && *waited < folder::QUIET_PATIENCE {
+            *waited += 1;
+        } else {
+            *waited = 0;
+            self.take_folder(path, read);
         }
     }
 

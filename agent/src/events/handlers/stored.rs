@@ -14,7 +14,6 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::queue::Job;
-use super::schedule::REJOIN_WAIT;
 use super::{Handler, Handlers, Surroundings, count};
 use crate::events::filter::kind;
 use crate::events::label::label;
@@ -258,7 +257,7 @@ impl Surroundings {
                 sleep(REJOIN_POLL).await;
             }
         };
-        timeout(REJOIN_WAIT, rejoined).await.is_ok()
+        timeout(self.rejoin_timeout, rejoined).await.is_ok()
     }
 }
 
