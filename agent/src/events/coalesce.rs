@@ -221,6 +221,11 @@ mod tests {
             run(&[(0, Join, "a"), (100, Update, "a"), (200, Failed, "a")]),
             [(1200, Failed, names(&["a"]))]
         );
+        // An update does not announce a failed member as joined.
+        assert_eq!(
+            run(&[(0, Join, "a"), (100, Failed, "a"), (200, Update, "a")]),
+            [(1200, Update, names(&["a"]))]
+        );
     }
 
     #[test]

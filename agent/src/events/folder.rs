@@ -444,11 +444,14 @@ mod tests {
             "member-join.old",
             "member-join.dpkg-old",
             "member-join.rpmsave",
+            "member-join.ucf-dist",
             "user.disabled",
         ] {
             put(folder, name, 0o755, "#!/bin/sh\n");
         }
         put(folder, "README.md", 0o644, "member-join\n");
+        put(folder, "LICENSE", 0o755, "");
+        put(folder, "functions.sh", 0o644, "notify() { :; }\n");
         let found = Folder::read(folder).unwrap();
         assert_eq!(found.ignored, []);
         let shown: Vec<String> = found
@@ -476,6 +479,7 @@ mod tests {
         put(folder, "b", 0o755, "# fyrd-onn: user\n");
         put(folder, "c", 0o755, "# fyrd-on: usr\n");
         put(folder, "d", 0o644, "# fyrd-on: user\n");
+        put(folder, "e", 0o644, "set -eu\n# fyrd-on: user\n");
         put(folder, "member-join", 0o644, "");
         put(folder, "user", 0o775, "#!/bin/sh\n");
         let found = Folder::read(folder).unwrap();
@@ -486,11 +490,33 @@ mod tests {
             "unknown event 'usr'",
             "it is not executable: chmod +x",
             "it is not executable: chmod +x",
+            "it is not executable: chmod +x",
             "it is writable by its group or by others",
         ]) {
             assert!(ignored.reason.starts_with(expected), "{ignored:?}");
         }
-        assert_eq!(found.ignored.len(), 6);
+        assert_eq!(found.ignored.len(), 7);
+    }
+
+    #[test]
+    fn an_unreadable_file_is_reported_only_if_it_looks_like_a_handler() {
+        for (name, mode, is_reported) in [
+            ("member-join", 0o200, true),
+            ("notify", 0o300, true),
+            ("token", 0o200, false),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let folder = folder.path();
+            put(folder, name, mode, "");
+            // Root can read every file.
+            if fs::read(folder.join(name)).is_ok() {
+                return;
+            }
+            let ignored = Folder::read(folder).unwrap().ignored;
+            let reasons: Vec<_> = ignored.iter().map(|ignored| &*ignored.reason).collect();
+            let expected = is_reported.then_some("it cannot be read: permission denied");
+            assert_eq!(reasons, expected.as_slice(), "{name}");
+        }
     }
 
     #[test]
@@ -526,6 +552,14 @@ mod tests {
             (
                 "#!/bin/sh\r# fyrd-on: user\r",
                 "line 2 has fyrd-on; that line only works with Unix line endings",
+            ),
+            (
+                "#!/bin/sh\r\nset -eu\r\n# fyrd-on: user\r\n",
+                "line 3 has fyrd-on; it must be a comment before the first line of code",
+            ),
+            (
+                "# Fyrd-On: user",
+                "line 1 has fyrd-on; it must have the form '# fyrd-on: EVENT'",
             ),
             (
                 &long,

@@ -14,6 +14,8 @@ mod queue;
 mod run;
 mod schedule;
 mod stored;
+#[cfg(all(test, unix))]
+mod test_host;
 mod waiting;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -601,6 +603,11 @@ fn count(counter: &Cell<u64>) {
 
 #[cfg(test)]
 mod tests {
+    #[cfg(unix)]
+    use serde_json::json;
+
+    #[cfg(unix)]
+    use super::test_host::{Cluster, TestHost, query, spec, user_event};
     use super::*;
 
     #[test]
@@ -613,5 +620,45 @@ mod tests {
             error.contains("'Independent'") && error.contains("or independent"),
             "{error}"
         );
+    }
+
+    #[cfg(unix)]
+    #[tokio::test(flavor = "local")]
+    async fn a_directory_that_keeps_changing_takes_effect_late_but_not_never() {
+        for (is_changing, skipped) in [(false, 0), (true, folder::QUIET_PATIENCE)] {
+            let host = TestHost::start("a", Cluster::Single, &[]).await;
+            let directory = Folder {
+                handlers: vec![spec(json!({"command": "true"}))],
+                ignored: Vec::new(),
+                is_changing,
+            };
+            let mut waited = 0;
+            let first = (0..100).find(|_| {
+                let read = Ok(directory.clone());
+                host.handlers
+                    .take_folder_if_quiet(Path::new("handlers"), read, &mut waited);
+                !host.handlers.scripts().is_empty()
+            });
+            assert_eq!(first, Some(skipped));
+            host.stop().await;
+        }
+    }
+
+    #[cfg(unix)]
+    #[tokio::test(flavor = "local")]
+    async fn a_container_waits_for_the_scripts_of_queries_and_of_removed_handlers() {
+        for (event, is_removed) in [(query(), false), (user_event(1), true)] {
+            let host = TestHost::start("a", Cluster::Single, &[]).await;
+            let is_idle = async || timeout(Duration::ZERO, host.handlers.all_idle()).await.is_ok();
+            host.reload(&[&spec(json!({"command": host.slow_command()}))]);
+            assert!(is_idle().await);
+            host.deliver(&event).await;
+            host.slow_command_started().await;
+            if is_removed {
+                host.reload(&[]);
+            }
+            assert!(!is_idle().await, "{event:?}");
+            host.stop().await;
+        }
     }
 }

@@ -12,5 +12,7 @@ mod quorum;
 pub mod rule;
 pub mod source;
 pub mod spec;
+#[cfg(test)]
+mod test_node;
 pub mod user_coalesce;
 mod window;

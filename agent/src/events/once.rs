@@ -211,16 +211,17 @@ mod tests {
         })
     }
 
+    fn event(ltime: u64) -> Arc<Event> {
+        Arc::new(Event::User {
+            ltime,
+            name: "deploy".into(),
+            payload: Vec::new(),
+            coalesce: false,
+        })
+    }
+
     #[test]
     fn events_of_an_owner_that_failed_are_taken_over_once() {
-        let event = |ltime| {
-            Arc::new(Event::User {
-                ltime,
-                name: "deploy".into(),
-                payload: Vec::new(),
-                coalesce: false,
-            })
-        };
         let failed = [member("a", MemberStatus::Failed)];
         let left = LeftToOthers::default();
         left.note(&event(1), Some("a".into()));
@@ -228,6 +229,43 @@ mod tests {
         left.note(&event(3), None);
         assert_eq!(left.take_over_from(&failed), [event(1)]);
         assert_eq!(left.take_over_from(&failed), []);
+    }
+
+    #[test]
+    fn no_query_and_only_a_limited_number_of_events_are_taken_over() {
+        let failed = [member("a", MemberStatus::Failed)];
+        let left = LeftToOthers::default();
+        let query = Event::Query {
+            ltime: 1,
+            id: 1,
+            name: "load".into(),
+            payload: Vec::new(),
+            source: "b".into(),
+        };
+        left.note(&Arc::new(query), Some("a".into()));
+        assert_eq!(left.take_over_from(&failed), []);
+        for ltime in 0..=EVENTS_MAX as u64 {
+            left.note(&event(ltime), Some("a".into()));
+        }
+        assert_eq!(left.take_over_from(&failed).len(), EVENTS_MAX);
+    }
+
+    #[test]
+    fn a_host_owns_nothing_while_it_is_isolated_nor_events_that_it_has_missed() {
+        let spec = HandlerSpec::parse("user=job", Shell::System).unwrap();
+        for (is_alone, ltime, owner) in [(false, 5, Some("a")), (true, 5, None), (false, 4, None)] {
+            let view = View {
+                members: vec![(member("a", MemberStatus::Alive), None)],
+                version: None,
+                is_alone,
+                missed_before: 5,
+            };
+            assert_eq!(
+                view.owner(&spec, &event(ltime)).as_deref(),
+                owner,
+                "{is_alone}, {ltime}"
+            );
+        }
     }
 
     #[test]
@@ -287,5 +325,32 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_host_that_has_just_left_does_not_count_against_the_quorum_for_its_replacement() {
+        use MemberStatus::{Alive, Left};
+        let members = [
+            ("a", Alive, 0),
+            ("b", Alive, 0),
+            ("new", Alive, 100),
+            ("old", Left, 99),
+        ];
+        let members = members.map(|(name, status, since)| {
+            (
+                member(name, status),
+                Some(Time::ZERO + Duration::from_secs(since)),
+            )
+        });
+        let view = View {
+            members: members.into(),
+            ..View::default()
+        };
+        let join = Event::Member {
+            kind: MemberEventKind::Join,
+            members: vec![member("new", Alive)],
+        };
+        let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
+        assert!(matches!(view.owner(&spec, &join).as_deref(), Some("a" | "b")));
     }
 }

@@ -133,3 +133,48 @@ async fn ask(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::events::test_node::TestNode;
+    use crate::scripts::shell::Shell;
+
+    #[tokio::test]
+    async fn failed_members_count_against_the_quorum_only_if_they_are_candidates() {
+        let tags = Tags::from([("role".to_owned(), "db".to_owned())]);
+        let node = TestNode::start("a", &["b", "c"], |config| config.node.tags = tags).await;
+        for (text, has_quorum) in [
+            (r#"{"command": "job", "once": "majority"}"#, false),
+            (r#"{"command": "job", "once": "majority", "at": "role=db"}"#, true),
+        ] {
+            let spec = HandlerSpec::parse(text, Shell::System).unwrap();
+            let found = RollCall::default().finds_quorum(&node.handle, "a", &spec).await;
+            assert_eq!(found, has_quorum, "{text}");
+        }
+        node.stop().await;
+    }
+
+    /// The answers that host `a` collects in a cluster with `b`, if one answer is enough.
+    async fn first_answers(candidates: &[&str]) -> Vec<String> {
+        let a = TestNode::start("a", &[], |_| ()).await;
+        let b = TestNode::start("b", &[], |_| ()).await;
+        a.join(&b).await;
+        let candidates = candidates.iter().map(ToString::to_string).collect();
+        let mut names = BTreeSet::new();
+        ask(&a.handle, &candidates, &mut names, |count| count >= 1).await;
+        tokio::join!(a.stop(), b.stop());
+        Vec::from_iter(names)
+    }
+
+    #[tokio::test]
+    async fn a_handler_waits_for_no_more_answers_than_its_quorum_needs() {
+        assert_eq!(first_answers(&["a", "b"]).await.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn answers_of_members_that_are_no_candidates_do_not_count() {
+        // The names do not fit into the query, so all members answer.
+        assert_eq!(first_answers(&["b", &"c".repeat(NAMES_MAX)]).await, ["b"]);
+    }
+}

@@ -384,6 +384,8 @@ mod tests {
                 Some("at is 'role=(web|db', which is not a valid regular expression: "),
             ),
             ("role=c++", None),
+            ("city='s-Hertogenbosch", None),
+            ("rack=19\"", None),
             ("role=web", None),
         ] {
             let doubt = read(&[("at", text)]).unwrap().doubt();

@@ -117,3 +117,88 @@ impl Surroundings {
         self.change_schedule(|schedule| schedule.release(&handler.lane));
     }
 }
+
+#[cfg(all(test, unix))]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::events::handlers::test_host::{
+        Cluster, TestHost, member_event, query, run_of, spec, user_event,
+    };
+
+    #[tokio::test(flavor = "local")]
+    async fn a_handler_with_once_runs_on_one_of_two_hosts() {
+        let job = spec(json!({"command": "true", "once": "yes"}));
+        let a = TestHost::start("a", Cluster::Single, &[&job]).await;
+        let b = TestHost::start("b", Cluster::Single, &[&job]).await;
+        a.node.join(&b.node).await;
+        for (event, total) in [user_event(1), member_event(), query()].iter().zip(1..) {
+            a.deliver(event).await;
+            b.deliver(event).await;
+            assert_eq!(a.settle().await + b.settle().await, total, "{event:?}");
+        }
+        tokio::join!(a.stop(), b.stop());
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_resumed_run_needs_its_cluster_only_for_an_unconfirmed_quorum() {
+        for (once, stage, cluster, runs) in [
+            ("majority", Stage::NeedsQuorum, Cluster::Single, 1),
+            ("majority", Stage::NeedsQuorum, Cluster::MostlyFailed, 0),
+            // The host lists only itself, and would be its own majority.
+            ("majority", Stage::NeedsQuorum, Cluster::Unreachable, 0),
+            ("majority", Stage::Waiting, Cluster::Unreachable, 1),
+            // The operator has removed `once` before the restart.
+            ("no", Stage::NeedsQuorum, Cluster::Unreachable, 1),
+        ] {
+            let job = spec(json!({"command": "true", "once": once}));
+            let host = TestHost::start("a", cluster, &[&job]).await;
+            host.resume(run_of(&job, stage.clone()));
+            host.become_ready();
+            assert_eq!(host.settle().await, runs, "{once}, {stage:?}, {cluster:?}");
+            assert_eq!(host.stored(), []);
+            host.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_confirmed_quorum_is_stored_while_the_run_waits() {
+        let job = spec(json!({"command": "true", "once": "majority"}));
+        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        // The run waits, because the agent is not ready.
+        host.resume(run_of(&job, Stage::NeedsQuorum));
+        assert_eq!((host.settle().await, host.stored()), (0, vec![Stage::Waiting]));
+        host.stop().await;
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn the_shutdown_leaves_a_stored_run_and_its_quorum_to_the_next_agent() {
+        let job = spec(json!({"command": "true", "once": "majority"}));
+        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        let event = user_event(1);
+        let reserved = host.handlers.reserve(&event).await;
+        assert!(host.handlers.suspend());
+        host.handlers.handle(&event, reserved);
+        assert_eq!(
+            (host.settle().await, host.stored()),
+            (0, vec![Stage::NeedsQuorum])
+        );
+        // Member events are not stored, so the owner runs them now or never.
+        host.deliver(&member_event()).await;
+        assert_eq!(host.settle().await, 1);
+        host.stop().await;
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn the_run_of_a_handler_that_was_added_during_coalescing_survives_a_restart() {
+        let host = TestHost::start("a", Cluster::Single, &[]).await;
+        let event = user_event(1);
+        let reserved = host.handlers.reserve(&event).await;
+        host.reload(&[&spec(json!({"command": "true"}))]);
+        assert!(host.handlers.suspend());
+        host.handlers.handle(&event, reserved);
+        assert_eq!((host.settle().await, host.stored()), (0, vec![Stage::Waiting]));
+        host.stop().await;
+    }
+}

@@ -214,3 +214,55 @@ impl Handler {
         NoAnswer::TooLarge
     }
 }
+
+#[cfg(all(test, unix))]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::events::handlers::test_host::{Cluster, TestHost, member_event, query, spec, user_event};
+    use crate::logged::Lines;
+
+    #[tokio::test(flavor = "local")]
+    async fn a_running_script_is_stored_if_the_next_agent_has_to_wait_for_it_or_end_it() {
+        for (event, timeout, is_stored) in [
+            (user_event(1), None, true),
+            (member_event(), None, true),
+            (query(), Some("1m"), true),
+            (query(), None, false),
+        ] {
+            let host = TestHost::start("a", Cluster::Single, &[]).await;
+            let mut slow = json!({"command": host.slow_command()});
+            if let Some(timeout) = timeout {
+                slow["timeout"] = timeout.into();
+            }
+            host.reload(&[&spec(slow)]);
+            host.deliver(&event).await;
+            host.slow_command_started().await;
+            let stored = host.stored();
+            let has_process = matches!(stored[..], [Stage::Started(Some(_))]);
+            assert_eq!(has_process, is_stored, "{event:?}, {timeout:?}: {stored:?}");
+            host.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn the_log_warns_only_of_output_that_is_lost() {
+        for (event, bytes, warnings) in [
+            (user_event(1), HANDLER_OUTPUT, 0),
+            (user_event(1), HANDLER_OUTPUT + 1, 1),
+            (query(), HANDLER_OUTPUT + 1, 0),
+        ] {
+            let lines = Lines::with("bytes of output, truncated");
+            let talker = spec(json!({"command": format!("printf %{bytes}s x")}));
+            let host = TestHost::start("a", Cluster::Single, &[&talker]).await;
+            host.deliver(&event).await;
+            assert_eq!(
+                (host.settle().await, lines.count()),
+                (1, warnings),
+                "{event:?}, {bytes}"
+            );
+            host.stop().await;
+        }
+    }
+}

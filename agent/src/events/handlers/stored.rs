@@ -323,3 +323,106 @@ impl Job {
         }
     }
 }
+
+#[cfg(all(test, unix))]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::events::handlers::test_host::{Cluster, TestHost, run_of, spec, user_event};
+    use fyrd_core::serf::{Answer, Command};
+
+    #[tokio::test(flavor = "local")]
+    async fn every_host_stores_a_plain_run_and_only_the_owner_a_run_with_once() {
+        let plain = spec(json!({"command": "true"}));
+        let job = spec(json!({"command": "true job", "once": "majority"}));
+        let a = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
+        let b = TestHost::start("b", Cluster::Single, &[&plain, &job]).await;
+        a.node.join(&b.node).await;
+        a.handlers.reserve(&user_event(1)).await;
+        b.handlers.reserve(&user_event(1)).await;
+        let mut stored = [a.stored(), b.stored()];
+        stored.sort_by_key(Vec::len);
+        assert_eq!(
+            stored,
+            [vec![Stage::Waiting], vec![Stage::Waiting, Stage::NeedsQuorum]]
+        );
+        tokio::join!(a.stop(), b.stop());
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_resumed_run_goes_only_to_the_same_command_if_it_still_wants_the_event() {
+        let old = spec(json!({"command": "true", "on": "user:deploy"}));
+        for (command, on, runs) in [
+            ("true", "user", 1),
+            ("true other", "user:deploy", 0),
+            ("true", "user:backup", 0),
+        ] {
+            let new = spec(json!({"command": command, "on": on}));
+            let host = TestHost::start("a", Cluster::Single, &[&new]).await;
+            host.resume(run_of(&old, Stage::Waiting));
+            host.become_ready();
+            assert_eq!(
+                (host.settle().await, host.stored()),
+                (runs, vec![]),
+                "{on}={command}"
+            );
+            host.stop().await;
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test(flavor = "local")]
+    async fn an_interrupted_run_is_a_failure_only_if_a_reboot_ended_it_during_a_user_event() {
+        let job = spec(json!({"command": "true"}));
+        // The scripts are gone: their process ID now belongs to this test, which started at another time.
+        let own = survivor::identify(std::process::id(), None).unwrap();
+        let this_boot = format!("{}1", own.birth);
+        for (ltime, name, birth, ended) in [
+            (1, "deploy", "last-boot 1", 1),
+            (1, "deploy", &this_boot, 0),
+            (NO_LTIME, "member-leave", "last-boot 1", 0),
+        ] {
+            let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+            let mut process = own.clone();
+            process.birth = birth.to_owned();
+            host.resume(Run {
+                ltime,
+                name: name.to_owned(),
+                ..run_of(&job, Stage::Started(Some(process)))
+            });
+            assert_eq!(host.handlers.figures()[&job.text].ended, ended, "{name}, {birth}");
+            host.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_start_is_stored_ahead_of_the_script_if_the_last_agent_may_have_run_it() {
+        let job = spec(json!({"command": "true"}));
+        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        let peer = TestHost::start("b", Cluster::Single, &[]).await;
+        let event = Command::UserEvent {
+            name: "deploy".into(),
+            payload: Vec::new(),
+            coalesce: false,
+        };
+        assert_eq!(peer.node.handle.command(event).await, Ok(Answer::Done));
+        host.node.join(&peer.node).await;
+        let (before_join, after_join) = (1, 100);
+        for (ltime, resumed, stage) in [
+            (after_join, None, Stage::Waiting),
+            (before_join, None, Stage::Started(None)),
+            (after_join, Some(Stage::Waiting), Stage::Started(None)),
+        ] {
+            let handler = Rc::clone(&host.handlers.active.borrow()[0]);
+            let id = host.store(run_of(&job, Stage::Waiting));
+            let run = Job {
+                resumed,
+                ..Job::new(handler, user_event(ltime), Some(id))
+            };
+            run.store_start_if_repeatable(&host.handlers.surroundings).await;
+            assert_eq!(host.stored().pop(), Some(stage), "{ltime}, {:?}", run.resumed);
+        }
+        tokio::join!(host.stop(), peer.stop());
+    }
+}

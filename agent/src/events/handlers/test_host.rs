@@ -1,0 +1,179 @@
+//! Handlers with a node and a snapshot, for tests.
+
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+use super::stored::identify;
+use super::{Handlers, Order, Readiness};
+use crate::events::spec::HandlerSpec;
+use crate::events::test_node::TestNode;
+use crate::scripts::environment::WayIn;
+use crate::scripts::shell::{Shell, quoted};
+use fyrd_core::serf::{Event, MemberEventKind};
+use fyrd_runtime::snapshot::{Past, Run, RunId, Stage, Watch};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a host knows of its cluster at the start.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Cluster {
+    /// It expects no other member.
+    Single,
+    /// It has seeds, and none answers.
+    Unreachable,
+    /// The two other members have failed.
+    MostlyFailed,
+}
+
+pub(super) struct TestHost {
+    pub handlers: Handlers,
+    pub node: TestNode,
+    snapshot: Watch,
+    directory: TempDir,
+}
+
+impl TestHost {
+    pub async fn start(name: &str, cluster: Cluster, specs: &[&HandlerSpec]) -> TestHost {
+        let (directory, mut snapshot) = (tempfile::tempdir().unwrap(), None);
+        let failed: &[&str] = match cluster {
+            Cluster::MostlyFailed => &["x", "y"],
+            _ => &[],
+        };
+        let node = TestNode::start(name, failed, |config| {
+            config.past = Past::open(Some(&directory.path().join("snapshot")), &config.node).unwrap();
+            config.has_seeds = cluster == Cluster::Unreachable;
+            snapshot = config.past.watch.clone();
+        });
+        let node = node.await;
+        let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), WayIn::default());
+        if cluster == Cluster::Unreachable {
+            Rc::get_mut(&mut handlers.surroundings).unwrap().rejoin_timeout = Duration::from_millis(10);
+        }
+        let snapshot = snapshot.unwrap();
+        handlers.store_in(&snapshot);
+        let host = TestHost {
+            handlers,
+            node,
+            snapshot,
+            directory,
+        };
+        host.reload(specs);
+        host
+    }
+
+    pub fn reload(&self, specs: &[&HandlerSpec]) {
+        let specs = specs.iter().copied().cloned().collect();
+        self.handlers.replace(specs, Order::Sequential, None);
+    }
+
+    /// Passes an event to the handlers, as the event loop does.
+    pub async fn deliver(&self, event: &Arc<Event>) {
+        match **event {
+            Event::Query { .. } => self.handlers.handle_query(event, false),
+            Event::User { .. } => self.handlers.handle(event, self.handlers.reserve(event).await),
+            _ => self.handlers.handle(event, Default::default()),
+        }
+    }
+
+    pub fn store(&self, run: Run) -> RunId {
+        self.snapshot.backlog().edit(|edit| edit.add(run)).unwrap()
+    }
+
+    /// Takes over a run of the last agent.
+    pub fn resume(&self, run: Run) {
+        self.handlers
+            .resume(vec![(self.store(run.clone()), Arc::new(run))]);
+    }
+
+    pub fn become_ready(&self) {
+        assert!(self.handlers.observe(Readiness {
+            is_booting: false,
+            is_alone: false,
+            uptime: Duration::ZERO,
+        }));
+    }
+
+    /// The stages of the runs that the next agent would find.
+    pub fn stored(&self) -> Vec<Stage> {
+        let runs = self.snapshot.backlog().edit(|edit| edit.open());
+        let matched = runs.iter().filter(|(_, run)| run.handler.is_some());
+        matched.map(|(_, run)| run.stage.clone()).collect()
+    }
+
+    /// Waits until the handlers can do no more, and returns the number of scripts that have succeeded.
+    pub async fn settle(&self) -> u64 {
+        let exited = timeout(TIMEOUT, self.handlers.all_exited()).await;
+        exited.expect("the handlers are still busy");
+        self.handlers.figures().values().map(|figures| figures.done).sum()
+    }
+
+    /// A command line that runs until [`TestHost::stop`], or until a failed test removes its directory.
+    pub fn slow_command(&self) -> String {
+        let marker = quoted(&self.marker().to_string_lossy());
+        format!(": >{marker}; while [ -e {marker} ]; do sleep 0.01; done")
+    }
+
+    pub async fn slow_command_started(&self) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !self.marker().exists() {
+            assert!(Instant::now() < deadline, "the script has not started");
+            sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    pub async fn stop(self) {
+        let _ = std::fs::remove_file(self.marker());
+        self.settle().await;
+        self.node.stop().await;
+    }
+
+    fn marker(&self) -> PathBuf {
+        self.directory.path().join("running")
+    }
+}
+
+/// The handler that this object of `event_handlers` defines.
+pub(super) fn spec(object: Value) -> HandlerSpec {
+    HandlerSpec::parse(&object.to_string(), Shell::System).unwrap()
+}
+
+/// A stored run of this handler for [`user_event`].
+pub(super) fn run_of(spec: &HandlerSpec, stage: Stage) -> Run {
+    Run {
+        handler: Some(identify(spec)),
+        stage,
+        ..Run::waiting(&user_event(1)).unwrap()
+    }
+}
+
+pub(super) fn user_event(ltime: u64) -> Arc<Event> {
+    Arc::new(Event::User {
+        ltime,
+        name: "deploy".into(),
+        payload: Vec::new(),
+        coalesce: false,
+    })
+}
+
+pub(super) fn member_event() -> Arc<Event> {
+    Arc::new(Event::Member {
+        kind: MemberEventKind::Leave,
+        members: Vec::new(),
+    })
+}
+
+pub(super) fn query() -> Arc<Event> {
+    Arc::new(Event::Query {
+        ltime: 1,
+        id: 1,
+        name: "load".into(),
+        payload: Vec::new(),
+        source: "a".into(),
+    })
+}

@@ -1,0 +1,76 @@
+//! A node on loopback, for the tests of code that asks its node about the members.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+
+use fyrd_core::node::NodeConfig;
+use fyrd_core::node::memory::MemberRecord;
+use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus};
+use fyrd_core::swim::members::Facts;
+use fyrd_core::swim::profile::Profile;
+use fyrd_runtime::clock;
+use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
+
+pub(super) struct TestNode {
+    pub handle: Handle,
+    driver: JoinHandle<Ended>,
+    /// The address of the failed members. It stays bound, so that no other test gets their packets.
+    _failed: Sockets,
+}
+
+impl TestNode {
+    /// Starts a node that lists these members as failed.
+    pub async fn start(name: &str, failed: &[&str], configure: impl FnOnce(&mut DriverConfig)) -> TestNode {
+        let bind = || Sockets::bind(SocketAddr::from(([127, 0, 0, 1], 0)));
+        let (sockets, silent) = (bind().await.unwrap(), bind().await.unwrap());
+        let mut profile = Profile::builtin("lan").unwrap();
+        profile.gossip_interval = Duration::from_millis(10);
+        let mut config = DriverConfig::new(NodeConfig::new(name, sockets.local_addr(), profile, 7));
+        configure(&mut config);
+        let failed = failed.iter().map(|&name| MemberRecord {
+            facts: Facts {
+                name: name.into(),
+                addr: silent.local_addr().ip().into(),
+                port: silent.local_addr().port(),
+                meta: Box::default(),
+                vsn: [1, 5, 2, 2, 5, 5],
+            }
+            .into(),
+            incarnation: 1,
+            status: MemberStatus::Failed,
+            status_ltime: 1,
+            since: clock::now(),
+        });
+        config.past.memory.members.extend(failed);
+        let (driver, handle) = Driver::new(sockets, &mut config).unwrap();
+        TestNode {
+            handle,
+            driver: tokio::spawn(driver.run()),
+            _failed: silent,
+        }
+    }
+
+    pub async fn join(&self, other: &TestNode) {
+        // Each side has the other's state only once the join that it has started is over.
+        for (from, to) in [(self, other), (other, self)] {
+            let addr = to.handle.address().announced;
+            let join = Command::Join {
+                targets: vec![JoinTarget { name: None, addr }],
+                ignore_old: false,
+            };
+            let answer = from.handle.command(join).await;
+            assert!(
+                matches!(answer, Ok(Answer::Joined { contacted: 1, .. })),
+                "{answer:?}"
+            );
+        }
+    }
+
+    /// Returns once the snapshot is closed.
+    pub async fn stop(self) {
+        self.handle.stop().await;
+        self.driver.await.unwrap();
+    }
+}
