@@ -168,7 +168,7 @@ impl Liveness {
         }
         let (known, current, incarnation) = (&record.facts, record.incarnation, claim.incarnation);
         let mut reclaimed = false;
-        let is_elsewhere = !claim.is_from(known) && known.socket() != claim.socket();
+        let is_elsewhere = known.socket() != claim.socket();
         let own = self.view.members.own().filter(|_| is_elsewhere && id != me);
         let has_moved = own.is_some_and(|own| is_same_host(&own.facts, known, claim.meta));
         if is_elsewhere && (!has_moved || may_reclaim(cx, record)) {
@@ -198,7 +198,7 @@ impl Liveness {
             return refuse_incarnation(cx, claim.name, current, incarnation);
         }
         let news = (!claim.says(known)).then(|| cx.config.pool.share(claim.to_facts()));
-        let updated = news.is_some() && (has_moved || *known.meta != *claim.meta);
+        let updated = has_moved || *known.meta != *claim.meta;
         if has_moved && !reclaimed {
             info!(target: "memberlist", "Updating address for {} from {}:{} to {}:{}; its site-local address is \
                 unchanged",

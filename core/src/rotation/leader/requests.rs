@@ -62,7 +62,7 @@ enum Expects {
 
 impl Leader {
     pub(super) fn send(&mut self, cx: &mut Context<'_>, follower: &mut Follower, name: &Arc<str>, ask: Ask) {
-        let is_last = self.is_final && matches!(ask, Ask::Task(task) if self.tasks.last() == Some(&task));
+        let is_last = matches!(ask, Ask::Task(task) if self.tasks.last() == Some(&task));
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
@@ -463,7 +463,7 @@ impl Leader {
             return;
         };
         peer.doubt = is_unsaved.then_some(Doubt::Unsaved);
-        if !self.kind.is_sealed() && matches!(asked.expects, Expects::KeyResponse) {
+        if matches!(asked.expects, Expects::KeyResponse) {
             peer.is_current = status.is_some();
         }
         let run = status.map(|status| status.run);
