@@ -239,3 +239,87 @@ fn apply_step(ring: &mut Keyring, edit: Edit, key: &Key) -> Result<(), HoldError
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rotation::testing::{Host, NEW, OLD, OTHER, holding, key, ring};
+
+    fn install(number: u8) -> Request {
+        Request::Query {
+            op: KeyOp::Install,
+            key: KeyBytes(key(number).to_wire()),
+            rewrites: false,
+        }
+    }
+
+    fn using(number: u8) -> Keyring {
+        let mut ring = holding(number);
+        ring.use_key(&key(number)).unwrap();
+        ring
+    }
+
+    /// Lets the requests arrive before the first save ends. Returns which of them succeed, and the keys afterwards.
+    fn apply(before: Keyring, requests: impl IntoIterator<Item = Request>) -> (Vec<bool>, Vec<u8>) {
+        let (mut host, mut changes, mut results) = (Host::new("a", 0), Changes::default(), Vec::new());
+        host.set_ring(before);
+        host.with(|_, cx| {
+            for (number, request) in requests.into_iter().enumerate() {
+                changes.add(request, number);
+                results.extend(std::iter::from_fn(|| changes.poll(cx)));
+            }
+            while cx.shared.outputs.pop_front().is_some() {
+                changes.finish(cx, Ok(()));
+                results.extend(std::iter::from_fn(|| changes.poll(cx)));
+            }
+        });
+        results.sort();
+        let successes = results.iter().map(|(_, result)| result.is_ok());
+        (successes.collect(), host.keys())
+    }
+
+    #[test]
+    fn a_change_that_arrives_during_a_save_builds_on_it() {
+        let result = apply(ring(&[OLD]), [install(NEW), install(OTHER)]);
+        assert_eq!(result, (vec![true, true], vec![OLD, NEW, OTHER]));
+    }
+
+    #[test]
+    fn requests_that_arrived_under_a_key_that_may_be_stolen_are_refused() {
+        let step = |edit, number| Request::Step(edit, key(number));
+        for (before, first, waiting) in [
+            (
+                ring(&[OLD]),
+                Request::Operator(Change::Replace(key(NEW))),
+                install(OTHER),
+            ),
+            (ring(&[OLD]), step(Edit::Hold, NEW), step(Edit::Hold, OTHER)),
+            (using(NEW), step(Edit::KeepOnly, NEW), install(OTHER)),
+        ] {
+            let case = format!("{first:?}");
+            let (successes, keys) = apply(before, [first, waiting]);
+            assert_eq!(successes, [true, false], "{case}");
+            assert!(!keys.contains(&OTHER), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_recovered_key_replaces_only_the_keyring_that_asked_for_it() {
+        for (before, keys) in [
+            (ring(&[OLD]), vec![NEW]),
+            (ring(&[OTHER]), vec![OTHER]),
+            (holding(OTHER), vec![OLD, OTHER]),
+        ] {
+            let recover = Change::Recover(key(NEW), key(OLD).fingerprint());
+            let result = apply(before, [Request::Operator(recover)]);
+            assert_eq!(result, (vec![keys == [NEW]], keys));
+        }
+    }
+
+    #[test]
+    fn the_last_step_removes_the_old_key_and_may_be_repeated() {
+        let keep_only = || Request::Step(Edit::KeepOnly, key(NEW));
+        let result = apply(using(NEW), [keep_only(), keep_only()]);
+        assert_eq!(result, (vec![true, true], vec![NEW]));
+    }
+}

@@ -509,3 +509,6 @@ fn refuse(cx: &mut Context<'_>, to: Source<QueryKey>, reason: &str) {
     }
     answer(cx, to, &payload);
 }
+
+#[cfg(test)]
+mod tests;

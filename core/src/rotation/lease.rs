@@ -116,3 +116,71 @@ impl Lease {
 fn state_of(cx: &Context<'_>, leader: &str) -> LeaderState {
     (cx.node.status_of(leader), cx.node.incarnation_of(leader))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rotation::testing::{Cluster, NEW, key};
+
+    fn ordinary(rotation: u64, is_firm: bool) -> Owner {
+        Owner::Ordinary { rotation, is_firm }
+    }
+
+    #[test]
+    fn a_lease_passes_only_to_the_next_rotation_of_its_leader_or_to_an_exclusion_in_time() {
+        let exclusive = || Owner::Exclusive(key(NEW));
+        // The node itself is "a", so the second claim in its name is forged.
+        for (first, is_firm, second, owner, is_granted) in [
+            ("b", false, "b", ordinary(2, false), true),
+            ("b", false, "c", ordinary(2, false), false),
+            ("a", false, "a", ordinary(2, false), false),
+            ("b", false, "c", exclusive(), true),
+            ("b", true, "c", exclusive(), false),
+            ("b", true, "b", exclusive(), true),
+        ] {
+            let (mut lease, case) = (Lease::default(), format!("{first} {is_firm} {second} {owner:?}"));
+            Cluster::new().a.with(|_, cx| {
+                lease
+                    .claim(cx, ordinary(1, is_firm), first, first == "a")
+                    .unwrap();
+                assert_eq!(
+                    lease.claim(cx, owner, second, false).is_ok(),
+                    is_granted,
+                    "{case}"
+                );
+            });
+        }
+    }
+
+    #[test]
+    fn a_peer_releases_only_the_lease_of_its_own_rotation() {
+        for (leader, released, holder) in [("b", 1, None), ("b", 2, Some("b")), ("a", 1, Some("a"))] {
+            let mut lease = Lease::default();
+            Cluster::new().a.with(|_, cx| {
+                lease
+                    .claim(cx, ordinary(1, false), leader, leader == "a")
+                    .unwrap();
+                lease.release(&ordinary(released, false));
+                assert_eq!(lease.holder(cx), holder, "{leader} {released}");
+            });
+        }
+    }
+
+    #[test]
+    fn the_lease_of_another_node_ends_when_it_expires_or_its_leader_restarts() {
+        for (leader, later, incarnation, is_held) in [
+            ("b", LEASE / 2, 1, true),
+            ("b", LEASE, 1, false),
+            ("b", LEASE / 2, 2, false),
+            ("a", LEASE * 2, 1, true),
+        ] {
+            let (mut lease, mut host) = (Lease::default(), Cluster::new().a);
+            host.with(|_, cx| lease.claim(cx, ordinary(1, false), leader, leader == "a"))
+                .unwrap();
+            host.now += later;
+            host.hear_alive("b", 1, incarnation);
+            let holder = host.with(|_, cx| lease.holder(cx));
+            assert_eq!(holder.is_some(), is_held, "{leader} {later:?} {incarnation}");
+        }
+    }
+}

@@ -15,6 +15,8 @@ mod follower;
 mod leader;
 mod lease;
 mod messages;
+#[cfg(test)]
+mod testing;
 mod types;
 
 pub use lease::LEASE;

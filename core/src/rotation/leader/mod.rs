@@ -571,3 +571,6 @@ struct Gate {
     own: usize,
     others: usize,
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,159 @@
+use super::*;
+use crate::rotation::testing::*;
+use crate::rotation::{Cause, Command, Input, Progress};
+use crate::serf::{INTERNAL_PREFIX, Outgoing};
+use crate::wire::rotation::RotationRequest;
+use crate::wire::{Message, Query, SerfMessage};
+
+/// Handles the key query of a peer, which is a step of the rotation with this number if it has a claim.
+fn query(host: &mut Host, op: KeyOp, number: u8, claim: Option<(u64, Term)>) {
+    let (rotation, term) = claim.unwrap_or((0, Term::Open));
+    let (mut payload, mut message) = (Vec::new(), Vec::new());
+    let request = RotationRequest {
+        key: &key(number).to_wire(),
+        leader: &format!("leader {rotation}"),
+        rotation,
+        term: term as u8,
+    };
+    request.encode(&mut payload);
+    let query = Query {
+        ltime: 1,
+        id: host.shared.number() as u32,
+        addr: &[10, 0, 0, 2],
+        port: 7946,
+        source_node: "b",
+        filters: Vec::new(),
+        flags: 0,
+        relay_factor: 0,
+        timeout_ns: 1_000_000_000,
+        name: &format!("{INTERNAL_PREFIX}{}", op.query_name()),
+        payload: &payload,
+    };
+    SerfMessage::Query(query).encode(&mut message);
+    host.receive(&[Message::User(&message)]);
+    while let Some(outgoing) = host.node.poll_outgoing() {
+        if let Outgoing::Keys(effect) = outgoing {
+            host.with(|manager, cx| manager.handle_effect(cx, effect));
+        }
+    }
+}
+
+/// Ends the save that is under way with this input. Returns false if there is none.
+fn save(host: &mut Host, result: Input) -> bool {
+    let is_saving = matches!(host.shared.outputs.pop_front(), Some(Output::Save { .. }));
+    if is_saving {
+        host.with(|manager, cx| manager.handle_input(cx, result));
+    }
+    is_saving
+}
+
+fn holder(host: &mut Host) -> Option<String> {
+    host.with(|manager, cx| manager.follower.lease.holder(cx).map(str::to_owned))
+}
+
+#[test]
+fn the_last_removal_of_a_rotation_ends_its_lease_only_if_it_succeeds() {
+    for (saved, expected) in [(Ok(()), None), (Err("I/O error".to_owned()), Some("leader 1"))] {
+        let mut host = Host::new("a", 0);
+        host.set_ring(ring(&[NEW, OLD]));
+        query(&mut host, KeyOp::Remove, OLD, Some((1, Term::Last)));
+        assert!(save(&mut host, Input::Saved(saved)));
+        assert_eq!(holder(&mut host).as_deref(), expected);
+    }
+}
+
+#[test]
+fn the_last_step_of_an_exclusive_rotation_ends_its_lease_only_if_it_succeeds() {
+    let mut cluster = Cluster::new();
+    cluster.start(exclusive(NEW), 10);
+    assert_eq!(holder(&mut cluster.b).as_deref(), Some("a"));
+    cluster.c.disk = Disk::Fails;
+    cluster.command(Command::Finish, 100);
+    assert_eq!(holder(&mut cluster.b), None);
+    assert_eq!(holder(&mut cluster.c).as_deref(), Some("a"));
+}
+
+#[test]
+fn a_survey_takes_the_lease_and_no_other_rotation_removes_a_key_meanwhile() {
+    let mut host = Host::new("a", 0);
+    host.set_ring(ring(&[NEW, OLD]));
+    query(&mut host, KeyOp::List, OLD, Some((1, Term::Open)));
+    query(&mut host, KeyOp::Remove, OLD, Some((2, Term::Last)));
+    assert!(!save(&mut host, Input::Saved(Ok(()))));
+    assert_eq!(holder(&mut host).as_deref(), Some("leader 1"));
+}
+
+#[test]
+fn an_unchanged_keyring_is_saved_only_for_a_plain_query_or_to_retry_a_failed_installation() {
+    let step = Some((1, Term::Open));
+    for (is_unsaved, op, claim, saves) in [
+        (false, KeyOp::Install, None, true),
+        (false, KeyOp::Install, step, false),
+        (true, KeyOp::Install, step, true),
+        (true, KeyOp::Use, step, false),
+    ] {
+        let mut host = Host::new("a", 0);
+        if is_unsaved {
+            query(&mut host, KeyOp::Install, NEW, None);
+            assert!(save(&mut host, Input::Unsaved));
+        }
+        query(&mut host, op, OLD, claim);
+        assert_eq!(
+            save(&mut host, Input::Unsaved),
+            saves,
+            "{is_unsaved} {op:?} {claim:?}"
+        );
+    }
+}
+
+#[test]
+fn a_key_query_that_is_saved_late_stops_an_ordinary_rotation_but_no_exclusion() {
+    for (plan, is_stopped) in [(ordinary(), true), (exclusive(NEW), false)] {
+        let mut cluster = Cluster::new();
+        cluster.a.disk = Disk::Hangs;
+        query(&mut cluster.a, KeyOp::Install, OTHER, None);
+        cluster.start(plan, 10);
+        cluster.a.disk = Disk::Works;
+        cluster.run(300);
+        match is_stopped {
+            true => assert_eq!(cluster.stop().cause, Cause::Superseded),
+            false => assert_eq!(*cluster.last(), Progress::Switched),
+        }
+    }
+}
+
+#[test]
+fn a_change_by_the_operator_stops_an_exclusive_rotation() {
+    let mut cluster = Cluster::new();
+    cluster.start(exclusive(NEW), 10);
+    let change = Change::Replace(key(OTHER));
+    cluster.a.manager.push(Input::Change { id: 1, change });
+    cluster.run(100);
+    assert_eq!(cluster.stop().cause, Cause::Superseded);
+}
+
+fn start_exclusive_on_b(cluster: &mut Cluster) {
+    let (id, plan, timeout) = (id(2), exclusive(OTHER), Duration::from_secs(30));
+    cluster.b.manager.push(Input::Start { id, plan, timeout });
+}
+
+#[test]
+fn a_leader_stops_when_it_loses_its_own_lease_before_any_keyring_is_saved() {
+    let mut cluster = Cluster::new();
+    cluster.start(ordinary(), 10);
+    cluster.a.disk = Disk::Hangs;
+    start_exclusive_on_b(&mut cluster);
+    cluster.run(300);
+    assert_eq!(cluster.stop().cause, Cause::Superseded);
+}
+
+#[test]
+fn a_leader_that_never_had_its_own_lease_names_its_rival() {
+    let mut cluster = Cluster::new();
+    start_exclusive_on_b(&mut cluster);
+    cluster.run(1000);
+    cluster.start(exclusive(NEW), 10);
+    cluster.run(5000);
+    assert_eq!(cluster.stop().cause, Cause::Rival("b".to_owned()));
+    assert_eq!(cluster.b.progress.last().unwrap().1, Progress::Switched);
+}
