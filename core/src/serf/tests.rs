@@ -16,12 +16,12 @@ use crate::wire::message::{Dead, Message};
 use crate::wire::{JoinIntent, LeaveIntent, PushPullState, Query, SerfMessage, UserEvent};
 
 /// The time of a restart.
-const NOW: Time = Time::from_nanos(100);
+pub(super) const NOW: Time = Time::from_nanos(100);
 
 /// The length of the windows in which events and queries are told apart.
 const WINDOW: u64 = 4;
 
-fn facts(name: &str) -> Arc<Facts> {
+pub(super) fn facts(name: &str) -> Arc<Facts> {
     Arc::new(Facts {
         name: name.into(),
         addr: RawAddr::V4([10, 0, 0, 2]),
@@ -31,7 +31,7 @@ fn facts(name: &str) -> Arc<Facts> {
     })
 }
 
-fn member(name: &str, status: MemberStatus) -> MemberRecord {
+pub(super) fn member(name: &str, status: MemberStatus) -> MemberRecord {
     MemberRecord {
         facts: facts(name),
         incarnation: 0,
@@ -46,7 +46,7 @@ fn restarted(memory: &Memory) -> Serf {
     with_window(memory, WINDOW)
 }
 
-fn with_window(memory: &Memory, window: u64) -> Serf {
+pub(super) fn with_window(memory: &Memory, window: u64) -> Serf {
     let mut profile = Profile::builtin("lan").unwrap();
     profile.serf.event_buffer = window as usize;
     profile.serf.query_buffer = window as usize;
@@ -64,7 +64,7 @@ fn new() -> Serf {
 }
 
 /// A node that was here before, and waits for the events that it missed.
-fn returned() -> Serf {
+pub(super) fn returned() -> Serf {
     let marks = Marks {
         event: 5,
         event_floor: 5,
@@ -77,14 +77,14 @@ fn returned() -> Serf {
     with_window(&memory, 8192)
 }
 
-fn encoded(message: SerfMessage<'_>) -> Vec<u8> {
+pub(super) fn encoded(message: SerfMessage<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     message.encode(&mut out);
     out
 }
 
 /// A message arrives by gossip. Says whether the node passes it on.
-fn gossip(serf: &mut Serf, message: SerfMessage<'_>) -> bool {
+pub(super) fn gossip(serf: &mut Serf, message: SerfMessage<'_>) -> bool {
     let queued = |serf: &Serf| {
         let broadcasts = &serf.cx.broadcasts;
         broadcasts.intents.len() + broadcasts.queries.len() + broadcasts.events.len()
@@ -94,7 +94,7 @@ fn gossip(serf: &mut Serf, message: SerfMessage<'_>) -> bool {
     queued(serf) > before
 }
 
-fn event(ltime: u64) -> SerfMessage<'static> {
+pub(super) fn event(ltime: u64) -> SerfMessage<'static> {
     let (name, payload, coalesce) = ("deploy", &b"v2"[..], false);
     SerfMessage::UserEvent(UserEvent {
         ltime,
@@ -140,7 +140,7 @@ fn tell_leave(serf: &mut Serf, node: &str, ltime: u64) {
 }
 
 /// A push/pull brings the events of these Lamport times.
-fn push_pull(serf: &mut Serf, ltimes: &[u64]) {
+pub(super) fn push_pull(serf: &mut Serf, ltimes: &[u64]) {
     let (name, payload) = ("deploy", &b"v2"[..]);
     let slot = |&ltime| {
         let events = vec![crate::wire::RingEvent { name, payload }];
@@ -158,7 +158,7 @@ fn effects(serf: &mut Serf) -> Vec<Effect> {
     std::iter::from_fn(|| serf.poll_effect()).collect()
 }
 
-fn records(serf: &mut Serf) -> Vec<Record> {
+pub(super) fn records(serf: &mut Serf) -> Vec<Record> {
     let record = |effect| match effect {
         Effect::Record(record) => Some(record),
         _ => None,
@@ -167,7 +167,7 @@ fn records(serf: &mut Serf) -> Vec<Record> {
 }
 
 /// The Lamport times of the events that were handled since the last call.
-fn handled(serf: &mut Serf) -> Vec<u64> {
+pub(super) fn handled(serf: &mut Serf) -> Vec<u64> {
     let ltime = |effect| match effect {
         Effect::Event(event) => match *event {
             Event::User { ltime, .. } => Some(ltime),

@@ -269,3 +269,6 @@ impl UserEvents {
         Some(seen)
     }
 }
+
+#[cfg(test)]
+mod tests;

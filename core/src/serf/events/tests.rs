@@ -1,0 +1,35 @@
+//! Tests of user events that need the whole Serf layer.
+
+mod joins;
+mod receiving;
+mod sending;
+
+use std::time::Duration;
+
+use super::*;
+use crate::serf::Serf;
+use crate::serf::tests::{NOW, encoded, event, facts, gossip, handled, with_window};
+use crate::swim::delegate::Delegate;
+use crate::wire::PushPullState;
+
+/// A node without a last run.
+fn fresh() -> Serf {
+    with_window(&Memory::default(), 8192)
+}
+
+fn after(millis: u64) -> Time {
+    NOW + Duration::from_millis(millis)
+}
+
+fn behave_as_serf(serf: &mut Serf) {
+    serf.cx.config.profile.repair_interval = Duration::ZERO;
+}
+
+fn named<'a>(ltime: u64, name: &'a str, payload: &'a [u8], coalesce: bool) -> SerfMessage<'a> {
+    SerfMessage::UserEvent(UserEvent {
+        ltime,
+        name,
+        payload,
+        coalesce,
+    })
+}

@@ -1,0 +1,268 @@
+//! The events of peers: their order, their repetitions, their repair, and the limits on memory.
+
+use super::*;
+use crate::serf::USER_EVENT_HARD_LIMIT;
+use crate::serf::memory::Record;
+use crate::serf::tests::{push_pull, records, returned};
+use crate::wire::Wishes;
+
+const LARGE: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
+
+/// The number of [`LARGE`] events that exceeds the limits for held and for remembered events.
+const TOO_MANY: u64 = (HELD_EVENT_BYTES_MAX / LARGE.len()) as u64;
+
+/// An event arrives that follows its sender's event "own" at Lamport time 1.
+fn gossip_second(serf: &mut Serf) {
+    let (ltime, hash) = (1, remembered::hash(1, "own", b"") as u16);
+    let mut message = user_message(&event(2));
+    Previous { ltime, hash }.add_to(&mut message, 2, usize::MAX);
+    serf.user_message(NOW, &message[1..]);
+}
+
+#[test]
+fn an_event_waits_a_second_for_the_previous_one_of_its_sender() {
+    type Release = fn(&mut Serf);
+    let table: [(Release, &[u64]); 4] = [
+        (|serf| serf.handle_tick(after(999)), &[]),
+        (|serf| serf.handle_tick(after(1000)), &[2]),
+        (|serf| assert!(gossip(serf, named(1, "own", b"", false))), &[1, 2]),
+        (
+            |serf| {
+                serf.events.admission.raise_floor(2);
+                gossip(serf, event(3));
+            },
+            &[2, 3],
+        ),
+    ];
+    for (row, (release, delivered)) in table.into_iter().enumerate() {
+        let mut serf = fresh();
+        // The event of another sender hides the gap.
+        gossip(&mut serf, event(1));
+        gossip_second(&mut serf);
+        assert_eq!(handled(&mut serf), [1]);
+        release(&mut serf);
+        assert_eq!(handled(&mut serf), delivered, "row {row}");
+    }
+}
+
+#[test]
+fn too_many_events_end_the_wait_for_a_previous_one() {
+    let mut serf = fresh();
+    gossip(&mut serf, event(1));
+    gossip_second(&mut serf);
+    for ltime in 3..3 + TOO_MANY {
+        gossip(&mut serf, named(ltime, "deploy", LARGE, false));
+    }
+    assert!(handled(&mut serf).into_iter().eq(1..3 + TOO_MANY));
+}
+
+#[test]
+fn a_held_event_that_is_forgotten_for_lack_of_room_does_not_return_to_the_store() {
+    let mut serf = fresh();
+    gossip(&mut serf, event(1));
+    gossip_second(&mut serf);
+    records(&mut serf);
+    // Several share each Lamport time, so the held event stays within the ring.
+    for number in 0..TOO_MANY {
+        gossip(
+            &mut serf,
+            named(3 + number / 8, &number.to_string(), LARGE, false),
+        );
+    }
+    let records = records(&mut serf);
+    assert_eq!(serf.events.order.bytes, 0);
+    assert!(records.contains(&Record::ForgetEvents(2)));
+    assert!(
+        !records
+            .iter()
+            .any(|record| matches!(record, Record::Event(event) if event.ltime == 2))
+    );
+}
+
+#[test]
+fn too_many_events_end_the_wait_for_a_peer_that_is_up_to_date() {
+    let mut serf = returned();
+    serf.cx.config.left = true;
+    serf.events.absence = Absence::new(&serf.cx.config, 5);
+    for name in ["me", "b"] {
+        serf.member_joined(NOW, &facts(name), true);
+    }
+    let mut state = encoded(SerfMessage::PushPull(PushPullState {
+        event_ltime: 5,
+        ..PushPullState::default()
+    }));
+    Wishes {
+        behind: 5,
+        ..Wishes::default()
+    }
+    .add_to(&mut state);
+    serf.merge_state(NOW, &state, false);
+    gossip(&mut serf, event(5));
+    assert_eq!(handled(&mut serf), [0; 0]);
+    for ltime in 6..6 + TOO_MANY {
+        gossip(&mut serf, named(ltime, "deploy", LARGE, false));
+    }
+    assert_eq!(handled(&mut serf).first(), Some(&5));
+}
+
+#[test]
+fn events_of_one_lamport_time_differ_by_name_or_payload() {
+    let mut serf = fresh();
+    for (name, payload, is_new) in [
+        ("a", b"1", true),
+        ("b", b"1", true),
+        ("a", b"2", true),
+        ("b", b"1", false),
+    ] {
+        assert_eq!(gossip(&mut serf, named(1, name, payload, false)), is_new);
+    }
+}
+
+#[test]
+fn the_events_of_one_lamport_time_are_limited_in_number_and_size() {
+    for (payload, sent) in [(&[][..], 4097), (LARGE, TOO_MANY)] {
+        let mut serf = fresh();
+        for number in 0..sent {
+            gossip(&mut serf, named(1, &number.to_string(), payload, false));
+        }
+        let refused = serf.cx.refused;
+        assert!((1..10).contains(&refused), "{refused}");
+        assert_eq!(handled(&mut serf).len() as u64, sent - refused);
+    }
+}
+
+#[test]
+fn old_contents_are_forgotten_while_events_keep_arriving_and_a_missed_event_still_counts() {
+    let mut serf = fresh();
+    for ltime in (1..600).filter(|ltime| *ltime != 5) {
+        gossip(&mut serf, event(ltime));
+    }
+    for step in 1..=5 {
+        let now = after(step * 30_000);
+        serf.handle_tick(now);
+        serf.user_message(now, &encoded(event(599 + step)));
+    }
+    let oldest = serf.events.known.since(0).next().map(|event| event.ltime);
+    assert!(oldest > Some(6), "{oldest:?}");
+    assert_eq!([6, 5].map(|ltime| gossip(&mut serf, event(ltime))), [false, true]);
+}
+
+#[test]
+fn the_hashes_of_old_events_are_limited_and_no_event_is_handled_twice_for_that() {
+    let mut serf = with_window(&Memory::default(), 1 << 20);
+    serf.cx.config.records = false;
+    let (events, cx) = (&mut serf.events, &mut serf.cx);
+    for ltime in 1..EVENT_HASHES_MAX as u64 + 1000 {
+        events.accept(
+            cx,
+            &UserEvent {
+                ltime,
+                ..UserEvent::default()
+            },
+            Source::Gossip,
+        );
+    }
+    (0..2).for_each(|_| events.fade_settled(cx));
+    assert!(
+        events
+            .known
+            .lengths()
+            .contains(&("hashes of events", EVENT_HASHES_MAX))
+    );
+    assert!(!gossip(&mut serf, named(1, "", b"", false)));
+}
+
+#[test]
+fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
+    // The event clock of a first peer, and the event that gossip brings before a push/pull with the clock 10.
+    for (first_peer, gossiped, missed) in [(None, Some(9), 0), (Some(1), None, 0), (Some(1), Some(9), 8)] {
+        let mut serf = fresh();
+        let meet = |serf: &mut Serf, event_ltime| {
+            let state = PushPullState {
+                event_ltime,
+                ..PushPullState::default()
+            };
+            serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
+        };
+        first_peer.into_iter().for_each(|clock| meet(&mut serf, clock));
+        gossiped
+            .into_iter()
+            .for_each(|ltime| assert!(gossip(&mut serf, event(ltime))));
+        meet(&mut serf, 10);
+        gossip(&mut serf, event(10));
+        assert_eq!(handled(&mut serf), [0; 0]);
+        serf.handle_tick(after(30_000));
+        assert_eq!(serf.missed_events(), missed, "{first_peer:?} {gossiped:?}");
+    }
+}
+
+#[test]
+fn a_restarted_node_asks_for_missed_events_even_if_it_sees_no_gap() {
+    let mut serf = returned();
+    gossip(&mut serf, event(5));
+    assert_eq!(serf.gap(), Some(6));
+}
+
+#[test]
+fn a_node_that_behaves_as_serf_waits_for_no_second_peer() {
+    let mut serf = returned();
+    behave_as_serf(&mut serf);
+    push_pull(&mut serf, &[]);
+    gossip(&mut serf, event(5));
+    assert_eq!(handled(&mut serf), [5]);
+}
+
+#[test]
+fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
+    for (payload, queued) in [(&b"v2"[..], 2), (LARGE, 1)] {
+        let mut serf = fresh();
+        gossip(&mut serf, event(2));
+        let events = vec![RingEvent {
+            name: "deploy",
+            payload,
+        }];
+        serf.events
+            .merge(&mut serf.cx, 3, &[Some(WireSlot { ltime: 1, events })]);
+        assert_eq!(
+            (handled(&mut serf), serf.cx.broadcasts.events.len()),
+            (vec![1, 2], queued)
+        );
+    }
+}
+
+#[test]
+fn only_a_node_whose_window_is_longer_than_the_ring_asks_for_older_events() {
+    for (window, asks) in [(8192, true), (512, false)] {
+        let mut memory = Memory::default();
+        memory.marks.event = 5;
+        let mut serf = with_window(&memory, window);
+        assert_eq!(
+            serf.wants_older_events(&serf.local_state(false)),
+            asks,
+            "after a restart"
+        );
+        for (ltime, is_due) in [(2000, false), (2100, asks), (2101, false)] {
+            gossip(&mut serf, event(ltime));
+            assert_eq!(serf.is_exchange_due(), is_due, "{window} {ltime}");
+        }
+    }
+}
+
+#[test]
+fn digests_differ_if_a_peer_has_events_that_this_node_wants() {
+    // The events of the peer, the floor of this node, which has events 1 and 3, and its clock.
+    for (theirs, floor, clock, agrees) in [
+        (&[1, 3][..], 0, 4, true),
+        (&[1, 2, 3], 0, 4, false),
+        (&[1, 3], 0, 9, false),
+        (&[1, 2, 3], 3, 4, true),
+    ] {
+        let (mut serf, mut peer, mut digest) = (fresh(), fresh(), Vec::new());
+        push_pull(&mut serf, &[1, 3]);
+        serf.events.admission.raise_floor(floor);
+        serf.events.known.clock.witness(clock - 1);
+        push_pull(&mut peer, theirs);
+        peer.write_digest(&mut digest);
+        assert_eq!(serf.agrees(&digest), agrees, "{theirs:?} {floor} {clock}");
+    }
+}

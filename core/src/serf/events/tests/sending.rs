@@ -1,0 +1,185 @@
+//! The events of this node.
+
+use super::*;
+use crate::swim::packet::PacketBuilder;
+use crate::swim::queue::Pace;
+use crate::wire::{Message, Scratch, decode_datagram};
+
+/// A peer's event "deploy" arrives at Lamport time 1, and this node then sends one.
+#[derive(Clone, Copy, Debug)]
+struct Tie {
+    before: fn(&mut Serf),
+    peer_coalesces: bool,
+    between: fn(&mut Serf),
+    name: &'static str,
+    payload: &'static [u8],
+    coalesce: bool,
+}
+
+const TIE: Tie = Tie {
+    before: |_| {},
+    peer_coalesces: true,
+    between: |_| {},
+    name: "deploy",
+    payload: b"own",
+    coalesce: true,
+};
+
+#[test]
+fn only_a_new_coalescable_event_of_the_same_name_shares_the_lamport_time_of_a_recent_one() {
+    let other = |serf: &mut Serf| assert!(gossip(serf, named(1, "other", b"peer", false)));
+    let table = [
+        (TIE, 1),
+        (
+            Tie {
+                coalesce: false,
+                ..TIE
+            },
+            2,
+        ),
+        (
+            Tie {
+                peer_coalesces: false,
+                ..TIE
+            },
+            2,
+        ),
+        (
+            Tie {
+                name: "restart",
+                ..TIE
+            },
+            2,
+        ),
+        (
+            Tie {
+                payload: b"peer",
+                ..TIE
+            },
+            2,
+        ),
+        (
+            Tie {
+                payload: b"peer",
+                between: other,
+                ..TIE
+            },
+            1,
+        ),
+        (Tie { before: other, ..TIE }, 2),
+        (
+            Tie {
+                before: behave_as_serf,
+                ..TIE
+            },
+            2,
+        ),
+        (
+            Tie {
+                between: |serf| serf.cx.now = after(500),
+                ..TIE
+            },
+            2,
+        ),
+        (
+            Tie {
+                between: |serf| assert!(gossip(serf, event(2))),
+                ..TIE
+            },
+            3,
+        ),
+        (
+            Tie {
+                between: |serf| serf.events.admission.raise_floor(2),
+                ..TIE
+            },
+            2,
+        ),
+    ];
+    for (row, (case, ltime)) in table.into_iter().enumerate() {
+        let mut serf = fresh();
+        (case.before)(&mut serf);
+        gossip(&mut serf, named(1, "deploy", b"peer", case.peer_coalesces));
+        (case.between)(&mut serf);
+        serf.user_event(case.name, case.payload, case.coalesce).unwrap();
+        assert_eq!(gossiped(&mut serf)[0].0, ltime, "row {row}");
+    }
+}
+
+/// The Lamport times of the events in the next packet, newest first, each with the previous event that it names.
+fn gossiped(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
+    let mut packet = PacketBuilder::new(1400, 0);
+    serf.fill(&mut packet, Pace::ALL);
+    let (plain, mut scratch) = (packet.finish(), Scratch::default());
+    let mut events = Vec::new();
+    for message in decode_datagram(&plain, &mut scratch).unwrap().messages {
+        if let Message::User(bytes) = message
+            && let Ok(SerfMessage::UserEvent(UserEvent { ltime, .. })) = SerfMessage::decode(bytes)
+        {
+            events.push((ltime, Previous::of(bytes, ltime).map(|previous| previous.ltime)));
+        }
+    }
+    events.sort_by(|a, b| b.cmp(a));
+    events
+}
+
+#[test]
+fn an_event_names_the_previous_one_only_if_that_may_still_be_on_its_way() {
+    for (pause, is_as_serf, previous) in [(5000, false, Some(1)), (5001, false, None), (0, true, None)] {
+        let mut serf = fresh();
+        if is_as_serf {
+            behave_as_serf(&mut serf);
+        }
+        serf.user_event("first", b"", false).unwrap();
+        serf.cx.now = after(pause);
+        serf.user_event("second", b"", false).unwrap();
+        assert_eq!(gossiped(&mut serf), [(2, previous), (1, None)], "{pause}");
+    }
+}
+
+#[test]
+fn a_sender_waits_for_room_until_gossip_has_caught_up_or_the_node_has_left() {
+    let full = || {
+        let mut serf = with_window(&Memory::default(), 64);
+        for _ in 0..32 {
+            if serf.has_room_for_event() {
+                serf.user_event("deploy", b"", false).unwrap();
+            }
+        }
+        assert!(!serf.has_room_for_event());
+        serf
+    };
+    let mut serf = full();
+    assert_eq!(gossiped(&mut serf).len(), serf.cx.broadcasts.events.len());
+    assert!(serf.has_room_for_event(), "each event needs one send less");
+    let mut serf = full();
+    serf.events.end();
+    assert!(serf.has_room_for_event(), "the sender gets its error at once");
+}
+
+#[test]
+fn early_events_wait_for_the_join_within_limits_of_time_and_number() {
+    // The number of events, whether a peer has answered and the join has ended, the time, and the events that are sent.
+    for (events, has_peer, has_joined, millis, sent) in [
+        (1, false, false, 59_999, 0),
+        (1, false, false, 60_000, 1),
+        (1, true, false, 999, 0),
+        (1, true, false, 1000, 1),
+        (1, true, true, 0, 1),
+        (257, false, false, 0, 1),
+    ] {
+        let mut serf = fresh();
+        serf.queue_early_events(true);
+        (0..events).for_each(|_| serf.user_event("deploy", b"", false).unwrap());
+        for now in [NOW, after(millis)] {
+            serf.cx.now = now;
+            serf.events.early.note_progress(now, has_peer, has_joined);
+            serf.events.send_early(&mut serf.cx);
+        }
+        assert_eq!(
+            events - serf.early_events(),
+            sent,
+            "{events} {has_peer} {has_joined} {millis}"
+        );
+    }
+}
