@@ -1,3 +1,7 @@
+mod accusations;
+mod claims;
+mod isolation;
+
 use super::*;
 use crate::addr::RawAddr;
 use crate::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
@@ -20,6 +24,33 @@ fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Dead<'a> {
 fn state(swim: &Swim, node: &str) -> Option<(State, u32)> {
     let record = swim.members().by_name(node)?;
     Some((record.state, record.incarnation))
+}
+
+/// A node that lists these members, from 10.0.0.2 on.
+fn among(names: &[&str]) -> (Swim, Lab) {
+    let (mut swim, mut lab) = start(1);
+    for (host, name) in (2..).zip(names) {
+        swim.detector
+            .liveness
+            .handle_alive(&mut lab.at(T), &alive(name, host, 1));
+    }
+    (swim, lab)
+}
+
+fn addr(host: u8) -> SocketAddr {
+    ([10, 0, 0, host], 7946).into()
+}
+
+fn tags(tags: &[(&str, &str)]) -> Vec<u8> {
+    encoded(|out| crate::wire::encode_tags(tags.iter().copied(), out))
+}
+
+/// Sends all waiting broadcasts for the last time.
+fn finish_gossip(liveness: &mut Liveness) {
+    let queue = &mut liveness.view.sender.queue;
+    while !queue.is_empty() {
+        queue.fill(&mut PacketBuilder::new(1400, 0), 1, Pace::ALL);
+    }
 }
 
 #[test]

@@ -1,0 +1,162 @@
+//! The effects of accusations.
+
+use super::*;
+use crate::swim::sites::SiteSettings;
+
+fn accusation<'a>(node: &'a str, from: &'a str) -> Suspect<'a> {
+    Suspect {
+        from,
+        incarnation: 1,
+        node,
+        refused: false,
+    }
+}
+
+#[test]
+fn an_accusation_of_a_member_counts_whatever_the_incarnation_of_this_node() {
+    let (mut swim, mut lab) = among(&["b", "c"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    liveness.view.refute(cx, 7);
+    liveness.hear_accusation(cx, addr(3), &accusation("b", "c"));
+    assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)));
+}
+
+#[test]
+fn a_refutation_is_not_repeated_after_a_leave_or_a_withdrawal_or_as_serf() {
+    type Change = fn(&mut Swim, &mut Lab);
+    let table: [(Change, _); 4] = [
+        (|_, _| {}, 1),
+        (
+            |swim, lab| {
+                swim.detector
+                    .liveness
+                    .view
+                    .declare_own_death(&mut lab.at(T), Token(1))
+            },
+            0,
+        ),
+        (|swim, lab| swim.detector.liveness.withdraw(&mut lab.at(T)), 0),
+        (
+            |_, lab| lab.shared.config.profile.evidence_pause = Duration::ZERO,
+            0,
+        ),
+    ];
+    for (row, (change, sent)) in table.into_iter().enumerate() {
+        let (mut swim, mut lab) = among(&["b"]);
+        swim.detector.liveness.view.refute(&mut lab.at(T), 1);
+        change(&mut swim, &mut lab);
+        swim.detector
+            .liveness
+            .hear_accusation(&mut lab.at(T), addr(2), &accusation("me", "b"));
+        assert_eq!(lab.sent.len(), sent, "row {row}");
+    }
+}
+
+#[test]
+fn an_accuser_that_has_missed_a_failure_is_told_unless_the_node_behaves_as_serf() {
+    for (pause, told) in [(2, &[addr(3)][..]), (0, &[])] {
+        let (mut swim, mut lab) = among(&["b", "c"]);
+        lab.shared.config.profile.evidence_pause = Duration::from_secs(pause);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        liveness.dead(cx, "b", 1, "me");
+        liveness.hear_accusation(
+            cx,
+            addr(3),
+            &Suspect {
+                refused: true,
+                ..accusation("b", "c")
+            },
+        );
+        assert_eq!(lab.sent, told);
+    }
+}
+
+/// A node in one site with "b" and "c", whose suspicion of "b" has all its confirmations from other sites.
+fn with_suspected_neighbour() -> (Swim, Lab) {
+    let far = ["x", "y", "z"];
+    let (mut swim, mut lab) = among(&far);
+    let (cx, meta) = (&mut lab.at(T), &tags(&[("dc", "east")]));
+    let mut pace = cx.config.profile.pace();
+    pace.interval /= 10;
+    swim.settle(cx, SiteSettings::new("dc", pace));
+    swim.set_meta(cx, meta.clone(), Token(1));
+    let liveness = &mut swim.detector.liveness;
+    for (host, name) in [(8, "b"), (9, "c")] {
+        liveness.handle_alive(
+            cx,
+            &Alive {
+                meta,
+                ..alive(name, host, 1)
+            },
+        );
+    }
+    let view = &mut liveness.view;
+    view.sites.update(&mut view.members, &mut view.sender.crossing);
+    far.iter().for_each(|from| liveness.suspect(cx, "b", 1, from));
+    (swim, lab)
+}
+
+#[test]
+fn the_accusations_of_neighbours_are_gossiped_once_even_after_enough_confirmations() {
+    let (mut swim, mut lab) = with_suspected_neighbour();
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    let id = liveness.view.members.find("b").expect("a member");
+    // This node counts as a neighbour only after its own probe, and not for what a push/pull says.
+    for (from, has_probed, is_gossiped) in [
+        ("me", false, false),
+        ("c", false, true),
+        ("c", false, false),
+        ("me", true, true),
+        ("me", true, false),
+    ] {
+        finish_gossip(liveness);
+        match has_probed {
+            true => liveness.accuse_silent(cx, id, &accusation("b", from), 1),
+            false => liveness.suspect(cx, "b", 1, from),
+        }
+        assert_eq!(
+            !liveness.view.sender.queue.is_empty(),
+            is_gossiped,
+            "{from} {has_probed}"
+        );
+    }
+}
+
+#[test]
+fn a_node_that_hears_nothing_declares_a_failure_on_time_only_if_that_host_and_another_refuse_it() {
+    for (refusing, verdict) in [
+        (&["b", "c"][..], State::Dead),
+        (&["b"], State::Suspect),
+        (&["c", "d"], State::Suspect),
+    ] {
+        let (mut swim, mut lab) = among(&["b", "c", "d", "e"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        liveness.suspect(cx, "b", 1, "me");
+        for name in refusing {
+            liveness.suspect(cx, name, 1, "me");
+            let id = liveness.view.members.find(name).expect("a member");
+            let asked = Asked {
+                seq_no: 1,
+                peers: Vec::new(),
+            };
+            liveness.hear_refusal(cx, id, T, asked, &[]);
+        }
+        let id = liveness.view.members.find("b").expect("a member");
+        let deadline = liveness.suspects.get(id).expect("a suspicion").deadline();
+        liveness.end_suspicion(&mut lab.at(deadline), id);
+        assert_eq!(state(&swim, "b"), Some((verdict, 1)), "{refusing:?}");
+    }
+}
+
+#[test]
+fn the_nacks_of_a_refused_probe_count_as_witnesses() {
+    let (mut swim, mut lab) = among(&["b", "c"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    liveness.suspect(cx, "b", 1, "me");
+    let members = &liveness.view.members;
+    let id = members.find("b").expect("a member");
+    let peers = vec![Arc::clone(&members.by_name("c").expect("a member").facts)];
+    liveness.hear_refusal(cx, id, T, Asked { seq_no: 1, peers }, &[addr(3)]);
+    let evidence = &liveness.suspects.get(id).expect("a suspicion").evidence;
+    assert_eq!(evidence.witnesses, ["c".into()]);
+}

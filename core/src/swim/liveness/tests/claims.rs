@@ -1,0 +1,229 @@
+//! The effects of alive messages.
+
+use super::*;
+use crate::wire::INSIDE;
+
+#[test]
+fn a_node_that_has_left_still_learns_of_other_members() {
+    let (mut swim, mut lab) = among(&["b"]);
+    swim.leave(&mut lab.at(T), Token(1));
+    swim.detector
+        .liveness
+        .handle_alive(&mut lab.at(T), &alive("c", 3, 1));
+    assert_eq!(state(&swim, "c"), Some((State::Alive, 1)));
+}
+
+#[test]
+fn a_new_member_is_refused_if_it_could_never_refute() {
+    let (mut swim, mut lab) = start(1);
+    swim.detector
+        .liveness
+        .handle_alive(&mut lab.at(T), &alive("b", 2, u32::MAX));
+    assert_eq!((state(&swim, "b"), lab.shared.refused()), (None, 1));
+}
+
+#[test]
+fn a_full_member_list_takes_no_new_member() {
+    let (mut swim, mut lab) = start(1);
+    let liveness = &mut swim.detector.liveness;
+    for number in 2..MAX_MEMBERS {
+        liveness
+            .view
+            .members
+            .insert(crate::swim::testing::record(number), usize::MAX);
+    }
+    for name in ["last", "too many"] {
+        liveness.handle_alive(&mut lab.at(T), &alive(name, 2, 1));
+    }
+    assert_eq!(lab.joined, ["me", "last"]);
+}
+
+#[test]
+fn wrong_tags_of_this_node_are_refuted_unless_the_claim_is_outdated() {
+    let wrong = tags(&[("role", "db")]);
+    for (incarnation, meta, after) in [(2, &wrong[..], 3), (2, &[], 2), (1, &wrong, 2)] {
+        let (mut swim, mut lab) = start(1);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        liveness.view.refute(cx, 1);
+        liveness.handle_alive(
+            cx,
+            &Alive {
+                meta,
+                ..alive("me", 1, incarnation)
+            },
+        );
+        assert_eq!(swim.incarnation(), after, "{incarnation} {meta:?}");
+    }
+}
+
+#[test]
+fn only_a_live_member_is_told_of_other_tags_in_its_incarnation() {
+    let meta = &tags(&[("role", "db")]);
+    for (has_failed, told) in [(false, &[addr(2)][..]), (true, &[])] {
+        let (mut swim, mut lab) = among(&["b"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        if has_failed {
+            liveness.dead(cx, "b", 1, "c");
+        }
+        liveness.handle_alive(
+            cx,
+            &Alive {
+                meta,
+                ..alive("b", 2, 1)
+            },
+        );
+        assert_eq!(lab.sent, told);
+    }
+}
+
+#[test]
+fn new_tags_are_an_update_and_a_new_protocol_version_is_none() {
+    let (plain, meta) = (alive("b", 2, 2), &tags(&[("role", "db")]));
+    let vsn = &[1, 5, 3, 2, 5, 5];
+    for (claim, updates) in [(Alive { meta, ..plain }, 1), (Alive { vsn, ..plain }, 0)] {
+        let (mut swim, mut lab) = among(&["b"]);
+        swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
+        assert_eq!(
+            (state(&swim, "b"), lab.updated.len()),
+            (Some((State::Alive, 2)), updates)
+        );
+    }
+}
+
+#[test]
+fn new_tags_are_gossiped_eagerly_unless_they_come_with_a_restart() {
+    let meta = &tags(&[("role", "db")]);
+    for has_left in [false, true] {
+        let (mut swim, mut lab) = among(&["b"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        if has_left {
+            liveness.dead(cx, "b", 1, "b");
+        }
+        finish_gossip(liveness);
+        liveness.handle_alive(
+            cx,
+            &Alive {
+                meta,
+                ..alive("b", 2, 2)
+            },
+        );
+        assert_eq!(liveness.view.sender.queue.has_pressing(Pace::ALL, 4), !has_left);
+    }
+}
+
+/// The tags of a host in the site "east", with its address there.
+fn inside(host: u8) -> Vec<u8> {
+    tags(&[("dc", "east"), (INSIDE, &format!("192.168.0.{host}:7946/dc"))])
+}
+
+#[test]
+fn a_member_whose_site_local_address_stays_moves_without_a_check() {
+    // The new address and incarnation; then the updates for listeners, and the moves that are remembered.
+    for (has_left, host, incarnation, updates, moves) in
+        [(false, 3, 6, 1, 1), (false, 2, 6, 0, 0), (true, 3, 1, 0, 0)]
+    {
+        let (mut swim, mut lab) = start(1);
+        swim.set_meta(&mut lab.at(T), inside(1), Token(1));
+        let (liveness, meta) = (&mut swim.detector.liveness, &inside(2));
+        liveness.handle_alive(
+            &mut lab.at(T),
+            &Alive {
+                meta,
+                ..alive("b", 2, 5)
+            },
+        );
+        if has_left {
+            liveness.dead(&mut lab.at(T), "b", 5, "b");
+        }
+        lab.updated.clear();
+        liveness.handle_alive(
+            &mut lab.at(T),
+            &Alive {
+                meta,
+                ..alive("b", host, incarnation)
+            },
+        );
+        let record = liveness.view.members.by_name("b").expect("a member");
+        assert_eq!(
+            (record.facts.socket(), record.incarnation),
+            (addr(host), incarnation)
+        );
+        assert_eq!(
+            (lab.updated.len(), liveness.disputes.len()),
+            (updates, (0, moves)),
+            "{has_left} {host}"
+        );
+    }
+}
+
+#[test]
+fn a_clone_with_the_name_and_site_local_address_of_this_node_is_looked_for() {
+    let (mut swim, mut lab) = start(1);
+    let meta = &inside(1);
+    swim.set_meta(&mut lab.at(T), meta.clone(), Token(1));
+    swim.detector.liveness.handle_alive(
+        &mut lab.at(T),
+        &Alive {
+            meta,
+            ..alive("me", 9, 9)
+        },
+    );
+    assert_eq!(lab.sent, [addr(9)]);
+}
+
+#[test]
+fn the_name_of_a_failed_member_is_free_only_after_the_configured_time() {
+    for (reclaim_time, later, host) in [(0, 100, 2), (60, 60, 2), (60, 61, 3)] {
+        let (mut swim, mut lab) = among(&["b"]);
+        lab.shared.config.profile.dead_node_reclaim_time = Duration::from_secs(reclaim_time);
+        let liveness = &mut swim.detector.liveness;
+        liveness.dead(&mut lab.at(T), "b", 1, "c");
+        liveness.handle_alive(&mut lab.at(T + Duration::from_secs(later)), &alive("b", 3, 1));
+        let listed = swim.members().by_name("b").map(|record| record.facts.socket());
+        assert_eq!(listed, Some(addr(host)), "{reclaim_time} {later}");
+    }
+}
+
+#[test]
+fn a_claim_about_a_forgotten_member_does_not_replace_the_member_that_has_its_id() {
+    let (mut swim, mut lab) = among(&["b"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    let id = liveness.view.members.find("b").expect("a member");
+    liveness.handle_alive(cx, &alive("b", 9, 5));
+    liveness.view.members.retain(|record| *record.facts.name != *"b");
+    liveness.handle_alive(cx, &alive("c", 3, 1));
+    assert_eq!(liveness.view.members.find("c"), Some(id));
+    while liveness.disputes.claimed(id).is_some() {
+        liveness.tick_dispute(cx, id);
+    }
+    assert_eq!(state(&swim, "c"), Some((State::Alive, 1)));
+}
+
+#[test]
+fn a_member_that_advertises_the_wildcard_address_is_reported() {
+    let (mut swim, mut lab) = start(1);
+    let claim = Alive {
+        addr: &[0; 4],
+        ..alive("b", 2, 1)
+    };
+    swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
+    assert!(!lab.shared.troubles.repeats.first(Trouble::Address, "b"));
+}
+
+#[test]
+fn an_answer_from_before_a_suspicion_does_not_announce_a_returned_member() {
+    let (mut swim, mut lab) = among(&["b"]);
+    lab.doubts = true;
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    liveness.dead(cx, "b", 1, "c");
+    liveness.handle_alive(cx, &alive("b", 2, 2));
+    liveness.suspect(cx, "b", 2, "c");
+    liveness.handle_alive(
+        cx,
+        &Alive {
+            reached: true,
+            ..alive("b", 2, 2)
+        },
+    );
+    assert_eq!(lab.answered, [""; 0]);
+}

@@ -1,0 +1,69 @@
+//! What a node does and reports while it hears few members.
+
+use super::*;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Withdraw,
+    Rejoin,
+    /// No member answers a ping.
+    Partition,
+    /// All members are heard again.
+    Heal,
+}
+
+fn take(step: Step, liveness: &mut Liveness, cx: &mut Context<'_>) {
+    match step {
+        Step::Withdraw => liveness.withdraw(cx),
+        Step::Rejoin => liveness.rejoin(cx),
+        Step::Partition => {
+            for name in ["b", "c"] {
+                let id = liveness.view.members.find(name).expect("a member");
+                liveness.note_silence(cx, id);
+            }
+        }
+        Step::Heal => (2..=3).for_each(|host| liveness.note_heard(cx, addr(host))),
+    }
+}
+
+#[test]
+fn a_withdrawal_and_a_partition_that_overlap_are_reported_as_one_isolation() {
+    use Step::{Heal, Partition, Rejoin, Withdraw};
+    for steps in [
+        [Withdraw, Partition, Heal, Rejoin],
+        [Withdraw, Partition, Rejoin, Heal],
+        [Partition, Withdraw, Heal, Rejoin],
+        [Rejoin, Partition, Rejoin, Heal],
+    ] {
+        let (mut swim, mut lab) = among(&["b", "c"]);
+        for step in steps {
+            assert!(!lab.isolation.contains(&false), "{steps:?} before {step:?}");
+            take(step, &mut swim.detector.liveness, &mut lab.at(T));
+        }
+        assert_eq!(lab.isolation, [true, false], "{steps:?}");
+    }
+}
+
+#[test]
+fn failed_members_are_pinged_once_after_a_partition_however_many_members_are_heard() {
+    let (mut swim, mut lab) = among(&["b", "c"]);
+    lab.failed.push((T, crate::swim::testing::record(7).facts));
+    for step in [Step::Partition, Step::Heal, Step::Partition, Step::Heal] {
+        take(step, &mut swim.detector.liveness, &mut lab.at(T));
+    }
+    assert_eq!(lab.sent.len(), 1);
+}
+
+#[test]
+fn a_node_that_hears_little_pings_the_member_that_it_heard_last_unless_that_has_failed() {
+    for (last, pinged) in [(3, &[addr(3)][..]), (4, &[addr(4)]), (5, &[])] {
+        let (mut swim, mut lab) = among(&["b", "c", "d", "e"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        liveness.hear(cx, Some(addr(last)));
+        liveness.suspect(cx, "b", 1, "me");
+        liveness.dead(cx, "e", 1, "me");
+        let interval = Duration::from_secs(1);
+        liveness.ask_last_heard(&mut lab.at(T + interval), interval);
+        assert_eq!(lab.sent, pinged);
+    }
+}
