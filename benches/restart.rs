@@ -23,7 +23,7 @@ use fyrd_runtime::snapshot::{self, SnapshotConfig};
 
 const MEMBERS: usize = 5_000;
 const RUNS: usize = 5;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const VERSIONS: [u8; 6] = [1, 5, 2, 2, 5, 5];
 
 /// An agent that ends with this program.
@@ -61,7 +61,7 @@ fn until<T>(mut probe: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = probe() {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}");
+        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -132,7 +132,7 @@ fn write_store(path: &Path, hub: SocketAddr, runtime: &tokio::runtime::Runtime) 
         },
         ..Commit::default()
     });
-    runtime.block_on(recorder.finish(PATIENCE));
+    runtime.block_on(recorder.finish(TIMEOUT));
 }
 
 fn bytes_below(path: &Path) -> u64 {

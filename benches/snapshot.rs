@@ -16,7 +16,7 @@ use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Loaded, Recorder, SnapshotConfig};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MEMBERS: u32 = 5_000;
 /// The number of members that come and go during the day of churn.
 const CHURN_NAMES: u32 = 10_000;
@@ -146,7 +146,7 @@ fn waiting(path: &Path) {
                 format!("{:.2}", waits[place].as_secs_f64() * 1e3),
             );
         }
-        recorder.finish(PATIENCE).await;
+        recorder.finish(TIMEOUT).await;
     });
     // For comparison: the disk alone, with the same system calls.
     use std::io::Write;
@@ -194,7 +194,7 @@ fn recording(path: &Path) {
             recorder.note(Record::Query((ltime, 1)));
         }
         commit(&mut recorder, u64::from(changes) + 4, false);
-        recorder.finish(PATIENCE).await;
+        recorder.finish(TIMEOUT).await;
     });
 }
 
@@ -221,7 +221,7 @@ fn open_and_tell(path: &Path) {
     if let (Ok(before), Ok(after)) = (before, resident()) {
         row("its memory beside, KiB", after - before);
     }
-    run(recorder.finish(PATIENCE));
+    run(recorder.finish(TIMEOUT));
     row("its size on the disk, KiB", snapshot_bytes(path) / 1024);
 }
 
@@ -269,7 +269,7 @@ fn churn(path: &Path) {
         stored(&mut recorder, u64::from(CHURN_CHANGES) + 2).await;
         let took = started.elapsed().as_secs_f64();
         let status = watch.status();
-        recorder.finish(PATIENCE).await;
+        recorder.finish(TIMEOUT).await;
         row("24 h of churn, entries at its end", status.records);
         row("its size at most, KiB", largest / 1024);
         row("its size at the end, KiB", status.bytes / 1024);

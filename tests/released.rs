@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use support::{Agent, Kind, PATIENCE, Plan, http};
+use support::{Agent, Kind, Plan, TIMEOUT, http};
 
 /// The name of the agent that runs by `agent.json`.
 const NAME: &str = "released";
@@ -282,7 +282,7 @@ fn rpc(agent: &Agent, release: &Path) {
         .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}")))
         .collect();
     let mut stream = TcpStream::connect(("127.0.0.1", agent.rpc_port())).expect("the RPC port");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let mut answers = rmp_serde::Deserializer::new(BufReader::new(stream.try_clone().expect("a reader")));
     let mut recorded: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
     let mut record = |seq: u64, body: Body| recorded.entry(seq).or_default().extend(body.into_keys());

@@ -22,7 +22,7 @@ use crate::problem::{Advice, Problem};
 
 /// The time limit for looking up a name. The system's resolver asks its second server after 5 s and its third after 10
 /// s. For a short name, it asks all of them again with each search domain.
-const LOOK_UP_PATIENCE: Duration = Duration::from_secs(30);
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// After the first name is found, the time to wait for further names, so that all are joined together.
 const TOGETHER: Duration = Duration::from_millis(200);
@@ -274,9 +274,9 @@ pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, P
             None,
         )?)));
     }
-    let found = timeout(LOOK_UP_PATIENCE, lookup_host((host.as_str(), port)))
+    let found = timeout(LOOK_UP_TIMEOUT, lookup_host((host.as_str(), port)))
         .await
-        .map_err(|_| format!("lookup {host}: timed out after {LOOK_UP_PATIENCE:?}"))?
+        .map_err(|_| format!("lookup {host}: timed out after {LOOK_UP_TIMEOUT:?}"))?
         .map_err(|e| go::lookup_error(&host, &e))?;
     let mut addrs: Vec<SocketAddr> = Vec::new();
     for addr in found {

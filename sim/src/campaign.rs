@@ -30,7 +30,7 @@ use rand::{RngExt, SeedableRng};
 
 use self::journal::Journal;
 use self::rotation::{RIVAL_KEY, Rotation};
-use super::check::{Finding, Patience, Readable, Sealed, Watch, lacks_gateway};
+use super::check::{Finding, Readable, Sealed, Timeouts, Watch, lacks_gateway};
 use super::happening::Power;
 use super::trace::Trace;
 use super::{Disk, HostId, World, WorldConfig};
@@ -185,12 +185,12 @@ impl Run {
             for host in self.hosts_where(|run, host| run.plan_of(host).is_guest() == are_guests) {
                 self.start(host);
             }
-            self.run_until_stable(self.patience().recover);
+            self.run_until_stable(self.timeouts().recover);
         }
     }
 
-    fn patience(&self) -> Patience {
-        Patience::of(&self.world.config.profile, self.hosts.len())
+    fn timeouts(&self) -> Timeouts {
+        Timeouts::of(&self.world.config.profile, self.hosts.len())
     }
 
     /// Runs until no checker waits for a wrong state to become right. Ends early when a promise is broken,
@@ -319,8 +319,8 @@ impl Run {
                 self.start(gateway);
             }
         }
-        let patience = self.patience();
-        self.run_until_stable(patience.recover + patience.detect + patience.spread);
+        let timeouts = self.timeouts();
+        self.run_until_stable(timeouts.recover + timeouts.detect + timeouts.spread);
     }
 
     /// Random load, and a query from each host that has restarted.
@@ -334,7 +334,7 @@ impl Run {
                 self.world.command(host, Command::Query(QueryParams::default()));
             }
         }
-        let patience = self.patience();
-        self.run_until_stable(patience.recover + patience.spread);
+        let timeouts = self.timeouts();
+        self.run_until_stable(timeouts.recover + timeouts.spread);
     }
 }

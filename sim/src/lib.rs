@@ -23,11 +23,11 @@ mod happening;
 pub mod host;
 pub mod link;
 mod net;
-mod patience;
 pub mod quantiles;
 mod sockets;
 #[cfg(feature = "campaign")]
 pub mod thief;
+mod timeouts;
 pub mod trace;
 mod transport;
 pub mod trial;

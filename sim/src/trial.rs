@@ -19,8 +19,8 @@ use rand::{Rng, RngExt, SeedableRng};
 use serde::Serialize;
 
 use super::link::{Link, Map};
-use super::patience::Patience;
 use super::quantiles::Samples;
+use super::timeouts::Timeouts;
 use super::{HostId, World, WorldConfig};
 use deliveries::Deliveries;
 use fyrd_core::node::{NodeConfig, SiteSettings};
@@ -246,8 +246,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn patience(&self) -> Patience {
-        Patience::of(&self.trial.profile, self.trial.nodes)
+    fn timeouts(&self) -> Timeouts {
+        Timeouts::of(&self.trial.profile, self.trial.nodes)
     }
 
     fn tell(&mut self, phase: &'static str, done: f64) {
@@ -388,7 +388,7 @@ impl<'a> Run<'a> {
                 self.tell("starting", number as f64 / nodes as f64);
             }
         }
-        let limit = self.world.now() + self.patience().recover;
+        let limit = self.world.now() + self.timeouts().recover;
         loop {
             self.step(STEP);
             let known: usize = self.alive.iter().sum();
@@ -434,7 +434,7 @@ impl<'a> Run<'a> {
 
     /// Waits until the broadcasts of the joins have been sent as often as their limit allows.
     fn quiet_down(&mut self) {
-        let limit = self.world.now() + self.patience().spread;
+        let limit = self.world.now() + self.timeouts().spread;
         let is_busy = |world: &World, id: HostId| {
             let lengths = world
                 .host(id)
@@ -516,7 +516,7 @@ impl<'a> Run<'a> {
             self.step(EVENT_PAUSE);
             self.tell("sending events", number as f64 / self.trial.events as f64);
         }
-        let limit = self.world.now() + self.patience().spread;
+        let limit = self.world.now() + self.timeouts().spread;
         let is_waiting = |run: &Run<'_>| run.spreads.values().any(|spread| spread.arrived < others);
         while is_waiting(self) && self.world.now() < limit {
             self.step(STEP);
@@ -544,7 +544,7 @@ impl<'a> Run<'a> {
             self.stop(id);
         }
         self.hosts.retain(|id| !order.contains(id));
-        let (limit, all) = (now + self.patience().detect, self.hosts.len() * self.dead.len());
+        let (limit, all) = (now + self.timeouts().detect, self.hosts.len() * self.dead.len());
         loop {
             let noticed: usize = self.noticed.values().map(|(_, _, count)| count).sum();
             self.tell("detecting crashes", noticed as f64 / all.max(1) as f64);

@@ -31,11 +31,11 @@ use fyrd_runtime::seeds::{self, JoinError, Seeker, resolve_name};
 use fyrd_runtime::snapshot::Past;
 
 /// The maximum time that the start waits for the first join. Then the program continues without an answer.
-const JOIN_PATIENCE: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that the remaining seeds get once a member has answered. It is short because a seed that is down would need
-/// more than [`JOIN_PATIENCE`].
-const OTHERS_PATIENCE: Duration = Duration::from_secs(1);
+/// more than [`JOIN_TIMEOUT`].
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval at which the thread checks whether another member has answered to the agent's name. An answer takes a
 /// round trip, and a silent address half a second.
@@ -45,7 +45,7 @@ const RIVAL_POLL: Duration = Duration::from_millis(20);
 const JOIN_AGAIN: Duration = Duration::from_secs(5);
 
 /// The time that running lookups of names get when the agent ends.
-const THREAD_PATIENCE: Duration = Duration::from_secs(1);
+const THREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of events that wait for this thread. The thread passes them on at once.
 const EVENT_QUEUE: usize = 1 << 20;
@@ -87,7 +87,7 @@ fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
             Err(error) => drop(started.send(Err(error))),
         }
     });
-    runtime.shutdown_timeout(THREAD_PATIENCE);
+    runtime.shutdown_timeout(THREAD_TIMEOUT);
 }
 
 /// A running agent from the view of its thread.
@@ -180,13 +180,13 @@ impl Running {
         if !names.is_empty() {
             let others = async {
                 self.view.met().await;
-                sleep(OTHERS_PATIENCE).await;
+                sleep(OTHERS_TIMEOUT).await;
             };
             tokio::select! {
                 // The join runs in a task of its own. After a timeout it goes on, so that its errors appear in the log.
                 _ = tokio::spawn(join_through(self.seeker.clone(), names.clone())) => {}
                 () = others => {}
-                () = sleep(JOIN_PATIENCE) => {}
+                () = sleep(JOIN_TIMEOUT) => {}
             }
         }
         // An error means that the agent has ended. The agent reports the reason to the program.

@@ -152,7 +152,7 @@ fn take(hosts: &Hosts, step: &Step, output: Output) {
             shown,
         } => support::side_by_side(on, |&host| {
             let start = Instant::now();
-            let deadline = start + if *again { support::PATIENCE } else { Duration::ZERO };
+            let deadline = start + if *again { support::TIMEOUT } else { Duration::ZERO };
             loop {
                 let (succeeded, printed) = match output {
                     Output::Pipe => run_on(hosts, host, script),

@@ -11,7 +11,7 @@ use std::process::Command;
 use crate::support::network::{Network, Routed};
 use crate::support::port::Port;
 use crate::support::{
-    self, Agent, Finished, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually,
+    self, Agent, Finished, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually,
 };
 use wine::Wine;
 
@@ -103,7 +103,7 @@ fn mixed(wine: &Wine, kind: Kind, name: &str, seed: Option<&Agent>) -> Mixed {
 
 /// Checks the answers of all members to the query `who`, sent from this agent.
 fn who(at: &Agent, cluster: usize) {
-    let answers = eventually(&format!("all answer {}", at.name()), PATIENCE, || {
+    let answers = eventually(&format!("all answer {}", at.name()), TIMEOUT, || {
         // With the profile wan, the time that a query has by default is some seconds.
         let output = at.cli(&["query", "-format=json", "who"]);
         let json: serde_json::Value =
@@ -151,7 +151,7 @@ fn events_from_all(members: &[&Mixed], name: &str) {
                 .filter(|line| line.contains(&format!(" {name} ")))
                 .collect()
         };
-        eventually(&format!("events at {}", member.agent.name()), PATIENCE, || {
+        eventually(&format!("events at {}", member.agent.name()), TIMEOUT, || {
             let got = of_this(lines(&member.events));
             // On a busy machine wine now and then cannot start a process, and says so by this number.
             let not_started = member.agent.times_said("(os error 1359)");
@@ -274,7 +274,7 @@ fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
     network.renumber(2, Some("10.78.3.50"));
     let moved = format!("10.78.3.50:{}", w1.gossip_port());
     for agent in [&l1, &l2, &w1] {
-        eventually("w1 is alive at its new address", PATIENCE, || {
+        eventually("w1 is alive at its new address", TIMEOUT, || {
             let members = agent.members()?;
             let is_there = |member: &support::Member| member.addr == moved && member.status == "alive";
             members
@@ -455,7 +455,7 @@ impl<'a> Service<'a> {
 
     /// Waits until the manager shows this state. Until then the service must not run.
     fn becomes(&self, wanted: &str) {
-        eventually(&format!("the service is {wanted}"), PATIENCE, || {
+        eventually(&format!("the service is {wanted}"), TIMEOUT, || {
             let state = self.manager("sc", "query")?;
             assert!(wanted != "STOPPED" || !state.contains("RUNNING"), "{state}");
             if state.contains(wanted) {
@@ -512,7 +512,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
         service.becomes("RUNNING");
         assert_eq!(service.members(), ["svc"], "a service that runs answers");
         service.manager("net", "stop").unwrap();
-        eventually("the service has stopped", PATIENCE, || {
+        eventually("the service has stopped", TIMEOUT, || {
             let state = service.manager("sc", "query")?;
             if state.contains("STOPPED") {
                 Ok(())
@@ -521,7 +521,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
             }
         });
         // The agent has left, and its handler has seen that.
-        eventually("the handler of the leave", PATIENCE, || {
+        eventually("the handler of the leave", TIMEOUT, || {
             let seen = lines(&service.folder.path().join("left.txt"));
             if seen == vec!["member-leave"; times] {
                 Ok(())
@@ -532,7 +532,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
     }
     service.fyrd("uninstall").success();
     // The manager keeps a deleted service until its process, which outlasts the state STOPPED, has exited.
-    eventually("the service is gone", PATIENCE, || {
+    eventually("the service is gone", TIMEOUT, || {
         let again = service.fyrd("uninstall");
         let is_gone = again.code == Some(1) && again.stdout.contains("There is no service");
         is_gone.then_some(()).ok_or(format!("{again:?}"))

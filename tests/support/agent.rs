@@ -9,7 +9,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::port::Port;
-use super::{Finished, Kind, Member, PATIENCE, eventually, parse_members, signal};
+use super::{Finished, Kind, Member, TIMEOUT, eventually, parse_members, signal};
 
 /// Both kinds print this once start-up, joins included, has succeeded.
 const READY: &str = "Log data will now stream in";
@@ -241,7 +241,7 @@ impl Agent {
     #[track_caller]
     pub fn says_times(&self, text: &str, times: usize) {
         let what = format!("{} says {text:?} {times} times", self.name());
-        eventually(&what, PATIENCE, || {
+        eventually(&what, TIMEOUT, || {
             let log = self.log();
             if log.matches(text).count() >= times {
                 Ok(())
@@ -278,7 +278,7 @@ impl Agent {
     pub fn ended(&mut self) -> Option<i32> {
         let name = self.plan.name.clone();
         let child = self.child.as_mut().expect("the agent runs");
-        let status = eventually(&format!("{name} ends"), PATIENCE, || {
+        let status = eventually(&format!("{name} ends"), TIMEOUT, || {
             child
                 .try_wait()
                 .map_err(|error| error.to_string())?
@@ -338,7 +338,7 @@ impl Agent {
         const LISTENING: [&str; 2] = ["0A", "07"];
         let (_wine, host) = self.plan.launcher.split_last().expect("a launcher");
         let ports = [self.gossip_port(), self.rpc_port()].map(|port| format!(":{port:04X}"));
-        eventually("wine closes the agent's ports", PATIENCE, || {
+        eventually("wine closes the agent's ports", TIMEOUT, || {
             let tables = ["tcp", "tcp6", "udp", "udp6"].map(|table| format!("/proc/net/{table}"));
             let read = Command::new("env").args(host).arg("cat").args(tables).output();
             let sockets = String::from_utf8(read.expect("cat").stdout).expect("text");
@@ -377,7 +377,7 @@ impl Agent {
     /// something half a second after the last time, so queries give it a reason.
     #[track_caller]
     pub fn settle_snapshot(&self, path: &Path) {
-        eventually("the snapshot holds the clocks", PATIENCE, || {
+        eventually("the snapshot holds the clocks", TIMEOUT, || {
             self.cli(&["query", "-no-ack", "-timeout=600ms", "settle"])
                 .success();
             let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;

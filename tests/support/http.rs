@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use super::{Agent, PATIENCE};
+use super::{Agent, TIMEOUT};
 
 /// The flag that makes an agent answer, at a file in its folder.
 pub const FLAG: &str = "-http-addr=unix:http.sock";
@@ -31,8 +31,8 @@ impl Answer {
 /// A connection to an agent.
 pub fn connect(agent: &Agent) -> UnixStream {
     let stream = UnixStream::connect(agent.file("http.sock")).expect("the agent's socket");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-    stream.set_write_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    stream.set_write_timeout(Some(TIMEOUT)).expect("a timeout");
     stream
 }
 

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 pub use agent::{Agent, Plan};
 
 /// Long enough for every state change on a machine that is busy with other tests as well.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Most probes are commands, which must not keep the machine busy.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
@@ -180,13 +180,13 @@ pub fn eventually<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Re
 /// Waits until this holds.
 #[track_caller]
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    eventually(what, PATIENCE, || {
+    eventually(what, TIMEOUT, || {
         holds().then_some(()).ok_or_else(|| "it does not hold".to_owned())
     });
 }
 
 /// Sends five events, and asserts that their median time to `to` is below a second. Only gossip is that fast:
-/// within [`PATIENCE`], a push/pull delivers an event that gossip has lost. The events are called `name` and a
+/// within [`TIMEOUT`], a push/pull delivers an event that gossip has lost. The events are called `name` and a
 /// number.
 #[track_caller]
 pub fn spreads_within_a_second(from: &Agent, to: &Agent, name: &str) {
@@ -227,7 +227,7 @@ pub fn heard(log: &str, prefix: &str) -> BTreeMap<String, usize> {
 pub fn all_see(agents: &[&Agent], want: &[(&str, &str)]) {
     let want: BTreeMap<String, String> = want.iter().map(|(n, s)| (n.to_string(), s.to_string())).collect();
     for agent in agents {
-        eventually(&format!("{} sees {want:?}", agent.name()), PATIENCE, || {
+        eventually(&format!("{} sees {want:?}", agent.name()), TIMEOUT, || {
             let seen: BTreeMap<String, String> = agent.statuses()?;
             if seen == want {
                 Ok(())

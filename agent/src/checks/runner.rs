@@ -39,7 +39,7 @@ const RETRY: Duration = Duration::from_secs(5);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The time that running checks get to end when the agent ends.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Publishes the host's failing checks in the cluster.
 #[expect(async_fn_in_trait, reason = "all is done on the agent's own thread")]
@@ -52,7 +52,7 @@ pub trait Host: Clone + 'static {
 /// All checks of an agent.
 #[derive(Debug)]
 pub struct Checks {
-    surroundings: Rc<Surroundings>,
+    shared: Rc<Shared>,
     active: RefCell<Vec<Active>>,
     workers: RefCell<JoinSet<()>>,
     /// True once a task publishes changes.
@@ -61,7 +61,7 @@ pub struct Checks {
 
 /// The state that the commands of all checks share.
 #[derive(Debug)]
-struct Surroundings {
+struct Shared {
     /// The node's name.
     name: String,
     /// The Unix socket for commands to the agent, as `unix:PATH`.
@@ -118,7 +118,7 @@ impl Checks {
     /// for commands, as `unix:PATH`, if it has one.
     pub fn new(name: String, rpc_socket: Option<String>, tags: Tags) -> Checks {
         Checks {
-            surroundings: Rc::new(Surroundings {
+            shared: Rc::new(Shared {
                 name,
                 rpc_socket,
                 tags: RefCell::new(tags),
@@ -149,7 +149,7 @@ impl Checks {
             });
         }
         self.active.replace(new);
-        self.surroundings.note_change();
+        self.shared.note_change();
     }
 
     fn start(&self, spec: Spec, record: Record) -> Active {
@@ -162,7 +162,7 @@ impl Checks {
         let task = Task {
             spec: Rc::clone(&active.spec),
             record: Rc::clone(&active.record),
-            surroundings: Rc::clone(&self.surroundings),
+            shared: Rc::clone(&self.shared),
         };
         let mut workers = self.workers.borrow_mut();
         while workers.try_join_next().is_some() {}
@@ -172,40 +172,40 @@ impl Checks {
 
     /// Lists [`BOOTING`] among the failing checks until `booted` completes. Call this within a `LocalRuntime`.
     pub fn boot_until(&self, booted: impl Future<Output = ()> + 'static) {
-        let surroundings = Rc::clone(&self.surroundings);
-        surroundings.is_booting.set(true);
+        let shared = Rc::clone(&self.shared);
+        shared.is_booting.set(true);
         spawn_local(async move {
             booted.await;
-            surroundings.is_booting.set(false);
-            surroundings.note_change();
+            shared.is_booting.set(false);
+            shared.note_change();
         });
     }
 
     /// True while the host is out of service because it boots.
     pub fn is_booting(&self) -> bool {
-        self.surroundings.is_booting.get()
+        self.shared.is_booting.get()
     }
 
-    /// Waits until each check has a result. After `patience`, checks without a result count as failing.
-    pub async fn first_results(&self, patience: Duration) {
-        self.wait(patience, false, Standing::has_result).await;
+    /// Waits until each check has a result. After `max_wait`, checks without a result count as failing.
+    pub async fn first_results(&self, max_wait: Duration) {
+        self.wait(max_wait, false, Standing::has_result).await;
     }
 
-    /// Runs all checks at once, and waits until each has passed in a new run and the boot is over. After `patience`, checks without a new
+    /// Runs all checks at once, and waits until each has passed in a new run and the boot is over. After `max_wait`, checks without a new
     /// result count as failing.
-    pub async fn renew(&self, patience: Duration) {
+    pub async fn renew(&self, max_wait: Duration) {
         for active in &*self.active.borrow() {
             let mut record = active.record.borrow_mut();
             record.standing = record.standing.renewed();
             active.orders.send_replace(());
         }
         let passes = |standing: Standing| standing.has_result() && standing.state() == State::Passing;
-        self.wait(patience, true, passes).await;
+        self.wait(max_wait, true, passes).await;
     }
 
-    async fn wait(&self, patience: Duration, includes_boot: bool, is_over: impl Fn(Standing) -> bool) {
-        let mut changes = self.surroundings.changes.subscribe();
-        let deadline = Instant::now() + patience;
+    async fn wait(&self, max_wait: Duration, includes_boot: bool, is_over: impl Fn(Standing) -> bool) {
+        let mut changes = self.shared.changes.subscribe();
+        let deadline = Instant::now() + max_wait;
         let waits = |active: &Active| !is_over(active.record.borrow().standing);
         while self.active.borrow().iter().any(waits) || (includes_boot && self.is_booting()) {
             // This cannot fail, because the sender lives as long as the checks.
@@ -218,7 +218,7 @@ impl Checks {
             if record.standing.give_up() {
                 record.since = clock::now();
                 let name = &active.spec.name;
-                warn!(target: "agent", "Check {name} is marked as failing: no result after {patience:?}");
+                warn!(target: "agent", "Check {name} is marked as failing: no result after {max_wait:?}");
             }
         }
     }
@@ -226,11 +226,11 @@ impl Checks {
     /// Starts to publish each change through `host`, if there are checks.
     pub fn tell(&self, host: &impl Host) {
         // The boot may have ended since the node got its first tags.
-        let has_tag = self.surroundings.tags.borrow().contains_key(UNREADY);
+        let has_tag = self.shared.tags.borrow().contains_key(UNREADY);
         if (self.is_empty() && !has_tag) || self.is_told.replace(true) {
             return;
         }
-        let (host, mut changes) = (host.clone(), self.surroundings.changes.subscribe());
+        let (host, mut changes) = (host.clone(), self.shared.changes.subscribe());
         spawn_local(async move {
             loop {
                 changes.mark_unchanged();
@@ -257,12 +257,12 @@ impl Checks {
             active.orders = watch::Sender::new(());
         }
         let mut workers = self.workers.take();
-        let _ = timeout(PATIENCE, async { while workers.join_next().await.is_some() {} }).await;
+        let _ = timeout(TIMEOUT, async { while workers.join_next().await.is_some() {} }).await;
     }
 
     /// Sets the tags that commands find in their environment from now on.
     pub fn learn_tags(&self, tags: &Tags) {
-        self.surroundings.tags.replace(tags.clone());
+        self.shared.tags.replace(tags.clone());
     }
 
     /// True if nothing can make the host unready: there are no checks, and it does not boot.
@@ -287,7 +287,7 @@ impl Checks {
     }
 }
 
-impl Surroundings {
+impl Shared {
     /// Reports a first result or a change of state.
     fn note_change(&self) {
         self.changes.send_modify(|count| *count += 1);
@@ -362,7 +362,7 @@ fn line(output: &[u8], last: bool) -> String {
 struct Task {
     spec: Rc<Spec>,
     record: Rc<RefCell<Record>>,
-    surroundings: Rc<Surroundings>,
+    shared: Rc<Shared>,
 }
 
 impl Task {
@@ -373,7 +373,7 @@ impl Task {
             let script = Script {
                 command: &self.spec.command,
                 shell: Shell::System,
-                variables: self.surroundings.variables(),
+                variables: self.shared.variables(),
                 input: Vec::new(),
                 time_limit: Some(self.spec.timeout),
                 keep: Keep::Last(OUTPUT),
@@ -430,7 +430,7 @@ impl Task {
             Err(failure) => debug!(target: "agent", "Check {name}: {failure}{said}"),
         }
         if changed || is_first {
-            self.surroundings.note_change();
+            self.shared.note_change();
         }
     }
 }
@@ -439,7 +439,7 @@ impl Task {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// A check that runs once an hour.
     async fn check(command: String) -> Checks {
@@ -447,13 +447,13 @@ mod tests {
             name: "web".to_owned(),
             command,
             interval: Duration::from_secs(3600),
-            timeout: PATIENCE,
+            timeout: TIMEOUT,
             fall: 2,
             rise: 1,
         };
         let checks = Checks::new("a".to_owned(), None, Tags::new());
         checks.replace(vec![spec]);
-        checks.first_results(PATIENCE).await;
+        checks.first_results(TIMEOUT).await;
         checks
     }
 
@@ -474,12 +474,12 @@ mod tests {
             name: "web".to_owned(),
             command: format!("echo >>{0}; [ $(wc -l <{0}) -gt 70 ]", runs.display()),
             interval: Duration::from_millis(1),
-            timeout: PATIENCE,
+            timeout: TIMEOUT,
             fall: 1,
             rise: 1,
         }]);
         let passes = |standing: Standing| standing.has_result() && standing.state() == State::Passing;
-        checks.wait(PATIENCE, true, passes).await;
+        checks.wait(TIMEOUT, true, passes).await;
         assert!(checks.failing().is_empty());
         assert!(std::fs::read(&runs).unwrap().len() > 70);
     }
@@ -495,7 +495,7 @@ mod tests {
         let checks = check(command).await;
         assert!(checks.failing().is_empty());
         let start = Instant::now();
-        checks.renew(PATIENCE).await;
+        checks.renew(TIMEOUT).await;
         assert!(checks.failing().is_empty());
         assert_eq!(std::fs::read(&runs).unwrap().len(), 4);
         assert!(start.elapsed() >= 3 * FIRST_PAUSE);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::Terminal;
 
 /// The wait after which the progress line appears.
-const PATIENCE: Duration = Duration::from_millis(500);
+const DELAY: Duration = Duration::from_millis(500);
 
 const REDRAW: Duration = Duration::from_millis(200);
 
@@ -33,7 +33,7 @@ impl Progress {
             return part.await;
         }
         tokio::pin!(part);
-        let first = self.start + PATIENCE;
+        let first = self.start + DELAY;
         let mut ticks = tokio::time::interval_at(first.max(Instant::now()).into(), REDRAW);
         let mut line = Line {
             terminal,
@@ -100,7 +100,7 @@ mod tests {
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err).with_hints(true);
         let progress = Progress::start();
         let wait = progress.wait(&mut terminal, "waiting", std::future::pending::<()>());
-        assert!(tokio::time::timeout(2 * PATIENCE, wait).await.is_err());
+        assert!(tokio::time::timeout(2 * DELAY, wait).await.is_err());
         let seen = String::from_utf8(err).unwrap();
         assert!(seen.ends_with(&format!("\r{:WIDTH$}\r", "")), "{seen:?}");
     }

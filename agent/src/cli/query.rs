@@ -147,13 +147,13 @@ async fn ask(
             respondents.excuse_open();
             break;
         }
-        let patience = match has_waited && !respondents.can_meet(required) {
+        let max_wait = match has_waited && !respondents.can_meet(required) {
             true if respondents.is_complete() => break,
             true => LAST_REASONS,
             false => Duration::MAX,
         };
         let so_far = format!("responses: {}", respondents.responded.len());
-        let record = progress.wait(terminal, &so_far, timeout(patience, client.next_record()));
+        let record = progress.wait(terminal, &so_far, timeout(max_wait, client.next_record()));
         let Ok(Ok((_, record))) = record.await else { break };
         match record {
             Record::Query(answer) if answer.r#type == QueryRecordKind::Done => break,

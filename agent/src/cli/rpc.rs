@@ -22,7 +22,7 @@ use fyrd_runtime::problem::Problem;
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7373";
 
 /// The default time limit for requests that the agent can answer at once.
-const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The heading of the flags below in the help.
 const HEADING: &str = "RPC options";
@@ -87,11 +87,11 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
     let token = setting(flags, "rpc-auth", ["SERF_RPC_AUTH", "FYRD_RPC_AUTH"])
         .map(Zeroizing::new)
         .unwrap_or_default();
-    let patience = match flags
+    let timeout = match flags
         .duration("rpc-timeout")
         .map(|limit| u64::try_from(limit.nanos))
     {
-        None => Some(DEFAULT_PATIENCE),
+        None => Some(DEFAULT_TIMEOUT),
         Some(Ok(0) | Err(_)) => None,
         Some(Ok(nanos)) => Some(Duration::from_nanos(nanos)),
     };
@@ -102,11 +102,11 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
     #[cfg(windows)]
     let is_default = address.is_none() && token.is_empty();
     let mut client = match address {
-        Some(address) => Client::connect(&reachable(&address), patience).await?,
+        Some(address) => Client::connect(&reachable(&address), timeout).await?,
         None => match dial(&format!("{UNIX_PREFIX}{socket}"), DIAL_AND_WRITE_LIMIT).await {
-            Ok(stream) => Client::over(stream, patience).await?,
+            Ok(stream) => Client::over(stream, timeout).await?,
             // The socket does not exist, or this user has no access to it.
-            Err(_) => Client::connect(DEFAULT_ADDRESS, patience).await?,
+            Err(_) => Client::connect(DEFAULT_ADDRESS, timeout).await?,
         },
     };
     if !token.is_empty() {

@@ -70,7 +70,7 @@ struct Shared {
     started: Time,
     /// The name of the timing profile.
     profile: String,
-    templates: crate::templates::Keeper,
+    templates: crate::templates::Templates,
     rpc_limits: Limits,
     tags: tags::OwnTags,
     /// The keys of hosts; `None` without encryption, and if this host has no key pair.

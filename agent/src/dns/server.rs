@@ -17,7 +17,7 @@ use super::directory::Directory;
 use super::zone::Zone;
 use crate::events::source::Source;
 use crate::go;
-use crate::listen::{self, Connection, Listener, Seat, Seats};
+use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::{ACCEPT_PAUSE, Sources, is_of_one_datagram};
 use fyrd_runtime::problem::Problem;
 
@@ -115,27 +115,27 @@ async fn datagrams<S: Source>(socket: &UdpSocket, names: &Names<S>) {
 
 async fn streams<S: Source>(listener: &Listener, names: &Rc<Names<S>>) {
     let log = |line: &str| warn!(target: "agent.dns", "{line}");
-    let seats = Seats::new(DNS_CONNECTIONS_MAX, "DNS client", "", log);
+    let slots = Slots::new(DNS_CONNECTIONS_MAX, "DNS client", "", log);
     let log = |error| error!(target: "agent.dns", "Failed to accept client: {error}");
-    let serve = |connection, seat| converse(connection, seat, Rc::clone(names));
-    // If all seats are taken, a new connection is closed, so the resolver asks another server.
-    listen::serve(listener, &seats, log, serve, |connection| async move {
+    let serve = |connection, slot| converse(connection, slot, Rc::clone(names));
+    // If all slots are taken, a new connection is closed, so the resolver asks another server.
+    listen::serve(listener, &slots, log, serve, |connection| async move {
         drop(connection)
     })
     .await;
 }
 
-/// Serves one client. While the client sends no question, a new client may take its seat.
-async fn converse<S: Source>(mut connection: Connection, seat: Seat, names: Rc<Names<S>>) {
+/// Serves one client. While the client sends no question, a new client may take its slot.
+async fn converse<S: Source>(mut connection: Connection, slot: Slot, names: Rc<Names<S>>) {
     let peer = std::mem::take(&mut connection.peer);
     loop {
         let question = tokio::select! {
             question = timeout(DNS_IDLE, read(&mut connection)) => question.ok().flatten(),
-            () = seat.wanted() => None,
+            () = slot.wanted() => None,
         };
         let Some(question) = question else { return };
-        seat.set_idle(false);
-        seat.admit();
+        slot.set_idle(false);
+        slot.admit();
         let Some(answer) = names.answer(&question, Carrier::Tcp).await else {
             return;
         };
@@ -146,7 +146,7 @@ async fn converse<S: Source>(mut connection: Connection, seat: Seat, names: Rc<N
             debug!(target: "agent.dns", "Client {peer} is not reading its response");
             return;
         }
-        seat.set_idle(true);
+        slot.set_idle(true);
     }
 }
 

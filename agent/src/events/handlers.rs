@@ -31,7 +31,7 @@ use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::folder::{self, Folder, Ignored};
+use super::directory::{self, HandlerDirectory, Ignored};
 use super::once::{LeftToOthers, OwnersAtArrival, View};
 use super::quorum::RollCall;
 use super::spec::HandlerSpec;
@@ -57,8 +57,8 @@ pub const HANDLER_OUTPUT: usize = 8 * 1024;
 /// The minimum time between two log lines about dropped events of one handler.
 const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The interval at which the agent reads the folder of handlers.
-const FOLDER_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the agent reads the directory of handlers.
+const DIRECTORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which the shutdown checks whether all scripts have started or exited.
 const START_POLL: Duration = Duration::from_millis(10);
@@ -94,16 +94,16 @@ impl Order {
 /// The event handlers of an agent.
 #[derive(Debug)]
 pub struct Handlers {
-    surroundings: Rc<Surroundings>,
+    shared: Rc<Shared>,
     /// The handlers of the current configuration, in its order.
     active: RefCell<Vec<Rc<Handler>>>,
-    /// Files in the folder of handlers that cannot run.
+    /// Files in the directory of handlers that cannot run.
     ignored: RefCell<Vec<Ignored>>,
 }
 
 /// The state that all scripts share.
 #[derive(Debug)]
-struct Surroundings {
+struct Shared {
     node: Handle,
     name: String,
     way_in: WayIn,
@@ -152,7 +152,7 @@ struct Handler {
 
 /// The counters of a handler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HandlerFigures {
+pub struct HandlerStatistics {
     /// Events that wait for the handler.
     pub queued: u64,
     /// Scripts that are running.
@@ -171,9 +171,9 @@ pub struct HandlerFigures {
     pub failing_since: Option<Time>,
 }
 
-impl std::fmt::Display for HandlerFigures {
+impl std::fmt::Display for HandlerStatistics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let HandlerFigures {
+        let HandlerStatistics {
             queued,
             running,
             done,
@@ -195,7 +195,7 @@ impl Handlers {
     /// Creates an empty set of handlers for the node `name`. Commands in scripts reach the agent by `way_in`.
     pub fn new(node: Handle, name: String, way_in: WayIn) -> Handlers {
         Handlers {
-            surroundings: Rc::new(Surroundings {
+            shared: Rc::new(Shared {
                 node,
                 name,
                 way_in,
@@ -215,47 +215,46 @@ impl Handlers {
     }
 
     /// Replaces the handlers of the configuration, beginning with the next event. Call this within a `LocalRuntime`.
-    /// Unchanged handlers keep their waiting events, and removed handlers still process theirs. Handlers in the folder
+    /// Unchanged handlers keep their waiting events, and removed handlers still process theirs. Handlers in the directory
     /// stay.
     pub fn replace(&self, mut specs: Vec<HandlerSpec>, order: Order, time_limit: Option<Duration>) {
-        self.surroundings.time_limit.set(time_limit);
-        self.surroundings
-            .change_schedule(|schedule| schedule.order = order);
+        self.shared.time_limit.set(time_limit);
+        self.shared.change_schedule(|schedule| schedule.order = order);
         specs.extend(self.specs(|spec| spec.file.is_some()));
         self.arrange(specs);
     }
 
-    /// Follows the folder of handlers, beginning at once.
-    pub async fn follow(self: Rc<Self>, folder: PathBuf) {
+    /// Follows the directory of handlers, beginning at once.
+    pub async fn follow(self: Rc<Self>, directory: PathBuf) {
         let mut waited = 0;
         loop {
-            let path = folder.clone();
+            let path = directory.clone();
             // An error means that the runtime ends.
-            let Ok(read) = spawn_blocking(move || Folder::read(&path)).await else {
+            let Ok(read) = spawn_blocking(move || HandlerDirectory::read(&path)).await else {
                 return;
             };
-            self.take_folder_if_quiet(&folder, read, &mut waited);
-            sleep(FOLDER_INTERVAL).await;
+            self.take_directory_if_quiet(&directory, read, &mut waited);
+            sleep(DIRECTORY_INTERVAL).await;
         }
     }
 
     /// An incomplete file may lack its conditions, so the old handler gets the events until the file is complete.
     /// `waited` counts the reads that were skipped in a row.
-    fn take_folder_if_quiet(&self, path: &Path, read: io::Result<Folder>, waited: &mut u32) {
-        if read.as_ref().is_ok_and(|read| read.is_changing) && *waited < folder::QUIET_PATIENCE {
+    fn take_directory_if_quiet(&self, path: &Path, read: io::Result<HandlerDirectory>, waited: &mut u32) {
+        if read.as_ref().is_ok_and(|read| read.is_changing) && *waited < directory::QUIET_ROUNDS_MAX {
             *waited += 1;
         } else {
             *waited = 0;
-            self.take_folder(path, read);
+            self.take_directory(path, read);
         }
     }
 
-    /// Sets the handlers of the folder, which follow those of the configuration. If the folder cannot be read, the old
+    /// Sets the handlers of the directory, which follow those of the configuration. If the directory cannot be read, the old
     /// handlers stay.
-    pub fn take_folder(&self, path: &Path, read: io::Result<Folder>) {
-        let Folder {
+    pub fn take_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
+        let HandlerDirectory {
             handlers, ignored, ..
-        } = read.unwrap_or_else(|error| Folder {
+        } = read.unwrap_or_else(|error| HandlerDirectory {
             handlers: self.specs(|spec| spec.file.is_some()),
             ignored: vec![Ignored {
                 path: path.to_owned(),
@@ -298,7 +297,7 @@ impl Handlers {
             .collect();
         let handlers = specs.into_iter().zip(kept).map(|(spec, kept)| {
             kept.unwrap_or_else(|| {
-                self.surroundings.spawn(tell_mistake(spec.clone()));
+                self.shared.spawn(tell_mistake(spec.clone()));
                 Rc::new(Handler::new(spec, &mut taken, &old))
             })
         });
@@ -307,11 +306,11 @@ impl Handlers {
 
     /// Updates this node's tags from a member event, for scripts that start later.
     pub fn learn_tags(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
-        let me = |member: &&Arc<Member>| *member.name == *self.surroundings.name;
+        let me = |member: &&Arc<Member>| *member.name == *self.shared.name;
         if let (MemberEventKind::Join | MemberEventKind::Update, Some(member)) =
             (kind, members.iter().find(me))
         {
-            self.surroundings.tags.replace(member.tags.clone());
+            self.shared.tags.replace(member.tags.clone());
         }
     }
 
@@ -325,12 +324,12 @@ impl Handlers {
             for handler in &*self.active.borrow() {
                 let events = handler.left_to_others.take_over_from(members).into_iter();
                 let jobs = events.map(|event| Job::new(Rc::clone(handler), event, None));
-                jobs.for_each(|job| job.enqueue(&self.surroundings));
+                jobs.for_each(|job| job.enqueue(&self.shared));
             }
         }
         for (handler, event) in self.wanting(event) {
             let stored = reserved.take(&handler);
-            Job::new(handler, event, stored).enqueue(&self.surroundings);
+            Job::new(handler, event, stored).enqueue(&self.shared);
         }
         // A reload may have removed a handler while the event was held for coalescing.
         self.cancel(reserved);
@@ -339,7 +338,7 @@ impl Handlers {
     /// The handlers whose conditions match, each with its part of the event. A handler is listed once
     /// for each of its filters that matches.
     fn wanting(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Arc<Event>)> {
-        let (active, tags) = (self.active.borrow(), self.surroundings.tags.borrow());
+        let (active, tags) = (self.active.borrow(), self.shared.tags.borrow());
         let wanting = active.iter().flat_map(|handler| {
             let matching = handler.spec.filters.iter().filter(|filter| filter.matches(event));
             let part = handler.spec.rule.part_of(event, &tags);
@@ -361,31 +360,27 @@ impl Handlers {
         } else {
             NoAnswer::Failed
         };
-        let (surroundings, query) = (Rc::clone(&self.surroundings), Arc::clone(query));
-        self.surroundings.spawn(async move {
+        let (shared, query) = (Rc::clone(&self.shared), Arc::clone(query));
+        self.shared.spawn(async move {
             for handler in chain {
                 let _turn = handler.query_turn.lock().await;
                 let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
-                reason = reason.max(handler.run(&surroundings, job).await);
+                reason = reason.max(handler.run(&shared, job).await);
             }
             // An error means that the node has stopped.
-            let _ = surroundings
-                .node
-                .decline_query((ltime, id), reason, !is_streamed)
-                .await;
+            let _ = shared.node.decline_query((ltime, id), reason, !is_streamed).await;
         });
     }
 
     /// Keeps the node's current members, for events that are handled after the node has ended.
     pub async fn keep_view(&self) {
-        View::update(&self.surroundings.view, &self.surroundings.node).await;
+        View::update(&self.shared.view, &self.shared.node).await;
     }
 
     /// Returns true once the agent is ready for the runs of the last agent. Call this until then, if the start has
     /// succeeded.
     pub fn observe(&self, agent: Readiness) -> bool {
-        self.surroundings
-            .change_schedule(|schedule| schedule.observe(agent))
+        self.shared.change_schedule(|schedule| schedule.observe(agent))
     }
 
     /// Waits until no event waits for its script any more.
@@ -399,24 +394,20 @@ impl Handlers {
 
     /// Waits until all scripts that may still start have exited.
     pub async fn all_exited(&self) {
-        self.surroundings.tasks.closed().await;
+        self.shared.tasks.closed().await;
     }
 
     /// Waits until no script runs. Unlike [`Handlers::all_exited`], this does not wait for a quorum or a rejoin.
     pub async fn all_idle(&self) {
         let answers_query = |handler: &Rc<Handler>| handler.running.get() > 0;
-        while self.surroundings.schedule.borrow().is_busy() || self.active.borrow().iter().any(answers_query)
-        {
+        while self.shared.schedule.borrow().is_busy() || self.active.borrow().iter().any(answers_query) {
             sleep(START_POLL).await;
         }
     }
 
     /// Starts no more scripts, and lets the running ones go on without the agent: one of them may be restarting it.
     pub async fn close(&self) {
-        let (queued, keeps_runs) = (
-            self.waiting(),
-            self.surroundings.schedule.borrow().leaves_stored(),
-        );
+        let (queued, keeps_runs) = (self.waiting(), self.shared.schedule.borrow().leaves_stored());
         if queued > 0 {
             let except = if keeps_runs {
                 ", except user events, which run after the restart"
@@ -425,8 +416,8 @@ impl Handlers {
             };
             warn!(target: "agent", "Stopping event handlers (queued events: {queued}); queued events are dropped{except}");
         }
-        self.surroundings.change_schedule(Schedule::close);
-        self.surroundings.stop.send_replace(true);
+        self.shared.change_schedule(Schedule::close);
+        self.shared.stop.send_replace(true);
         let _ = timeout(CLOSE_TIMEOUT, self.all_exited()).await;
     }
 
@@ -477,20 +468,20 @@ impl Handlers {
     }
 
     /// The counters of each handler, by its definition.
-    pub fn figures(&self) -> BTreeMap<String, HandlerFigures> {
-        let mut figures = BTreeMap::new();
+    pub fn statistics(&self) -> BTreeMap<String, HandlerStatistics> {
+        let mut statistics = BTreeMap::new();
         for handler in &*self.active.borrow() {
             let mut key = handler.spec.text.clone();
-            while figures.contains_key(&key) {
+            while statistics.contains_key(&key) {
                 key.push_str(" (again)");
             }
-            figures.insert(key, handler.figures());
+            statistics.insert(key, handler.statistics());
         }
-        figures
+        statistics
     }
 }
 
-impl Surroundings {
+impl Shared {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let running = self.tasks.subscribe();
         spawn_local(async move {
@@ -576,8 +567,8 @@ impl Handler {
         }
     }
 
-    fn figures(&self) -> HandlerFigures {
-        HandlerFigures {
+    fn statistics(&self) -> HandlerStatistics {
+        HandlerStatistics {
             queued: self.waiting.count(),
             running: self.running.get(),
             done: self.done.get(),
@@ -625,9 +616,9 @@ mod tests {
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
     async fn a_directory_that_keeps_changing_takes_effect_late_but_not_never() {
-        for (is_changing, skipped) in [(false, 0), (true, folder::QUIET_PATIENCE)] {
+        for (is_changing, skipped) in [(false, 0), (true, directory::QUIET_ROUNDS_MAX)] {
             let host = TestHost::start("a", Cluster::Single, &[]).await;
-            let directory = Folder {
+            let directory = HandlerDirectory {
                 handlers: vec![spec(json!({"command": "true"}))],
                 ignored: Vec::new(),
                 is_changing,
@@ -636,7 +627,7 @@ mod tests {
             let first = (0..100).find(|_| {
                 let read = Ok(directory.clone());
                 host.handlers
-                    .take_folder_if_quiet(Path::new("handlers"), read, &mut waited);
+                    .take_directory_if_quiet(Path::new("handlers"), read, &mut waited);
                 !host.handlers.scripts().is_empty()
             });
             assert_eq!(first, Some(skipped));

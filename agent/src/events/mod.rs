@@ -1,9 +1,9 @@
 //! Delivers the node's events to subscribers and handler scripts, with coalescing and filters.
 
 pub mod coalesce;
+pub mod directory;
 pub mod environment;
 pub mod filter;
-pub mod folder;
 pub mod handlers;
 pub mod hub;
 pub(crate) mod label;

@@ -29,9 +29,9 @@ pub(super) struct Definition {
     pub about: Option<String>,
 }
 
-/// A mistake in a definition.
+/// An error in a definition.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Mistake {
+pub enum DefinitionError {
     /// A key that does not exist.
     #[error("unknown key '{0}'; valid keys are on, of, at, once, timeout and about")]
     Key(String),
@@ -58,21 +58,21 @@ pub enum Mistake {
     OfWithoutMembers,
 }
 
-impl Mistake {
+impl DefinitionError {
     /// The name of the key that is wrong.
     fn key(&self) -> &str {
         match self {
-            Mistake::Key(key) => key,
-            Mistake::Event(_) => "on",
-            Mistake::Value { key, .. } => key,
-            Mistake::OfWithoutMembers => "of",
+            DefinitionError::Key(key) => key,
+            DefinitionError::Event(_) => "on",
+            DefinitionError::Value { key, .. } => key,
+            DefinitionError::OfWithoutMembers => "of",
         }
     }
 }
 
-impl From<Mistake> for Wrong {
-    fn from(mistake: Mistake) -> Wrong {
-        Wrong::at(mistake.key(), mistake.to_string())
+impl From<DefinitionError> for Wrong {
+    fn from(error: DefinitionError) -> Wrong {
+        Wrong::at(error.key(), error.to_string())
     }
 }
 
@@ -109,14 +109,14 @@ pub struct Rule {
 }
 
 impl Tag {
-    fn parse(key: &'static str, text: &str) -> Result<Tag, Mistake> {
+    fn parse(key: &'static str, text: &str) -> Result<Tag, DefinitionError> {
         match text.split_once('=') {
             Some((name, value)) if !name.trim().is_empty() => Ok(Tag {
                 key: name.trim().to_owned(),
                 value: value.trim().to_owned(),
                 pattern: re2::whole(value.trim()).ok(),
             }),
-            _ => Err(Mistake::Value {
+            _ => Err(DefinitionError::Value {
                 key,
                 value: text.to_owned(),
                 wanted: "a tag such as role=web",
@@ -164,7 +164,7 @@ impl Definition {
     }
 
     /// Sets the key of a header line.
-    pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), Mistake> {
+    pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), DefinitionError> {
         let place = match key {
             "on" => &mut self.on,
             "of" => &mut self.of,
@@ -172,14 +172,14 @@ impl Definition {
             "once" => &mut self.once,
             "timeout" => &mut self.timeout,
             "about" => &mut self.about,
-            _ => return Err(Mistake::Key(key.to_owned())),
+            _ => return Err(DefinitionError::Key(key.to_owned())),
         };
         *place = Some(value.to_owned());
         Ok(())
     }
 
     /// The event filters. Without the key `on`, the handler gets all events.
-    pub(super) fn filters(&self) -> Result<Vec<EventFilter>, Mistake> {
+    pub(super) fn filters(&self) -> Result<Vec<EventFilter>, DefinitionError> {
         let filters: Vec<EventFilter> = self
             .on
             .as_deref()
@@ -188,14 +188,14 @@ impl Definition {
             .map(|filter| EventFilter::parse(filter.trim()))
             .collect();
         match filters.iter().find(|filter| !filter.is_valid()) {
-            Some(bad) => Err(Mistake::Event(bad.event.clone())),
+            Some(bad) => Err(DefinitionError::Event(bad.event.clone())),
             None => Ok(filters),
         }
     }
 
-    pub(super) fn rule(&self, filters: &[EventFilter]) -> Result<Rule, Mistake> {
+    pub(super) fn rule(&self, filters: &[EventFilter]) -> Result<Rule, DefinitionError> {
         let tag = |key, text: &Option<String>| text.as_deref().map(|text| Tag::parse(key, text)).transpose();
-        let value = |key, value: &str, wanted| Mistake::Value {
+        let value = |key, value: &str, wanted| DefinitionError::Value {
             key,
             value: value.to_owned(),
             wanted,
@@ -217,7 +217,7 @@ impl Definition {
         });
         let of = tag("of", &self.of)?;
         if of.is_some() && !filters.iter().all(EventFilter::is_of_members) {
-            return Err(Mistake::OfWithoutMembers);
+            return Err(DefinitionError::OfWithoutMembers);
         }
         Ok(Rule {
             of,
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
     use fyrd_core::serf::{Member, MemberEventKind, MemberStatus, RawAddr};
 
-    fn read(keys: &[(&str, &str)]) -> Result<Rule, Mistake> {
+    fn read(keys: &[(&str, &str)]) -> Result<Rule, DefinitionError> {
         let mut definition = Definition::default();
         for (key, value) in keys {
             definition.set(key, value)?;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use super::filter::EventFilter;
-use super::rule::{Definition, Mistake, Rule};
+use super::rule::{Definition, DefinitionError, Rule};
 use crate::definition::Wrong;
 use crate::scripts::program;
 use crate::scripts::shell::{Shell, quoted};
@@ -28,7 +28,7 @@ pub struct HandlerSpec {
     pub rule: Rule,
     /// The name by which the members find the handler's owner: the name of its file, or the command line.
     pub name: String,
-    /// The path of the handler's file, if it comes from a folder. The file may change at any time.
+    /// The path of the handler's file, if it comes from a directory. The file may change at any time.
     pub file: Option<PathBuf>,
     /// A description for people, on one line.
     pub about: String,
@@ -106,8 +106,8 @@ impl HandlerSpec {
         self.doubt.clone().or_else(of_program)
     }
 
-    /// The handler that a file in the folder defines.
-    pub(super) fn of_file(path: &Path, definition: Definition) -> Result<HandlerSpec, Mistake> {
+    /// The handler that a file in the directory defines.
+    pub(super) fn of_file(path: &Path, definition: Definition) -> Result<HandlerSpec, DefinitionError> {
         let shown = path.to_string_lossy();
         let mut spec = HandlerSpec::of_definition(&quoted(&shown), definition)?;
         spec.name = path
@@ -119,7 +119,7 @@ impl HandlerSpec {
         Ok(spec)
     }
 
-    fn of_definition(script: &str, definition: Definition) -> Result<HandlerSpec, Mistake> {
+    fn of_definition(script: &str, definition: Definition) -> Result<HandlerSpec, DefinitionError> {
         let filters = definition.filters()?;
         let rule = definition.rule(&filters)?;
         Ok(HandlerSpec {

@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use crate::events::handlers::HandlerFigures;
+use crate::events::handlers::HandlerStatistics;
 use crate::events::label::label;
 
 /// The statistics of handlers by label. Handlers with the same label are added up.
-pub(super) fn by_label(handlers: &[(String, HandlerFigures)]) -> BTreeMap<String, HandlerFigures> {
-    let mut sums: BTreeMap<String, HandlerFigures> = BTreeMap::new();
-    for (text, figures) in handlers {
+pub(super) fn by_label(handlers: &[(String, HandlerStatistics)]) -> BTreeMap<String, HandlerStatistics> {
+    let mut sums: BTreeMap<String, HandlerStatistics> = BTreeMap::new();
+    for (text, statistics) in handlers {
         let sum = sums.entry(label(text)).or_default();
-        sum.queued += figures.queued;
-        sum.running += figures.running;
-        sum.done += figures.done;
-        sum.failed += figures.failed;
-        sum.ended += figures.ended;
-        sum.dropped += figures.dropped;
-        sum.unsent += figures.unsent;
-        let since = [sum.failing_since, figures.failing_since];
+        sum.queued += statistics.queued;
+        sum.running += statistics.running;
+        sum.done += statistics.done;
+        sum.failed += statistics.failed;
+        sum.ended += statistics.ended;
+        sum.dropped += statistics.dropped;
+        sum.unsent += statistics.unsent;
+        let since = [sum.failing_since, statistics.failing_since];
         sum.failing_since = since.into_iter().flatten().min();
     }
     sums
@@ -29,9 +29,9 @@ mod tests {
 
     #[test]
     fn handlers_with_equal_labels_are_added_up() {
-        let done = |done| HandlerFigures {
+        let done = |done| HandlerStatistics {
             done,
-            ..HandlerFigures::default()
+            ..HandlerStatistics::default()
         };
         let handlers = [
             ("user=notify a".to_owned(), done(1)),

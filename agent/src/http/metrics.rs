@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::figures::{Figures, MemberChanges, Totals};
+use super::statistics::{MemberChanges, Statistics, Totals};
 use super::{handlers, members};
 use crate::checks::State;
 use fyrd_core::node::Site;
@@ -34,7 +34,7 @@ pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 const NAMED_FAILURES: usize = 8;
 
 /// Formats the metrics as text.
-pub(super) fn text(figures: Figures, members: &[Arc<Member>]) -> Result<String, fmt::Error> {
+pub(super) fn text(statistics: Statistics, members: &[Arc<Member>]) -> Result<String, fmt::Error> {
     let mut statuses = BTreeMap::from(["alive", "leaving", "left", "failed"].map(|status| (status, 0)));
     for member in members {
         *statuses.entry(member.status.as_str()).or_insert(0) += 1;
@@ -44,16 +44,16 @@ pub(super) fn text(figures: Figures, members: &[Arc<Member>]) -> Result<String, 
         .iter()
         .filter(|member| member.status == MemberStatus::Failed);
     let failed: BTreeSet<&Arc<str>> = failed.map(|member| &member.name).collect();
-    let position = members::position(members, &figures.name);
+    let position = members::position(members, &statistics.name);
     let mut own = Registry::with_prefix("fyrd");
     own.register_collector(Box::new(Own {
         statuses,
         failed: failed.into_iter().take(NAMED_FAILURES).cloned().collect(),
         position,
-        figures: figures.clone(),
+        statistics: statistics.clone(),
     }));
     let mut process = Registry::with_prefix("process");
-    process.register_collector(Box::new(Process(figures)));
+    process.register_collector(Box::new(Process(statistics)));
     let mut text = String::new();
     encode_registry(&mut text, &own)?;
     encode_registry(&mut text, &process)?;
@@ -66,11 +66,11 @@ struct Own {
     statuses: BTreeMap<&'static str, i64>,
     failed: Vec<Arc<str>>,
     position: Option<usize>,
-    figures: Figures,
+    statistics: Statistics,
 }
 
 #[derive(Debug)]
-struct Process(Figures);
+struct Process(Statistics);
 
 /// The text in the making.
 struct Page<'a>(DescriptorEncoder<'a>);
@@ -148,8 +148,8 @@ impl Collector for Own {
         self.about(page)?;
         self.membership(page)?;
         self.sites(page)?;
-        network(page, &self.figures)?;
-        messages(page, &self.figures.totals)?;
+        network(page, &self.statistics)?;
+        messages(page, &self.statistics.totals)?;
         self.checks(page)?;
         self.handlers(page)?;
         self.templates(page)?;
@@ -160,13 +160,13 @@ impl Collector for Own {
 
 impl Own {
     fn about(&self, page: &mut Page<'_>) -> fmt::Result {
-        let Figures { profile, keys, .. } = &self.figures;
+        let Statistics { profile, keys, .. } = &self.statistics;
         page.info(
             "build",
             "Agent version and timing profile",
             &[("version", env!("CARGO_PKG_VERSION")), ("profile", profile)],
         )?;
-        if let Some(step) = self.figures.encryption_step {
+        if let Some(step) = self.statistics.encryption_step {
             let help = "Step of turning encryption on; below 3, the agent accepts plaintext";
             page.gauge("encryption_step", help, f64::from(step))?;
         }
@@ -189,7 +189,7 @@ impl Own {
     }
 
     fn membership(&self, page: &mut Page<'_>) -> fmt::Result {
-        let stats = &self.figures.stats;
+        let stats = &self.statistics.stats;
         let labels: Vec<_> = self
             .statuses
             .iter()
@@ -219,9 +219,9 @@ impl Own {
         page.gauge(
             "overloaded",
             "Whether this agent is short of CPU time, and so detects failures later",
-            f64::from(u8::from(self.figures.is_overloaded)),
+            f64::from(u8::from(self.statistics.is_overloaded)),
         )?;
-        reachability(page, &self.figures.reachability)?;
+        reachability(page, &self.statistics.reachability)?;
         page.gauge(
             "accused",
             "Reports in the last 3 minutes that this host does not answer; 0 below the warning threshold",
@@ -230,7 +230,7 @@ impl Own {
         page.gauge(
             "ready",
             "Whether /readyz reports this host as ready",
-            f64::from(u8::from(self.figures.is_ready())),
+            f64::from(u8::from(self.statistics.is_ready())),
         )?;
         if let Some(position) = self.position {
             page.gauge(
@@ -246,7 +246,7 @@ impl Own {
             update,
             reap,
             flap,
-        } = self.figures.totals.members;
+        } = self.statistics.totals.members;
         page.counters(
             "member_events",
             "Member events by type; a flap is a join soon after a failure",
@@ -262,12 +262,12 @@ impl Own {
         page.counter(
             "isolations",
             "Number of times this agent has become isolated",
-            self.figures.totals.isolations,
+            self.statistics.totals.isolations,
         )
     }
 
     fn sites(&self, page: &mut Page<'_>) -> fmt::Result {
-        let Some(sites) = &self.figures.sites else {
+        let Some(sites) = &self.statistics.sites else {
             return Ok(());
         };
         let labels: Vec<_> = sites
@@ -304,9 +304,9 @@ impl Own {
         page.gauge(
             "drained",
             "Whether an operator has taken this host out of service (fyrd drain)",
-            f64::from(u8::from(self.figures.is_drained)),
+            f64::from(u8::from(self.statistics.is_drained)),
         )?;
-        let checks = &self.figures.checks;
+        let checks = &self.statistics.checks;
         if checks.is_empty() {
             return Ok(());
         }
@@ -333,18 +333,18 @@ impl Own {
     }
 
     fn handlers(&self, page: &mut Page<'_>) -> fmt::Result {
-        let handlers = handlers::by_label(&self.figures.handlers);
+        let handlers = handlers::by_label(&self.statistics.handlers);
         if handlers.is_empty() {
             return Ok(());
         }
         let mut runs = Vec::new();
-        for (name, figures) in &handlers {
+        for (name, statistics) in &handlers {
             for (result, count) in [
-                ("done", figures.done),
-                ("failed", figures.failed),
-                ("ended", figures.ended),
-                ("dropped", figures.dropped),
-                ("unsent", figures.unsent),
+                ("done", statistics.done),
+                ("failed", statistics.failed),
+                ("ended", statistics.ended),
+                ("dropped", statistics.dropped),
+                ("unsent", statistics.unsent),
             ] {
                 runs.push(([("handler", name.as_str()), ("result", result)], count));
             }
@@ -357,7 +357,7 @@ impl Own {
         )?;
         let waiting: Vec<_> = handlers
             .iter()
-            .map(|(name, figures)| ([("handler", name.as_str())], figures.queued as f64))
+            .map(|(name, statistics)| ([("handler", name.as_str())], statistics.queued as f64))
             .collect();
         page.gauges(
             "handler_queue_length",
@@ -367,14 +367,20 @@ impl Own {
     }
 
     fn templates(&self, page: &mut Page<'_>) -> fmt::Result {
-        let templates = &self.figures.templates;
+        let templates = &self.statistics.templates;
         if templates.is_empty() {
             return Ok(());
         }
         let mut renders = Vec::new();
-        for (file, figures) in templates {
-            renders.push(([("file", file.as_str()), ("result", "written")], figures.written));
-            renders.push(([("file", file.as_str()), ("result", "failed")], figures.failures));
+        for (file, statistics) in templates {
+            renders.push((
+                [("file", file.as_str()), ("result", "written")],
+                statistics.written,
+            ));
+            renders.push((
+                [("file", file.as_str()), ("result", "failed")],
+                statistics.failures,
+            ));
         }
         page.counters(
             "template_renders",
@@ -383,7 +389,7 @@ impl Own {
         )?;
         let current: Vec<_> = templates
             .iter()
-            .map(|(file, figures)| ([("file", file.as_str())], f64::from(figures.is_current())))
+            .map(|(file, statistics)| ([("file", file.as_str())], f64::from(statistics.is_current())))
             .collect();
         page.gauges(
             "template_current",
@@ -393,7 +399,7 @@ impl Own {
     }
 
     fn host_keys(&self, page: &mut Page<'_>) -> fmt::Result {
-        let Some(problems) = self.figures.host_key_problems else {
+        let Some(problems) = self.statistics.host_key_problems else {
             return Ok(());
         };
         page.gauge(
@@ -404,7 +410,7 @@ impl Own {
     }
 
     fn snapshot(&self, page: &mut Page<'_>) -> fmt::Result {
-        let Some(status) = &self.figures.snapshot else {
+        let Some(status) = &self.statistics.snapshot else {
             return Ok(());
         };
         let degraded = matches!(status.state, snapshot::State::Degraded { .. });
@@ -457,8 +463,8 @@ fn reachability(page: &mut Page<'_>, state: &Reachability) -> fmt::Result {
     Ok(())
 }
 
-fn network(page: &mut Page<'_>, figures: &Figures) -> fmt::Result {
-    let (counters, traffic) = (&figures.counters, &figures.totals.traffic);
+fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
+    let (counters, traffic) = (&statistics.counters, &statistics.totals.traffic);
     page.counters(
         "packets",
         "UDP packets sent and received, including rejected ones",
@@ -483,7 +489,11 @@ fn network(page: &mut Page<'_>, figures: &Figures) -> fmt::Result {
             (&[("reason", "no_key")], counters.datagrams_undecryptable),
         ],
     )?;
-    let senders: Vec<_> = figures.rejected_senders.iter().map(ToString::to_string).collect();
+    let senders: Vec<_> = statistics
+        .rejected_senders
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     let senders: Vec<_> = senders.iter().map(|ip| [("address", ip.as_str())]).collect();
     page.gauges(
         "rejected_sender",
@@ -495,7 +505,7 @@ fn network(page: &mut Page<'_>, figures: &Figures) -> fmt::Result {
         "UDP packets that this host failed to send",
         counters.datagrams_unsent,
     )?;
-    if let Some(guests) = figures.guests {
+    if let Some(guests) = statistics.guests {
         page.gauge(
             "guests",
             "Guests (hosts behind NAT) that this gateway relays for",
@@ -547,17 +557,17 @@ fn network(page: &mut Page<'_>, figures: &Figures) -> fmt::Result {
     page.counter(
         "messages_rejected",
         "Messages from members that were refused as invalid or over a limit",
-        figures.stats.refused_messages,
+        statistics.stats.refused_messages,
     )?;
     page.counter(
         "events_missed",
         "User events that this agent missed (a lower bound)",
-        figures.missed_events,
+        statistics.missed_events,
     )?;
     page.counter(
         "events_late",
         "User events delivered after one with a higher Lamport time",
-        figures.late_events,
+        statistics.late_events,
     )
 }
 

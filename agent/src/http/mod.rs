@@ -2,7 +2,7 @@
 //!
 //! The server runs only if -http-addr is given. Without the feature `http`, only the statistics remain.
 
-mod figures;
+mod statistics;
 
 mod body;
 mod clock;
@@ -21,9 +21,9 @@ mod states;
 mod text_format;
 mod unfit;
 
-pub use figures::{Figures, MemberChanges, Totals};
 pub use gate::{Gate, is_local};
 pub use server::serve;
+pub use statistics::{MemberChanges, Statistics, Totals};
 
 use crate::events::source::Source;
 
@@ -34,5 +34,5 @@ use crate::events::source::Source;
 )]
 pub trait Backend: Source {
     /// The statistics of the agent.
-    async fn figures(&self) -> Option<Figures>;
+    async fn statistics(&self) -> Option<Statistics>;
 }

@@ -16,11 +16,11 @@ use tracing::warn;
 use super::body::Body;
 use super::events::{self, Wanted};
 use super::feed::{Feed, Position};
-use super::figures::Figures;
 use super::gate::{Gate, Refusal};
 use super::members::{self, Filter, ScrapePort};
 use super::params::Params;
 use super::places::Places;
+use super::statistics::Statistics;
 use super::{Backend, metrics, page, states, text_format};
 use crate::events::source::View;
 use fyrd_core::duration;
@@ -170,8 +170,8 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
         "/" if page::is_wanted(request.headers()) => Ok(page::response()),
         "/" => Ok(plain(INDEX)),
         "/metrics" => {
-            let (figures, view) = (figures(shared).await?, view(shared).await?);
-            let text = metrics::text(figures, &view.members).map_err(|_| Failure::gone())?;
+            let (statistics, view) = (statistics(shared).await?, view(shared).await?);
+            let text = metrics::text(statistics, &view.members).map_err(|_| Failure::gone())?;
             let response = if text_format::is_preferred(request.headers()) {
                 typed(text_format::CONTENT_TYPE, text_format::of(&text))
             } else {
@@ -186,8 +186,8 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
         },
         "/readyz" => ready(request, shared).await,
         "/v1/self" => {
-            let (figures, view) = (figures(shared).await?, view(shared).await?);
-            Ok(with_doubts(object(&about(&figures, &view)), &view))
+            let (statistics, view) = (statistics(shared).await?, view(shared).await?);
+            Ok(with_doubts(object(&about(&statistics, &view)), &view))
         }
         "/v1/members" => {
             let [name, status, role, tag] = members::FILTERS;
@@ -241,8 +241,8 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
 }
 
 async fn ready<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
-    let figures = figures(shared).await?;
-    let reasons = figures.reasons(identify(request, &shared.gate).is_ok());
+    let statistics = statistics(shared).await?;
+    let reasons = statistics.reasons(identify(request, &shared.gate).is_ok());
     if reasons.is_empty() {
         return Ok(plain("ready\n"));
     }
@@ -306,7 +306,7 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
         ))
     })?;
     let filter = Filter::read(params).map_err(Failure::bad)?;
-    let (figures, mut view) = (figures(shared).await?, view(shared).await?);
+    let (statistics, mut view) = (statistics(shared).await?, view(shared).await?);
     refuse_doubts(&view.owner_doubts)?;
     let members = filter.apply(std::mem::take(&mut view.members));
     let inherited = filter.apply(shared.backend.inherited_failures().await);
@@ -319,7 +319,7 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
             format!("there is no owner: {reason}"),
         )
     })?;
-    Ok(object(&json!({"owner": name, "self": *name == *figures.name})))
+    Ok(object(&json!({"owner": name, "self": *name == *statistics.name})))
 }
 
 /// Fails if the member list may be incomplete. Clients that would act on a wrong list get this error instead.
@@ -370,36 +370,36 @@ fn too_many() -> Failure {
     )
 }
 
-fn about(figures: &Figures, View { members, doubts, .. }: &View) -> serde_json::Value {
-    let me = members.iter().find(|member| *member.name == *figures.name);
+fn about(statistics: &Statistics, View { members, doubts, .. }: &View) -> serde_json::Value {
+    let me = members.iter().find(|member| *member.name == *statistics.name);
     let mut about = json!({
         "member": me.map(|member| members::json(member)),
         "version": env!("CARGO_PKG_VERSION"),
-        "profile": figures.profile,
-        "encryption": states::keys(figures),
-        "encryption_warning": figures.encryption_warning,
-        "uptime_seconds": figures.uptime.as_secs(),
+        "profile": statistics.profile,
+        "encryption": states::keys(statistics),
+        "encryption_warning": statistics.encryption_warning,
+        "uptime_seconds": statistics.uptime.as_secs(),
         "members": members.len(),
-        "position": members::position(members, &figures.name),
-        "health_score": figures.stats.health_score,
-        "isolated": figures.stats.isolated,
-        "reachability": states::reachability(figures),
+        "position": members::position(members, &statistics.name),
+        "health_score": statistics.stats.health_score,
+        "isolated": statistics.stats.isolated,
+        "reachability": states::reachability(statistics),
         "doubts": doubts,
-        "accused": figures.stats.accused,
-        "templates": states::templates(figures),
-        "handlers": states::handlers(figures),
-        "snapshot": states::snapshot(figures),
-        "ready": figures.is_ready(),
-        "checks": states::checks(figures),
+        "accused": statistics.stats.accused,
+        "templates": states::templates(statistics),
+        "handlers": states::handlers(statistics),
+        "snapshot": states::snapshot(statistics),
+        "ready": statistics.is_ready(),
+        "checks": states::checks(statistics),
     });
-    if let Some(sites) = states::sites(figures) {
+    if let Some(sites) = states::sites(statistics) {
         about["sites"] = sites;
     }
     about
 }
 
-async fn figures<B: Backend>(shared: &Shared<B>) -> Result<Figures, Failure> {
-    shared.backend.figures().await.ok_or_else(Failure::gone)
+async fn statistics<B: Backend>(shared: &Shared<B>) -> Result<Statistics, Failure> {
+    shared.backend.statistics().await.ok_or_else(Failure::gone)
 }
 
 async fn view<B: Backend>(shared: &Shared<B>) -> Result<View, Failure> {

@@ -18,7 +18,7 @@ use super::feed::Feed;
 use super::gate::Gate;
 use super::places::Places;
 use super::route::{self, Shared};
-use crate::listen::{self, Connection, Listener, Seat, Seats};
+use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::ACCEPT_PAUSE;
 use fyrd_runtime::pace::Pace;
 
@@ -61,10 +61,10 @@ pub async fn serve<B: Backend>(listener: Listener, backend: B, gate: Gate) {
         warnings: Pace::new(WARNINGS),
     });
     let log = |line: &str| warn!(target: "agent.http", "{line}");
-    let seats = Seats::new(HTTP_CONNECTIONS_MAX, "HTTP client", "", log);
+    let slots = Slots::new(HTTP_CONNECTIONS_MAX, "HTTP client", "", log);
     let log = |error| error!(target: "agent.http", "Failed to accept client: {error}");
-    let serve = |connection, seat| converse(connection, seat, Rc::clone(&shared));
-    listen::serve(&listener, &seats, log, serve, refuse).await;
+    let serve = |connection, slot| converse(connection, slot, Rc::clone(&shared));
+    listen::serve(&listener, &slots, log, serve, refuse).await;
 }
 
 /// Tells a client that all connections are taken. A new connection's buffer has room for the text, so this does not
@@ -74,17 +74,17 @@ async fn refuse(mut connection: Connection) {
     let _ = timeout(ACCEPT_PAUSE, connection.writer.write_all(FULL)).await;
 }
 
-/// Serves a client. Between two requests, a new client may take its seat.
-async fn converse<B: Backend>(connection: Connection, seat: Seat, shared: Rc<Shared<B>>) {
+/// Serves a client. Between two requests, a new client may take its slot.
+async fn converse<B: Backend>(connection: Connection, slot: Slot, shared: Rc<Shared<B>>) {
     let peer = connection.peer;
     let mut stream = TimeoutStream::new(tokio::io::join(connection.reader, connection.writer));
     stream.set_write_timeout(Some(HTTP_WRITE));
     let service = service_fn(|request| async {
-        seat.set_idle(false);
+        slot.set_idle(false);
         let response = route::answer(request, Rc::clone(&shared)).await;
         // A streamed body still runs after this function has returned the response.
         let goes_on = matches!(&response, Ok(response) if response.body().is_stream());
-        seat.set_idle(!goes_on);
+        slot.set_idle(!goes_on);
         response
     });
     let serving = http1::Builder::new()
@@ -99,7 +99,7 @@ async fn converse<B: Backend>(connection: Connection, seat: Seat, shared: Rc<Sha
                 debug!(target: "agent.http", "Client {peer}: {error}");
             }
         }
-        () = seat.wanted() => {}
+        () = slot.wanted() => {}
     }
 }
 

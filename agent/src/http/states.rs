@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::figures::Figures;
+use super::statistics::Statistics;
 use super::{clock, handlers};
 use fyrd_core::node::{Reach, Relay};
 use fyrd_runtime::members::reach;
@@ -10,8 +10,8 @@ use fyrd_runtime::members::sites::{count_ready, milliseconds};
 use fyrd_runtime::snapshot::State;
 
 /// Each check with its last result.
-pub(super) fn checks(figures: &Figures) -> Value {
-    let checks = figures.checks.iter().map(|check| {
+pub(super) fn checks(statistics: &Statistics) -> Value {
+    let checks = statistics.checks.iter().map(|check| {
         let mut shown = json!(check);
         shown["since"] = clock::second(check.since).into();
         shown
@@ -20,8 +20,8 @@ pub(super) fn checks(figures: &Figures) -> Value {
 }
 
 /// How members reach this host, and on a gateway its guests.
-pub(super) fn reachability(figures: &Figures) -> Value {
-    let state = &figures.reachability;
+pub(super) fn reachability(statistics: &Statistics) -> Value {
+    let state = &statistics.reachability;
     let mut shown = json!({
         "path": reach::path(state),
         "text": reach::describe(state, fyrd_runtime::clock::now()),
@@ -43,7 +43,7 @@ pub(super) fn reachability(figures: &Figures) -> Value {
         Reach::Unreachable(obstacle) => shown["reason"] = obstacle.to_string().into(),
         _ => {}
     }
-    if let Some(guests) = figures.guests {
+    if let Some(guests) = statistics.guests {
         shown["guests"] =
             json!({ "active": guests.active, "spare": guests.spare, "departed": guests.departed });
     }
@@ -51,8 +51,8 @@ pub(super) fn reachability(figures: &Figures) -> Value {
 }
 
 /// Each template with its output file, and the reason if the file is out of date.
-pub(super) fn templates(figures: &Figures) -> Value {
-    let templates = figures.templates.iter().map(|(file, template)| {
+pub(super) fn templates(statistics: &Statistics) -> Value {
+    let templates = statistics.templates.iter().map(|(file, template)| {
         json!({
             "name": file,
             "state": template.state(),
@@ -66,8 +66,8 @@ pub(super) fn templates(figures: &Figures) -> Value {
 }
 
 /// Each event handler, under its label in metrics.
-pub(super) fn handlers(figures: &Figures) -> Value {
-    let handlers = handlers::by_label(&figures.handlers).into_iter();
+pub(super) fn handlers(statistics: &Statistics) -> Value {
+    let handlers = handlers::by_label(&statistics.handlers).into_iter();
     let handlers = handlers.map(|(name, handler)| {
         json!({
             "name": name,
@@ -84,8 +84,8 @@ pub(super) fn handlers(figures: &Figures) -> Value {
 }
 
 /// The sites, if a tag names them.
-pub(super) fn sites(figures: &Figures) -> Option<Value> {
-    let sites = figures.sites.as_ref()?;
+pub(super) fn sites(statistics: &Statistics) -> Option<Value> {
+    let sites = statistics.sites.as_ref()?;
     let list = sites.list.iter().map(|site| {
         json!({
             "name": site.name,
@@ -107,8 +107,8 @@ pub(super) fn sites(figures: &Figures) -> Option<Value> {
 }
 
 /// The snapshot, if there is one.
-pub(super) fn snapshot(figures: &Figures) -> Value {
-    let Some(status) = &figures.snapshot else {
+pub(super) fn snapshot(statistics: &Statistics) -> Value {
+    let Some(status) = &statistics.snapshot else {
         return Value::Null;
     };
     let (state, since, reason) = match &status.state {
@@ -126,13 +126,13 @@ pub(super) fn snapshot(figures: &Figures) -> Value {
 }
 
 /// The keys, if packets are encrypted.
-pub(super) fn keys(figures: &Figures) -> Value {
-    let Some(keys) = &figures.keys else {
+pub(super) fn keys(statistics: &Statistics) -> Value {
+    let Some(keys) = &statistics.keys else {
         return Value::Null;
     };
     let state = if keys.count > 1 {
         "rotating"
-    } else if figures.key_is_worn {
+    } else if statistics.key_is_worn {
         "worn"
     } else {
         "current"

@@ -6,16 +6,16 @@ use std::rc::Rc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{Connection, Listener, Seat, Seats};
+use super::{Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::ACCEPT_PAUSE;
 
-/// Serves each client that gets a seat in its own task, and refuses the other clients. `log` reports clients
+/// Serves each client that gets a slot in its own task, and refuses the other clients. `log` reports clients
 /// that could not be accepted. Dropping the future closes all connections. Call this within a `LocalRuntime`.
 pub(crate) async fn serve<S, R>(
     listener: &Listener,
-    seats: &Rc<Seats>,
+    slots: &Rc<Slots>,
     log: fn(io::Error),
-    serve: impl Fn(Connection, Seat) -> S,
+    serve: impl Fn(Connection, Slot) -> S,
     refuse: impl Fn(Connection) -> R,
 ) where
     S: Future<Output = ()> + 'static,
@@ -26,12 +26,12 @@ pub(crate) async fn serve<S, R>(
         let accepted = listener.accept().await;
         while clients.try_join_next().is_some() {}
         match accepted {
-            Ok(connection) => match seats.take().await {
-                Some(seat) => {
-                    // The seat is marked here and not in the client's task, because that task may start only
+            Ok(connection) => match slots.take().await {
+                Some(slot) => {
+                    // The slot is marked here and not in the client's task, because that task may start only
                     // after the next client has looked for an idle client.
-                    seat.set_idle(true);
-                    clients.spawn_local(serve(connection, seat));
+                    slot.set_idle(true);
+                    clients.spawn_local(serve(connection, slot));
                     continue;
                 }
                 None => drop(clients.spawn_local(refuse(connection))),

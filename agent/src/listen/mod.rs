@@ -4,7 +4,7 @@ mod clients;
 mod connection;
 mod listener;
 mod loss;
-mod seats;
+mod slots;
 #[cfg(unix)]
 mod unix;
 
@@ -13,4 +13,4 @@ pub use connection::{Connection, Entrance, Reader, Writer};
 pub use listener::Listener;
 pub(crate) use listener::{bind, socket};
 pub(crate) use loss::Loss;
-pub(crate) use seats::{Seat, Seats};
+pub(crate) use slots::{Slot, Slots};

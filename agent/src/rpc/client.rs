@@ -131,7 +131,7 @@ enum Subscription {
 /// A connection to an agent, after the handshake.
 pub struct Client {
     /// The time limit for requests that the agent can answer at once; `None` means no limit.
-    patience: Option<Duration>,
+    max_wait: Option<Duration>,
     reader: FrameReader<ReadHalf<Box<dyn Stream>>>,
     writer: WriteHalf<Box<dyn Stream>>,
     last_seq: u64,
@@ -150,18 +150,18 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects to `HOST:PORT` or `unix:PATH` and performs the handshake. `patience` is the time limit for requests
+    /// Connects to `HOST:PORT` or `unix:PATH` and performs the handshake. `max_wait` is the time limit for requests
     /// that the agent can answer at once. Joins, leaves and changes of keys and tags have no limit.
-    pub async fn connect(address: &str, patience: Option<Duration>) -> Result<Client, ClientError> {
+    pub async fn connect(address: &str, max_wait: Option<Duration>) -> Result<Client, ClientError> {
         let stream = dial(address, DIAL_AND_WRITE_LIMIT).await?;
-        Client::over(stream, patience).await
+        Client::over(stream, max_wait).await
     }
 
     /// Performs the handshake over a connected stream.
-    pub async fn over(stream: Box<dyn Stream>, patience: Option<Duration>) -> Result<Client, ClientError> {
+    pub async fn over(stream: Box<dyn Stream>, max_wait: Option<Duration>) -> Result<Client, ClientError> {
         let (reader, writer) = tokio::io::split(stream);
         let mut client = Client {
-            patience,
+            max_wait,
             reader: FrameReader::new(reader, MAX_RESPONSE_BYTES),
             writer,
             last_seq: 0,
@@ -272,10 +272,10 @@ impl Client {
 
     /// Ends the drain of the agent's host once its checks pass, or after this time. A Serf agent or an older
     /// Fyrd agent ends the drain at once.
-    pub async fn end_drain(&mut self, patience: Duration) -> Result<(), ClientError> {
+    pub async fn end_drain(&mut self, max_wait: Duration) -> Result<(), ClientError> {
         let request = TagsRequest {
             delete_tags: vec![DRAIN.to_owned()],
-            end_drain: Some(u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX)),
+            end_drain: Some(u64::try_from(max_wait.as_nanos()).unwrap_or(u64::MAX)),
             ..TagsRequest::default()
         };
         self.order(&Request::Tags(request)).await
@@ -411,8 +411,8 @@ impl Client {
 
     /// Sends a request whose answer has no body.
     async fn order(&mut self, request: &Request) -> Result<(), ClientError> {
-        let patience = self.patience_for(request);
-        within(patience, self.order_patiently(request)).await
+        let max_wait = self.timeout_for(request);
+        within(max_wait, self.order_patiently(request)).await
     }
 
     async fn order_patiently(&mut self, request: &Request) -> Result<(), ClientError> {
@@ -425,8 +425,8 @@ impl Client {
 
     /// Sends a request whose answer has a body. Most errors come with a body too.
     async fn ask<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
-        let patience = self.patience_for(request);
-        within(patience, self.ask_patiently(request)).await
+        let max_wait = self.timeout_for(request);
+        within(max_wait, self.ask_patiently(request)).await
     }
 
     /// Like `ask`, for a command that Serf and older releases may not know.
@@ -444,7 +444,7 @@ impl Client {
     }
 
     /// The time limit for the answer to this request.
-    fn patience_for(&self, request: &Request) -> Option<Duration> {
+    fn timeout_for(&self, request: &Request) -> Option<Duration> {
         match request {
             Request::Join(_)
             | Request::Leave
@@ -454,8 +454,8 @@ impl Client {
             | Request::Tags(_)
             | Request::RotateWithout(_) => None,
             // The agent first waits for the members.
-            Request::MembersLong(_) => self.patience.map(|patience| patience + SURVEY_TIME_MAX),
-            _ => self.patience,
+            Request::MembersLong(_) => self.max_wait.map(|max_wait| max_wait + SURVEY_TIME_MAX),
+            _ => self.max_wait,
         }
     }
 
@@ -563,16 +563,16 @@ impl Client {
     }
 }
 
-/// Waits for an answer for at most `patience`.
+/// Waits for an answer for at most `max_wait`.
 async fn within<T>(
-    patience: Option<Duration>,
+    max_wait: Option<Duration>,
     answer: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
-    match patience {
+    match max_wait {
         None => answer.await,
-        Some(patience) => {
-            let answered = tokio::time::timeout(patience, answer).await;
-            answered.unwrap_or(Err(ClientError::Silent(patience)))
+        Some(max_wait) => {
+            let answered = tokio::time::timeout(max_wait, answer).await;
+            answered.unwrap_or(Err(ClientError::Silent(max_wait)))
         }
     }
 }

@@ -242,13 +242,13 @@ pub(crate) async fn watch(
     mut report: impl FnMut(Failure),
 ) -> Outcome {
     let mut run = pin!(run);
-    let mut patience = time_limit + ENDING;
+    let mut max_wait = time_limit + ENDING;
     loop {
-        match timeout(patience, &mut run).await {
+        match timeout(max_wait, &mut run).await {
             Ok(outcome) => return outcome,
             Err(_) => report(Failure::Unending(time_limit)),
         }
-        patience = interval;
+        max_wait = interval;
     }
 }
 

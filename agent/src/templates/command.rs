@@ -11,7 +11,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The time that a command waits for the files of other templates. Rendering takes milliseconds, but a check can take
 /// long.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RENDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A command that several templates may share.
 #[derive(Debug, Default)]
@@ -73,7 +73,7 @@ impl Common {
     ) -> Result<(), Problem> {
         let mut busy = self.busy.subscribe();
         // Cannot fail, because `self` holds the sender.
-        let _ = timeout(PATIENCE, busy.wait_for(|count| *count == 0)).await;
+        let _ = timeout(RENDER_TIMEOUT, busy.wait_for(|count| *count == 0)).await;
         let Ok(mut last) = timeout(2 * time_limit, self.last.lock()).await else {
             return Err("another template started it, and it is still running".into());
         };

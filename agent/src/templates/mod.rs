@@ -4,13 +4,13 @@
 mod command;
 mod engine;
 mod file;
-mod keeper;
 mod member;
+mod runner;
 mod safe_name;
 mod spec;
 mod view;
 
 pub use engine::{Rendered, check, render};
-pub use keeper::{Keeper, Report};
+pub use runner::{Report, Templates};
 pub use spec::Spec;
 pub use view::{Entry, View};

@@ -136,8 +136,8 @@ impl Hold {
             (self.announced, self.announced_in) = (announced, self.marks_in);
             self.deferred.note_urgent(now);
         }
-        if self.patience().is_some_and(|deadline| deadline <= now) {
-            self.end_patience();
+        if self.hold_deadline().is_some_and(|deadline| deadline <= now) {
+            self.end_hold();
         }
     }
 
@@ -165,7 +165,7 @@ impl Hold {
             what: effect,
         });
         if self.waiting() > HELD_OUTPUT {
-            self.end_patience();
+            self.end_hold();
         }
         None
     }
@@ -297,11 +297,11 @@ impl Hold {
             .deferred
             .due()
             .filter(|_| self.keeps && self.disk != Disk::Fails);
-        commit.into_iter().chain(self.patience()).min()
+        commit.into_iter().chain(self.hold_deadline()).min()
     }
 
     /// The time when the oldest waiting entry has waited for [`HOLD_MAX`].
-    fn patience(&self) -> Option<Time> {
+    fn hold_deadline(&self) -> Option<Time> {
         let firsts = [
             self.datagrams.front().map(|held| held.since),
             self.streams.front().map(|held| held.since),
@@ -347,7 +347,7 @@ impl Hold {
         Some(record)
     }
 
-    fn end_patience(&mut self) {
+    fn end_hold(&mut self) {
         self.disk = Disk::Behind(self.next_commit());
         self.deferred.note_urgent(self.now);
         self.release_all();
@@ -717,10 +717,10 @@ mod tests {
         assert!(scene.commit.left);
     }
 
-    /// When something always waits, because more is broadcast before the last is stored, the patience must
+    /// When something always waits, because more is broadcast before the last is stored, the timeout must
     /// not end.
     #[test]
-    fn patience_counts_for_each_output_by_itself() {
+    fn the_timeout_counts_for_each_output_by_itself() {
         let mut scene = Scene::new();
         scene.say("one");
         scene.pass_time(200);

@@ -23,7 +23,7 @@ use crate::swim::queue::Pace;
 use crate::time::Time;
 use crate::wire::ranges::Ranges;
 use crate::wire::{
-    PushPullState, SerfMessage, WireCoordinate, Wishes, add_failures, failures_in, unreadable_event,
+    EventFlags, PushPullState, SerfMessage, WireCoordinate, add_failures, failures_in, unreadable_event,
 };
 
 impl Serf {
@@ -317,7 +317,7 @@ impl Delegate for Serf {
     }
 
     fn wants_older_events(&self, state: &[u8]) -> bool {
-        Wishes::of(state).older_events
+        EventFlags::of(state).older_events
     }
 
     fn event_floor(&self) -> u64 {
@@ -358,7 +358,7 @@ impl Delegate for Serf {
             .last_cluster
             .events_age(self.cx.now)
             .filter(|_| self.cx.repairs());
-        Wishes {
+        EventFlags {
             behind: self.events.absence.behind(self.cx.now).unwrap_or(0),
             events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
             older_events,
@@ -429,11 +429,11 @@ impl Serf {
         self.members.inherit(&mut self.cx, failures.as_deref());
         let mut failed = failures.iter().flatten();
         let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));
-        let Wishes {
+        let EventFlags {
             behind,
             events_age: age,
             ..
-        } = Wishes::of(state);
+        } = EventFlags::of(state);
         let peer = Peer {
             state: &remote,
             is_whole: Ranges::of(state) == Ranges::default(),

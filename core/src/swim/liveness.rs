@@ -481,12 +481,12 @@ impl Liveness {
         if cx.now < suspicion.deadline() {
             return cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
         }
-        let patience_ends = suspicion.deadline() + suspicion.patience();
+        let delay_ends = suspicion.deadline() + suspicion.max_delay();
         let interval = self.view.sites.pace(cx.config).interval;
         let is_refused = suspicion.evidence.is_first_hand() && self.suspects.is_refused_by_several();
-        if cx.now < patience_ends && self.cut_off.is_deaf(cx, interval, &self.view.members) && !is_refused {
+        if cx.now < delay_ends && self.cut_off.is_deaf(cx, interval, &self.view.members) && !is_refused {
             let look_again = cx.now + interval;
-            cx.timers.set(look_again.min(patience_ends), Timer::Suspicion(id));
+            cx.timers.set(look_again.min(delay_ends), Timer::Suspicion(id));
             return;
         }
         let confirmations = suspicion.confirmations();

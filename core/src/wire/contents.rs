@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::ranges::{DIGEST_LEN, RANGES_MAX, Ranges};
 use super::{
-    PushNodeState, PushPull, PushPullState, SerfMessage, UserEvents, WireFailure, Wishes, add_failures,
+    EventFlags, PushNodeState, PushPull, PushPullState, SerfMessage, UserEvents, WireFailure, add_failures,
     failures_in,
 };
 use crate::hash::WordHash;
@@ -106,7 +106,7 @@ pub(crate) struct Contents<'a> {
     nodes: Vec<PushNodeState<'a>>,
     serf: PushPullState<'a>,
     failures: Option<Vec<WireFailure<'a>>>,
-    wishes: Wishes,
+    flags: EventFlags,
 }
 
 impl<'a> Contents<'a> {
@@ -120,14 +120,14 @@ impl<'a> Contents<'a> {
             nodes,
             serf,
             failures: failures_in(state),
-            wishes: Wishes::of(state),
+            flags: EventFlags::of(state),
         })
     }
 
     /// The push/pull with these contents. `state` receives Serf's part.
     pub(crate) fn into_message(self, join: bool, ranges: Ranges<'_>, state: &'a mut Vec<u8>) -> PushPull<'a> {
         self.serf.encode(state);
-        self.wishes.add_to(state);
+        self.flags.add_to(state);
         if let Some(failures) = self.failures {
             add_failures(failures, state);
         }

@@ -64,7 +64,7 @@ pub use serf::{
     QUERY_FILTERS_MAX, Query, QueryResponse, Relay, SerfMessage, UserEvent,
 };
 pub(crate) use serf::{is_query_response, unreadable_event};
-pub(crate) use serf_state::Wishes;
+pub(crate) use serf_state::EventFlags;
 pub use serf_state::{
     PUSH_PULL_NODES_MAX, PushPullState, RING_EVENTS_MAX, RingEvent, UserEvents, WireMember,
 };

@@ -43,7 +43,7 @@ table! {
     /// What the sender of a push/pull adds about user events. Only Fyrd knows these fields. They are part of the
     /// encoded state, where Serf skips them.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub(crate) struct Wishes, "serf push/pull" {
+    pub(crate) struct EventFlags, "serf push/pull" {
         /// While the sender may lack events after a restart: the highest restored event clock that it knows. Otherwise 0.
         10 Behind: Omit<Plain> => pub(crate) behind: u64,
         /// The least number of milliseconds since the first user event in the sender's cluster; 0 if it has had none.
@@ -53,9 +53,9 @@ table! {
     }
 }
 
-impl Wishes {
-    /// Reads the wishes from an encoded state. A state that cannot be read has none.
-    pub(crate) fn of(state: &[u8]) -> Wishes {
+impl EventFlags {
+    /// Reads the flags from an encoded state. A state that cannot be read has none.
+    pub(crate) fn of(state: &[u8]) -> EventFlags {
         let body = state.split_first().map_or(state, |(_, body)| body);
         Reader::new(body).table().unwrap_or_default()
     }
@@ -271,22 +271,22 @@ mod tests {
     }
 
     #[test]
-    fn wishes_stand_beside_the_state_and_change_nothing_of_it() {
+    fn event_flags_stand_beside_the_state_and_change_nothing_of_it() {
         let mut bytes = Vec::new();
         PushPullState::default().encode(&mut bytes);
         let plain = bytes.clone();
-        Wishes::default().add_to(&mut bytes);
-        assert_eq!((Wishes::of(&bytes), &bytes), (Wishes::default(), &plain));
-        let wishes = Wishes {
+        EventFlags::default().add_to(&mut bytes);
+        assert_eq!((EventFlags::of(&bytes), &bytes), (EventFlags::default(), &plain));
+        let flags = EventFlags {
             behind: 3,
             events_age: 5,
             older_events: true,
         };
-        wishes.add_to(&mut bytes);
-        assert_eq!(Wishes::of(&bytes), wishes);
+        flags.add_to(&mut bytes);
+        assert_eq!(EventFlags::of(&bytes), flags);
         assert_eq!(bytes[1], plain[1] + 3);
         assert_eq!(state(&bytes), Ok(PushPullState::default()));
-        assert_eq!(Wishes::of(b""), Wishes::default());
+        assert_eq!(EventFlags::of(b""), EventFlags::default());
     }
 
     #[test]

@@ -27,7 +27,7 @@ use fyrd_core::wire::{self, Ack, Alive, Ping, SerfMessage, StreamDecoder, Stream
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The configuration of a test's agent.
 struct Setup {
@@ -66,7 +66,7 @@ impl Agent {
     /// The next user event's name and payload.
     async fn next(&mut self) -> (String, Vec<u8>) {
         loop {
-            match &*timeout(PATIENCE, self.events.recv()).await.unwrap().unwrap() {
+            match &*timeout(TIMEOUT, self.events.recv()).await.unwrap().unwrap() {
                 Event::User { name, payload, .. } => return (name.clone(), payload.clone()),
                 Event::Member { .. } => {}
                 other => panic!("unexpected {other:?}"),
@@ -90,7 +90,7 @@ impl Agent {
             targets,
             ignore_old: false,
         });
-        match timeout(PATIENCE, join).await.unwrap().unwrap() {
+        match timeout(TIMEOUT, join).await.unwrap().unwrap() {
             Answer::Joined { contacted: 1, .. } => Ok(()),
             Answer::Joined { errors, .. } => {
                 let [(of, reason)] = &errors[..] else {
@@ -109,7 +109,7 @@ impl Agent {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        let done = timeout(PATIENCE, waiting).await;
+        let done = timeout(TIMEOUT, waiting).await;
         assert!(done.is_ok(), "{what}: {:?}", self.handle.counters());
     }
 }
@@ -194,7 +194,7 @@ fn event(name: &str, payload: &[u8]) -> Vec<u8> {
 /// Reads a stream to its end; the answer, if there was one.
 async fn read_to_end(stream: &mut TcpStream) -> Vec<u8> {
     let mut answer = Vec::new();
-    let reading = timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+    let reading = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
     // A reset counts as an end.
     let _ = reading.expect("the stream must be closed");
     answer
@@ -507,7 +507,7 @@ async fn a_slow_stream_is_closed_at_its_deadline() {
         }
     });
     let mut answer = Vec::new();
-    let end = timeout(PATIENCE, reader.read_to_end(&mut answer)).await;
+    let end = timeout(TIMEOUT, reader.read_to_end(&mut answer)).await;
     assert!(end.is_ok() && answer.is_empty());
     agent
         .until("the stream is counted", |counters| counters.streams_refused == 1)
@@ -631,7 +631,7 @@ async fn a_flood_of_garbage_stops_neither_commands_nor_timers() {
         })
         .await;
     let timers = async { while agent.handle.read(Node::next_deadline).await.unwrap() <= before {} };
-    let went_on = timeout(PATIENCE, timers).await;
+    let went_on = timeout(TIMEOUT, timers).await;
     stop.store(true, Ordering::Relaxed);
     flood.join().unwrap();
     // A busy machine may delay one command, but not all of them while the flood goes on.
@@ -678,13 +678,13 @@ async fn stopping_closes_the_sockets_and_ends_all_requests() {
 async fn a_lost_name_and_lost_handles_end_the_driver() {
     let (mut driver, _handle, ..) = assembled(setup(None)).await;
     driver.perform(Effect::LostName);
-    assert_eq!(timeout(PATIENCE, driver.run()).await, Ok(Ended::LostName));
+    assert_eq!(timeout(TIMEOUT, driver.run()).await, Ok(Ended::LostName));
 
     let Agent {
         handle, events, run, ..
     } = start(setup(None)).await;
     drop((handle, events));
-    assert_eq!(timeout(PATIENCE, run).await.unwrap().unwrap(), Ended::Stopped);
+    assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), Ended::Stopped);
 }
 
 #[tokio::test]
@@ -717,7 +717,7 @@ async fn a_subscriber_from_before_the_start_gets_the_join_of_the_node_itself() {
     handle.tell(Input::Discovered(Vec::new())).await.unwrap();
     let mut events = handle.subscribe(10).await.unwrap();
     tokio::spawn(driver.run());
-    let event = timeout(PATIENCE, events.recv()).await.unwrap().unwrap();
+    let event = timeout(TIMEOUT, events.recv()).await.unwrap().unwrap();
     assert!(matches!(&*event, Event::Member { members, .. } if *members[0].name == *name));
 }
 
@@ -768,7 +768,7 @@ async fn user_events_wait_for_their_turn_until_no_member_is_left() {
     let handle = agent.handle.clone();
     let third = tokio::spawn(async move { handle.command(event("third")).await });
     assert_eq!(peer.handle.command(Command::Leave).await, Ok(Answer::Done));
-    assert_eq!(timeout(PATIENCE, third).await.unwrap().unwrap(), Ok(Answer::Done));
+    assert_eq!(timeout(TIMEOUT, third).await.unwrap().unwrap(), Ok(Answer::Done));
     for name in ["first", "second", "third"] {
         assert_eq!(agent.next().await.0, name);
     }
@@ -866,7 +866,7 @@ async fn errors_of_single_datagrams_do_not_delay_the_next() {
 async fn waiting_datagrams_are_read_between_two_streams() {
     let (mut driver, handle, _, addr) = assembled(setup(None)).await;
     Peer::new(None, "").await.send(addr, event("waits", b"")).await;
-    timeout(PATIENCE, driver.datagrams.readable())
+    timeout(TIMEOUT, driver.datagrams.readable())
         .await
         .unwrap()
         .unwrap();
@@ -917,7 +917,7 @@ async fn nonces_come_from_the_system_and_without_one_nothing_is_sent() {
         ping(&mut driver);
         driver.datagrams.finish().await;
         let mut packet = [0; 1500];
-        let received = timeout(PATIENCE, socket.recv(&mut packet)).await;
+        let received = timeout(TIMEOUT, socket.recv(&mut packet)).await;
         assert!(received.unwrap().unwrap() > 13);
         seen.push(*packet[1..].first_chunk::<12>().unwrap());
     }

@@ -40,9 +40,9 @@ pub struct Leading {
     pub hosts: BTreeMap<String, HostId>,
 }
 
-/// The wishes for a rotation that excludes hosts.
+/// The options of a rotation that excludes hosts.
 #[derive(Debug, Default)]
-pub struct Wishes {
+pub struct ExclusiveOptions {
     /// The hosts that get the key, and the rule by which they were chosen. `None` if the client names the hosts of each
     /// step.
     pub chosen: Option<(BTreeSet<String>, Exclusion)>,
@@ -76,7 +76,7 @@ impl Rotation {
     pub async fn start_exclusive(
         driver: &Handle,
         hosts: &Arc<Hosts>,
-        wishes: Wishes,
+        options: ExclusiveOptions,
         timeout: Duration,
     ) -> Result<Rotation, Problem> {
         // The leader has to store its revocations, because it goes on to send them to hosts that are offline.
@@ -84,11 +84,11 @@ impl Rotation {
             return Err("this agent's disk is full or read-only. Nothing was changed; run the command on another host".into());
         }
         let keys = driver.keys().await.map_err(|stopped| stopped.to_string())?;
-        let cipher = wishes.cipher.or(keys.map(|keys| keys.cipher));
+        let cipher = options.cipher.or(keys.map(|keys| keys.cipher));
         let fill = |bytes: &mut [u8]| SysRng.try_fill_bytes(bytes);
         let key =
             Key::generate(cipher.unwrap_or(Cipher::Aes256Gcm), fill).map_err(|error| error.to_string())?;
-        let (plan, known, exclusion) = match wishes.chosen {
+        let (plan, known, exclusion) = match options.chosen {
             Some((chosen, exclusion)) => {
                 let plan = Plan::Exclusive {
                     key: key.clone(),
@@ -132,9 +132,9 @@ impl Rotation {
         Ok(())
     }
 
-    /// Waits for the next progress, at most for `patience`.
-    pub async fn progress(&mut self, patience: Duration) -> Result<Option<Progress>, Problem> {
-        let end = tokio::time::Instant::now() + patience;
+    /// Waits for the next progress, at most for `max_wait`.
+    pub async fn progress(&mut self, max_wait: Duration) -> Result<Option<Progress>, Problem> {
+        let end = tokio::time::Instant::now() + max_wait;
         while let Ok(news) = tokio::time::timeout_at(end, self.lead.next()).await {
             match (news.ok_or("the rotation has ended")?, &self.hosts) {
                 (News::Job(id, job), _) => {

@@ -1,8 +1,8 @@
 //! The store and its log. Each batch is written to both, first to the store.
 
 use super::batch::Batch;
+use super::directory::SnapshotDirectory;
 use super::error::{Trouble, guarded};
-use super::folder::Folder;
 use super::image::{Image, Owner};
 use super::log::{self, Log};
 use super::store::Store;
@@ -26,24 +26,29 @@ pub(super) struct Disk {
 
 impl Disk {
     /// Writes a new log and a new store that hold only this batch.
-    pub fn create(folder: &Folder, owner: &Owner, batch: &Batch, now: Time) -> Result<Disk, Trouble> {
+    pub fn create(
+        directory: &SnapshotDirectory,
+        owner: &Owner,
+        batch: &Batch,
+        now: Time,
+    ) -> Result<Disk, Trouble> {
         guarded(|| {
-            let old = log::read(&folder.path)?.image;
+            let old = log::read(&directory.path)?.image;
             let serial = old.map_or(0, |old| old.checkpoint.serial) + 1;
-            Disk::replace(folder, &Image::of(owner, batch, serial, now))
+            Disk::replace(directory, &Image::of(owner, batch, serial, now))
         })
     }
 
     /// Replaces both copies. The log comes first, because it is replaced in one step: if the disk has no room for the
     /// new log, the old log and the old store stay.
-    fn replace(folder: &Folder, image: &Image) -> Result<Disk, Trouble> {
-        let log = Log::create(&folder.path, image)?;
-        Ok(Disk::new(folder, Store::create(&folder.store, image)?, log))
+    fn replace(directory: &SnapshotDirectory, image: &Image) -> Result<Disk, Trouble> {
+        let log = Log::create(&directory.path, image)?;
+        Ok(Disk::new(directory, Store::create(&directory.store, image)?, log))
     }
 
     /// Continues with an open store. `owner` becomes its owner, and `batch` is written first.
     pub fn resume(
-        folder: &Folder,
+        directory: &SnapshotDirectory,
         owner: &Owner,
         mut store: Store,
         batch: &Batch,
@@ -55,40 +60,40 @@ impl Disk {
             store.apply(&changes, batch, now)?;
             store.set_owner(owner)?;
             store.flush()?;
-            let log = Log::create(&folder.path, &store.read_whole()?)?;
-            Ok(Disk::new(folder, store, log))
+            let log = Log::create(&directory.path, &store.read_whole()?)?;
+            Ok(Disk::new(directory, store, log))
         })
     }
 
-    fn new(folder: &Folder, store: Store, log: Log) -> Disk {
-        folder.tidy();
+    fn new(directory: &SnapshotDirectory, store: Store, log: Log) -> Disk {
+        directory.tidy();
         let opened = store.bytes();
         Disk { store, log, opened }
     }
 
     /// Writes a batch completely or not at all. Returns once it is on the disk in both copies.
-    pub fn write(&mut self, folder: &Folder, batch: &Batch, now: Time) -> Result<(), Trouble> {
+    pub fn write(&mut self, directory: &SnapshotDirectory, batch: &Batch, now: Time) -> Result<(), Trouble> {
         guarded(|| {
             // If a file was truncated, writing to it would hide that.
-            self.look(folder)?;
+            self.look(directory)?;
             let changes = self.store.changes(batch)?;
             self.store.apply(&changes, batch, now)?;
             self.store.flush()?;
             self.log.append(&changes, &self.store.checkpoint, batch.left)?;
             if self.log.is_large(&self.store.checkpoint) {
                 self.log.close();
-                self.log = Log::create(&folder.path, &self.store.read_whole()?)?;
+                self.log = Log::create(&directory.path, &self.store.read_whole()?)?;
             }
             Ok(())
         })
     }
 
     /// Fails if a file has changed since this process wrote it.
-    pub fn look(&self, folder: &Folder) -> Result<(), Trouble> {
+    pub fn look(&self, directory: &SnapshotDirectory) -> Result<(), Trouble> {
         let files = [
-            (folder.is_there(), folder.path.to_owned()),
-            (self.store.is_there(), folder.store.to_owned()),
-            (self.log.is_there(), folder.path.join(log::NAME)),
+            (directory.is_there(), directory.path.to_owned()),
+            (self.store.is_there(), directory.store.to_owned()),
+            (self.log.is_there(), directory.path.join(log::NAME)),
         ];
         match files.into_iter().find(|(is_there, _)| !is_there) {
             Some((_, path)) => Err(Trouble::Gone(path)),
@@ -104,11 +109,11 @@ impl Disk {
     }
 
     /// Rewrites both copies from the entries of the store.
-    pub fn rewrite(mut self, folder: &Folder) -> Result<Disk, Trouble> {
+    pub fn rewrite(mut self, directory: &SnapshotDirectory) -> Result<Disk, Trouble> {
         guarded(|| {
             let image = self.store.read_whole()?;
             drop(self);
-            Disk::replace(folder, &image)
+            Disk::replace(directory, &image)
         })
     }
 

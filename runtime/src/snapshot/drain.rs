@@ -10,7 +10,7 @@ use std::path::Path;
 use fyrd_keys::replace::{Access, replace_bytes, sync_directory};
 use serde::{Deserialize, Serialize};
 
-/// The name of the file in the snapshot's folder.
+/// The name of the file in the snapshot's directory.
 pub(super) const DRAIN: &str = "drain";
 
 #[derive(Serialize, Deserialize)]
@@ -52,8 +52,8 @@ mod tests {
 
     #[test]
     fn a_drain_is_kept_for_its_node_until_it_is_taken_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
         assert_eq!(kept_drain(path, "a"), None);
         keep_drain(path, "a", None).unwrap();
         for reason in ["disk\nreplaced", ""] {

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 
 use super::SnapshotConfig;
 use super::batch::Batch;
+use super::directory::SnapshotDirectory;
 use super::error::{OpenError, Trouble};
 use super::files::{self, is_missing};
-use super::folder::Folder;
 use super::image::{Image, Owner};
 use super::log::{self, Log};
 use super::serf_text::{self, Imported, Reading, Unreadable};
@@ -23,7 +23,7 @@ use fyrd_keys::replace::{Access, replace};
 /// The result of preparing a snapshot's path.
 pub(super) struct Prepared {
     /// The locked directory, or the reason why there is none yet.
-    pub folder: Result<Folder, Trouble>,
+    pub directory: Result<SnapshotDirectory, Trouble>,
     /// The content of Serf's text snapshot, if one was at this path.
     pub text: Option<Imported>,
     /// The path to which that text was moved.
@@ -35,18 +35,18 @@ pub(super) struct Prepared {
 pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenError> {
     let path = &config.path;
     let mut prepared = Prepared {
-        folder: Err(Trouble::NoSnapshot),
+        directory: Err(Trouble::NoSnapshot),
         text: None,
         kept: None,
     };
     if let Err(error) = finish(path) {
-        prepared.folder = Err(error.into());
+        prepared.directory = Err(error.into());
         return Ok(prepared);
     }
     match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => match files::make_directory(path) {
             Err(error) if is_unwritable(&error) => {
-                prepared.folder = Err(error.into());
+                prepared.directory = Err(error.into());
                 return Ok(prepared);
             }
             result => result.map_err(OpenError::io("open", path))?,
@@ -62,14 +62,14 @@ pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenE
                 Ok(kept) => prepared.kept = Some(kept),
                 Err(trouble) => {
                     let is_mounted = matches!(&trouble, Trouble::Io(error) if is_mount_point(path, error));
-                    prepared.folder = Err(if is_mounted { Trouble::MountedFile } else { trouble });
+                    prepared.directory = Err(if is_mounted { Trouble::MountedFile } else { trouble });
                     return Ok(prepared);
                 }
             }
         }
         Ok(_) => {}
     }
-    prepared.folder = Ok(Folder::lock(path, &config.node)?);
+    prepared.directory = Ok(SnapshotDirectory::lock(path, &config.node)?);
     Ok(prepared)
 }
 

@@ -205,7 +205,7 @@ pub(super) struct Found {
     /// True if the log's file exists.
     pub exists: bool,
     /// True if the file ends with an incomplete frame, for example after a power cut during a flush.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
 /// Reads the log in this directory without changing it.
@@ -220,10 +220,10 @@ pub(super) fn read(dir: &Path) -> Result<Found, Trouble> {
             Err(_) => {}
         }
         found.exists = true;
-        let (image, is_cut) = replay(&bytes)?;
+        let (image, is_truncated) = replay(&bytes)?;
         let rank = |image: &Option<Image>| image.as_ref().map(|it| (it.is_whole, it.checkpoint.serial));
         if rank(&image) > rank(&found.image) {
-            (found.image, found.is_cut) = (image, is_cut);
+            (found.image, found.is_truncated) = (image, is_truncated);
         }
     }
     Ok(found)
@@ -237,10 +237,10 @@ pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), Trouble> {
         .iter()
         .rposition(|frame| !frame.more)
         .map_or(0, |last| last + 1);
-    let is_cut = end < bytes.len() || complete < frames.len();
+    let is_truncated = end < bytes.len() || complete < frames.len();
     frames.truncate(complete);
     let Some(last) = frames.last() else {
-        return Ok((None, is_cut));
+        return Ok((None, is_truncated));
     };
     if last.version > VERSION {
         return Err(Trouble::Newer(last.version.into()));
@@ -259,7 +259,10 @@ pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), Trouble> {
         identity: Cursor(last.identity).u128().unwrap_or_default(),
     };
     let checkpoint = codec::decode_checkpoint(last.checkpoint).unwrap_or_default();
-    Ok((Some(Image::new(owner, last.left, checkpoint, entries)), is_cut))
+    Ok((
+        Some(Image::new(owner, last.left, checkpoint, entries)),
+        is_truncated,
+    ))
 }
 
 /// Applies the next change to `entries`. `None` at the end of the changes.
@@ -336,9 +339,9 @@ mod tests {
 
     /// The keys in a log, and whether it is cut.
     fn keys(bytes: &[u8]) -> (Vec<u8>, bool) {
-        let (image, is_cut) = replay(bytes).unwrap();
+        let (image, is_truncated) = replay(bytes).unwrap();
         let entries = image.map(|image| image.entries).unwrap_or_default();
-        (entries.keys().map(|(_, key)| key[0]).collect(), is_cut)
+        (entries.keys().map(|(_, key)| key[0]).collect(), is_truncated)
     }
 
     #[test]
@@ -385,8 +388,8 @@ mod tests {
 
     #[test]
     fn a_log_is_rewritten_only_when_it_is_much_longer_than_its_entries() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut log = Log::create(folder.path(), &Image::default()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = Log::create(directory.path(), &Image::default()).unwrap();
         for (len, entries, is_large) in [(100_000, 0, false), (1 << 20, 0, true), (1 << 20, 1 << 19, false)] {
             let mut checkpoint = Checkpoint::default();
             checkpoint.members.add(b"key", &vec![0; entries]);

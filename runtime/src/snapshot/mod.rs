@@ -9,11 +9,11 @@
 mod backlog;
 mod batch;
 mod codec;
+mod directory;
 mod disk;
 mod drain;
 mod error;
 mod files;
-mod folder;
 mod image;
 mod import;
 mod last_run;
@@ -40,9 +40,9 @@ use fyrd_core::time::Time;
 use error::Trouble;
 
 pub use backlog::Edit;
+pub use directory::SNAPSHOT_ASIDE;
 pub use drain::{keep_drain, kept_drain};
 pub use error::{Found, OpenError};
-pub use folder::SNAPSHOT_ASIDE;
 pub use last_run::Past;
 pub use mailbox::Backlog;
 pub use recorder::{Recorder, State, Status, Watch};
@@ -146,12 +146,12 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
     if files.next().is_none() {
         return Err(nothing(Found::Empty));
     }
-    let _lock = folder::lock_to_read(path)?;
+    let _lock = directory::lock_to_read(path)?;
     let log = log::read(path).map_err(|trouble| start::unopened(path, trouble))?;
     let image = match log.image.filter(|image| image.is_whole) {
         Some(image) => Ok(image),
         // Snapshots of older versions have no log.
-        None => store::read_copy(&folder::store_in(path)),
+        None => store::read_copy(&directory::store_in(path)),
     };
     match image {
         Ok(image) => Ok(Contents {

@@ -268,11 +268,11 @@ impl Recorder {
         }
     }
 
-    /// Writes all commits, and waits until the thread has released the lock. Gives up after `patience`.
-    pub async fn finish(mut self, patience: Duration) {
+    /// Writes all commits, and waits until the thread has released the lock. Gives up after `max_wait`.
+    pub async fn finish(mut self, max_wait: Duration) {
         self.mailbox.end();
         let ended = async { while self.progress.changed().await.is_ok() {} };
-        let _ = timeout(patience, ended).await;
+        let _ = timeout(max_wait, ended).await;
     }
 }
 

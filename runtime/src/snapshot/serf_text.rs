@@ -372,8 +372,8 @@ mod tests {
 
     #[test]
     fn a_file_without_a_known_line_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("snapshot");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("snapshot");
         let refusal = || match read(&path, Reading::default()) {
             Err(Unreadable::Io { what, source }) => format!("{what}: {}", os_text(&source)),
             Err(error) => error.to_string(),
@@ -398,8 +398,8 @@ mod tests {
     /// A file system leaves zeros after a crash.
     #[test]
     fn zeros_and_overlong_lines_are_skipped() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("snapshot");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("snapshot");
         let long = "x".repeat(3 * SERF_SNAPSHOT_LINE);
         let zeros = "\0".repeat(3 * SERF_SNAPSHOT_LINE);
         for (text, known, warnings) in [

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// The time after which a flush may be stuck, and is repeated.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The store whose flush is under way, and the time at which that began.
 type Flushing = Option<(sled::Db, Instant)>;
@@ -53,10 +53,10 @@ impl Drop for Watchdog {
 fn watch(flushing: &Mutex<Flushing>, begins: &Receiver<()>) {
     while begins.recv().is_ok() {
         loop {
-            thread::sleep(FLUSH_PATIENCE);
+            thread::sleep(FLUSH_TIMEOUT);
             match &*lock(flushing) {
                 // A second flush that began before the failure would be stuck as well.
-                Some((_, begun)) if begun.elapsed() < FLUSH_PATIENCE / 2 => {}
+                Some((_, begun)) if begun.elapsed() < FLUSH_TIMEOUT / 2 => {}
                 Some((db, _)) => drop(db.flush()),
                 None => break,
             }

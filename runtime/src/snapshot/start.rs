@@ -16,10 +16,10 @@ use tokio::sync::watch;
 
 use super::backlog::Runs;
 use super::batch::Batch;
+use super::directory::SnapshotDirectory;
 use super::disk::Disk;
 use super::error::{OpenError, Trouble, close};
 use super::files::is_missing;
-use super::folder::Folder;
 use super::image::{Image, Owner};
 use super::mailbox::Mailbox;
 use super::recorder::Recorder;
@@ -44,8 +44,8 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
         let more = (more > 0).then(|| format!("more snapshot lines were skipped: {more}"));
         loaded.warnings.extend(more);
     }
-    let folder = match place.folder {
-        Ok(folder) => folder,
+    let directory = match place.directory {
+        Ok(directory) => directory,
         Err(trouble) => {
             let text = place.text.unwrap_or_default();
             (loaded.memory, loaded.left) = (text.memory, text.left);
@@ -56,9 +56,9 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
             return begin(config, loaded, None, owner, Err(trouble), Runs::default());
         }
     };
-    loaded.warnings.extend(folder.warning.clone());
-    let Choice { image, store } = choose(&folder, &mut loaded)?;
-    let path = folder.path.display();
+    loaded.warnings.extend(directory.warning.clone());
+    let Choice { image, store } = choose(&directory, &mut loaded)?;
+    let path = directory.path.display();
     let refused;
     (loaded.memory, refused) = image.memory(now);
     (loaded.left, loaded.key) = (image.left, image.checkpoint.key);
@@ -102,12 +102,12 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
     owner.node.clone_from(&config.node);
     let time = worker::now();
     let disk = match store {
-        Ok(Some(store)) => Disk::resume(&folder, &owner, store, &forgotten, time),
+        Ok(Some(store)) => Disk::resume(&directory, &owner, store, &forgotten, time),
         Ok(None) => {
             let mut batch = Batch::of(loaded.memory.clone());
             (batch.left, batch.key) = (forgotten.left, loaded.key);
             runs.record_all(&mut batch);
-            Disk::create(&folder, &owner, &batch, time)
+            Disk::create(&directory, &owner, &batch, time)
         }
         Err(trouble) => Err(trouble),
     };
@@ -119,7 +119,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
         .iter()
         .filter(|member| member.status != MemberStatus::Left)
         .count();
-    let (loaded, mut recorder) = begin(config, loaded, Some(folder), owner, disk, runs)?;
+    let (loaded, mut recorder) = begin(config, loaded, Some(directory), owner, disk, runs)?;
     recorder.park(parked);
     Ok((loaded, recorder))
 }
@@ -156,7 +156,7 @@ fn own_runs(
 fn begin(
     config: SnapshotConfig,
     loaded: Loaded,
-    folder: Option<Folder>,
+    directory: Option<SnapshotDirectory>,
     owner: Owner,
     disk: Result<Disk, Trouble>,
     runs: Runs,
@@ -171,7 +171,7 @@ fn begin(
     recorder.key = loaded.key;
     thread::Builder::new()
         .name("snapshot".to_owned())
-        .spawn(move || Worker::new(config, owner, folder, disk, mailbox, progress).run())
+        .spawn(move || Worker::new(config, owner, directory, disk, mailbox, progress).run())
         .map_err(OpenError::io("start a thread for", path))?;
     Ok((loaded, recorder))
 }
@@ -194,8 +194,8 @@ struct Choice {
 }
 
 /// Reads both copies and decides which copy counts. A store that does not count is set aside.
-fn choose(folder: &Folder, loaded: &mut Loaded) -> Result<Choice, OpenError> {
-    let path = &folder.path;
+fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, OpenError> {
+    let path = &directory.path;
     let read_log = || log::read(path).map_err(|trouble| unopened(path, trouble));
     let mut log = read_log()?;
     if let Some(image) = &mut log.image {
@@ -203,7 +203,7 @@ fn choose(folder: &Folder, loaded: &mut Loaded) -> Result<Choice, OpenError> {
         image.entries.clear();
     }
     let log_is_whole = log.image.as_ref().is_some_and(|log| log.is_whole);
-    let (read, reason) = match Store::open(&folder.store) {
+    let (read, reason) = match Store::open(&directory.store) {
         Err(Trouble::Newer(found)) => return Err(unopened(path, Trouble::Newer(found))),
         Err(trouble) => (None, trouble),
         Ok((store, image)) => {
@@ -234,7 +234,9 @@ fn choose(folder: &Folder, loaded: &mut Loaded) -> Result<Choice, OpenError> {
     // If the disk is full or read-only, the store can only be read as a copy. Without a good log, as in snapshots of
     // older versions, that copy is needed.
     let read = match read {
-        None if is_refused(&reason) && (!log_is_whole || log.is_cut) => store::read_copy(&folder.store).ok(),
+        None if is_refused(&reason) && (!log_is_whole || log.is_truncated) => {
+            store::read_copy(&directory.store).ok()
+        }
         read => read,
     };
     let log = read_log()?;
@@ -247,7 +249,7 @@ fn choose(folder: &Folder, loaded: &mut Loaded) -> Result<Choice, OpenError> {
         (Some(log), Some(read)) if !log.is_whole => log.merge(read),
         (Some(image), _) | (None, Some(image)) => image,
         // The store may be undamaged and complete, so no new store may take its place.
-        (None, None) if is_refused(&reason) && log.exists => return Err(unopened(&folder.store, reason)),
+        (None, None) if is_refused(&reason) && log.exists => return Err(unopened(&directory.store, reason)),
         (None, None) => Image::default(),
     };
     if is_refused(&reason) {
@@ -255,7 +257,7 @@ fn choose(folder: &Folder, loaded: &mut Loaded) -> Result<Choice, OpenError> {
         return Ok(Choice { image, store });
     }
     if !is_new {
-        let aside = (!is_missing(&folder.store)).then(|| folder.set_aside());
+        let aside = (!is_missing(&directory.store)).then(|| directory.set_aside());
         let aside = match aside {
             None => String::new(),
             Some(Err(error)) => format!(", and could not be moved aside: {}", Trouble::Io(error)),
@@ -266,7 +268,7 @@ fn choose(folder: &Folder, loaded: &mut Loaded) -> Result<Choice, OpenError> {
             }
         };
         let entries = image.entries.len();
-        let saved = match (image.is_whole, log.is_cut) {
+        let saved = match (image.is_whole, log.is_truncated) {
             (true, false) => format!("nothing is lost, because its log has all {entries} entries"),
             (true, true) => format!("{entries} entries were recovered, and the last write may be missing"),
             (false, _) => format!("its log is also damaged, and {entries} entries were recovered"),

@@ -322,11 +322,11 @@ pub(super) fn read_copy(dir: &Path) -> Result<Image, Trouble> {
 }
 
 /// The time for which sled's threads may still hold the files, and so sled's lock, after a store was closed.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn open_sled(dir: &Path) -> Result<sled::Db, Trouble> {
     sled_threads::start_pool();
-    let until = Instant::now() + LOCK_PATIENCE;
+    let until = Instant::now() + LOCK_TIMEOUT;
     loop {
         let config = sled::Config::new()
             .path(dir)
@@ -377,8 +377,8 @@ mod tests {
         use std::os::fd::OwnedFd;
         use std::os::unix::net::UnixStream;
 
-        let folder = tempfile::tempdir().unwrap();
-        let mut store = Store::create(&folder.path().join("store"), &Image::default()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = Store::create(&directory.path().join("store"), &Image::default()).unwrap();
         // A socket cannot be synced.
         let (socket, _other) = UnixStream::pair().unwrap();
         let database = store.file.replace(File::from(OwnedFd::from(socket)));
@@ -390,8 +390,8 @@ mod tests {
     /// A first start that is killed leaves such a store.
     #[test]
     fn a_store_without_a_schema_is_damaged_only_if_it_has_entries() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut store = Store::at(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = Store::at(directory.path()).unwrap();
         assert!(matches!(store.read(), Err(Trouble::Empty)));
         store.seen.insert("key", "value").unwrap();
         assert!(matches!(store.read(), Err(Trouble::Damaged)));
@@ -403,12 +403,12 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_locked_store_is_waited_for() {
-        let folder = tempfile::tempdir().unwrap();
-        let holder = open_sled(folder.path()).unwrap();
-        assert!(is_refused(&sled::open(folder.path()).unwrap_err().into()));
+        let directory = tempfile::tempdir().unwrap();
+        let holder = open_sled(directory.path()).unwrap();
+        assert!(is_refused(&sled::open(directory.path()).unwrap_err().into()));
         assert!(!is_refused(&Trouble::Io(ErrorKind::UnexpectedEof.into())));
         let (tell, hear) = mpsc::channel();
-        let dir = folder.path().to_owned();
+        let dir = directory.path().to_owned();
         thread::spawn(move || tell.send(open_sled(&dir).is_ok()));
         assert!(hear.recv_timeout(Duration::from_millis(300)).is_err());
         drop(holder);

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::SnapshotConfig;
+use super::directory::SnapshotDirectory;
 use super::disk::Disk;
 use super::error::{Trouble, close};
-use super::folder::Folder;
 use super::image::Owner;
 use super::import::{self, Prepared};
 use super::mailbox::{Mailbox, Next, Parcel};
@@ -95,7 +95,7 @@ pub(super) struct Worker {
     offset: i64,
     trouble_told: Pace,
     // Declared before `progress`, so that the lock is released before the recorder hears that the thread has ended.
-    folder: Option<Folder>,
+    directory: Option<SnapshotDirectory>,
     progress: watch::Sender<Progress>,
 }
 
@@ -104,7 +104,7 @@ impl Worker {
     pub fn new(
         config: SnapshotConfig,
         owner: Owner,
-        folder: Option<Folder>,
+        directory: Option<SnapshotDirectory>,
         disk: Result<Disk, Trouble>,
         mailbox: Arc<Mailbox>,
         progress: watch::Sender<Progress>,
@@ -121,7 +121,7 @@ impl Worker {
             next_look: now + SNAPSHOT_LOOK,
             offset: clock::offset(),
             trouble_told: Pace::new(SNAPSHOT_LOG),
-            folder,
+            directory,
             progress,
         };
         match disk {
@@ -167,23 +167,23 @@ impl Worker {
 
     fn try_write(&mut self, parcel: &Parcel) -> Result<(), Trouble> {
         let gone = || Trouble::Gone(self.config.path.clone());
-        let folder = self.folder.as_ref().ok_or_else(gone)?;
+        let directory = self.directory.as_ref().ok_or_else(gone)?;
         if parcel.is_whole {
             close(self.disk.take());
-            self.disk = Some(Disk::create(folder, &self.owner, &parcel.batch, now())?);
+            self.disk = Some(Disk::create(directory, &self.owner, &parcel.batch, now())?);
             return Ok(());
         }
         let disk = self.disk.as_mut().ok_or_else(gone)?;
-        disk.write(folder, &parcel.batch, now())
+        disk.write(directory, &parcel.batch, now())
     }
 
     /// Rewrites the store if sled's file has grown too much, because the file does not shrink by itself.
     fn shrink(&mut self) -> Result<(), Trouble> {
-        if let Some(folder) = &self.folder
+        if let Some(directory) = &self.directory
             && let Some(disk) = self.disk.take_if(|disk| disk.is_large())
         {
             self.wait_for_disk();
-            self.disk = Some(disk.rewrite(folder)?);
+            self.disk = Some(disk.rewrite(directory)?);
             self.show(|_| {});
         }
         Ok(())
@@ -230,8 +230,8 @@ impl Worker {
     /// Checks the files while nothing is written.
     fn look(&mut self) {
         self.next_look = Instant::now() + SNAPSHOT_LOOK;
-        if let (Some(disk), Some(folder)) = (&self.disk, &self.folder)
-            && let Err(trouble) = disk.look(folder)
+        if let (Some(disk), Some(directory)) = (&self.disk, &self.directory)
+            && let Err(trouble) = disk.look(directory)
         {
             self.fail(&trouble);
         }
@@ -261,7 +261,7 @@ impl Worker {
         if self.disk.is_some() || self.asked || Instant::now() < self.retry.0 {
             return;
         }
-        match self.take_folder() {
+        match self.take_directory() {
             Ok(()) => self.ask(),
             Err(trouble) => self.fail(&trouble),
         }
@@ -282,20 +282,20 @@ impl Worker {
     }
 
     /// Makes sure that the directory exists and is locked, even if it was missing at the start or was removed since.
-    fn take_folder(&mut self) -> Result<(), Trouble> {
-        if self.folder.as_ref().is_some_and(Folder::is_there) {
+    fn take_directory(&mut self) -> Result<(), Trouble> {
+        if self.directory.as_ref().is_some_and(SnapshotDirectory::is_there) {
             return Ok(());
         }
-        self.folder = None;
-        let Prepared { folder, kept, .. } = import::take(&self.config, now())?;
-        let folder = folder?;
+        self.directory = None;
+        let Prepared { directory, kept, .. } = import::take(&self.config, now())?;
+        let directory = directory?;
         if let Some(kept) = kept {
             info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", kept.display());
         }
-        if let Some(warning) = &folder.warning {
+        if let Some(warning) = &directory.warning {
             warn!(target: "serf", "{warning}");
         }
-        self.folder = Some(folder);
+        self.directory = Some(directory);
         Ok(())
     }
 }
@@ -327,9 +327,9 @@ mod tests {
     impl Bench {
         fn new() -> Bench {
             let directory = tempfile::tempdir().unwrap();
-            let folder = Folder::lock(directory.path(), "a").unwrap();
+            let locked = SnapshotDirectory::lock(directory.path(), "a").unwrap();
             let owner = Owner::default();
-            let disk = Disk::create(&folder, &owner, &Batch::default(), now());
+            let disk = Disk::create(&locked, &owner, &Batch::default(), now());
             let (sender, progress) = watch::channel(Progress::new(Marks::default()));
             let config = SnapshotConfig {
                 path: directory.path().to_owned(),
@@ -337,7 +337,7 @@ mod tests {
                 forget_left_members: true,
             };
             Bench {
-                worker: Worker::new(config, owner, Some(folder), disk, Arc::default(), sender),
+                worker: Worker::new(config, owner, Some(locked), disk, Arc::default(), sender),
                 progress,
                 directory,
             }

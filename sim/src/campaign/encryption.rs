@@ -53,7 +53,7 @@ impl Run {
             self.pause(100..4000);
         }
         // The operator waits until the member list shows the step on all hosts.
-        self.run_until_stable(self.patience().recover);
+        self.run_until_stable(self.timeouts().recover);
         if step == EncryptionStep::Encrypts {
             self.watch_secrecy();
             // Their exchange has to begin by itself at the last step.

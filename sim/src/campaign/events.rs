@@ -36,7 +36,7 @@ impl Run {
                 self.send_from_script(self.hosts[0], "history", false);
                 self.pause(20..40);
             }
-            self.run_until_stable(self.patience().spread);
+            self.run_until_stable(self.timeouts().spread);
         }
     }
 

@@ -162,6 +162,6 @@ impl Run {
 
     fn settle(&mut self) {
         self.watch.run_for(&mut self.world, Duration::from_secs(3));
-        self.run_until_stable(self.patience().recover);
+        self.run_until_stable(self.timeouts().recover);
     }
 }

@@ -94,7 +94,7 @@ impl Run {
         let running = self.hosts_where(|run, host| run.world.host(host).power() == Power::Up);
         running.iter().for_each(|&host| self.world.cancel_rotations(host));
         // After this time no earlier suspicion is left, so the checkers blame new ones on the rotation.
-        let rest = self.patience().detect + Duration::from_secs(5);
+        let rest = self.timeouts().detect + Duration::from_secs(5);
         self.watch.run_for(
             &mut self.world,
             if self.rotation.has_begun { LEASE } else { rest },

@@ -24,7 +24,7 @@ const TROUBLES: [Trouble; 4] = [
 ];
 
 /// The time after which operators give up a rotation.
-const PATIENCE: Duration = Duration::from_secs(8);
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Run {
     pub(super) fn steal_a_host(&mut self) {
@@ -75,7 +75,7 @@ impl Run {
             |&host: &HostId| host != leader && host.0 != 0 && self.plan_of(host).role != Role::Gateway;
         match able[2..].iter().position(may_crash).filter(|_| self.rng.random()) {
             Some(place) => self.world.crash(able.remove(2 + place)),
-            None => self.world.host_mut(able[0]).keys.save_time = PATIENCE * 2,
+            None => self.world.host_mut(able[0]).keys.save_time = ROTATION_TIMEOUT * 2,
         }
         self.interfere(None, 0..1000);
     }
@@ -141,7 +141,7 @@ impl Run {
             .into_iter()
             .filter(|it| self.plan.troubles.contains(it))
             .collect();
-        let end = self.world.now() + PATIENCE;
+        let end = self.world.now() + ROTATION_TIMEOUT;
         while self.world.now() < end && leaders.iter().any(|&host| self.is_leading(host)) {
             if let Some(&trouble) = troubles
                 .choose(&mut self.rng)

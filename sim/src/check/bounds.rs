@@ -94,8 +94,8 @@ impl Checker for WithinBounds {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         // While hosts come and go, suspicions can follow each other without a break.
-        let patience = sight.patience.detect;
-        let is_settled = |standing: &Standing| sight.now.since(standing.since) > patience;
+        let timeouts = sight.timeouts.detect;
+        let is_settled = |standing: &Standing| sight.now.since(standing.since) > timeouts;
         let settled = sight.standings.iter().all(is_settled);
         for id in sight.world.hosts() {
             let Some(node) = sight.world.host(id).node() else {

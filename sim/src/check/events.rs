@@ -220,7 +220,7 @@ impl Checker for ExactlyOnce {
             }
         }
         // After a partition the lists of members heal first. Only then can the other side send its events.
-        let bound = sight.patience.recover + sight.patience.spread;
+        let bound = sight.timeouts.recover + sight.timeouts.spread;
         for (number, host) in self.missing.end_glance(sight.now, bound) {
             let Sent {
                 key: (ltime, name, _),

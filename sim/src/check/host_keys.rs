@@ -8,7 +8,7 @@ use crate::HostId;
 use fyrd_core::serf::MemberStatus;
 
 /// The time for the exchange after the last fault. Its pauses have grown while the faults lasted.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Promises that two members with host keys, which list each other as alive, get each other's key.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Checker for KnowHostKeys {
                 }
             }
         }
-        for (host, other) in self.strangers.end_glance(sight.now, PATIENCE) {
+        for (host, other) in self.strangers.end_glance(sight.now, TIMEOUT) {
             let (host, other) = (sight.name(host), sight.name(other));
             report.push(format!("{host} lacks the host key of {other}"));
         }

@@ -100,7 +100,7 @@ impl Checker for LivingStay {
                 self.missing.note((observer, subject));
             }
         }
-        for (observer, subject) in self.missing.end_glance(sight.now, sight.patience.recover) {
+        for (observer, subject) in self.missing.end_glance(sight.now, sight.timeouts.recover) {
             let status = sight.world.host(observer).status_of(sight.name(subject));
             report.push(format!(
                 "{} sees {} as {status:?}, {:?} after the network became calm",
@@ -217,7 +217,7 @@ impl Checker for DeadFail {
                 self.alive.note((observer, subject));
             }
         }
-        for (observer, subject) in self.alive.end_glance(sight.now, sight.patience.detect) {
+        for (observer, subject) in self.alive.end_glance(sight.now, sight.timeouts.detect) {
             report.push(format!(
                 "{} sees {} as {:?}, which has been down for {:?}",
                 sight.name(observer),
@@ -262,7 +262,7 @@ impl Checker for ViewsAgree {
                 self.wrong.note((observer, subject));
             }
         }
-        for (observer, subject) in self.wrong.end_glance(sight.now, sight.patience.spread) {
+        for (observer, subject) in self.wrong.end_glance(sight.now, sight.timeouts.spread) {
             let view = views
                 .get(observer.0)
                 .and_then(|view| find(view.as_ref()?, sight.name(subject)));

@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use super::Power;
 use super::host::Host;
-pub use super::patience::Patience;
+pub use super::timeouts::Timeouts;
 use super::{HostId, Tapped, World};
 use fyrd_core::serf::{Member, MemberStatus};
 use fyrd_core::time::Time;
@@ -79,7 +79,7 @@ pub struct Sight<'a> {
     /// The present.
     pub now: Time,
     /// The times that the protocol needs in this world.
-    pub patience: Patience,
+    pub timeouts: Timeouts,
     /// The state of each host, by its number.
     pub standings: &'a [Standing],
     /// The time since which the network has been calm, with no host frozen or left with outdated keys, and a gateway
@@ -272,7 +272,7 @@ impl Watch {
         let sight = Sight {
             world,
             now: world.now(),
-            patience: Patience::of(&world.config.profile, self.standings.len()),
+            timeouts: Timeouts::of(&world.config.profile, self.standings.len()),
             standings: &self.standings,
             calm_since: self.calm_since,
             views: views.as_deref(),

@@ -85,12 +85,12 @@ impl Checker for QuietRotation {
                 .unwrap_or(sight.now)
                 .max(sight.calm_since.unwrap_or_default())
         });
-        let long_ago = |since: Time| sight.now.since(since) > sight.patience.detect;
+        let long_ago = |since: Time| sight.now.since(since) > sight.timeouts.detect;
         let settled = self.clean_since.is_some_and(long_ago)
             && sight.standings.iter().all(|standing| long_ago(standing.since));
         let rotating = self
             .changed
-            .is_some_and(|at| sight.now.since(at) <= sight.patience.detect);
+            .is_some_and(|at| sight.now.since(at) <= sight.timeouts.detect);
         if settled && rotating {
             sight.count(self.unreadable.len());
             for (index, before) in self.unreadable.iter().enumerate() {

@@ -23,7 +23,7 @@ use fyrd_core::time::Time;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a change of a stored keyring waits for a disk that hangs, as in the agent.
-const STORE_PATIENCE: Duration = Duration::from_secs(2);
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What has happened to the keys of a host.
 #[derive(Debug, Default)]
@@ -159,7 +159,7 @@ impl Host {
             Output::Save { ring, .. } => {
                 let delay = match self.store.disk() {
                     Disk::Slow(takes) => takes,
-                    Disk::Hangs if self.keys.is_stored => STORE_PATIENCE,
+                    Disk::Hangs if self.keys.is_stored => STORE_TIMEOUT,
                     _ => Duration::ZERO,
                 };
                 let end = net.now + self.keys.save_time + delay;

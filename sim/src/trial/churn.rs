@@ -251,7 +251,7 @@ impl Phase<'_, '_> {
     }
 
     fn settle(&mut self) {
-        let limit = self.run.world.now() + self.run.patience().spread;
+        let limit = self.run.world.now() + self.run.timeouts().spread;
         while (self.not_joined() > 0 || self.run.deliveries.missing() != (0, 0))
             && self.run.world.now() < limit
         {
@@ -262,7 +262,7 @@ impl Phase<'_, '_> {
             let left = limit.since(self.run.world.now());
             self.run.tell(
                 "settling",
-                1.0 - left.div_duration_f64(self.run.patience().spread),
+                1.0 - left.div_duration_f64(self.run.timeouts().spread),
             );
         }
     }

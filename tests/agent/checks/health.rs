@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::support::http::{FLAG, ask, get};
-use crate::support::{Agent, Finished, Kind, PATIENCE, Plan, all_alive, eventually, until};
+use crate::support::{Agent, Finished, Kind, Plan, TIMEOUT, all_alive, eventually, until};
 
 const CONFIG: &str = "conf/checks.json";
 
@@ -34,7 +34,7 @@ fn tag(seen_by: &Agent, member: &str, tag: &str) -> Result<Option<String>, Strin
 fn has_tag(seen_by: &Agent, member: &str, name: &str, value: Option<&str>) {
     eventually(
         &format!("{name} of {member} is {value:?}"),
-        PATIENCE,
+        TIMEOUT,
         || match tag(seen_by, member, name)? {
             found if found.as_deref() == value => Ok(()),
             found => Err(format!("{found:?}")),
@@ -121,13 +121,13 @@ fn an_unfit_host_never_looks_fit() {
     host.says("Check slow is marked as failing: no result after 10s");
     has_tag(&other, "host", "unready", Some("web,slow"));
     // A join that still waits for its handler takes on newer tags.
-    eventually("the handler has seen the join", PATIENCE, || {
+    eventually("the handler has seen the join", TIMEOUT, || {
         let seen = other.read("seen");
         seen.contains("host\t").then_some(()).ok_or(seen)
     });
     host.write("web", "");
     has_tag(&other, "host", "unready", Some("slow"));
-    eventually("the handler has seen both", PATIENCE, || {
+    eventually("the handler has seen both", TIMEOUT, || {
         let lines = other.lines("seen");
         let of_host: Vec<&String> = lines.iter().filter(|line| line.starts_with("host\t")).collect();
         match of_host.as_slice() {
@@ -150,7 +150,7 @@ fn handlers_of_serf_hear_of_a_host_whose_checks_pass_right_after_its_join() {
     let host = plan("host", &[file_check("web")]).join(&fyrd).start();
     host.write("web", "");
     has_tag(&serf, "host", "unready", None);
-    eventually("the handler of Serf has seen the host", PATIENCE, || {
+    eventually("the handler of Serf has seen the host", TIMEOUT, || {
         let joined = serf.read("joined");
         joined.contains("host\t").then_some(()).ok_or(joined)
     });
@@ -184,7 +184,7 @@ fn commands_that_misbehave_are_bounded_and_logged() {
     host.says("Check prints is failing: exit status 4, output: y | y | y");
     host.says("Check missing is failing: exit status 127 (not found), output: ");
     has_tag(&host, "host", "unready", Some("hangs,forks,prints,missing"));
-    eventually("each has run some times", PATIENCE, || {
+    eventually("each has run some times", TIMEOUT, || {
         match host.lines("started").len() {
             12.. => Ok(()),
             count => Err(format!("{count} runs")),
@@ -200,7 +200,7 @@ fn commands_that_misbehave_are_bounded_and_logged() {
     };
     assert!(alive() <= 3, "{} are left", alive());
     host.signal("INT");
-    eventually("nothing is left", PATIENCE, || match alive() {
+    eventually("nothing is left", TIMEOUT, || match alive() {
         0 => Ok(()),
         count => Err(format!("{count} are left")),
     });
@@ -303,7 +303,7 @@ fn checks_that_flap_end_in_the_right_tag() {
         )
     };
     let host = plan("host", &[flap("a", 0), flap("b", 1)]).join(&other).start();
-    eventually("both have changed some times", PATIENCE, || {
+    eventually("both have changed some times", TIMEOUT, || {
         match (
             host.times_said("Check a is passing"),
             host.times_said("Check b is passing"),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use regex::Regex;
 
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 
 const FYRD: &str = env!("CARGO_BIN_EXE_fyrd");
 const SERF: &str = "serf";
@@ -219,7 +219,7 @@ fn free_address() -> String {
 fn poll(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < PATIENCE, "gave up waiting until {what}");
+        assert!(start.elapsed() < TIMEOUT, "gave up waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -737,7 +737,7 @@ impl Running {
 
     fn wait_for(&mut self, part: &str) {
         while !self.seen.iter().any(|line| line.contains(part)) {
-            match self.lines.recv_timeout(PATIENCE) {
+            match self.lines.recv_timeout(TIMEOUT) {
                 Ok(line) => self.seen.push(line),
                 Err(_) => panic!("no {part:?} among {:?}", self.seen),
             }

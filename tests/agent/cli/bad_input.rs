@@ -5,8 +5,8 @@ use std::path::Path;
 
 use crate::support::{self, Agent, Finished, Kind, Plan, all_alive};
 
-/// A mistake: the arguments, what both kinds say, and what Fyrd says beside it about the right way.
-struct Mistake {
+/// Arguments that are refused, what both kinds say, and what Fyrd says beside it about the right way.
+struct BadArguments {
     args: &'static [&'static str],
     /// Part of the complaint of the real Serf as well, which every run of this test checks.
     words: &'static str,
@@ -14,205 +14,205 @@ struct Mistake {
     help: &'static [&'static str],
 }
 
-const fn mistake(
+const fn bad(
     args: &'static [&'static str],
     words: &'static str,
     help: &'static [&'static str],
-) -> Mistake {
-    Mistake { args, words, help }
+) -> BadArguments {
+    BadArguments { args, words, help }
 }
 
 const SIZES: &[&str] = &["16, 24 or 32"];
 const PROFILES: &[&str] = &["lan, wan"];
 
 /// Names of the files that [`write_files`] makes begin with `@`, which stands for their folder.
-const MISTAKES: &[Mistake] = &[
-    mistake(&["-nosuch"], "flag provided but not defined: -nosuch", &[]),
-    mistake(&["-node"], "flag needs an argument: -node", &[]),
-    mistake(
+const BAD_ARGUMENTS: &[BadArguments] = &[
+    bad(&["-nosuch"], "flag provided but not defined: -nosuch", &[]),
+    bad(&["-node"], "flag needs an argument: -node", &[]),
+    bad(
         &["-replay=maybe"],
         r#"invalid boolean value "maybe" for -replay: parse error"#,
         &[],
     ),
-    mistake(
+    bad(
         &["-protocol=abc"],
         r#"invalid value "abc" for flag -protocol: parse error"#,
         &[],
     ),
-    mistake(
+    bad(
         &["-bind=bar:foo"],
         "==> Invalid bind address: address tcp/foo: unknown port",
         &[],
     ),
-    mistake(
+    bad(
         &["-bind=127.0.0.1:99999"],
         "==> Invalid bind address: address 99999: invalid port",
         &[],
     ),
-    mistake(
+    bad(
         &["-bind=a:b:7946"],
         "==> Invalid bind address: address a:b:7946: too many colons in address",
         &[],
     ),
-    mistake(
+    bad(
         &["-bind=[::1"],
         "==> Invalid bind address: address [::1: missing ']' in address",
         &[],
     ),
-    mistake(
+    bad(
         &["-bind=nosuch.invalid"],
         "==> Invalid bind address: lookup nosuch.invalid",
         &[],
     ),
-    mistake(
+    bad(
         &["-advertise=a:foo"],
         "==> Invalid advertise address: address tcp/foo: unknown port",
         &[],
     ),
-    mistake(&["-profile=foo"], "==> Unknown profile: foo", PROFILES),
-    mistake(&["-profile=LAN"], "==> Unknown profile: LAN", PROFILES),
-    mistake(
+    bad(&["-profile=foo"], "==> Unknown profile: foo", PROFILES),
+    bad(&["-profile=LAN"], "==> Unknown profile: LAN", PROFILES),
+    bad(
         &["-log-level=foo"],
         "==> Invalid log level: FOO. Valid log levels are: [TRACE DEBUG INFO WARN ERR]",
         &[],
     ),
-    mistake(&["-tag", "foo"], "==> Error: Invalid tag: 'foo'", &[]),
-    mistake(
+    bad(&["-tag", "foo"], "==> Error: Invalid tag: 'foo'", &[]),
+    bad(
         &["-protocol=9"],
         "Protocol version '9' too high. Must be in range: [2, 5]",
         &[],
     ),
-    mistake(
+    bad(
         &["-protocol=1"],
         "Protocol version '1' too low. Must be in range: [2, 5]",
         &[],
     ),
-    mistake(
+    bad(
         &["-rpc-addr=127.0.0.1:abc"],
         "==> Error starting RPC listener: listen tcp: address tcp/abc: unknown port",
         &[],
     ),
-    mistake(
+    bad(
         &["-rpc-addr=127.0.0.1"],
         "==> Error starting RPC listener: listen tcp: address 127.0.0.1: missing port in address",
         &[],
     ),
-    mistake(
+    bad(
         &["-retry-interval=5"],
         r#"==> Error: time: missing unit in duration "5""#,
         &[],
     ),
-    mistake(
+    bad(
         &["-broadcast-timeout=5x"],
         r#"==> Error: time: unknown unit "x" in duration "5x""#,
         &[],
     ),
-    mistake(
+    bad(
         &["-encrypt=c2VjcmV0"],
         "key size must be 16, 24 or 32 bytes",
         SIZES,
     ),
-    mistake(
+    bad(
         &["-encrypt=!!notbase64"],
         "==> Invalid encryption key: illegal base64 data at input byte 0",
         &[],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@nosuch.keys"],
         "==> Failed to setup the Serf agent: stat @nosuch.keys: no such file or directory",
         &[],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@text.keys"],
         "==> Failed to setup the Serf agent: Failed to decode keyring file: ",
         &["text.keys"],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@zero.keys"],
         "==> Failed to setup the Serf agent: Failed to decode keyring file: ",
         &["zero.keys is empty. Copy it from a running member"],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@object.keys"],
         "==> Failed to setup the Serf agent: Failed to decode keyring file: ",
         &["object.keys"],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@empty.keys"],
         "==> Failed to setup the Serf agent: Keyring file contains no keys",
         &["empty.keys"],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@bad.keys"],
         "==> Failed to setup the Serf agent: Failed to decode key from keyring: illegal base64 data at input byte 0",
         &["bad.keys"],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@short.keys"],
         "==> Failed to setup the Serf agent: Failed to restore keyring: key size must be 16, 24 or 32 bytes",
         &["short.keys"],
     ),
-    mistake(
+    bad(
         &["-keyring-file=@good.keys", "-encrypt=kW9qBzL3yXv0T2mN8sRdGg=="],
         "==> Failed to setup the Serf agent: Encryption key not allowed while using a keyring",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@nosuch.json"],
         "==> Error reading '@nosuch.json': open @nosuch.json: no such file or directory",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@zero.json"],
         "==> Error decoding '@zero.json': EOF",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@cut.json"],
         "==> Error decoding '@cut.json': unexpected EOF",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@list.json"],
         "==> Error decoding '@list.json': '' expected a map, got 'slice'",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@unknown.json"],
         "* '' has invalid keys: bar, foo",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@unknown.json"],
         "* 'bind' expected type 'string', got unconvertible type 'bool', value: 'true'",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@tag.json"],
         "* 'tags[a]' expected type 'string', got unconvertible type 'float64', value: '1'",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@join.json"],
         "* 'start_join': source data must be an array or slice, got string",
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@interval.json"],
         r#"==> Error decoding '@interval.json': time: missing unit in duration "5""#,
         &[],
     ),
-    mistake(
+    bad(
         &["-config-file=@profile.json"],
         "==> Unknown profile: foo",
         PROFILES,
     ),
-    mistake(
+    bad(
         &["-config-file=@key.json"],
         "key size must be 16, 24 or 32 bytes",
         SIZES,
     ),
-    mistake(
+    bad(
         &["-join=127.0.0.1:1"],
         "* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: connection refused",
         &[],
@@ -225,30 +225,30 @@ fn every_error_has_serfs_words_and_status_1() {
     let folder = tempfile::tempdir().expect("a folder");
     write_files(folder.path());
     let mut wrong = Vec::new();
-    for mistake in MISTAKES {
-        let words = placed(mistake.words, folder.path());
-        let by_serf = started(Kind::Serf, mistake, folder.path());
+    for bad in BAD_ARGUMENTS {
+        let words = placed(bad.words, folder.path());
+        let by_serf = started(Kind::Serf, bad, folder.path());
         assert!(
             all_text(&by_serf).contains(&words),
             "this test errs about Serf: {by_serf:?} lacks {words:?}"
         );
-        let by_fyrd = started(Kind::Fyrd, mistake, folder.path());
-        let help = |text: &str| mistake.help.iter().all(|help| text.contains(help));
+        let by_fyrd = started(Kind::Fyrd, bad, folder.path());
+        let help = |text: &str| bad.help.iter().all(|help| text.contains(help));
         let text = all_text(&by_fyrd);
         if by_fyrd.code != Some(1) || by_serf.code != Some(1) {
             wrong.push(format!(
                 "{:?}: status {:?}, of Serf {:?}",
-                mistake.args, by_fyrd.code, by_serf.code
+                bad.args, by_fyrd.code, by_serf.code
             ));
         }
         if !text.contains(&words) || !help(&text) {
             wrong.push(format!(
                 "{:?}: says {text:?}, not {words:?} with {:?}",
-                mistake.args, mistake.help
+                bad.args, bad.help
             ));
         }
         if by_fyrd.stderr.contains("panicked") {
-            wrong.push(format!("{:?}: {}", mistake.args, by_fyrd.stderr));
+            wrong.push(format!("{:?}: {}", bad.args, by_fyrd.stderr));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
@@ -260,20 +260,20 @@ fn every_error_has_serfs_words_and_status_1() {
 fn an_error_is_one_line() {
     let folder = tempfile::tempdir().expect("a folder");
     write_files(folder.path());
-    for mistake in MISTAKES.iter().filter(|mistake| mistake.words.starts_with("==>")) {
-        let finished = started(Kind::Fyrd, mistake, folder.path());
+    for bad in BAD_ARGUMENTS.iter().filter(|bad| bad.words.starts_with("==>")) {
+        let finished = started(Kind::Fyrd, bad, folder.path());
         let lines: Vec<&str> = finished
             .stdout
             .lines()
             .filter(|line| !line.starts_with("==> Starting "))
             .collect();
-        assert_eq!(lines.len(), 1, "{:?}: {finished:?}", mistake.args);
+        assert_eq!(lines.len(), 1, "{:?}: {finished:?}", bad.args);
         // For an error in a file, its line is printed beside Serf's words.
         let told = finished
             .stderr
             .lines()
             .filter(|line| !line.contains(".json', line "));
-        assert!(told.count() <= 1, "{:?}: {finished:?}", mistake.args);
+        assert!(told.count() <= 1, "{:?}: {finished:?}", bad.args);
     }
 }
 
@@ -340,10 +340,10 @@ fn no_key_appears_in_any_output() {
             shown("the agent with a file", &outputs(&second), &[key, other]);
         }
     }
-    for mistake in MISTAKES {
-        let finished = started(Kind::Fyrd, mistake, folder.path());
+    for bad in BAD_ARGUMENTS {
+        let finished = started(Kind::Fyrd, bad, folder.path());
         let secrets = ["c2VjcmV0", "notbase64", support::KEY_16];
-        shown(&format!("{:?}", mistake.args), &all_text(&finished), &secrets);
+        shown(&format!("{:?}", bad.args), &all_text(&finished), &secrets);
     }
 }
 
@@ -413,16 +413,16 @@ fn placed(text: &str, folder: &Path) -> String {
     text.replace('@', &format!("{}/", folder.display()))
 }
 
-/// Runs `agent` with the mistake, on ports of the system's choosing unless the mistake is about those.
-fn started(kind: Kind, mistake: &Mistake, folder: &Path) -> Finished {
+/// Runs `agent` with these arguments, on ports of the system's choosing unless they set those.
+fn started(kind: Kind, bad: &BadArguments, folder: &Path) -> Finished {
     let mut args = vec!["agent".to_owned()];
     for default in ["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"] {
         let flag = default.split_inclusive('=').next().unwrap_or(default);
-        if !mistake.args.iter().any(|arg| arg.starts_with(flag)) {
+        if !bad.args.iter().any(|arg| arg.starts_with(flag)) {
             args.push(default.to_owned());
         }
     }
-    args.extend(mistake.args.iter().map(|arg| placed(arg, folder)));
+    args.extend(bad.args.iter().map(|arg| placed(arg, folder)));
     kind.run(&args.iter().map(String::as_str).collect::<Vec<_>>())
 }
 

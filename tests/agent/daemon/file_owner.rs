@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
-use crate::support::{Kind, PATIENCE, Plan, eventually};
+use crate::support::{Kind, Plan, TIMEOUT, eventually};
 
 const SERVICE: u32 = 12345;
 
@@ -32,7 +32,7 @@ fn snapshot_and_log_belong_to_the_service_even_if_root_runs_the_agent() {
         .arg(format!("-log-file={}", log.display()))
         .start();
     agent.cli(&["event", "deploy"]).success();
-    eventually("the event is stored", PATIENCE, || {
+    eventually("the event is stored", TIMEOUT, || {
         let info = agent.info();
         match info.get("snapshot").and_then(|group| group.get("event_time")) {
             Some(time) if time != "0" && time != "1" => Ok(()),

@@ -3,7 +3,7 @@
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually};
 use tempfile::TempDir;
 
 /// Takes what services tell.
@@ -16,7 +16,7 @@ impl Manager {
     fn new() -> Manager {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let socket = UnixDatagram::bind(folder.path().join("notify")).expect("a socket");
-        socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         Manager { socket, folder }
     }
 
@@ -128,17 +128,14 @@ fn the_watchdog_is_fed_while_the_network_loop_answers() {
     agent.signal("STOP");
     let silence = Duration::from_secs(1);
     manager.socket.set_read_timeout(Some(silence)).expect("a timeout");
-    eventually("it falls silent", PATIENCE, || {
+    eventually("it falls silent", TIMEOUT, || {
         match manager.socket.recv(&mut [0; 64]) {
             Err(_) => Ok(()),
             Ok(_) => Err("it still feeds it".to_owned()),
         }
     });
     agent.signal("CONT");
-    manager
-        .socket
-        .set_read_timeout(Some(PATIENCE))
-        .expect("a timeout");
+    manager.socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     manager.hears("WATCHDOG=1");
     let other = Plan::new(Kind::Fyrd, "other").join(&agent).start();
     all_alive(&[&agent, &other]);

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::port::Port;
-use crate::support::{self, Kind, PATIENCE, eventually, until};
+use crate::support::{self, Kind, TIMEOUT, eventually, until};
 
 /// Runs an agent of a kind with `folder` in the place of `/dev`.
 fn command(kind: Kind, folder: &Path, flags: &[&str]) -> Command {
@@ -66,7 +66,7 @@ fn await_start(kind: Kind, folder: &Path, rpc: &Port) {
 }
 
 fn receive(daemon: &UnixDatagram, text: &str) -> String {
-    daemon.set_read_timeout(Some(PATIENCE)).unwrap();
+    daemon.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut buffer = [0; 4096];
     loop {
         let len = daemon
@@ -121,7 +121,7 @@ fn the_level_filters() {
     await_start(Kind::Fyrd, folder.path(), &rpc);
     support::signal(agent.0.id(), "TERM");
     let mut buffer = [0; 4096];
-    daemon.set_read_timeout(Some(PATIENCE)).unwrap();
+    daemon.set_read_timeout(Some(TIMEOUT)).unwrap();
     let len = daemon.recv(&mut buffer).unwrap();
     let first = String::from_utf8_lossy(&buffer[..len]).into_owned();
     // LOCAL0 is the default.
@@ -140,7 +140,7 @@ fn a_restarted_daemon_is_found_again_and_a_stream_will_do() {
     let rpc = Port::reserve();
     let _agent = start(Kind::Fyrd, folder.path(), &rpc, &["-log-level=debug"]);
     let (stream, _) = daemon.accept().unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut lines = BufReader::new(stream).lines();
     let first = lines.next().unwrap().unwrap();
     assert!(first.contains(": agent: Serf agent starting"), "{first}");
@@ -150,7 +150,7 @@ fn a_restarted_daemon_is_found_again_and_a_stream_will_do() {
     daemon.set_nonblocking(true).unwrap();
     // Each command is a line of the log; one of them finds the way to the new daemon.
     let mut buffer = [0; 4096];
-    eventually("a record comes to the new daemon", PATIENCE, || {
+    eventually("a record comes to the new daemon", TIMEOUT, || {
         let info = Kind::Fyrd.run(&["info", &format!("-rpc-addr=127.0.0.1:{}", rpc.number())]);
         let len = daemon
             .recv(&mut buffer)
@@ -215,7 +215,7 @@ fn a_stalled_reader_does_not_stop_the_agent() {
         assert!(out.read_line(&mut line).unwrap() > 0, "the agent ended");
     }
     // Each command makes a line of some 80 bytes, and a pipe holds 64 KiB.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for number in 0..1500 {
         let stream = std::net::TcpStream::connect(("127.0.0.1", rpc.number())).unwrap();
         drop(stream);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::rough::{RoughWays, Roughness};
 use crate::support::{
-    Agent, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side, until,
+    Agent, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side, until,
 };
 
 const WAITS: &str = "waits for the agent to join";
@@ -46,7 +46,7 @@ fn deploy(agent: &Agent, version: &str) -> String {
 #[track_caller]
 fn all_run(agents: &[&Agent], versions: &[&str]) {
     for agent in agents {
-        eventually(&format!("{} runs {versions:?}", agent.name()), PATIENCE, || {
+        eventually(&format!("{} runs {versions:?}", agent.name()), TIMEOUT, || {
             let runs = agent.lines("runs");
             (runs == versions).then_some(()).ok_or(format!("{runs:?}"))
         });

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
 use crate::support::{
-    Agent, Kind, PATIENCE, Plan, all_alive, eventually, heard, side_by_side, spreads_within_a_second, until,
+    Agent, Kind, Plan, TIMEOUT, all_alive, eventually, heard, side_by_side, spreads_within_a_second, until,
 };
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
@@ -60,7 +60,7 @@ fn every_event_reaches_every_agent_once() {
         })
         .collect();
     for agent in &agents {
-        eventually(&format!("all events at {}", agent.name()), PATIENCE, || {
+        eventually(&format!("all events at {}", agent.name()), TIMEOUT, || {
             let got = heard(&agent.log(), "e");
             if got.len() < want.len() {
                 Err(format!("{} of {}", got.len(), want.len()))
@@ -123,7 +123,7 @@ fn a_new_member_gets_past_events_only_on_request() {
             .success();
     }
     for agent in &agents {
-        eventually("the past at all", PATIENCE, || {
+        eventually("the past at all", TIMEOUT, || {
             match heard(&agent.log(), "past").len() {
                 5 => Ok(()),
                 other => Err(format!("{other} at {}", agent.name())),
@@ -140,7 +140,7 @@ fn a_new_member_gets_past_events_only_on_request() {
             // An event after the join arrives in any case, and shows that the past ones have been processed.
             let now = format!("now-{name}");
             agents[seed].cli(&["event", "-coalesce=false", &now]).success();
-            eventually(&format!("{name} hears the present"), PATIENCE, || {
+            eventually(&format!("{name} hears the present"), TIMEOUT, || {
                 match heard(&joiner.log(), "now-").get(&now) {
                     Some(1) => Ok(()),
                     other => Err(format!("{other:?}")),

@@ -7,7 +7,7 @@ use fyrd::{NoAnswer, Question};
 
 use crate::library::embedded::{on, wait};
 use crate::support::port::Port;
-use crate::support::{Agent, Finished, Kind, PATIENCE, Plan, all_alive, all_see, eventually, until};
+use crate::support::{Agent, Finished, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, until};
 
 /// Longer than a test may take, so a query with it must end early.
 const NEVER: &str = "-timeout=30m";
@@ -38,7 +38,7 @@ fn query(agent: &Agent, flags: &[&str]) -> Finished {
 
 /// Repeats a query until its stderr is as expected: on a busy machine, a member may be late.
 fn query_until(agent: &Agent, flags: &[&str], stderr: &str) -> Finished {
-    eventually("the query names the members", PATIENCE, || {
+    eventually("the query names the members", TIMEOUT, || {
         let finished = query(agent, flags);
         if finished.stderr == stderr {
             Ok(finished)
@@ -98,7 +98,7 @@ fn each_member_without_a_response_is_listed_with_its_reason() {
 
     let port = Port::reserve();
     let library = wait(on(&port, "library").join([asker.address()]).start()).unwrap();
-    eventually("the library has the same reasons", PATIENCE, || {
+    eventually("the library has the same reasons", TIMEOUT, || {
         let question = Question::new("q").member("bad").member("bare").member("good");
         let mut answers = wait(library.query(question.timeout(Duration::from_millis(500)))).unwrap();
         while wait(answers.next()).is_some() {}

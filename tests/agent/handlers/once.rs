@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use crate::support::network::Routed;
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, until};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, until};
 
 /// Each name has an owner of its own, so one split shows several cases: these owners are on both sides of it.
 const HANDLERS: [&str; 6] = ["h0", "h1", "h2", "h3", "h4", "h5"];
@@ -42,7 +42,7 @@ fn told(file: &str) -> Told {
 #[track_caller]
 fn told_once(file: &str, failed: &[String], tellers: &BTreeSet<String>) {
     let wanted: BTreeSet<&str> = failed.iter().map(String::as_str).collect();
-    eventually(&format!("all handlers tell of {wanted:?}"), PATIENCE, || {
+    eventually(&format!("all handlers tell of {wanted:?}"), TIMEOUT, || {
         let told = told(file);
         let is_complete = |handler: &&str| {
             let messages = told.get(*handler).into_iter().flatten();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side, until};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side, until};
 
 /// Appends what a script is given to the file that its argument names.
 const RECORDER: &str = r#"#!/bin/sh
@@ -158,7 +158,7 @@ fn scripts_get_the_same_input_as_with_serf() {
     both_have("bare", "SERF_EVENT=member-failed", 1);
     for (_, file) in RECORDED {
         // An event that gossip has lost comes with the next push/pull.
-        let records = eventually(&format!("{file} is the same"), PATIENCE, || {
+        let records = eventually(&format!("{file} is the same"), TIMEOUT, || {
             let (ours, theirs) = (Records::of(&fyrd, file), Records::of(&serf, file));
             if ours == theirs {
                 Ok(ours)
@@ -690,7 +690,7 @@ fn a_blue_green_swap_leaves_the_balancer_with_the_new_servers() {
             .map(|web| format!("    server {} 127.0.0.1 check", web.name()))
             .collect();
         expected.sort();
-        eventually("exactly the living serve", PATIENCE, || {
+        eventually("exactly the living serve", TIMEOUT, || {
             let mut servers = balancer.lines("haproxy.cfg");
             servers.sort();
             if servers == expected {
@@ -738,7 +738,7 @@ fn a_join_is_handled_although_the_tags_change_at_once() {
     let watcher = Plan::new(Kind::Fyrd, "watcher").arg(seen).start();
     let host = Plan::new(Kind::Fyrd, "host").join(&watcher).start();
     host.cli(&["tags", "-set", "role=web"]).success();
-    eventually("both events of the host are handled", PATIENCE, || {
+    eventually("both events of the host are handled", TIMEOUT, || {
         let lines = watcher.lines("seen");
         let of_host = lines.iter().filter(|line| line.contains(" host\t"));
         let of_host: Vec<String> = of_host.cloned().collect();

@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
 use fyrd_core::wire::message::{PushNodeState, PushPull, StreamMessage};
 
 /// The kinds of the three agents of a cluster.
@@ -39,7 +39,7 @@ fn write_script(folder: &Path, name: &str, text: &str) -> PathBuf {
 fn holds(agent: &Agent, file: &str, want: &str) {
     eventually(
         &format!("{file} of {} holds {want:?}", agent.name()),
-        PATIENCE,
+        TIMEOUT,
         || match fs::read_to_string(agent.file(file)) {
             Ok(text) if text == want => Ok(()),
             other => Err(format!("{other:?}")),
@@ -172,7 +172,7 @@ fn watch(kinds: &Cluster) {
 #[track_caller]
 fn has_run(agent: &Agent, event: &str, stdin: &str, member: &str, status: &str) -> Run {
     let what = format!("a handler run for {event} with {stdin:?} that found {member} {status}");
-    eventually(&what, PATIENCE, || {
+    eventually(&what, TIMEOUT, || {
         let runs = parse_runs(&fs::read_to_string(agent.file("runs")).unwrap_or_default());
         let found = runs.iter().find(|run| {
             run.event == event
@@ -235,7 +235,7 @@ exec "$1" event -rpc-addr="127.0.0.1:$2" -coalesce=false memresponse "$SERF_SELF
 
     one.cli(&["event", "mem"]).success();
     for agent in [&one, &two, &three] {
-        eventually(&format!("{} has all answers", agent.name()), PATIENCE, || {
+        eventually(&format!("{} has all answers", agent.name()), TIMEOUT, || {
             let answers = fs::read_to_string(agent.file("answers")).unwrap_or_default();
             let mut from: Vec<&str> = Vec::new();
             for line in answers.lines() {
@@ -279,7 +279,7 @@ fn joining_a_large_cluster_brings_every_member_to_the_handlers() {
     stream.write_all(&bytes).expect("the state is taken");
 
     let lost = || agent.log().contains("dropped an event");
-    eventually("the handler has seen every member", PATIENCE, || {
+    eventually("the handler has seen every member", TIMEOUT, || {
         let joined = fs::read_to_string(agent.file("joined")).unwrap_or_default();
         let seen: BTreeSet<&str> = joined.lines().filter(|name| *name != "n1").collect();
         let missing = names.iter().filter(|name| !seen.contains(name.as_str())).count();

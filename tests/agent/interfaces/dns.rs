@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::port::Port;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, signal, until};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, signal, until};
 
 /// The zone of SRV targets stands after the address.
 const WEB: &str = "_http._tcp.web.role.fyrd";
@@ -90,7 +90,7 @@ fn names_are_answered_with_1_30_and_200_members() {
     for count in [30, 200] {
         others.extend((others.len() + 1..count).map(|number| web(number, &server.agent)));
         // So many agents need a while on a busy machine.
-        eventually("all are members", 4 * PATIENCE, || {
+        eventually("all are members", 4 * TIMEOUT, || {
             let found = server.short(&["+tcp", "web.role.fyrd"]).len();
             if found == count - 1 {
                 Ok(())
@@ -219,7 +219,7 @@ fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected
     balancer.signal("HUP");
     let start = |number| plan(number, balancer).args(plain).start();
     let lists = |count: usize| {
-        eventually(&format!("{count} servers are listed"), PATIENCE / 3, || {
+        eventually(&format!("{count} servers are listed"), TIMEOUT / 3, || {
             let found = (
                 balancer.lines("servers").len(),
                 server.short(&["web.role.fyrd"]).len(),
@@ -243,7 +243,7 @@ fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected
                 .contains(&format!("127.0.1.{number}")),
         )
     };
-    eventually("the new hosts are listed", PATIENCE / 3, || {
+    eventually("the new hosts are listed", TIMEOUT / 3, || {
         let found = [6, 7].map(has);
         (found == [(true, true); 2])
             .then_some(())
@@ -350,7 +350,7 @@ fn a_thousand_questions_a_second_do_not_delay_gossip() {
     for agent in others.iter().chain([&server.agent]) {
         assert_eq!(agent.times_said("Suspect "), 0, "{}", agent.log());
     }
-    eventually("the agent is as quick as before", PATIENCE, || {
+    eventually("the agent is as quick as before", TIMEOUT, || {
         let info = server.agent.cli(&["info"]).success();
         if info.contains("health_score = 0") {
             Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::support::port::Port;
 use crate::support::process::{descriptors, memory};
-use crate::support::{Agent, Kind, PATIENCE, Plan, eventually};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually};
 
 /// Asks for the address of the member `target`.
 const QUESTION: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x06target\x04node\x04fyrd\0\0\x01\0\x01";
@@ -34,7 +34,7 @@ impl Target {
 
     fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(("127.0.0.1", self.port.number())).expect("a connection");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         stream
     }
 
@@ -47,7 +47,7 @@ impl Target {
             .set_read_timeout(Some(Duration::from_secs(1)))
             .expect("a timeout");
         // Under a flood datagrams are lost.
-        eventually("an answer by UDP", PATIENCE, || {
+        eventually("an answer by UDP", TIMEOUT, || {
             let mut answer = [0; 512];
             socket.send(QUESTION).map_err(|error| error.to_string())?;
             let length = socket.recv(&mut answer).map_err(|error| error.to_string())?;
@@ -87,7 +87,7 @@ fn clients_that_say_nothing_or_half_of_it_keep_nobody_out() {
     let grown = memory(target.agent.pid()).saturating_sub(before);
     assert!(grown < MEMORY_GROWTH, "{grown} bytes");
     drop(clients);
-    eventually("all descriptors are given back", PATIENCE, || {
+    eventually("all descriptors are given back", TIMEOUT, || {
         let now = descriptors(target.agent.pid());
         if now <= open + 8 {
             Ok(())
@@ -119,7 +119,7 @@ fn a_client_that_never_reads_is_let_go() {
         .expect("a timeout");
     let question = [&[0, QUESTION.len() as u8], QUESTION].concat().repeat(1000);
     // Buffers fill up, and then the agent waits no longer than its limit.
-    eventually("the agent closes", PATIENCE, || {
+    eventually("the agent closes", TIMEOUT, || {
         match client.write_all(&question) {
             Err(error) if error.kind() != std::io::ErrorKind::WouldBlock => Ok(()),
             _ => Err("it still takes questions".to_owned()),

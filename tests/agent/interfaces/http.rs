@@ -4,7 +4,7 @@ use std::io::Read;
 use std::time::{Duration, Instant};
 
 use crate::support::http::{Events, FLAG, ask, connect, get, send};
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
 
 fn web(name: &str) -> Plan {
     Plan::new(Kind::Fyrd, name).args(["-tag=role=web", "-tag=http=8081"])
@@ -58,7 +58,7 @@ fn members_and_metrics_of_a_cluster() {
     assert_eq!(targets[0]["labels"]["__meta_fyrd_tag_role"], "web");
     assert_eq!(targets.as_array().map(Vec::len), Some(1));
 
-    eventually("both have been probed", PATIENCE, || {
+    eventually("both have been probed", TIMEOUT, || {
         let text = get(&shown, "/metrics");
         assert!(text.head.contains("application/openmetrics-text"), "{text:?}");
         assert!(text.body.ends_with("# EOF\n"), "{text:?}");
@@ -105,7 +105,7 @@ fn counters_grow_and_other_clients_do_not_reset_them() {
         "fyrd_handler_runs_total{handler=\"user=true\",result=\"done\"} 3",
     ] {
         let (name, _) = expected.rsplit_once(' ').unwrap();
-        eventually(expected, PATIENCE, || match line(name)? {
+        eventually(expected, TIMEOUT, || match line(name)? {
             found if found == expected => Ok(()),
             other => Err(other),
         });
@@ -183,7 +183,7 @@ fn members_have_details_beside_what_the_command_shows() {
     let at = |member: &serde_json::Value| {
         chrono::DateTime::parse_from_rfc3339(member["since"].as_str().unwrap()).unwrap()
     };
-    let came = eventually("the other is probed", PATIENCE, || match of_other("") {
+    let came = eventually("the other is probed", TIMEOUT, || match of_other("") {
         member if member["rtt"].is_f64() => Ok(member),
         member => Err(member.to_string()),
     });
@@ -198,7 +198,7 @@ fn members_have_details_beside_what_the_command_shows() {
     );
 
     other.cli(&["tags", "-set", "drain=repair"]).success();
-    let drained = eventually("the other is drained", PATIENCE, || match of_other("") {
+    let drained = eventually("the other is drained", TIMEOUT, || match of_other("") {
         member if member["ready"] == false => Ok(member),
         member => Err(member.to_string()),
     });
@@ -265,7 +265,7 @@ fn an_agent_tells_how_its_parts_fare() {
     assert_eq!(calm["handlers"][0]["state"], "working");
     assert_eq!(calm["doubts"].as_array().map(Vec::len), Some(0));
     agent.cli(&["event", "deploy"]).success();
-    let failing = eventually("template and handler fail", PATIENCE, || {
+    let failing = eventually("template and handler fail", TIMEOUT, || {
         let told = get(&agent, "/v1/self").json();
         let states = [&told["templates"][0]["state"], &told["handlers"][0]["state"]];
         if states == ["failed", "failing"] {
@@ -343,7 +343,7 @@ fn readiness_names_its_reasons() {
     assert!(answer.body.contains("no seed has answered yet"), "{answer:?}");
     assert_eq!(get(&alone, "/healthz").status, 200);
     let other = Plan::new(Kind::Fyrd, "other").join(&alone).start();
-    eventually("the agent is ready", PATIENCE, || match get(&alone, "/readyz") {
+    eventually("the agent is ready", TIMEOUT, || match get(&alone, "/readyz") {
         answer if answer.status == 200 => Ok(()),
         answer => Err(answer.body),
     });
@@ -464,7 +464,7 @@ fn metrics_name_handlers_without_their_arguments() {
         ])
         .start();
     agent.cli(&["event", "deploy"]).success();
-    eventually("both handlers have run", PATIENCE, || {
+    eventually("both handlers have run", TIMEOUT, || {
         let text = get(&agent, "/metrics").body;
         assert!(!text.contains("s3cret"), "{text}");
         if text.contains("fyrd_handler_runs_total{handler=\"user=true\",result=\"done\"} 2\n") {

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 
 use crate::support::http::{FLAG, ask, closes_within, connect, get, send};
 use crate::support::process::{descriptors, memory};
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually};
 
 /// Far more than the agent takes at once.
 const CLIENTS: usize = 1_000;
@@ -43,7 +43,7 @@ fn a_thousand_clients_that_say_nothing_cost_little_and_go() {
     let grown = memory(agent.pid()).saturating_sub(before);
     assert!(grown < MEMORY_GROWTH, "{grown} bytes");
     drop(clients);
-    eventually("all descriptors are given back", PATIENCE, || {
+    eventually("all descriptors are given back", TIMEOUT, || {
         let now = descriptors(agent.pid());
         if now <= open + 8 {
             Ok(())
@@ -67,7 +67,7 @@ fn heads_without_end_and_garbage_are_refused() {
             break;
         }
     }
-    assert!(closes_within(&mut stream, PATIENCE));
+    assert!(closes_within(&mut stream, TIMEOUT));
     for garbage in [
         "\0\u{1}\u{2}\r\n\r\n",
         "GET\r\n\r\n",
@@ -76,11 +76,11 @@ fn heads_without_end_and_garbage_are_refused() {
     ] {
         let mut stream = connect(&agent);
         let _ = stream.write_all(garbage.as_bytes());
-        assert!(closes_within(&mut stream, PATIENCE), "{garbage:?}");
+        assert!(closes_within(&mut stream, TIMEOUT), "{garbage:?}");
     }
     let mut slow = connect(&agent);
     slow.write_all(b"GET / HT").unwrap();
-    assert!(closes_within(&mut slow, PATIENCE), "half a request");
+    assert!(closes_within(&mut slow, TIMEOUT), "half a request");
     assert_eq!(get(&agent, "/v1/self").status, 200);
     all_alive(&[&agent, &other]);
     agent.assert_running();
@@ -109,7 +109,7 @@ fn clients_that_never_read_are_disconnected_and_delay_no_other() {
     let grown = memory(agent.pid()).saturating_sub(before);
     assert!(grown < MEMORY_GROWTH, "{grown} bytes");
     // A client that began to read now would still be served.
-    eventually("all of them are let go", PATIENCE, || {
+    eventually("all of them are let go", TIMEOUT, || {
         let now = descriptors(agent.pid());
         if now <= open + 8 {
             Ok(())

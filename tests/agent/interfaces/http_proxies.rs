@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::support::network::Network;
 use crate::support::port::Port;
-use crate::support::{Agent, Kind, PATIENCE, Plan, eventually};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually};
 
 /// A running program that has a folder of its own.
 struct Neighbour {
@@ -80,7 +80,7 @@ fn haproxy_finds_an_agent_healthy_with_each_form_of_its_check() {
         config += &format!("backend b{number}\n  {check}\n  server s 127.0.0.1:{port} check inter 200ms\n");
     }
     let haproxy = Neighbour::start(&["haproxy", "-db", "-f"], &config);
-    eventually("all checks have passed", PATIENCE, || {
+    eventually("all checks have passed", TIMEOUT, || {
         let mut socket =
             UnixStream::connect(haproxy.folder.path().join("stats")).map_err(|e| e.to_string())?;
         let mut text = String::new();
@@ -111,7 +111,7 @@ fn events_and_changes_pass_through_nginx_as_it_is_installed() {
          server {{ listen 127.0.0.1:{proxys}; location / {{ proxy_pass http://127.0.0.1:{agents}; }} }} }}\n"
     );
     let _nginx = Neighbour::start(&["nginx", "-c"], &config);
-    eventually("nginx listens", PATIENCE, || {
+    eventually("nginx listens", TIMEOUT, || {
         TcpStream::connect(("127.0.0.1", proxys))
             .map(drop)
             .map_err(|error| error.to_string())

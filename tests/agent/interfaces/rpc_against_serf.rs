@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use crate::support::{self, Agent, Finished, Kind, PATIENCE, Plan, all_alive, all_see, eventually};
+use crate::support::{self, Agent, Finished, Kind, Plan, TIMEOUT, all_alive, all_see, eventually};
 use regex::Regex;
 
 const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
@@ -69,7 +69,7 @@ fn command_lines_and_agents_of_both_kinds_answer_alike() {
         for command in COMMANDS {
             // Gossip, such as a force-leave from further down this list, changes clocks and queues of the
             // agent.
-            eventually(&format!("{command:?} at {}", agent.name()), PATIENCE, || {
+            eventually(&format!("{command:?} at {}", agent.name()), TIMEOUT, || {
                 let [by_fyrd, by_serf] = BOTH.map(|kind| normal(agent.cli_of(kind, command)));
                 if by_fyrd == by_serf {
                     Ok(())
@@ -137,7 +137,7 @@ fn info_has_the_groups_keys_and_counts_of_serf() {
         "query_time",
         "member_time",
     ] {
-        eventually(&format!("both count the same {key}"), PATIENCE, || {
+        eventually(&format!("both count the same {key}"), TIMEOUT, || {
             let [at_fyrd, at_serf] = [&fyrd, &serf].map(|agent| agent.info()["serf"].get(key).cloned());
             if at_fyrd == at_serf {
                 Ok(())
@@ -167,7 +167,7 @@ fn join_tags_force_leave_and_leave_work_from_the_other_command_line() {
             say(&agent, &["tags", "-set", "a=b"]),
             "Successfully updated agent tags\n"
         );
-        eventually("the peer sees the tag", PATIENCE, || {
+        eventually("the peer sees the tag", TIMEOUT, || {
             let members = peer.members()?;
             let tagged = members
                 .iter()
@@ -353,7 +353,7 @@ fn pair() -> (Agent, Agent) {
     all_alive(&[&fyrd, &serf]);
     // Coordinates are there after the first probe in each direction.
     for agent in [&fyrd, &serf] {
-        eventually("coordinates are known", PATIENCE, || {
+        eventually("coordinates are known", TIMEOUT, || {
             let rtt = agent.cli(&["rtt", "f", "s"]);
             if rtt.code == Some(0) {
                 Ok(())

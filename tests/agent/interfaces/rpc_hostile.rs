@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::support::{self, Agent, Kind, PATIENCE, Plan, eventually};
+use crate::support::{self, Agent, Kind, Plan, TIMEOUT, eventually};
 use fyrd_agent::rpc::frame::scan;
 
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x01\x81\xa7Version\x01";
@@ -165,7 +165,7 @@ fn a_thousand_idle_or_half_open_clients_do_not_affect_others() {
         assert_eq!(good.answer(&request("stop", seq), b"\x81\xa4Stop\x01"), expected);
     }
     drop(held);
-    eventually("there is room for a new client", PATIENCE, || {
+    eventually("there is room for a new client", TIMEOUT, || {
         let members = agent.cli(&["members"]);
         if members.code == Some(0) {
             Ok(())

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::support::{
-    self, Agent, Finished, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, until,
+    self, Agent, Finished, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, until,
 };
 use fyrd_agent::rpc::frame::scan;
 
@@ -66,7 +66,7 @@ fn both_command_lines_get_the_same_from_both_agents() {
             assert_eq!(outcomes[0], outcomes[1], "{command:?} at Fyrd");
             // A real Serf may give two simultaneous queries the same Lamport time, and then loses the answers
             // to one of them.
-            eventually(&format!("{command:?} at Serf is as at Fyrd"), PATIENCE, || {
+            eventually(&format!("{command:?} at Serf is as at Fyrd"), TIMEOUT, || {
                 let theirs = at(serf);
                 (theirs == outcomes)
                     .then_some(())
@@ -213,7 +213,7 @@ fn a_stream_has_the_recorded_bytes_and_queries_take_one_answer() {
     client.send(&[request("respond", 52), unhex("81a2494407")].concat());
     client.expect_error(52, "No pending queries matching ID");
     // The query reached this node after its asker, and so its time here is up a little later.
-    eventually("the query is over", PATIENCE, || {
+    eventually("the query is over", TIMEOUT, || {
         client.send(&[request("respond", 53), unhex("81a2494401")].concat());
         let answer = client.frame();
         match contains(&answer, b"No pending queries matching ID") {
@@ -351,7 +351,7 @@ fn the_real_monitor_shows_events_and_lines_until_the_agent_ends() {
             .expect("the monitor starts");
         let said = || fs::read_to_string(&output).unwrap_or_default();
         let says = |text: &str| {
-            eventually(text, PATIENCE, || {
+            eventually(text, TIMEOUT, || {
                 said().contains(text).then_some(()).ok_or_else(said)
             });
         };

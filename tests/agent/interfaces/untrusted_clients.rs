@@ -69,12 +69,12 @@ fn received(socket: &UdpSocket) -> usize {
 
 /// The length of the first datagram, which has to come within a generous time.
 fn first(socket: &UdpSocket) -> usize {
-    let patience = socket.read_timeout().expect("it can be asked");
+    let timeout = socket.read_timeout().expect("it can be asked");
     socket
-        .set_read_timeout(Some(support::PATIENCE))
+        .set_read_timeout(Some(support::TIMEOUT))
         .expect("it can be set");
     let len = socket.recv(&mut [0; 65_536]).expect("an answer");
-    socket.set_read_timeout(patience).expect("it can be set");
+    socket.set_read_timeout(timeout).expect("it can be set");
     len
 }
 

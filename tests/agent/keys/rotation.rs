@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, all_see, eventually, heard};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, heard};
 use tempfile::TempDir;
 
 const K1: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
@@ -91,7 +91,7 @@ impl Cluster {
             for to in &self.agents {
                 eventually(
                     &format!("{} hears {name}", to.name()),
-                    PATIENCE,
+                    TIMEOUT,
                     || match times_heard(&to.log(), &name) {
                         1 => Ok(()),
                         times => Err(format!("heard {times} times")),
@@ -162,7 +162,7 @@ impl Load {
     /// Lets some more events pass.
     fn go_on(&self) {
         let goal = self.sent.load(Ordering::SeqCst) + 20;
-        eventually("more events are sent", PATIENCE, || {
+        eventually("more events are sent", TIMEOUT, || {
             let sent = self.sent.load(Ordering::SeqCst);
             if sent >= goal {
                 Ok(())
@@ -240,7 +240,7 @@ fn rotations_under_load_lose_no_event_and_no_member() {
         .map(|number| (format!("load-{number}"), 1))
         .collect();
     for agent in &all {
-        eventually(&format!("{} hears all events", agent.name()), PATIENCE, || {
+        eventually(&format!("{} hears all events", agent.name()), TIMEOUT, || {
             let heard = heard(&agent.log(), "load-");
             let missing: Vec<&String> = sent.keys().filter(|name| !heard.contains_key(*name)).collect();
             if missing.is_empty() {
@@ -351,7 +351,7 @@ fn keys_are_not_used_or_removed_while_a_member_is_missing() {
     fyrd(&cluster, &["keys", "remove", K2, "-force"]).success();
 
     // A Serf that is back while these are still passed on carries them out in any order.
-    eventually("the last of it has been sent", PATIENCE, || {
+    eventually("the last of it has been sent", TIMEOUT, || {
         let waiting = ["f1", "f2"].map(|name| cluster.agent(name).info()["serf"]["query_queue"].clone());
         if waiting == ["0", "0"] {
             Ok(())
@@ -532,7 +532,7 @@ fn a_stolen_host_never_learns_a_key_that_is_changed_by_hand() {
             for to in own {
                 eventually(
                     &format!("{} hears {name}", to.name()),
-                    PATIENCE,
+                    TIMEOUT,
                     || match times_heard(&to.log(), &name) {
                         1 => Ok(()),
                         times => Err(format!("heard {times} times")),

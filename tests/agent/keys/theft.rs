@@ -13,7 +13,7 @@ use crate::library::embedded::{on, wait};
 use crate::support::port::Port;
 use crate::support::rough::RoughWays;
 use crate::support::theft::{acquainted, assert_is_out, keys, rotate};
-use crate::support::{Agent, KEY_32, PATIENCE, Plan, all_alive, side_by_side, until};
+use crate::support::{Agent, KEY_32, Plan, TIMEOUT, all_alive, side_by_side, until};
 
 /// Three agents and the lost one.
 pub fn cluster() -> [Agent; 4] {
@@ -132,7 +132,7 @@ fn a_rotation_goes_on_from_another_host_whatever_step_its_leader_was_killed_at()
                     if doubts.is_empty() {
                         break;
                     }
-                    assert!(begun.elapsed() < PATIENCE, "{step}: {doubts:?}");
+                    assert!(begun.elapsed() < TIMEOUT, "{step}: {doubts:?}");
                 }
             }
         });

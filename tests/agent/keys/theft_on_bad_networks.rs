@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::network::{Network, Routed};
 use crate::support::theft::{acquainted, assert_is_out, keys, rotate, with_keyring};
-use crate::support::{self, Agent, KEY_32, PATIENCE, all_alive, eventually};
+use crate::support::{self, Agent, KEY_32, TIMEOUT, all_alive, eventually};
 
 /// The environment variable with the number of members. benches/README.md has the times for 100.
 const MEMBERS: &str = "FYRD_THEFT_MEMBERS";
@@ -51,7 +51,7 @@ fn a_stolen_host_is_out_within_ten_seconds_though_packets_are_lost() {
     for agent in &agents {
         eventually(
             &format!("{} has heard all events once", agent.name()),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let heard = support::heard(&agent.log(), "job-");
                 match heard.len() == events && heard.values().all(|&times| times == 1) {

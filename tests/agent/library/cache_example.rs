@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use crate::support::port::Port;
-use crate::support::{Agent, Kind, PATIENCE, Plan, eventually, signal, until};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually, signal, until};
 
 const KEYS: [&str; 12] = [
     "ash", "beech", "birch", "cedar", "elm", "fir", "hazel", "larch", "maple", "oak", "pine", "yew",
@@ -88,7 +88,7 @@ fn programs_with_the_library_share_a_cache_in_a_cluster_of_serf() {
         serf.cli(&["event", "-coalesce=false", "put", &format!("{key}={key} tree")])
             .success();
     }
-    eventually("each entry is in one cache", PATIENCE, || match entries(&serf) {
+    eventually("each entry is in one cache", TIMEOUT, || match entries(&serf) {
         count if count == KEYS.len() => Ok(()),
         count => Err(format!("{count} entries")),
     });

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::support::port::Port;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, eventually};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, eventually};
 use fyrd_keys::Keyring;
 
 // Its `main` reads a command line, which no test has.
@@ -33,7 +33,7 @@ fn takes_part_beside(kind: Kind, host: &str) {
     shows(&agent, "alive", "v1");
     agent.cli(&["event", "deploy", "v2"]).success();
     shows(&agent, "alive", "v2");
-    eventually("the program answers a query", PATIENCE, || {
+    eventually("the program answers a query", TIMEOUT, || {
         let answers = agent.cli(&["query", "-timeout=2s", "version"]).success();
         let is_answered = answers.contains("Response from 'program': v2");
         is_answered.then_some(()).ok_or(answers)
@@ -48,7 +48,7 @@ fn takes_part_beside(kind: Kind, host: &str) {
 fn shows(agent: &Agent, status: &str, version: &str) {
     eventually(
         &format!("the program is {status}, with {version}"),
-        PATIENCE,
+        TIMEOUT,
         || {
             let members = agent.members()?;
             let program = members.iter().find(|member| member.name == "program");

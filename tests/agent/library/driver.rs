@@ -10,7 +10,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_keys::Keyring;
 use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
 
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
@@ -61,7 +61,7 @@ fn free_addr() -> SocketAddr {
 fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+        assert!(begun.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

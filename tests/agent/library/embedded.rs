@@ -14,7 +14,7 @@ use fyrd::{
 };
 
 use crate::support::port::Port;
-use crate::support::{KEY_16, KEY_32, PATIENCE, eventually, until};
+use crate::support::{KEY_16, KEY_32, TIMEOUT, eventually, until};
 
 /// Wakes a thread that waits for a future.
 struct Unpark(Thread);
@@ -33,11 +33,11 @@ pub fn wait<F: Future + Send>(future: F) -> F::Output {
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(value) => return value,
-            Poll::Pending => thread::park_timeout(PATIENCE),
+            Poll::Pending => thread::park_timeout(TIMEOUT),
         }
         assert!(
-            begun.elapsed() < PATIENCE,
-            "the future is not ready within {PATIENCE:?}"
+            begun.elapsed() < TIMEOUT,
+            "the future is not ready within {TIMEOUT:?}"
         );
     }
 }
@@ -170,7 +170,7 @@ fn agents_of_one_process_are_a_cluster() {
     let asking = thread::spawn({
         let b = b.clone();
         move || {
-            let question = Question::new("load").timeout(PATIENCE);
+            let question = Question::new("load").timeout(TIMEOUT);
             let mut answers = wait(b.query(question)).unwrap();
             wait(answers.next()).map(|answer| (answer.from, answer.payload))
         }
@@ -626,7 +626,7 @@ fn a_query_ends_when_all_have_answered_and_names_who_has_not() {
         wait(query.answer(agent.name())).unwrap();
     };
     // Without an early end, the test would wait for longer than it may.
-    let ask = |question: Question| wait(a.query(question.timeout(2 * PATIENCE))).unwrap();
+    let ask = |question: Question| wait(a.query(question.timeout(2 * TIMEOUT))).unwrap();
     let mut answers = ask(Question::new("load"));
     reply(&b);
     assert_eq!(

@@ -1,6 +1,6 @@
 //! An isolated agent reports it at once, and stays in service while it hears other members.
 
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, http};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, http};
 
 fn plan(name: &str) -> Plan {
     Plan::new(Kind::Fyrd, name)
@@ -17,7 +17,7 @@ fn the_survivors_of_half_a_cluster_stay_ready() {
     all_alive(&all);
     let (survivors, lost) = all.split_at(3);
     lost.iter().for_each(|agent| agent.signal("STOP"));
-    eventually("the survivors agree on the failures", 3 * PATIENCE, || {
+    eventually("the survivors agree on the failures", 3 * TIMEOUT, || {
         let mut failed = 0;
         for agent in survivors {
             let answer = http::get(agent, "/readyz");
@@ -71,7 +71,7 @@ fn isolation_and_its_end_are_reported_by_event_info_and_log() {
         peer.signal("STOP");
     }
     let wait_for = |lines: &[&str]| {
-        eventually("the handler runs", PATIENCE, || {
+        eventually("the handler runs", TIMEOUT, || {
             let found = lonely.lines("events");
             if found == lines {
                 Ok(())

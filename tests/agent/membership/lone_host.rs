@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use crate::support::http::{FLAG, get};
 use crate::support::port::Port;
-use crate::support::{Agent, KEY_16, KEY_32, Kind, PATIENCE, Plan, all_alive, side_by_side, until};
+use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, side_by_side, until};
 
 const DEAD_SEED: &str = "-retry-join=127.0.0.1:1";
 const OWN_SEED: &str = "-join=127.0.0.1:{port}";
@@ -45,7 +45,7 @@ fn alone(signal: Option<&str>, flags: &[&str]) -> Agent {
 
 fn resolves_itself(dns: &Port) -> bool {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let question = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x01a\x04node\x04fyrd\0\0\x01\0\x01";
     socket.send_to(question, ("127.0.0.1", dns.number())).unwrap();
     let mut answer = [0; 512];

@@ -32,7 +32,7 @@ fn agree(case: &Case) {
     let all: Vec<&Agent> = agents.iter().collect();
     all_alive(&all);
 
-    let reference = eventually("the first agent knows all tags", support::PATIENCE, || {
+    let reference = eventually("the first agent knows all tags", support::TIMEOUT, || {
         let members = agents[0].members()?;
         if members.iter().all(has_its_tags) {
             Ok(members)
@@ -43,7 +43,7 @@ fn agree(case: &Case) {
     for agent in &agents {
         for asking in [Kind::Serf, Kind::Fyrd] {
             let what = format!("{asking:?} at {} agrees with {}", agent.name(), agents[0].name());
-            eventually(&what, support::PATIENCE, || {
+            eventually(&what, support::TIMEOUT, || {
                 let members = agent.members_by(asking)?;
                 if members == reference {
                     Ok(())
@@ -164,7 +164,7 @@ fn serf_accepts_acks_that_carry_a_digest() {
     let serf = plan(Kind::Serf, "serf").arg("-log-level=trace").start();
     let fyrd = plan(Kind::Fyrd, "fyrd").join(&serf).start();
     all_alive(&[&serf, &fyrd]);
-    eventually("Serf knows how far Fyrd is", support::PATIENCE, || {
+    eventually("Serf knows how far Fyrd is", support::TIMEOUT, || {
         let rtt = serf.cli_of(Kind::Serf, &["rtt", "fyrd"]);
         if rtt.stdout.contains("Estimated fyrd <-> serf rtt")
             || rtt.stdout.contains("Estimated serf <-> fyrd rtt")

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, all_see, eventually, http};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, http};
 
 const OLD: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
 const NEW: &str = "cGlJ1sKQp0hCMbZrSLwKxvGhEO1tF7DEgmYzqPaVYi0=";
@@ -60,7 +60,7 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
         "{stdout}"
     );
     h3.restart();
-    let reason = eventually("h3 says why it is alone", PATIENCE, || {
+    let reason = eventually("h3 says why it is alone", TIMEOUT, || {
         let answer = http::get(&h3, "/readyz");
         match answer.body.contains("uses a different key") {
             true => Ok(answer),
@@ -110,7 +110,7 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
     let failed = [("h1", "alive"), ("h2", "alive"), ("h3", "failed")];
     all_see(&[&agents[0], &agents[1]], &failed);
     agents[0].cli(&["keys", "-use", NEW]).success();
-    eventually("the change is no longer passed on", PATIENCE, || {
+    eventually("the change is no longer passed on", TIMEOUT, || {
         let waiting = [0, 1].map(|index: usize| agents[index].info()["serf"]["query_queue"].clone());
         match waiting == ["0", "0"] {
             true => Ok(()),

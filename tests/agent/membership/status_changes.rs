@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{self, Agent, Kind, PATIENCE, Plan, all_alive, all_see, eventually, side_by_side};
+use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, side_by_side};
 
 const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 
@@ -84,7 +84,7 @@ fn force_leave_by_either_kind_works_on_either_kind() {
         // draw of random members now and then overlooks the only one who lives. It is asked until that one
         // has heard; Fyrd is asked once.
         if remover.kind() == Kind::Serf {
-            eventually("the witness hears of the prune", PATIENCE, || {
+            eventually("the witness hears of the prune", TIMEOUT, || {
                 let seen = witness.statuses()?;
                 if seen.len() == alive.len() {
                     return Ok(());
@@ -179,7 +179,7 @@ fn a_change_of_tags_reaches_all() {
         assert_eq!(done.success(), "Successfully updated agent tags\n");
         for witness in all {
             let what = format!("{} sees the new tags of {}", witness.name(), changed.name());
-            eventually(&what, PATIENCE, || {
+            eventually(&what, TIMEOUT, || {
                 let members = witness.members()?;
                 let tags = members
                     .iter()
@@ -205,7 +205,7 @@ fn a_frozen_member_refutes_the_suspicion() {
         let (fyrd, serf, sleeper) = with_sleeper(kind);
         let all = [&fyrd, &serf, &sleeper];
         sleeper.signal("STOP");
-        eventually("the frozen member is suspected", PATIENCE, || {
+        eventually("the frozen member is suspected", TIMEOUT, || {
             let suspected = [&fyrd, &serf]
                 .iter()
                 .any(|agent| agent.log().contains("Suspect sleeper"));

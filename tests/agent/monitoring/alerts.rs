@@ -12,7 +12,7 @@ use crate::support::network::Switched;
 use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, eventually};
 
 /// Two evaluations of a rule, the wait for the cluster to notice, and a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 const TOKEN: &str = "s3cret";
 
@@ -108,7 +108,7 @@ fn each_alert_fires_for_its_cause() {
         &network.launcher(0),
     );
     let fires = |alert: &str, agent: &str| {
-        eventually(&format!("{alert} fires for {agent:?}"), PATIENCE, || {
+        eventually(&format!("{alert} fires for {agent:?}"), TIMEOUT, || {
             let firing = firing(&prometheus)?;
             let found = firing
                 .iter()
@@ -117,7 +117,7 @@ fn each_alert_fires_for_its_cause() {
         });
     };
     fires("FyrdHandlerFailing", "seed");
-    eventually("all agents are scraped", PATIENCE, || {
+    eventually("all agents are scraped", TIMEOUT, || {
         match prometheus.ask("up == 1")?.len() {
             7 => Ok(()),
             count => Err(count.to_string()),
@@ -163,7 +163,7 @@ fn each_alert_fires_for_its_cause() {
     fires("FyrdMemberMissing", "gone");
     fires("FyrdMemberFailed", "");
     // The remaining space takes some events.
-    eventually("the disk is full", PATIENCE, || {
+    eventually("the disk is full", TIMEOUT, || {
         seed.cli(&["event", "-coalesce=false", "fill", &"x".repeat(400)])
             .success();
         match full.info()["snapshot"]["state"].as_str() {

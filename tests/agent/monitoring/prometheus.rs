@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use crate::support::port::Port;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
 use regex::Regex;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -96,7 +96,7 @@ impl Prometheus {
 
     #[track_caller]
     fn has(&self, query: &str, names: &[&str]) {
-        eventually(query, PATIENCE, || match self.names(query)? {
+        eventually(query, TIMEOUT, || match self.names(query)? {
             found if found == names => Ok(()),
             found => Err(format!("{found:?}")),
         });
@@ -207,7 +207,7 @@ fn shown() -> BTreeMap<String, Metric> {
         .expect("it is sent");
     let text = eventually(
         "the stranger, the failure and the other site are shown",
-        PATIENCE,
+        TIMEOUT,
         || {
             let text = http(port.number(), "/metrics")?;
             let shows = |name: &str| text.contains(&format!("\n{name}{{"));
@@ -227,7 +227,7 @@ fn shown() -> BTreeMap<String, Metric> {
         .arg(format!("-via={}", agent.address()))
         .join(&agent)
         .start();
-    let of_guest = eventually("the guest has its gateway", PATIENCE, || {
+    let of_guest = eventually("the guest has its gateway", TIMEOUT, || {
         let text = http(guest_port.number(), "/metrics")?;
         match text.contains("fyrd_reachability{path=\"gateway\"} 1") {
             true => Ok(text),

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::net::{TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
-use crate::support::{self, Agent, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, eventually};
 
 /// Every line of a dump.
 const LINE: &str = r"(?m)^\[\d{4}-\d\d-\d\d \d\d:\d\d:\d0 [+-]\d{4} \S+\]\[(?:G\] '([^']+)': -?[\d.]+|[CS]\] '([^']+)': Count: (\d+) (?:Min: [\d.]+ Mean: [\d.]+ Max: [\d.]+ Stddev: [\d.]+ )?Sum: -?[\d.]+ LastUpdated: \d{4}-\d\d-\d\d \d\d:\d\d:\d\d[\d.]* [+-]\d{4} \S+ m=\+\d+\.\d+)$";
@@ -13,7 +13,7 @@ const LINE: &str = r"(?m)^\[\d{4}-\d\d-\d\d \d\d:\d\d:\d0 [+-]\d{4} \S+\]\[(?:G\
 /// Requests the metrics until the text `last` appears a second time, because the first output may be
 /// incomplete.
 fn dump(agent: &Agent, last: &str) -> String {
-    eventually(&format!("{} counts {last}", agent.name()), PATIENCE, || {
+    eventually(&format!("{} counts {last}", agent.name()), TIMEOUT, || {
         agent.signal("USR1");
         let log = agent.log();
         match log.matches(last).count() {
@@ -144,11 +144,11 @@ fn check_lines(text: &str) {
 #[ignore = "needs the real Serf (tests/run)"]
 fn a_statsd_gets_lines() {
     let statsd = UdpSocket::bind("127.0.0.1:0").unwrap();
-    statsd.set_read_timeout(Some(PATIENCE)).unwrap();
+    statsd.set_read_timeout(Some(TIMEOUT)).unwrap();
     let addr = statsd.local_addr().unwrap();
     let (_one, two) = pair(configured(&format!(r#"{{"statsd_addr":"{addr}"}}"#)));
     two.cli(&["event", "a:b c|d\n@e"]).success();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let (mut text, mut packet) = (String::new(), [0; 2000]);
     while !(text.contains("serf.events.a_b_c_d__e:1.000000|c\n") && text.contains(".runtime.alloc_bytes:")) {
         assert!(Instant::now() < deadline, "{text}");
@@ -170,7 +170,7 @@ fn a_statsite_connection_is_retried_until_it_works() {
     agent.says(&refused);
     let statsite = TcpListener::bind(&addr).unwrap();
     let (mut stream, _) = statsite.accept().unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let (mut text, mut buffer) = (String::new(), [0; 4096]);
     while !(text.contains(".runtime.num_goroutines:") && text.ends_with('\n')) {
         let len = stream.read(&mut buffer).unwrap();

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::support::network::{Network, PRIVATE_ADDRESS};
-use crate::support::{self, Agent, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side};
+use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
 
 const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 
@@ -95,7 +95,7 @@ fn the_default_bind_finds_the_address_that_serf_finds() {
     all_alive(&[&fyrd, &serf]);
     // Probes in both directions, over whatever family that address is of.
     for (from, to) in [(&fyrd, "s"), (&serf, "f")] {
-        eventually(&format!("{} has probed {to}", from.name()), PATIENCE, || {
+        eventually(&format!("{} has probed {to}", from.name()), TIMEOUT, || {
             let rtt = from.cli(&["rtt", to]);
             if rtt.code == Some(0) {
                 Ok(())
@@ -193,17 +193,13 @@ fn stays_in_peace_over_push_pull(all: &[&Agent]) {
     let exchanges = |agent: &Agent| agent.log().matches(PUSH_PULL).count();
     for serf in all.iter().filter(|agent| agent.kind() == Kind::Serf) {
         let before = exchanges(serf);
-        eventually(
-            &format!("{} exchanges state again", serf.name()),
-            PATIENCE,
-            || {
-                if exchanges(serf) > before {
-                    Ok(())
-                } else {
-                    Err(format!("still {before} exchanges"))
-                }
-            },
-        );
+        eventually(&format!("{} exchanges state again", serf.name()), TIMEOUT, || {
+            if exchanges(serf) > before {
+                Ok(())
+            } else {
+                Err(format!("still {before} exchanges"))
+            }
+        });
     }
     all_alive(all);
     for agent in all {
@@ -233,7 +229,7 @@ mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
         .launcher(&launcher)
         .args(["-profile=local", "-retry-join=silent.example.org"])
         .start();
-    eventually("the name is looked up", PATIENCE, || {
+    eventually("the name is looked up", TIMEOUT, || {
         let looked_up = agent.log().contains("Joining cluster...");
         looked_up.then_some(()).ok_or_else(|| agent.log())
     });

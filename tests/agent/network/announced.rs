@@ -1,6 +1,6 @@
 //! Agents that announce addresses which cannot be theirs.
 
-use crate::support::{KEY_32, Kind, PATIENCE, Plan, all_see, eventually};
+use crate::support::{KEY_32, Kind, Plan, TIMEOUT, all_see, eventually};
 
 fn plan(name: &str) -> Plan {
     Plan::new(Kind::Fyrd, name).key(Some(KEY_32))
@@ -20,7 +20,7 @@ fn a_member_that_announces_ones_own_address_is_named_once() {
     one.cli(&["join", &format!("127.0.0.1:{}", twin.gossip_port())])
         .success();
     // The member is announced again only if an answer comes before the next suspicion.
-    eventually("twin is taken for alive, and fails again", PATIENCE, || {
+    eventually("twin is taken for alive, and fails again", TIMEOUT, || {
         let failures = one.times_said("Marking twin as failed");
         (failures > 1).then_some(()).ok_or_else(|| one.log())
     });

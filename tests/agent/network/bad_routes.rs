@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::network::Routed;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, until};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, until};
 
 fn plan(name: &str) -> Plan {
     Plan::new(Kind::Fyrd, name).key(Some(KEY_32))
@@ -63,7 +63,7 @@ fn an_unreachable_host_is_told_and_causes_no_handler_to_run() {
         .arg("-advertise=127.99.99.99:9")
         .join(&seed)
         .start();
-    eventually("its own operator is told", 2 * PATIENCE, || {
+    eventually("its own operator is told", 2 * TIMEOUT, || {
         let info = closed.info();
         info.get("accused").map(|_| ()).ok_or(format!("{info:?}"))
     });

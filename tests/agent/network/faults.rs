@@ -51,7 +51,7 @@ impl Before {
                 .expect("the agent");
             eventually(
                 &format!("{name} holds no more than before"),
-                support::PATIENCE,
+                support::TIMEOUT,
                 || {
                     let now = Holdings::of(agent.pid());
                     let kept = now.descriptors <= before.descriptors + DESCRIPTOR_SLACK
@@ -98,7 +98,7 @@ fn heard_by_all(agents: &[&Agent], sender: &Agent, event: &str) {
     for agent in agents {
         eventually(
             &format!("{} hears {event}", agent.name()),
-            support::PATIENCE,
+            support::TIMEOUT,
             || {
                 let heard = std::fs::read_to_string(agent.file("heard")).unwrap_or_default();
                 if heard.lines().any(|line| line == event) {
@@ -297,7 +297,7 @@ fn times_follow_a_clock_that_is_set_after_the_start() {
     let started: f64 = metric.and_then(|text| text.parse().ok()).expect("a number");
     assert!((1..60).contains(&(now() - started as i64)), "{started}");
     // The agent looks after its files every ten seconds.
-    eventually("the snapshot has the right time", support::PATIENCE, || {
+    eventually("the snapshot has the right time", support::TIMEOUT, || {
         let copy = tempfile::tempdir().expect("a folder");
         let copied = std::process::Command::new("cp")
             .arg("-r")

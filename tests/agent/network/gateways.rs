@@ -1,7 +1,7 @@
 //! A host behind address translation, and its gateway, beside members that run Serf.
 
 use crate::support::network::Routed;
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, spreads_within_a_second};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, spreads_within_a_second};
 
 /// Starts these members, each on its own host. The first ones are gateways.
 fn servers(network: &Routed, members: &[(Kind, &str)], gateways: usize) -> Vec<Agent> {
@@ -52,7 +52,7 @@ fn a_laptop_at_home_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
         "{announced}"
     );
     for asker in &agents {
-        eventually(&format!("{} gets an answer", asker.name()), PATIENCE, || {
+        eventually(&format!("{} gets an answer", asker.name()), TIMEOUT, || {
             let printed = asker.cli(&["query", "-node=laptop", "load"]).stdout;
             match printed.contains("Response from 'laptop': fine") {
                 true => Ok(()),
@@ -88,7 +88,7 @@ fn a_laptop_without_udp_is_a_member_for_all_also_after_a_restart_of_its_gateway(
     for restarts in 0..2 {
         all_alive(&agents.iter().collect::<Vec<_>>());
         for asker in &agents {
-            eventually(&format!("{} gets an answer", asker.name()), PATIENCE, || {
+            eventually(&format!("{} gets an answer", asker.name()), TIMEOUT, || {
                 let printed = asker.cli(&["query", "-node=laptop", "load"]).stdout;
                 match printed.contains("Response from 'laptop': fine") {
                     true => Ok(()),
@@ -156,7 +156,7 @@ fn a_laptop_that_only_joins_finds_its_gateway_before_any_member_lists_it() {
     all_alive(&agents.iter().collect::<Vec<_>>());
     // If an overloaded gateway dials back too late, `open` is a guest until it has tested its address again.
     for agent in &agents {
-        eventually("only the laptop is a guest", PATIENCE, || {
+        eventually("only the laptop is a guest", TIMEOUT, || {
             let members = agent.members()?;
             let is_at = |name: &str, host: usize| {
                 let start = format!("{}:", network.address(host));
@@ -240,7 +240,7 @@ fn is_at(viewers: &[Agent], gateway: &str) {
     let there = format!("{gateway}:");
     for viewer in viewers {
         let what = format!("{} sees the laptop at {gateway}", viewer.name());
-        eventually(&what, PATIENCE, || {
+        eventually(&what, TIMEOUT, || {
             let members = viewer.members()?;
             let is_there = members.iter().any(|member| {
                 member.name == "laptop" && member.status == "alive" && member.addr.starts_with(&there)

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::support::http::{FLAG, get};
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually};
 
 fn gateway_of(agent: &Agent) -> Value {
     let printed = agent.cli(&["info", "-format=json"]).success();
@@ -32,7 +32,7 @@ fn info_and_metrics_name_guests_on_a_gateway_and_the_gateway_on_a_guest() {
     );
     assert_eq!(gateway_of(&beta), Value::Null);
     assert!(!get(&beta, "/metrics").body.contains("fyrd_guest"));
-    eventually("bytes have passed", PATIENCE, || {
+    eventually("bytes have passed", TIMEOUT, || {
         let text = get(&alpha, "/metrics").body;
         let has_passed = text
             .lines()

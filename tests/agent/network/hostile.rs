@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::support::process::{descriptors, memory, memory_peak};
-use crate::support::{self, Agent, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, eventually};
 use fyrd_keys::{Key, Keyring, NONCE_LEN};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -349,7 +349,7 @@ impl Subject {
     /// A connection left open after these bytes; the agent may refuse to read all of them.
     fn held(&self, port: u16, bytes: &[u8]) -> TcpStream {
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let mut stream = TcpStream::connect_timeout(&address, PATIENCE).expect("a connection");
+        let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).expect("a connection");
         stream
             .set_write_timeout(Some(Duration::from_secs(5)))
             .expect("a deadline");
@@ -384,8 +384,8 @@ impl Subject {
     /// The process lives and still answers a command and a ping.
     fn answers(&mut self) {
         self.target.assert_running();
-        eventually("the target answers `members`", PATIENCE, || self.target.members());
-        eventually("the target answers a ping", PATIENCE, || self.pinged());
+        eventually("the target answers `members`", TIMEOUT, || self.target.members());
+        eventually("the target answers a ping", TIMEOUT, || self.pinged());
     }
 
     fn pinged(&mut self) -> Result<(), String> {
@@ -426,7 +426,7 @@ impl Subject {
     }
 
     fn seen_alive(&self) {
-        eventually("the peer sees the target alive", PATIENCE, || {
+        eventually("the peer sees the target alive", TIMEOUT, || {
             let statuses = self.peer.statuses()?;
             if statuses.get("target").is_some_and(|s| s == "alive") {
                 Ok(())
@@ -449,7 +449,7 @@ impl Subject {
             self.memory
         );
         let most = self.descriptors + DESCRIPTOR_SLACK;
-        eventually("the descriptors are given back", PATIENCE, || {
+        eventually("the descriptors are given back", TIMEOUT, || {
             let count = descriptors(self.target.pid());
             if count <= most {
                 Ok(())

@@ -1,6 +1,6 @@
 //! Labels: clusters that share keys and reach each other stay apart, and both are told of it.
 
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, side_by_side};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, side_by_side};
 
 /// A label of this length is one byte too long.
 const TOO_LONG: usize = 256;
@@ -93,7 +93,7 @@ fn a_member_that_comes_back_with_another_label_is_a_stranger() {
         moves.says("                      Label: 'green'\n");
         all_see(&[&stays], &[("stays", "alive"), ("moves", "failed")]);
         for (agent, what) in [(&moves, "packets"), (&stays, "streams")] {
-            eventually(&format!("{} discards {what}", agent.name()), PATIENCE, || {
+            eventually(&format!("{} discards {what}", agent.name()), TIMEOUT, || {
                 (discarded(agent, what) > 0)
                     .then_some(())
                     .ok_or_else(|| agent.log())

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::support::network::Switched;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
 
 /// The number of a host's interface.
 fn number_of_eth0(network: &Switched, host: usize) -> u32 {
@@ -46,7 +46,7 @@ fn members_reach_each_other_by_link_local_addresses() {
         for to in all.iter().filter(|to| to.name() != from.name()) {
             eventually(
                 &format!("{} has probed {}", from.name(), to.name()),
-                PATIENCE,
+                TIMEOUT,
                 || {
                     let rtt = from.cli(&["rtt", to.name()]);
                     (rtt.code == Some(0))

@@ -14,7 +14,7 @@ fn network() -> Network {
     let network =
         Network::new().unwrap_or_else(|error| panic!("a network namespace is needed for this test: {error}"));
     let launcher = network.launcher();
-    eventually("the network's addresses can be used", support::PATIENCE, || {
+    eventually("the network's addresses can be used", support::TIMEOUT, || {
         let ip = |args: &[&str]| {
             let output = Command::new(&launcher[0])
                 .args(&launcher[1..])

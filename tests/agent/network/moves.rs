@@ -1,13 +1,13 @@
 //! Agents that come back at another address, and two that claim the same name, beside the real Serf.
 //! `sim/tests/sim/moves.rs` checks the times.
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
 
 /// Waits until all of `seen_by` list this agent as alive where it is.
 fn is_seen_there(seen_by: &[&Agent], agent: &Agent) {
     for viewer in seen_by {
         let what = format!("{} sees {} where it is", viewer.name(), agent.name());
-        eventually(&what, PATIENCE, || {
+        eventually(&what, TIMEOUT, || {
             let members = viewer.members()?;
             let here = members.iter().any(|member| {
                 member.name == agent.name() && member.status == "alive" && member.addr == agent.address()

@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::network::Routed;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually, side_by_side};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
 
 fn network(hosts: usize) -> Routed {
     Routed::new(hosts).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"))
@@ -39,7 +39,7 @@ fn filter(network: &Routed, host: usize, rule: &str) {
 
 /// Pings until the exit code and the kinds of problems are as expected. Returns the first result.
 fn expect(agent: &Agent, target: &str, code: i32, kinds: &[&str]) -> Value {
-    eventually(&format!("{target}: {kinds:?}"), PATIENCE, || {
+    eventually(&format!("{target}: {kinds:?}"), TIMEOUT, || {
         let run = agent.cli(&["ping", "-format=json", target]);
         let json: Value = serde_json::from_str(&run.stdout).map_err(|_| format!("{run:?}"))?;
         let result = &json["results"][0];
@@ -165,7 +165,7 @@ fn reachability_succeeds_through_a_relay_and_names_it() {
         [(1, "b"), (2, "c")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).join(&a).start());
     all_alive(&[&a, &b, &c]);
     let notes = |expected: &str| {
-        eventually("the notes of reachability", PATIENCE, || {
+        eventually("the notes of reachability", TIMEOUT, || {
             let run = a.cli(&["reachability", "-wait=all"]);
             let is_expected = run.code == Some(0) && run.stderr == expected;
             is_expected.then_some(()).ok_or_else(|| format!("{run:?}"))

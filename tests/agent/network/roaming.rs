@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::support::network::Routed;
 use crate::support::{
-    Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, http, side_by_side,
+    Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, http, side_by_side,
 };
 
 /// The promise is 15 s. The rest is for a busy machine, and is less than Serf needs to forget a failed member.
@@ -68,7 +68,7 @@ fn is_listed(agents: &[&Agent], name: &str, ip: &str, within: Duration) {
 
 #[track_caller]
 fn is_reached(agent: &Agent, how: &str) {
-    eventually(how, PATIENCE, || match &agent.info()["fyrd"]["reached"] {
+    eventually(how, TIMEOUT, || match &agent.info()["fyrd"]["reached"] {
         reached if reached.contains(how) => Ok(()),
         reached => Err(reached.clone()),
     });
@@ -114,7 +114,7 @@ fn a_laptop_takes_a_gateway_at_home_and_says_so_when_it_has_none() {
     network.renumber(3, Some("10.78.4.50"));
     let laptop = plan(&network, 3, Kind::Fyrd, "laptop").port_of(&gateway);
     let laptop = laptop.arg(http::FLAG).join(&serf).start();
-    is_listed(&[&serf, &release], "laptop", "10.78.4.50", PATIENCE);
+    is_listed(&[&serf, &release], "laptop", "10.78.4.50", TIMEOUT);
 
     network.hide(3, 200);
     network.renumber(3, Some(&network.address(3)));
@@ -144,7 +144,7 @@ fn a_laptop_takes_a_gateway_at_home_and_says_so_when_it_has_none() {
     );
 
     gateway.restart();
-    is_listed(&[&serf, &release], "laptop", &network.address(2), PATIENCE);
+    is_listed(&[&serf, &release], "laptop", &network.address(2), TIMEOUT);
     is_reached(&laptop, "through alpha");
     assert_eq!(laptop.times_said("No member can reach this host"), 1);
 }
@@ -268,7 +268,7 @@ fn a_program_that_opts_in_follows_the_address_of_its_host() {
             .expect("a shell")
             .success()
     );
-    eventually("the address follows", PATIENCE, || {
+    eventually("the address follows", TIMEOUT, || {
         match follower.address().ip().to_string() {
             ip if ip == "10.78.1.50" => Ok(()),
             ip => Err(ip),

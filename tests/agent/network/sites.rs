@@ -2,7 +2,7 @@
 
 use crate::support::http::{FLAG, get};
 use crate::support::network::{Network, Routed};
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, until};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, until};
 
 #[test]
 #[ignore = "needs the real Serf (tests/run)"]
@@ -24,7 +24,7 @@ fn a_site_is_seen_as_a_whole_and_is_named_once_when_it_is_silent() {
     west[0].cli(&["drain", "-wait=0s"]).success();
     let figure = |name: &str, site: &str, value: &str| {
         let line = format!("fyrd_site_{name}{{site=\"{site}\"}} {value}");
-        eventually(&line, PATIENCE, || {
+        eventually(&line, TIMEOUT, || {
             let text = get(&shown, "/metrics").body;
             text.lines().any(|own| own == line).then_some(()).ok_or(text)
         });
@@ -142,7 +142,7 @@ fn an_inside_address_is_for_hosts_of_the_same_site_and_only_where_it_answers() {
     };
     let others = "near 127.0.0.2:80, old 127.0.0.2:80, silent 127.0.0.2:80";
     let expected = format!("far 127.0.0.2:80, inside 127.0.0.3:80, {others}");
-    eventually("the inside address is used", PATIENCE, || {
+    eventually("the inside address is used", TIMEOUT, || {
         let seen = targets(&near);
         (seen == expected).then_some(()).ok_or(seen)
     });
@@ -190,7 +190,7 @@ fn hosts_that_reach_each_other_only_inside_their_site_are_members_like_others() 
     all_alive(&site.iter().collect::<Vec<_>>());
     site[1].says("so gossip goes to 10.78.");
     let all_answer = |agent: &Agent, count| {
-        eventually("all members answer", PATIENCE, || {
+        eventually("all members answer", TIMEOUT, || {
             let said = agent.cli(&["query", "-timeout=2s", "load"]).success();
             let answers = said.lines().filter(|line| line.ends_with(": fine"));
             (answers.count() == count).then_some(()).ok_or(said)
@@ -235,7 +235,7 @@ fn guests_from_one_home_use_each_others_own_address_and_no_other_host_does() {
     let laptops = [laptop("desk", 1), laptop("sofa", 2)];
     all_alive(&[&gateway, &laptops[0], &laptops[1]]);
     let expected = format!("{}:80", network.address(2));
-    eventually("the other laptop is a target", PATIENCE, || {
+    eventually("the other laptop is a target", TIMEOUT, || {
         let targets = get(&laptops[0], "/v1/sd/prometheus?port=80&name=sofa").json();
         (targets[0]["targets"][0] == *expected)
             .then_some(())

@@ -18,7 +18,7 @@ use crate::support::port::Port;
 use crate::support::{Agent, Finished, Kind, eventually};
 
 /// Long enough for two push/pulls with `wan` on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -169,7 +169,7 @@ impl Cluster {
         let host = &self.hosts[host];
         self.journal
             .note(format_args!("waiting for a backlog on {}", host.label));
-        eventually("a slow run has begun, and two are queued", PATIENCE, || {
+        eventually("a slow run has begun, and two are queued", TIMEOUT, || {
             let is_slow = |run: &Run| run.handler == Handler::Deploy && run.ended.is_none();
             let handlers = host.agent.info().remove("handlers").unwrap_or_default();
             let deploy = handlers.iter().find(|(name, _)| name.contains("handler deploy"));
@@ -321,7 +321,7 @@ impl Cluster {
             "waiting until {} lists {name} as failed",
             agent.name()
         ));
-        eventually("the host has failed", PATIENCE, || {
+        eventually("the host has failed", TIMEOUT, || {
             let statuses = agent.statuses()?;
             (statuses[name] == "failed")
                 .then_some(())
@@ -377,7 +377,7 @@ impl Cluster {
     }
 
     fn begin_key_command(&mut self, leader: usize, step: KeyStep) {
-        self.await_key_command(PATIENCE);
+        self.await_key_command(TIMEOUT);
         if self.keys.has_failed_command() {
             return;
         }
@@ -408,15 +408,15 @@ impl Cluster {
         self.key_command = Some(KeyCommand { leader, child });
     }
 
-    /// Returns when the command has ended, or after `limit`. It must end within [`PATIENCE`].
+    /// Returns when the command has ended, or after `limit`. It must end within [`TIMEOUT`].
     pub fn await_key_command(&mut self, limit: Duration) {
         let Some(command) = &mut self.key_command else {
             return;
         };
         let began = Instant::now();
-        let status = eventually("the key command ends", PATIENCE, || {
+        let status = eventually("the key command ends", TIMEOUT, || {
             match command.child.try_wait().expect("its state") {
-                None if began.elapsed() < limit || limit >= PATIENCE => Err("it runs".to_owned()),
+                None if began.elapsed() < limit || limit >= TIMEOUT => Err("it runs".to_owned()),
                 status => Ok(status),
             }
         });

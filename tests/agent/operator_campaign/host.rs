@@ -8,7 +8,7 @@ use super::model::events::Evidence;
 use super::model::jobs::{self, JOBS};
 use super::model::keys::Ring;
 use super::model::runs::{self, Run};
-use crate::support::{Agent, Kind, PATIENCE, Plan, eventually};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually};
 
 /// The key of the second cluster, which no rotation of the first one reaches.
 pub const SECOND_KEY: usize = 99;
@@ -174,7 +174,7 @@ impl Host {
     /// The keys of the running agent.
     pub fn ring(&self) -> Ring {
         let fingerprints: Vec<String> = match self.config.kind {
-            Kind::Serf => eventually("Serf has written its keyring", PATIENCE, || {
+            Kind::Serf => eventually("Serf has written its keyring", TIMEOUT, || {
                 let keys: Vec<String> =
                     serde_json::from_str(&self.agent.read("ring")).map_err(|error| error.to_string())?;
                 let fingerprint = |text: &String| Key::parse(text).expect("a key").fingerprint().to_string();

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::actions::Action::{self, *};
 use super::actions::{Contact, HOSTS, HandlerChange, KeyStep, Setup, Signal};
-use super::cluster::{PATIENCE, run};
+use super::cluster::{TIMEOUT, run};
 
 fn all() -> Vec<usize> {
     (0..HOSTS).collect()
 }
 
 fn keys(step: KeyStep) -> Vec<Action> {
-    vec![Keys(0, step), AwaitKeys(PATIENCE)]
+    vec![Keys(0, step), AwaitKeys(TIMEOUT)]
 }
 
 fn backlog(host: usize) -> Vec<Action> {

@@ -10,7 +10,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
 use super::actions::{Action, Contact, HOSTS, HandlerChange, KeyStep, SERF_HOST, Setup, Signal};
-use super::cluster::PATIENCE;
+use super::cluster::TIMEOUT;
 
 const ROUNDS: usize = 4;
 
@@ -153,7 +153,7 @@ impl Generator {
             Action::Stop(vec![host], Signal::Int),
             Action::ForceLeave(leader, host),
         ]);
-        task.extend([Action::Keys(leader, KeyStep::Rotate), Action::AwaitKeys(PATIENCE)]);
+        task.extend([Action::Keys(leader, KeyStep::Rotate), Action::AwaitKeys(TIMEOUT)]);
         task
     }
 
@@ -164,17 +164,14 @@ impl Generator {
         task.extend(asleep.iter().map(|&host| Action::AwaitFailure(leader, host)));
         task.extend([
             Action::Keys(leader, KeyStep::RotateOffline),
-            Action::AwaitKeys(PATIENCE),
+            Action::AwaitKeys(TIMEOUT),
         ]);
         task
     }
 
     fn install_or_not(&mut self, leader: usize) -> Task {
         match self.rng.random_bool(0.4) {
-            true => vec![
-                Action::Keys(leader, KeyStep::Install),
-                Action::AwaitKeys(PATIENCE),
-            ],
+            true => vec![Action::Keys(leader, KeyStep::Install), Action::AwaitKeys(TIMEOUT)],
             false => Vec::new(),
         }
     }

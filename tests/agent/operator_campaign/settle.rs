@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use super::actions::{SERF_HOST, Signal};
-use super::cluster::{Cluster, PATIENCE, POLL_INTERVAL};
+use super::cluster::{Cluster, POLL_INTERVAL, TIMEOUT};
 use super::findings::{Fault, Finding};
 use super::host::{Host, key};
 use super::model::events::Evidence;
@@ -22,7 +22,7 @@ impl Cluster {
                 self.shell(host, "rm hold");
             }
         }
-        self.await_key_command(PATIENCE);
+        self.await_key_command(TIMEOUT);
         self.readmit();
         self.require(Cluster::check_members);
         self.finish_rotation();
@@ -42,12 +42,12 @@ impl Cluster {
         self.journal.note("settled");
     }
 
-    /// Checks until no finding is pending or the patience has run out, and reports the last findings.
+    /// Checks until no finding is pending or the timeout has run out, and reports the last findings.
     pub fn require(&mut self, mut check: impl FnMut(&mut Cluster) -> Vec<Finding>) {
         let began = Instant::now();
         loop {
             let findings = check(self);
-            if began.elapsed() > PATIENCE || !findings.iter().any(|finding| finding.is_pending) {
+            if began.elapsed() > TIMEOUT || !findings.iter().any(|finding| finding.is_pending) {
                 return self.report(findings);
             }
             thread::sleep(POLL_INTERVAL.max(began.elapsed() / 10));

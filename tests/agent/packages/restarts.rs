@@ -3,7 +3,7 @@
 use std::thread;
 
 use crate::support::hosts::{EVENTS, Hosts};
-use crate::support::{PATIENCE, eventually, until};
+use crate::support::{TIMEOUT, eventually, until};
 
 /// Sends user events from the first host, a tenth of a second apart, with these numbers as payloads.
 fn send(hosts: &Hosts, first: u32, last: u32) {
@@ -15,7 +15,7 @@ fn send(hosts: &Hosts, first: u32, last: u32) {
 #[track_caller]
 fn each_is_handled_once(hosts: &Hosts, host: usize, last: u32) {
     let all: Vec<u32> = (1..=last).collect();
-    let handled = eventually("all events are handled", PATIENCE, || {
+    let handled = eventually("all events are handled", TIMEOUT, || {
         let text = hosts.succeed(host, &format!("cat {EVENTS} || true"));
         let mut handled: Vec<u32> = text.lines().flat_map(str::parse).collect();
         handled.sort_unstable();

@@ -16,7 +16,7 @@ mod world;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{Kind, PATIENCE, eventually};
+use crate::support::{Kind, TIMEOUT, eventually};
 use fyrd_core::node::memory::{Commit, Marks, Record};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder};
@@ -86,7 +86,7 @@ fn spoiled_but_for(fault: impl FnOnce(&mut World), counts: impl Fn(&Broken) -> b
     world.last_word(LastWord::Query);
     world.last_word(LastWord::Tags);
     world.peer_fires(0);
-    eventually("all is handled", PATIENCE, || match world.subject.handled() {
+    eventually("all is handled", TIMEOUT, || match world.subject.handled() {
         handled if handled.len() == 3 => Ok(()),
         handled => Err(format!("{handled:?}")),
     });
@@ -97,11 +97,11 @@ fn spoiled_but_for(fault: impl FnOnce(&mut World), counts: impl Fn(&Broken) -> b
     world.miss(2);
     world.restart(false, true);
     let lost = |promise: &Promise| expected.contains(promise);
-    let patience = |in_vain| if in_vain { NO_REJOIN } else { REJOIN };
-    world.rejoin(patience(lost(&Promise::Rejoined)));
+    let timeout = |in_vain| if in_vain { NO_REJOIN } else { REJOIN };
+    world.rejoin(timeout(lost(&Promise::Rejoined)));
     world.hear(
         true,
-        patience(lost(&Promise::Rejoined) || lost(&Promise::Delivered)),
+        timeout(lost(&Promise::Rejoined) || lost(&Promise::Delivered)),
     );
     let broken = world.verdict();
     let promises: BTreeSet<Promise> = broken
@@ -128,7 +128,7 @@ fn rewrite(world: &World, change: impl FnOnce(&mut Recorder, &Stored) -> Marks) 
             marks,
             ..Commit::default()
         });
-        recorder.finish(PATIENCE).await;
+        recorder.finish(TIMEOUT).await;
     });
 }
 

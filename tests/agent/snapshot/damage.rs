@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use crate::support::disk::Disk;
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, side_by_side};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, side_by_side};
 use fyrd_runtime::snapshot;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -32,7 +32,7 @@ fn snapshot_info(agent: &Agent) -> BTreeMap<String, String> {
 
 #[track_caller]
 fn until_state(agent: &Agent, state: &str) -> BTreeMap<String, String> {
-    eventually(&format!("the snapshot is {state}"), PATIENCE, || {
+    eventually(&format!("the snapshot is {state}"), TIMEOUT, || {
         let info = snapshot_info(agent);
         if info["state"] == state {
             Ok(info)
@@ -82,7 +82,7 @@ fn a_full_disk_interrupts_only_the_snapshot() {
     disk.shell("dd if=/dev/zero of=filler bs=4k");
     let payload = "x".repeat(400);
     let mut fired = 0;
-    let info = eventually("the disk is full", PATIENCE, || {
+    let info = eventually("the disk is full", TIMEOUT, || {
         for _ in 0..20 {
             fire(&peer, &format!("full{fired}"), &payload);
             fired += 1;
@@ -105,7 +105,7 @@ fn a_full_disk_interrupts_only_the_snapshot() {
     all_alive(&[&subject, &peer, &newcomer]);
     fire(&subject, "meanwhile", "");
     let times = || (event_time(&subject), event_time(&peer), event_time(&newcomer));
-    eventually("all have heard it", PATIENCE, || match times() {
+    eventually("all have heard it", TIMEOUT, || match times() {
         (a, b, c) if a == b && b == c && a > fired => Ok(()),
         times => Err(format!("{times:?}")),
     });
@@ -121,7 +121,7 @@ fn a_full_disk_interrupts_only_the_snapshot() {
     disk.shell("rm filler").success();
     until_state(&subject, "recording");
     fire(&peer, "after", "");
-    eventually("it has heard the last event", PATIENCE, || {
+    eventually("it has heard the last event", TIMEOUT, || {
         let (own, theirs) = (event_time(&subject), event_time(&peer));
         if own == theirs {
             Ok(())
@@ -150,7 +150,7 @@ fn an_agent_joins_although_its_disk_is_read_only_at_the_start() {
     let peer = plan("peer").join(&subject).start();
     all_alive(&[&subject, &peer]);
     fire(&peer, "before", "");
-    eventually("it has heard it", PATIENCE, || match event_time(&subject) {
+    eventually("it has heard it", TIMEOUT, || match event_time(&subject) {
         2 => Ok(()),
         time => Err(time.to_string()),
     });

@@ -20,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::support::device::Device;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
 
 /// Set for a process that runs an agent's part of a test; its value is the path of the snapshot.
@@ -73,7 +73,7 @@ async fn store(recorder: &mut Recorder, at: u64) -> bool {
         left: false,
         hurry: true,
     });
-    let told = tokio::time::timeout(PATIENCE, async {
+    let told = tokio::time::timeout(TIMEOUT, async {
         loop {
             match recorder.news().await {
                 StoreNews::Stored(number) if number >= at => return true,
@@ -109,7 +109,7 @@ fn prepared(path: &Path, at: u64) {
         for at in 2..=at {
             assert!(store(&mut recorder, at).await);
         }
-        recorder.finish(PATIENCE).await;
+        recorder.finish(TIMEOUT).await;
     });
 }
 
@@ -199,7 +199,7 @@ fn starts_that_are_killed_within_30_ms_lose_nothing() {
                 let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
                 assert_eq!(loaded.warnings, [] as [&str; 0], "lane {lane}");
                 check(&loaded.memory, 30, "in the end");
-                run(recorder.finish(PATIENCE));
+                run(recorder.finish(TIMEOUT));
             });
         }
     });
@@ -324,7 +324,7 @@ fn a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts() {
             let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
             check(&loaded.memory, least, &what);
             assert_eq!(recorder.watch().status().state, State::Recording, "{what}");
-            run(recorder.finish(PATIENCE));
+            run(recorder.finish(TIMEOUT));
             tried += 1;
             if !was_full {
                 break;
@@ -421,7 +421,7 @@ fn power_cuts_lose_nothing_that_was_stored() {
         let what = format!("cut {cut}, {stored:?}: {:?}", loaded.warnings);
         check(&loaded.memory, stored.unwrap_or(1), &what);
         assert_eq!(recorder.watch().status().state, State::Recording, "{what}");
-        run(recorder.finish(PATIENCE));
+        run(recorder.finish(TIMEOUT));
     }
 }
 
@@ -516,7 +516,7 @@ fn a_text_with_many_members_is_imported() {
     let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
     println!("{members} members in {:?}", begun.elapsed());
     assert_eq!(loaded.memory.members.len(), members);
-    run(recorder.finish(PATIENCE));
+    run(recorder.finish(TIMEOUT));
     if let Ok(status) = fs::read_to_string("/proc/self/status") {
         let sizes = status
             .lines()

@@ -4,7 +4,7 @@
 use std::fs;
 use std::net::TcpListener;
 
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, all_see, eventually, until};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, until};
 
 /// How the agent ends before it is replaced.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -40,7 +40,7 @@ fn handles(agent: &Agent, from: &Agent, event: &str) {
 
 #[track_caller]
 fn waits_for(agent: &Agent, event: &str) {
-    eventually(&format!("{event} is handled"), PATIENCE, || {
+    eventually(&format!("{event} is handled"), TIMEOUT, || {
         let found = events(agent);
         if found.lines().any(|line| line == event) {
             Ok(())
@@ -196,7 +196,7 @@ fn an_agent_without_peers_keeps_trying_to_rejoin() {
     let silent = TcpListener::bind(b.address()).unwrap();
     a.restart();
     let failed = "[WARN] serf: Failed to re-join any previously known node";
-    eventually("the first round has failed", PATIENCE, || {
+    eventually("the first round has failed", TIMEOUT, || {
         a.log().contains(failed).then_some(()).ok_or(a.log())
     });
     let attempt = format!(

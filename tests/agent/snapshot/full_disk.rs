@@ -13,7 +13,7 @@ use fyrd_core::node::memory::{Commit, Keeper, Marks, Record, SeenEvent};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
 const DISK: &str = "FYRD_TEST_DISK";
 
@@ -145,7 +145,7 @@ impl Life {
 
     /// Waits for a condition, and answers the recorder meanwhile.
     async fn until(&mut self, what: &str, mut so: impl FnMut(&Life) -> bool) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             if so(self) {
                 return;
@@ -166,7 +166,7 @@ impl Life {
 
     /// Records events until the disk fails.
     async fn fail(&mut self) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while self.is_recording() {
             assert!(Instant::now() < until, "the disk takes everything");
             self.step();
@@ -244,7 +244,7 @@ fn recording_resumes_when_the_disk_does() {
             life.step();
             life.stored().await;
         }
-        life.recorder.finish(PATIENCE).await;
+        life.recorder.finish(TIMEOUT).await;
         assert_eq!(snapshot::read(&path).unwrap().memory, life.keeper.memory());
     });
 }
@@ -268,7 +268,7 @@ fn a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room() {
             life.step();
         }
         life.stored().await;
-        life.recorder.finish(PATIENCE).await;
+        life.recorder.finish(TIMEOUT).await;
         let before = life.keeper.memory();
         fill(&filler);
         let mut life = Life::open(&path);
@@ -276,7 +276,7 @@ fn a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room() {
         life.fail().await;
         fs::remove_file(&filler).unwrap();
         life.stored().await;
-        life.recorder.finish(PATIENCE).await;
+        life.recorder.finish(TIMEOUT).await;
         assert_eq!(snapshot::read(&path).unwrap().memory, life.keeper.memory());
 
         let mount = disk.to_str().unwrap();
@@ -312,7 +312,7 @@ fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
                 life.step();
                 life.stored().await;
             }
-            life.recorder.finish(PATIENCE).await;
+            life.recorder.finish(TIMEOUT).await;
             let log = path.join("essence-1");
             let mut bytes = fs::read(&log).unwrap();
             let middle = bytes.len() / 2;
@@ -331,7 +331,7 @@ fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
             fs::remove_file(&filler).unwrap();
             next.step();
             next.stored().await;
-            next.recorder.finish(PATIENCE).await;
+            next.recorder.finish(TIMEOUT).await;
             assert_eq!(snapshot::read(&path).unwrap().memory, next.keeper.memory());
             fs::remove_dir_all(&path).unwrap();
         });

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::support::{Kind, PATIENCE, Plan, eventually};
+use crate::support::{Kind, Plan, TIMEOUT, eventually};
 
 /// The number of times that each thread of sled's pool has gone to sleep.
 fn sleeps_of_pool(pid: u32) -> Vec<String> {
@@ -19,7 +19,7 @@ fn sleds_threads_do_not_wake_every_second() {
     let agent = Plan::new(Kind::Fyrd, "a").args(["-snapshot=snapshot"]).start();
     let mut last = (sleeps_of_pool(agent.pid()), Instant::now());
     assert!(!last.0.is_empty());
-    eventually("the pool sleeps for three seconds", PATIENCE, || {
+    eventually("the pool sleeps for three seconds", TIMEOUT, || {
         let sleeps = sleeps_of_pool(agent.pid());
         if sleeps != last.0 {
             last = (sleeps, Instant::now());

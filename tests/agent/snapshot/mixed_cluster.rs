@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, all_alive, eventually};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
 use fyrd_core::wire::{PushPull, SerfMessage, StreamMessage, decode_stream};
 use fyrd_keys::{Key, Keyring, STREAM_HEADER_LEN};
 
@@ -85,7 +85,7 @@ impl Clocks {
 /// The clocks that the agent shows once they are on its disk. It does not show its incarnation, and does not
 /// wait for a slow disk.
 fn shown(agent: &Agent) -> Clocks {
-    let info = eventually("all is stored", PATIENCE, || {
+    let info = eventually("all is stored", TIMEOUT, || {
         let info = agent.info();
         let clocks = ["member_time", "event_time", "query_time"];
         if clocks
@@ -200,7 +200,7 @@ fn a_cluster_forms_again_after_a_power_cut() {
         }
     };
     for agent in &fyrds {
-        eventually("who is gone is known to be", PATIENCE, || view(agent));
+        eventually("who is gone is known to be", TIMEOUT, || view(agent));
     }
     let clocks: Vec<[Clocks; 2]> = fyrds
         .iter()
@@ -232,7 +232,7 @@ fn a_cluster_forms_again_after_a_power_cut() {
     }
     let five = ["f1", "f2", "f3", "s1", "s2"];
     for agent in fyrds.iter().chain(&serfs) {
-        eventually("the cluster forms again", PATIENCE, || {
+        eventually("the cluster forms again", TIMEOUT, || {
             let mut seen = agent.statuses()?;
             seen.retain(|_, status| status == "alive");
             let names: Vec<&str> = seen.keys().map(String::as_str).collect();
@@ -244,7 +244,7 @@ fn a_cluster_forms_again_after_a_power_cut() {
         });
     }
     for agent in &fyrds {
-        eventually("who was gone is still known to be", PATIENCE, || view(agent));
+        eventually("who was gone is still known to be", TIMEOUT, || view(agent));
     }
     serfs[0].cli(&["event", "after"]).success();
     for agent in fyrds.iter().chain(&serfs) {

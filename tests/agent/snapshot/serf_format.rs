@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, all_see, eventually};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::node::memory::{Marks, MemberRecord, Memory, SeenEvent};
 use fyrd_core::serf::MemberStatus;
@@ -169,7 +169,7 @@ fn with_events() -> Agent {
 fn handles(agent: &Agent, b: &Agent, missed: &[&str]) {
     b.cli(&["event", "last"]).success();
     let last = format!("last {}", clocks(b)[1] - 1);
-    eventually("the last event is handled", PATIENCE, || {
+    eventually("the last event is handled", TIMEOUT, || {
         let found = lines(&agent.file("events"));
         if found.contains(&last) {
             Ok(())

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::{Finished, Kind, PATIENCE, eventually, side_by_side, until};
+use crate::support::{Finished, Kind, TIMEOUT, eventually, side_by_side, until};
 use tempfile::TempDir;
 
 /// No command of an example takes longer, not even its demo on a busy machine.
@@ -93,7 +93,7 @@ impl Example {
         let want: BTreeSet<String> = want.iter().map(|name| (*name).to_owned()).collect();
         eventually(
             &format!("answers come from exactly {want:?}"),
-            PATIENCE,
+            TIMEOUT,
             || match self.answering()? {
                 seen if seen == want => Ok(()),
                 seen => Err(format!("answers came from {seen:?}")),
@@ -205,7 +205,7 @@ fn follow(balancer: &&str) {
     example.answered_by(&["web1", "web3", "web4"]);
 
     example.must(&["kill", "web3"]);
-    eventually("the balancer forgets the dead host", PATIENCE, || {
+    eventually("the balancer forgets the dead host", TIMEOUT, || {
         match example.servers() {
             servers if servers.contains("web3") => Err(format!("{servers:?}")),
             servers => Ok(servers),
@@ -227,7 +227,7 @@ fn follow(balancer: &&str) {
     // A balancer without any server says so, and recovers.
     example.must(&["leave", "web1"]);
     example.must(&["leave", "web4"]);
-    let error = eventually("the balancer has nobody to ask", PATIENCE, || {
+    let error = eventually("the balancer has nobody to ask", TIMEOUT, || {
         example.request().err().ok_or_else(|| "an answer".to_owned())
     });
     assert!(error.contains(" 50"), "{error}");

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use crate::support::hosts::Hosts;
-use crate::support::{PATIENCE, until};
+use crate::support::{TIMEOUT, until};
 
 /// Runs on the load balancer: sends 50 requests a second to each port for some time, and prints the number of
 /// successes and the first failures.
@@ -121,7 +121,7 @@ fn follow(hosts: &Hosts, numbers: &[usize]) {
             println!("requests go to {wanted:?} after {took:.1?}");
             return;
         }
-        assert!(took < PATIENCE, "{serving} after {took:.1?}, not {wanted:?}");
+        assert!(took < TIMEOUT, "{serving} after {took:.1?}, not {wanted:?}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::support::{Agent, Kind, PATIENCE, Plan, all_alive, eventually, until};
+use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, until};
 
 const SERVERS: &str = "{% for m in alive | role('web') %}\nserver {{ m.name }};\n{% endfor %}\n";
 
@@ -22,7 +22,7 @@ fn web(name: &str, seed: &Agent) -> Agent {
 
 #[track_caller]
 fn holds(agent: &Agent, file: &str, text: &str) {
-    eventually(&format!("{file} is {text:?}"), PATIENCE, || {
+    eventually(&format!("{file} is {text:?}"), TIMEOUT, || {
         match agent.read(file) {
             found if found == text => Ok(()),
             found => Err(format!("{found:?}\n{:?}", agent.info().get("templates"))),
@@ -38,7 +38,7 @@ fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
         !agent.file("servers").exists(),
         "an empty list is not written by mistake"
     );
-    eventually("it says why", PATIENCE, || {
+    eventually("it says why", TIMEOUT, || {
         let report = agent.info().remove("templates").unwrap_or_default();
         match report.get("servers") {
             Some(text)
@@ -59,7 +59,7 @@ fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
     // Members without the role change nothing, and so does an event.
     let _other = Plan::new(Kind::Fyrd, "other").join(&agent).start();
     agent.cli(&["event", "deploy"]).success();
-    eventually("the other is seen", PATIENCE, || {
+    eventually("the other is seen", TIMEOUT, || {
         match agent.statuses()?.get("other") {
             Some(status) if status == "alive" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -67,7 +67,7 @@ fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
     });
     // The last one dies: the balancer keeps what it has.
     drop(first);
-    eventually("the failure is seen", PATIENCE, || {
+    eventually("the failure is seen", TIMEOUT, || {
         match agent.statuses()?.get("w1") {
             Some(status) if status == "failed" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -135,7 +135,7 @@ fn a_file_that_fails_its_check_never_goes_live() {
     let good = web("good", &agent);
     holds(&agent, "servers", "server good;\n");
     agent.says("Template servers: written with 1 member");
-    eventually("the command has run", PATIENCE, || {
+    eventually("the command has run", TIMEOUT, || {
         match agent.file("ran").exists() {
             true => Ok(()),
             false => Err("not yet".to_owned()),

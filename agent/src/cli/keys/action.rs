@@ -20,9 +20,9 @@ pub(super) enum Action {
     List {
         json: bool,
     },
-    Rotate(rotate::Wishes),
+    Rotate(rotate::Options),
     /// `rotate -without`.
-    LockOut(without::Wishes),
+    LockOut(without::Options),
     /// `hosts`, `trust`, `renew` or `token`.
     Hosts {
         request: HostsRequest,
@@ -96,12 +96,12 @@ impl Action {
         if offline::duration(flags)?.is_some() && (verb != "rotate" || !flags.list("without").is_empty()) {
             return usage(OFFLINE);
         }
-        match (verb, key, without::Wishes::of(flags)?) {
+        match (verb, key, without::Options::of(flags)?) {
             ("list", ..) if words.len() > 1 => usage("list takes no key."),
             _ if words.len() > 2 => usage("Too many command line arguments."),
             ("list", ..) => is_json(flags).map(|json| Action::List { json }),
-            ("rotate", key, None) => rotate::Wishes::of(flags, key).map(Action::Rotate),
-            ("rotate", None, Some(wishes)) => Ok(Action::LockOut(wishes)),
+            ("rotate", key, None) => rotate::Options::of(flags, key).map(Action::Rotate),
+            ("rotate", None, Some(options)) => Ok(Action::LockOut(options)),
             (.., Some(_)) => usage(WITHOUT),
             (_, None, _) => usage("A key must be specified."),
             _ if is_json(flags)? => usage(FORMAT),

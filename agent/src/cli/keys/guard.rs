@@ -9,7 +9,7 @@ use super::survey::{ListedKey, Survey, name};
 
 /// The reasons against using a key, as rows of a table. Empty if the command may go on.
 pub(super) fn objections_to_use(key: &Key, survey: &Survey, silent: &BTreeSet<String>) -> Vec<String> {
-    let nobody_has_it = survey.holders(key) == 0 && !survey.is_cut;
+    let nobody_has_it = survey.holders(key) == 0 && !survey.is_truncated;
     if nobody_has_it || (survey.is_unanimous() && survey.all_hold(key)) {
         return Vec::new();
     }
@@ -35,7 +35,7 @@ pub(super) fn objections_to_removal(key: &Key, survey: &Survey, silent: &BTreeSe
         .filter(|listed| listed.key.as_ref() != Some(key))
         .collect();
     let last_one = encrypted && others.is_empty();
-    let not_there = survey.is_unanimous() && !survey.is_cut && survey.holders(key) == 0;
+    let not_there = survey.is_unanimous() && !survey.is_truncated && survey.holders(key) == 0;
     let nobody_has_keys = survey.is_refused() && !encrypted;
     if last_one || not_there || nobody_has_keys {
         return Vec::new();
@@ -98,7 +98,7 @@ mod tests {
     /// Members may hold keys that this survey does not list.
     fn truncated(keys: &[(&str, i64)]) -> Survey {
         Survey {
-            is_cut: true,
+            is_truncated: true,
             ..survey(keys, 3, &[])
         }
     }

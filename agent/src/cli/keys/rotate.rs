@@ -18,23 +18,23 @@ use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotationPrimary, RotationStage, StopCause,
 };
 use choice::Choice;
-pub(super) use choice::{Wishes, cipher};
+pub(super) use choice::{Options, cipher};
 use outcome::Stop;
 
 /// Runs the command.
 pub(super) async fn rotate(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    wishes: &Wishes,
+    options: &Options,
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
-    let mut again = outcome::again(None, wishes, 0);
+    let mut again = outcome::again(None, options, 0);
     let result = match progress::held_back(client).await {
-        Ok(Some(_)) => lead(terminal, client, wishes, &mut again).await,
-        Ok(None) if wishes.offline.is_some() => Err(Stop::Error(
+        Ok(Some(_)) => lead(terminal, client, options, &mut again).await,
+        Ok(None) if options.offline.is_some() => Err(Stop::Error(
             "the agent is too old for -offline; upgrade and restart it".into(),
         )),
-        Ok(None) => fallback::rotate(terminal, client, wishes, &mut again).await,
+        Ok(None) => fallback::rotate(terminal, client, options, &mut again).await,
         Err(error) => Err(error.into()),
     };
     if let Err(stop) = result {
@@ -49,28 +49,28 @@ pub(super) async fn rotate(
 async fn lead(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    wishes: &Wishes,
+    options: &Options,
     again: &mut String,
 ) -> Result<(), Stop> {
-    let offline = Offline::list(terminal, client, wishes.offline).await?;
+    let offline = Offline::list(terminal, client, options.offline).await?;
     let start = RotateRequest {
         action: RotateAction::Start,
         members: offline.failed.iter().cloned().collect(),
-        timeout: progress::nanos(wishes.timeout),
+        timeout: progress::nanos(options.timeout),
         ..RotateRequest::default()
     };
     let surveyed = follow(terminal, client, start, |_| None).await?;
-    let surveyed = expect(RotateEvent::Surveyed, surveyed, None, wishes)?;
+    let surveyed = expect(RotateEvent::Surveyed, surveyed, None, options)?;
     let survey = Survey::new(surveyed.survey, String::new(), &client.members().await?);
-    if wishes.new.is_none() && survey.keys.len() > 1 {
+    if options.new.is_none() && survey.keys.len() > 1 {
         unfinished(client, &survey).await?;
     }
     let mut left = BTreeSet::new();
-    let choice = begin(terminal, client, &survey, wishes, &mut left).await?;
-    if wishes.offline.is_none() {
+    let choice = begin(terminal, client, &survey, options, &mut left).await?;
+    if options.offline.is_none() {
         offline::warn_of_grants(terminal, client).await;
     }
-    *again = outcome::again(Some(&choice), wishes, 0);
+    *again = outcome::again(Some(&choice), options, 0);
     let title = |began: &RotateResponse| match began.stage {
         RotationStage::Install => Some(format!("Installing key {} on all members", name(&choice.new))),
         RotationStage::Use => Some("Changing primary key on all members".to_owned()),
@@ -87,7 +87,7 @@ async fn lead(
         ..RotateRequest::default()
     };
     let switched = follow(terminal, client, switch, title).await?;
-    expect(RotateEvent::Switched, switched, Some(&choice), wishes)?;
+    expect(RotateEvent::Switched, switched, Some(&choice), options)?;
     // All members use the new key, and none has removed the old one.
     offline.provide(terminal, client).await?;
     let finish = RotateRequest {
@@ -95,10 +95,10 @@ async fn lead(
         ..RotateRequest::default()
     };
     let done = follow(terminal, client, finish, title).await?;
-    *again = outcome::again(Some(&choice), wishes, removed(&choice, &done).unwrap_or(0));
+    *again = outcome::again(Some(&choice), options, removed(&choice, &done).unwrap_or(0));
     missed::tell_left(terminal, client, &mut left).await;
-    let done = expect(RotateEvent::Done, done, Some(&choice), wishes)?;
-    outcome::celebrate(terminal, done.members, &choice.new, wishes.print);
+    let done = expect(RotateEvent::Done, done, Some(&choice), options)?;
+    outcome::celebrate(terminal, done.members, &choice.new, options.print);
     Ok(())
 }
 
@@ -128,14 +128,14 @@ async fn begin(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     survey: &Survey,
-    wishes: &Wishes,
+    options: &Options,
     left: &mut BTreeSet<String>,
 ) -> Result<Choice, Stop> {
-    if survey.is_cut {
+    if survey.is_truncated {
         let problem = "members have too many keys to list; remove some first";
         return Err(Stop::Error(problem.into()));
     }
-    let choice = choice::choose(survey, wishes).map_err(Stop::Error)?;
+    let choice = choice::choose(survey, options).map_err(Stop::Error)?;
     missed::tell_left(terminal, client, left).await;
     let old = match choice.old.iter().map(name).collect::<Vec<_>>() {
         names if names.is_empty() => "no other key".to_owned(),
@@ -156,7 +156,7 @@ fn expect(
     event: RotateEvent,
     response: RotateResponse,
     choice: Option<&Choice>,
-    wishes: &Wishes,
+    options: &Options,
 ) -> Result<RotateResponse, Stop> {
     if response.event == event {
         return Ok(response);
@@ -186,7 +186,7 @@ fn expect(
         _ => "not every member uses the new key",
     };
     let what = match response.cause {
-        StopCause::Timeout => format!("{what} (waited for {} s)", wishes.timeout.as_secs_f64()),
+        StopCause::Timeout => format!("{what} (waited for {} s)", options.timeout.as_secs_f64()),
         StopCause::Refused => what.to_owned(),
         StopCause::Rival => {
             let advice = "When it has finished, check 'fyrd keys list'.";

@@ -33,7 +33,7 @@ pub(super) struct Survey {
     /// The keys, if the operation lists them.
     pub keys: Vec<ListedKey>,
     /// True if a member holds more keys than fit into its answer.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     /// The keys that members hold back. They are not among `keys`.
     pub held: Vec<HeldKey>,
 }
@@ -123,7 +123,7 @@ impl Survey {
             } else {
                 BTreeMap::new()
             },
-            is_cut: remarked && !refused,
+            is_truncated: remarked && !refused,
             held,
             alive,
             absent,

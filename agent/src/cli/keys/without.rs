@@ -31,9 +31,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 const FAILED: &str = "Error rotating keys";
 
-/// The wishes of the operator.
+/// The options from the command line.
 #[derive(Debug)]
-pub(super) struct Wishes {
+pub(super) struct Options {
     selection: Selection,
     timeout: Duration,
     /// The value of `-cipher`, or nothing.
@@ -41,14 +41,14 @@ pub(super) struct Wishes {
     print: bool,
 }
 
-impl Wishes {
+impl Options {
     /// Reads the flags. `None` if the command is an ordinary rotation.
-    pub fn of(flags: &Flags) -> Result<Option<Wishes>, Failure> {
+    pub fn of(flags: &Flags) -> Result<Option<Options>, Failure> {
         let Some(selection) = Selection::of(flags)? else {
             return Ok(None);
         };
         super::rotate::cipher(flags)?;
-        Ok(Some(Wishes {
+        Ok(Some(Options {
             selection,
             timeout: progress::timeout(flags),
             cipher: flags.string("cipher").unwrap_or_default().to_owned(),
@@ -61,7 +61,7 @@ impl Wishes {
 pub(super) async fn rotate(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    wishes: &Wishes,
+    options: &Options,
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
     let can_lead = progress::held_back(client)
@@ -69,25 +69,25 @@ pub(super) async fn rotate(
         .map_err(rpc::failed(FAILED))?
         .is_some();
     super::offline::warn_of_grants(terminal, client).await;
-    let plan = Plan::confirmed(terminal, client, &wishes.selection).await?;
+    let plan = Plan::confirmed(terminal, client, &options.selection).await?;
     let hosts = counted(plan.chosen.len() + 1, "host");
     let mut steps = Steps {
         terminal,
         client,
-        timeout: wishes.timeout,
+        timeout: options.timeout,
     };
     let done = match can_lead {
-        true => steps.lead(&plan, wishes).await?,
-        false => steps.take_all(&plan, wishes).await?,
+        true => steps.lead(&plan, options).await?,
+        false => steps.take_all(&plan, options).await?,
     };
-    for name in &wishes.selection.without {
+    for name in &options.selection.without {
         let pruned = steps.client.force_leave(name.clone(), true).await;
         pruned.map_err(rpc::failed("Error removing the host from the member list"))?;
     }
     let members = client.members().await.map_err(rpc::failed(FAILED))?;
     let is_listed = members
         .iter()
-        .any(|member| wishes.selection.without.contains(&member.name));
+        .any(|member| options.selection.without.contains(&member.name));
     let late = members
         .into_iter()
         .map(|member| member.name)
@@ -96,7 +96,7 @@ pub(super) async fn rotate(
     terminal.line(format!(
         "==> Successfully rotated! The new key is now the only key on {hosts}."
     ));
-    if wishes.print {
+    if options.print {
         terminal.line(Zeroizing::new(["    ", &done.key].concat()).as_str());
     }
     if !done.older.is_empty() {
@@ -119,7 +119,7 @@ pub(super) async fn rotate(
              keys list' reports a missing response.\n",
         );
     }
-    if !late.is_empty() || plan.left_out.len() > wishes.selection.without.len() {
+    if !late.is_empty() || plan.left_out.len() > options.selection.without.len() {
         terminal.help(
             "To bring another host back, stop its agent, replace its configured key or its keyring file with the key \
              that 'fyrd keys list -print' shows here, and start it again. If its host key is revoked, also \
@@ -139,15 +139,15 @@ struct Steps<'s, 't> {
 
 impl Steps<'_, '_> {
     /// Lets the agent lead the rotation. Returns its last report.
-    async fn lead(&mut self, plan: &Plan, wishes: &Wishes) -> Result<RotateResponse, Failure> {
-        let exclusion = wishes.selection.exclusion();
+    async fn lead(&mut self, plan: &Plan, options: &Options) -> Result<RotateResponse, Failure> {
+        let exclusion = options.selection.exclusion();
         let start = RotateRequest {
             action: RotateAction::Exclude,
             members: plan.chosen.iter().cloned().collect(),
             without: exclusion.without.into_iter().collect(),
             since: exclusion.since,
             admit: exclusion.trusted.into_iter().collect(),
-            cipher: wishes.cipher.clone(),
+            cipher: options.cipher.clone(),
             timeout: progress::nanos(self.timeout),
             ..RotateRequest::default()
         };
@@ -205,8 +205,8 @@ impl Steps<'_, '_> {
     }
 
     /// Takes the steps one by one, for an agent of an older release. Returns what a leading agent would report.
-    async fn take_all(&mut self, plan: &Plan, wishes: &Wishes) -> Result<RotateResponse, Failure> {
-        if !wishes.cipher.is_empty() {
+    async fn take_all(&mut self, plan: &Plan, options: &Options) -> Result<RotateResponse, Failure> {
+        if !options.cipher.is_empty() {
             let problem = "this agent runs an older version, which cannot change the cipher with -without";
             return Err(Failure::error(format!(
                 "{FAILED}: {problem}. Nothing was changed."
@@ -229,7 +229,7 @@ impl Steps<'_, '_> {
             older: own.into_iter().collect(),
             ..RotateResponse::default()
         };
-        if wishes.print {
+        if options.print {
             let (list, _) = self
                 .client
                 .keys(KeyOperation::List)

@@ -37,12 +37,12 @@ const ERROR_SERVICE_NOT_ACTIVE: i32 = 1062;
 const ERROR_FAILED_SERVICE_CONTROLLER_CONNECT: i32 = 1063;
 
 /// The time that the service manager gives an agent to stop. It exceeds the agent's own limit.
-const STOP_PATIENCE: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 const STOP_POLL: Duration = Duration::from_millis(100);
 
 /// The time that the service manager gives an agent to start. The first results of checks take up to 10 s.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause before a failed agent starts again.
 const RESTART: Duration = Duration::from_secs(2);
@@ -158,7 +158,7 @@ fn stop(service: &Service) -> windows_service::Result<()> {
     {
         return Err(e);
     }
-    let deadline = Instant::now() + STOP_PATIENCE;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     while service.query_status()?.current_state != ServiceState::Stopped && Instant::now() < deadline {
         std::thread::sleep(STOP_POLL);
     }
@@ -318,8 +318,8 @@ fn status(current_state: ServiceState, exit_code: ServiceExitCode) -> ServiceSta
         exit_code,
         checkpoint: 0,
         wait_hint: match current_state {
-            ServiceState::StartPending => START_PATIENCE,
-            ServiceState::StopPending => STOP_PATIENCE,
+            ServiceState::StartPending => START_TIMEOUT,
+            ServiceState::StopPending => STOP_TIMEOUT,
             _ => Duration::ZERO,
         },
         process_id: None,

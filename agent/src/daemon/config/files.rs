@@ -18,7 +18,7 @@ use crate::daemon::config::mistake::{Source, look_alike_in};
 use crate::daemon::config::options::{KEY_OPTIONS, Options, read_key};
 use crate::daemon::config::{decode, paths, seeds};
 use crate::definition::quoted;
-use crate::events::folder::is_leftover;
+use crate::events::directory::is_leftover;
 use crate::go;
 use crate::nearest::nearest;
 use crate::secret::Secret;

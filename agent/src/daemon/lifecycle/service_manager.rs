@@ -68,13 +68,13 @@ pub(super) fn tell(news: News<'_>) {
 
 /// Feeds the watchdog, if there is one, for as long as the network loop answers. Call this within a `LocalRuntime`.
 pub(super) fn feed_watchdog(driver: Handle) {
-    let Some(patience) = watchdog() else {
+    let Some(timeout) = watchdog() else {
         return;
     };
     spawn_local(async move {
         while driver.read(|_| ()).await.is_ok() {
             alive();
-            sleep(patience / 2).await;
+            sleep(timeout / 2).await;
         }
     });
 }

@@ -22,10 +22,10 @@ use fyrd_runtime::problem::Problem;
 pub(super) const FAILED: u8 = 1;
 
 /// The time limit for a leave that a signal has started.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(3);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time that the shutdown waits for handlers.
-const HANDLER_PATIENCE: Duration = Duration::from_secs(3);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running agent with its tasks.
 pub(super) struct Running {
@@ -145,7 +145,7 @@ pub(super) async fn close(mut running: Running, scripts: Scripts) {
 
 /// Waits for the handlers. Returns false if the time is up.
 async fn in_time(handled: impl Future<Output = ()>) -> bool {
-    tokio::time::timeout(HANDLER_PATIENCE, handled).await.is_ok()
+    tokio::time::timeout(HANDLER_TIMEOUT, handled).await.is_ok()
 }
 
 /// Leaves the cluster if the options ask for a leave at this signal. A second signal or the time limit ends the agent
@@ -180,6 +180,6 @@ async fn end_by_signal(signal: Signal, running: &mut Running, console: &Console)
     tokio::select! {
         () = left => (0, scripts),
         _ = running.signals.next() => (FAILED, Scripts::LetGo),
-        () = tokio::time::sleep(LEAVE_PATIENCE) => (FAILED, scripts),
+        () = tokio::time::sleep(LEAVE_TIMEOUT) => (FAILED, scripts),
     }
 }

@@ -32,7 +32,7 @@ use crate::daemon::setup::{self, Reloadable, Setup};
 use crate::daemon::status::silent_sites;
 use crate::daemon::tags::OwnTags;
 use crate::daemon::{Agent, Shared, telemetry};
-use crate::events::folder::Folder;
+use crate::events::directory::HandlerDirectory;
 use crate::events::handlers::Handlers;
 use crate::go::{self, printable};
 use crate::listen::Listener;
@@ -61,7 +61,7 @@ const GATEWAY_LOOK_UP: Duration = Duration::from_secs(60);
 const GATEWAY_RETRY: Duration = Duration::from_secs(2);
 
 /// The time that other threads get to finish when the agent ends.
-const THREAD_PATIENCE: Duration = Duration::from_secs(1);
+const THREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs an agent and returns its exit code. The options come from the files at `paths` and from `flags`.
 pub fn run(paths: &[String], flags: Options) -> u8 {
@@ -133,7 +133,7 @@ fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -
     });
     // The timeout keeps the lookup of a name at silent servers from delaying the end. It cannot damage files, because
     // files are always replaced as a whole.
-    runtime.shutdown_timeout(THREAD_PATIENCE);
+    runtime.shutdown_timeout(THREAD_TIMEOUT);
     ended
 }
 
@@ -235,7 +235,7 @@ async fn launch(
         let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.into());
         // The handlers are ready before the join, which causes the first events.
         let handlers = &agent.0.handlers;
-        handlers.take_folder(&folder, Folder::read(&folder));
+        handlers.take_directory(&folder, HandlerDirectory::read(&folder));
         spawn_local(Rc::clone(handlers).follow(folder));
     }
     let (events, finish_events) = start_listeners(&agent, setup).await?;

@@ -50,10 +50,10 @@ impl<T: Send + 'static> Carrier<T> {
         items.offer(item);
     }
 
-    /// Stops accepting items. Waits until all are processed, but not longer than `patience`.
-    pub fn finish(&mut self, patience: Duration) {
+    /// Stops accepting items. Waits until all are processed, but not longer than `timeout`.
+    pub fn finish(&mut self, timeout: Duration) {
         self.items = None;
-        let _ = self.done.recv_timeout(patience);
+        let _ = self.done.recv_timeout(timeout);
     }
 }
 

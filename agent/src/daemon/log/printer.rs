@@ -10,7 +10,7 @@ pub struct Printer<W> {
     out: W,
     lost: u64,
     /// True if only a part of the last line was written, for example on a full disk.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl<W: Write> Printer<W> {
@@ -18,13 +18,13 @@ impl<W: Write> Printer<W> {
         Printer {
             out,
             lost: 0,
-            is_cut: false,
+            is_truncated: false,
         }
     }
 
     /// Continues with another output.
     pub fn replace(&mut self, out: W) {
-        (self.out, self.is_cut) = (out, false);
+        (self.out, self.is_truncated) = (out, false);
     }
 
     /// Prints a line. If no earlier line is lost and this line cannot be written, the result is the error.
@@ -46,9 +46,9 @@ impl<W: Write> Printer<W> {
     }
 
     fn write(&mut self, line: &str) -> io::Result<()> {
-        if self.is_cut {
+        if self.is_truncated {
             self.out.write_all(b"\n")?;
-            self.is_cut = false;
+            self.is_truncated = false;
         }
         let mut rest = line.as_bytes();
         while !rest.is_empty() {
@@ -56,7 +56,7 @@ impl<W: Write> Printer<W> {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     rest = rest.get(written..).unwrap_or_default();
-                    self.is_cut = !rest.is_empty();
+                    self.is_truncated = !rest.is_empty();
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),

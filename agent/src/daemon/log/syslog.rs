@@ -100,7 +100,7 @@ mod unix {
     use std::time::Duration;
 
     /// The time limit for sending a record. After that, the record is lost.
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// A connection to the log daemon.
     pub enum Socket {
@@ -114,12 +114,12 @@ mod unix {
             let datagram = |place: &P| {
                 let socket = UnixDatagram::unbound().ok()?;
                 socket.connect(place).ok()?;
-                socket.set_write_timeout(Some(PATIENCE)).ok()?;
+                socket.set_write_timeout(Some(TIMEOUT)).ok()?;
                 Some(Socket::Datagram(socket))
             };
             let stream = |place: &P| {
                 let socket = UnixStream::connect(place).ok()?;
-                socket.set_write_timeout(Some(PATIENCE)).ok()?;
+                socket.set_write_timeout(Some(TIMEOUT)).ok()?;
                 Some(Socket::Stream(socket))
             };
             let found = places.iter().find_map(datagram);

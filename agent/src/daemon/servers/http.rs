@@ -6,7 +6,7 @@ use tracing::info;
 use crate::daemon::config::files;
 use crate::daemon::config::options::Options;
 use crate::daemon::{Agent, telemetry};
-use crate::http::{self, Figures, Gate};
+use crate::http::{self, Gate, Statistics};
 use crate::listen::Listener;
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::Node;
@@ -80,7 +80,7 @@ impl HttpListener {
 }
 
 impl http::Backend for Agent {
-    async fn figures(&self) -> Option<Figures> {
+    async fn statistics(&self) -> Option<Statistics> {
         let shared = &*self.0;
         telemetry::fetch(&shared.telemetry, &shared.driver).await.ok()?;
         let read = move |node: &Node| {
@@ -104,7 +104,7 @@ impl http::Backend for Agent {
             unready.push(Reason::Other("this host's web servers have not started yet"));
         }
         let installed = shared.driver.installed_keys().await.ok()?;
-        Some(Figures {
+        Some(Statistics {
             unready,
             checks: shared.checks.reports(),
             is_drained,
@@ -126,7 +126,7 @@ impl http::Backend for Agent {
             encryption_step: installed.map(|keys| keys.step as u8),
             key_is_worn: shared.driver.sealed_by_all() >= SEALED_BY_ONE_KEY,
             host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),
-            handlers: shared.handlers.figures().into_iter().collect(),
+            handlers: shared.handlers.statistics().into_iter().collect(),
             templates: shared.templates.reports().into_iter().collect(),
             snapshot: shared.snapshot.as_ref().map(|watch| watch.status()),
             memory: telemetry::memory(),

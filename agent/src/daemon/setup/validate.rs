@@ -17,7 +17,7 @@ use crate::daemon::encryption;
 use crate::daemon::servers::admin_socket;
 use crate::daemon::servers::dns::DnsConfig;
 use crate::daemon::servers::http::HttpConfig;
-use crate::events::folder::Folder;
+use crate::events::directory::HandlerDirectory;
 use crate::events::spec::HandlerSpec;
 use crate::go;
 use crate::nearest::nearest;
@@ -147,7 +147,7 @@ impl Findings {
 
     fn handler_files(&mut self, path: &str) -> Option<Vec<HandlerSpec>> {
         let unread = |error| format!("handler_dir: {path}: {}", go::os_error(&error));
-        let read = self.take(Degrades, Folder::read(Path::new(path)).map_err(unread))?;
+        let read = self.take(Degrades, HandlerDirectory::read(Path::new(path)).map_err(unread))?;
         for file in &read.ignored {
             let path = file.path.display();
             self.add(Degrades, format!("event handler {path}: {}", file.reason));

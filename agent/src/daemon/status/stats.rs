@@ -70,7 +70,7 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     };
     add_filled(stats::ENCRYPTION, encryption);
     add_filled("gateway", gateway);
-    add_filled("handlers", texts(handlers.figures()));
+    add_filled("handlers", texts(handlers.statistics()));
     add_filled("checks", agent.checks.reports().iter().map(check).collect());
     add_filled("site_links", site_links);
     add_filled("refused", refused(&counters, &stats));
@@ -236,7 +236,7 @@ fn gateway(node: &Node, ports: usize) -> Group {
 
 /// The number of packets and messages that this agent has refused, by reason.
 fn refused(counters: &DriverCounters, stats: &Stats) -> Group {
-    let figures = [
+    let statistics = [
         ("datagrams_malformed", counters.datagrams_refused),
         ("datagrams_stale", counters.datagrams_stale),
         ("datagrams_undecryptable", counters.datagrams_undecryptable),
@@ -245,7 +245,7 @@ fn refused(counters: &DriverCounters, stats: &Stats) -> Group {
         ("streams_refused", counters.streams_refused),
         ("streams_yielded", counters.streams_yielded),
     ];
-    let there = figures.into_iter().filter(|(_, count)| *count > 0);
+    let there = statistics.into_iter().filter(|(_, count)| *count > 0);
     there.map(|(name, count)| (name.into(), text(count))).collect()
 }
 

@@ -181,9 +181,9 @@ impl OwnTags {
         Ok(())
     }
 
-    /// Ends the drain of this host once all checks have passed in a new run. After `patience`, the drain ends
+    /// Ends the drain of this host once all checks have passed in a new run. After `timeout`, the drain ends
     /// nevertheless. The failing checks then keep the host out of service, and the error names them.
-    pub async fn end_drain(&self, checks: &Checks, patience: Duration) -> Result<(), Problem> {
+    pub async fn end_drain(&self, checks: &Checks, timeout: Duration) -> Result<(), Problem> {
         let mut drains = self.drains.subscribe();
         self.drain_ends.set(true);
         {
@@ -195,7 +195,7 @@ impl OwnTags {
         tokio::select! {
             biased;
             _ = drains.changed() => return Err("it has been drained again".into()),
-            () = checks.renew(patience) => {}
+            () = checks.renew(timeout) => {}
         }
         self.change(checks, Tags::new(), &[DRAIN.to_owned()]).await?;
         match checks.failing() {

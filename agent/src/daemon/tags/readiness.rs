@@ -14,7 +14,7 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot;
 
 /// The time that the disk gets to store a drain. If the disk hangs, the host must go out of service nevertheless.
-const DISK_PATIENCE: Duration = Duration::from_secs(2);
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds the tag of a drain. If the other tags leave no room for the reason, the drain is kept without it.
 pub(crate) fn add_drain(tags: &mut Tags, reason: String, has_checks: bool) {
@@ -82,7 +82,7 @@ pub(crate) async fn keep_drain(path: &Path, node: &str, tags: &Tags) -> Option<S
     let reason = tags.get(DRAIN).filter(|_| is_drained(tags)).cloned();
     let (path, node) = (path.to_owned(), node.to_owned());
     let kept = tokio::task::spawn_blocking(move || snapshot::keep_drain(&path, &node, reason.as_deref()));
-    let problem = match timeout(DISK_PATIENCE, kept).await {
+    let problem = match timeout(DISK_TIMEOUT, kept).await {
         Ok(Ok(Err(error))) => crate::go::os_error(&error),
         Ok(_) => return None,
         Err(_) => "the disk is not responding".to_owned(),

@@ -28,7 +28,7 @@ const WAITING_MAX: usize = 256;
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The time limit for opening a connection, and for sending a packet.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of lines for one name at a time. The core keeps only sums of its samples, not each value. The
 /// lines have the lowest and the highest value, and repeat the mean of the remaining values. With these, statsd
@@ -177,7 +177,7 @@ impl Server {
                 Connection::Tcp(stream) => stream.write_all(packet.as_bytes()).await,
             }
         };
-        timeout(PATIENCE, sent).await.map_err(|_| timed_out())?
+        timeout(TIMEOUT, sent).await.map_err(|_| timed_out())?
     }
 }
 
@@ -193,7 +193,7 @@ async fn connect(what: &str, addr: &str) -> io::Result<Connection> {
         socket.connect(addr).await?;
         Ok(Connection::Udp(socket))
     };
-    timeout(PATIENCE, connecting).await.map_err(|_| timed_out())?
+    timeout(TIMEOUT, connecting).await.map_err(|_| timed_out())?
 }
 
 fn timed_out() -> io::Error {

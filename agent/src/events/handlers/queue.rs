@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tracing::warn;
 
 use super::schedule::{Origin, Schedule, Step, Ticket};
-use super::{Handler, Surroundings};
+use super::{Handler, Shared};
 use fyrd_core::serf::Event;
 use fyrd_runtime::snapshot::{RunId, Stage};
 
@@ -35,21 +35,21 @@ impl Job {
     }
 
     /// Queues the run, unless too many wait for its handler.
-    pub fn enqueue(self, surroundings: &Rc<Surroundings>) {
+    pub fn enqueue(self, shared: &Rc<Shared>) {
         if !self.handler.admit(&self.event) {
-            return surroundings.forget(self.stored);
+            return shared.forget(self.stored);
         }
-        let ticket = surroundings.schedule.borrow_mut().reserve(&self.handler.lane);
+        let ticket = shared.schedule.borrow_mut().reserve(&self.handler.lane);
         if self.handler.spec.rule.once.is_none() || self.resumed == Some(Stage::Waiting) {
-            self.take_place(surroundings, ticket);
+            self.take_place(shared, ticket);
         } else {
-            surroundings.spawn(self.find_owner(Rc::clone(surroundings), ticket));
+            shared.spawn(self.find_owner(Rc::clone(shared), ticket));
         }
     }
 
-    fn take_place(mut self, surroundings: &Rc<Surroundings>, ticket: Ticket) {
+    fn take_place(mut self, shared: &Rc<Shared>, ticket: Ticket) {
         if self.stored.is_none() || self.handler.spec.rule.once.is_some() {
-            self.store(surroundings, Stage::Waiting);
+            self.store(shared, Stage::Waiting);
         }
         let origin = match (self.stored, &self.resumed) {
             (None, _) => Origin::Unstored,
@@ -57,44 +57,44 @@ impl Job {
             (Some(_), Some(_)) => Origin::Resumed,
         };
         let lane = self.handler.lane.clone();
-        surroundings.change_schedule(|schedule| schedule.fill(&lane, ticket, Some((self, origin))));
+        shared.change_schedule(|schedule| schedule.fill(&lane, ticket, Some((self, origin))));
     }
 
     /// Finds the owner as soon as the event comes, like the other hosts. If the event first waited behind a slow
     /// script, the owner could have changed.
-    async fn find_owner(self, surroundings: Rc<Surroundings>, ticket: Ticket) {
+    async fn find_owner(self, shared: Rc<Shared>, ticket: Ticket) {
         let handler = Rc::clone(&self.handler);
         let _turn = handler.owner_turn.lock().await;
         // During the shutdown, the members may no longer count this host. Its earlier decision stands.
-        let is_left = || self.stored.is_some() && surroundings.schedule.borrow().leaves_stored();
-        if !is_left() && self.is_ours(&surroundings).await {
-            return self.take_place(&surroundings, ticket);
+        let is_left = || self.stored.is_some() && shared.schedule.borrow().leaves_stored();
+        if !is_left() && self.is_ours(&shared).await {
+            return self.take_place(&shared, ticket);
         }
         if !is_left() {
-            surroundings.forget(self.stored);
+            shared.forget(self.stored);
         }
         handler.dismiss(&self.event);
-        surroundings.change_schedule(|schedule| schedule.fill(&handler.lane, ticket, None));
+        shared.change_schedule(|schedule| schedule.fill(&handler.lane, ticket, None));
     }
 
     /// True if this host runs the handler, which has `once`.
-    async fn is_ours(&self, surroundings: &Surroundings) -> bool {
+    async fn is_ours(&self, shared: &Shared) -> bool {
         if self.resumed.is_none() {
-            return self.handler.is_turn_of(surroundings, &self.event).await;
+            return self.handler.is_turn_of(shared, &self.event).await;
         }
         let has_rejoined = tokio::select! {
-            has_rejoined = surroundings.has_rejoined() => has_rejoined,
-            () = surroundings.stopped() => return false,
+            has_rejoined = shared.has_rejoined() => has_rejoined,
+            () = shared.stopped() => return false,
         };
         if !has_rejoined {
             let name = &self.handler.spec.name;
             warn!(target: "agent", "Skipping handler {name}: it needs a quorum, and no member answers");
         }
-        has_rejoined && self.handler.finds_quorum(surroundings).await
+        has_rejoined && self.handler.finds_quorum(shared).await
     }
 }
 
-impl Surroundings {
+impl Shared {
     /// Changes the schedule, and starts the runs that it then allows.
     pub(super) fn change_schedule<T>(
         self: &Rc<Self>,

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use tracing::{debug, error, info, warn};
 
 use super::queue::Job;
-use super::{HANDLER_OUTPUT, Handler, Surroundings, count};
+use super::{HANDLER_OUTPUT, Handler, Shared, count};
 use crate::events::filter::kind;
 use crate::events::once::View;
-use crate::events::{environment, folder};
+use crate::events::{directory, environment};
 use crate::scripts::environment::lasting_tmpdir;
 use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
 use crate::scripts::survivor;
@@ -24,80 +24,80 @@ const SHOWN_LINES: usize = 100;
 
 impl Handler {
     /// True if this host handles the event. If a handler runs once, only its owner handles the event.
-    pub(super) async fn is_turn_of(&self, surroundings: &Surroundings, event: &Arc<Event>) -> bool {
+    pub(super) async fn is_turn_of(&self, shared: &Shared, event: &Arc<Event>) -> bool {
         if self.spec.rule.once.is_none() {
             return true;
         }
-        let Surroundings { node, name, .. } = surroundings;
-        View::update(&surroundings.view, node).await;
-        let noted = self.owners.take(&surroundings.view.borrow(), event);
-        let owner = noted.or_else(|| surroundings.view.borrow().owner(&self.spec, event));
+        let Shared { node, name, .. } = shared;
+        View::update(&shared.view, node).await;
+        let noted = self.owners.take(&shared.view.borrow(), event);
+        let owner = noted.or_else(|| shared.view.borrow().owner(&self.spec, event));
         if owner.as_deref() != Some(&**name) {
             self.left_to_others.note(event, owner);
             return false;
         }
-        self.finds_quorum(surroundings).await
+        self.finds_quorum(shared).await
     }
 
-    pub(super) async fn finds_quorum(&self, surroundings: &Surroundings) -> bool {
-        let Surroundings { node, name, .. } = surroundings;
+    pub(super) async fn finds_quorum(&self, shared: &Shared) -> bool {
+        let Shared { node, name, .. } = shared;
         tokio::select! {
-            found = surroundings.roll_call.finds_quorum(node, name, &self.spec) => found,
-            () = surroundings.stopped() => false,
+            found = shared.roll_call.finds_quorum(node, name, &self.spec) => found,
+            () = shared.stopped() => false,
         }
     }
 
     /// Runs the script if the event is still due. Until the script starts, the event counts as waiting. Returns the
     /// reason to give if the event is a query and stays unanswered.
-    pub(super) async fn run(&self, surroundings: &Surroundings, mut job: Job) -> NoAnswer {
-        let is_due = self.is_due(surroundings, &job.event).await;
+    pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
+        let is_due = self.is_due(shared, &job.event).await;
         if is_due {
-            job.store_start_if_repeatable(surroundings).await;
+            job.store_start_if_repeatable(shared).await;
         }
         self.dismiss(&job.event);
-        if *surroundings.stop.borrow() {
-            job.store(surroundings, Stage::Waiting);
+        if *shared.stop.borrow() {
+            job.store(shared, Stage::Waiting);
             return NoAnswer::Failed;
         }
         let mut ended = Some(NoAnswer::NoHandler);
         if is_due {
             self.running.update(|running| running + 1);
-            ended = self.invoke(surroundings, &mut job).await;
+            ended = self.invoke(shared, &mut job).await;
             self.running.update(|running| running - 1);
         }
         if ended.is_some() {
-            surroundings.forget(job.stored);
+            shared.forget(job.stored);
         }
         ended.unwrap_or(NoAnswer::Failed)
     }
 
-    async fn is_due(&self, surroundings: &Surroundings, event: &Arc<Event>) -> bool {
-        if *surroundings.stop.borrow() {
+    async fn is_due(&self, shared: &Shared, event: &Arc<Event>) -> bool {
+        if *shared.stop.borrow() {
             return false;
         }
         // For other events, the owner was found before the run was scheduled.
-        if matches!(**event, Event::Query { .. }) && !self.is_turn_of(surroundings, event).await {
+        if matches!(**event, Event::Query { .. }) && !self.is_turn_of(shared, event).await {
             return false;
         }
         match &self.spec.file {
-            Some(file) => folder::is_written(file).await,
+            Some(file) => directory::is_written(file).await,
             None => true,
         }
     }
 
     /// Returns the same as [`Handler::run`], or `None` if the script outlives the agent.
-    async fn invoke(&self, surroundings: &Surroundings, job: &mut Job) -> Option<NoAnswer> {
+    async fn invoke(&self, shared: &Shared, job: &mut Job) -> Option<NoAnswer> {
         let event = &*Arc::clone(&job.event);
         let command = self.spec.script.as_str();
         // Read at the start of the script, because the tags may have changed while the event waited.
-        let mut variables = environment::variables(event, &surroundings.name, &surroundings.tags.borrow());
-        variables.extend(surroundings.way_in.variables().chain(lasting_tmpdir()));
+        let mut variables = environment::variables(event, &shared.name, &shared.tags.borrow());
+        variables.extend(shared.way_in.variables().chain(lasting_tmpdir()));
         let script = Script {
             command,
             shell: self.spec.shell,
             variables,
             input: environment::input(event),
-            time_limit: self.spec.rule.timeout.or(surroundings.time_limit.get()),
+            time_limit: self.spec.rule.timeout.or(shared.time_limit.get()),
             keep: match event {
                 Event::Query { .. } => Keep::Whole(STREAM_ANSWER_MAX),
                 _ => Keep::Last(HANDLER_OUTPUT),
@@ -107,11 +107,11 @@ impl Handler {
         let started = |process| {
             // All that the next agent does for the script of a query is to enforce its timeout.
             if script.time_limit.is_some() || !matches!(event, Event::Query { .. }) {
-                job.store(surroundings, Stage::Started(process));
+                job.store(shared, Stage::Started(process));
             }
         };
         let begun = Instant::now();
-        let outcome = script::run_as_handler(&script, surroundings.stopped(), started).await;
+        let outcome = script::run_as_handler(&script, shared.stopped(), started).await;
         if outcome.result == Err(Failure::Stopped) {
             let fate = if survivor::is_init() {
                 "is killed with the container"
@@ -127,7 +127,7 @@ impl Handler {
             Ok(()) => {
                 count(&self.done);
                 self.failing_since.set(None);
-                self.respond(&surroundings.node, event, outcome).await
+                self.respond(&shared.node, event, outcome).await
             }
             Err(failure) => {
                 count(match failure {

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::queue::Job;
-use super::{Handler, Handlers, Surroundings, count};
+use super::{Handler, Handlers, Shared, count};
 use crate::events::filter::kind;
 use crate::events::label::label;
 use crate::events::once::View;
@@ -67,7 +67,7 @@ pub(super) fn identify(spec: &HandlerSpec) -> HandlerId {
 impl Handlers {
     /// Stores runs in this snapshot from now on. Returns the runs of the last agent, for [`Handlers::resume`].
     pub fn store_in(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
-        let stored = self.surroundings.stored.get_or_init(|| Stored {
+        let stored = self.shared.stored.get_or_init(|| Stored {
             backlog: watch.backlog(),
             watch: watch.clone(),
         });
@@ -77,20 +77,20 @@ impl Handlers {
     /// Stores a run of this user event for each handler that wants it. A handler with `once` gets one only if this
     /// host is its owner now, because the next agent cannot tell who the owner was.
     pub async fn reserve(&self, event: &Arc<Event>) -> Reserved {
-        let surroundings = &self.surroundings;
+        let shared = &self.shared;
         let mut handlers: Vec<_> = self
             .wanting(event)
             .into_iter()
             .map(|(handler, ..)| handler)
             .collect();
         if handlers.iter().any(|handler| handler.spec.rule.once.is_some()) {
-            View::update(&surroundings.view, &surroundings.node).await;
-            let view = surroundings.view.borrow();
+            View::update(&shared.view, &shared.node).await;
+            let view = shared.view.borrow();
             let is_owner =
-                |it: &Handler| it.owners.note(&view, &it.spec, event).as_ref() == Some(&surroundings.name);
+                |it: &Handler| it.owners.note(&view, &it.spec, event).as_ref() == Some(&shared.name);
             handlers.retain(|handler| handler.spec.rule.once.is_none() || is_owner(handler));
         }
-        let reserved = surroundings.edit(|edit| {
+        let reserved = shared.edit(|edit| {
             edit.remove_arrival(event);
             let add = |handler: Rc<Handler>| {
                 let id = edit.add(handler.stored_run(event, handler.first_stage())?)?;
@@ -104,14 +104,14 @@ impl Handlers {
     /// Removes stored runs that will not be queued.
     pub fn cancel(&self, reserved: Reserved) {
         let ids = reserved.0.into_iter().map(|(_, id)| id);
-        ids.for_each(|id| self.surroundings.forget(Some(id)));
+        ids.for_each(|id| self.shared.forget(Some(id)));
     }
 
     /// Begins the shutdown. Returns true if the stored runs that have not started are left to the next agent.
     pub fn suspend(&self) -> bool {
-        let stored = self.surroundings.stored.get();
+        let stored = self.shared.stored.get();
         let works = stored.is_some_and(|stored| stored.watch.status().state == State::Recording);
-        self.surroundings.change_schedule(|schedule| {
+        self.shared.change_schedule(|schedule| {
             schedule.suspend(works);
             schedule.leaves_stored()
         })
@@ -134,7 +134,7 @@ impl Handlers {
             };
             let Some(handler) = self.find(wanted, Some(&event)) else {
                 *dropped.entry(&wanted.label).or_default() += 1;
-                self.surroundings.forget(Some(*id));
+                self.shared.forget(Some(*id));
                 continue;
             };
             resumed += 1;
@@ -142,7 +142,7 @@ impl Handlers {
                 resumed: Some(run.stage.clone()),
                 ..Job::new(handler, event, Some(*id))
             };
-            job.enqueue(&self.surroundings);
+            job.enqueue(&self.shared);
         }
         for (label, runs) in dropped {
             warn!(target: "agent", "Dropping queued runs of handler '{label}', which is no longer configured: {runs}");
@@ -157,7 +157,7 @@ impl Handlers {
     fn resume_arrival(&self, id: RunId, event: &Arc<Event>) {
         let mut wanting = self.wanting(event);
         wanting.retain(|(handler, ..)| handler.spec.rule.once.is_none());
-        let ids = self.surroundings.edit(|edit| {
+        let ids = self.shared.edit(|edit| {
             edit.remove(id);
             let runs = wanting
                 .iter()
@@ -167,7 +167,7 @@ impl Handlers {
         for ((handler, event), id) in wanting.into_iter().zip(ids.unwrap_or_default()) {
             let mut job = Job::new(handler, event, id);
             job.resumed = Some(Stage::Waiting);
-            job.enqueue(&self.surroundings);
+            job.enqueue(&self.shared);
         }
     }
 
@@ -175,7 +175,7 @@ impl Handlers {
     /// counts as running, and the handler's queue waits for it unless it handles a query.
     fn report_interrupted(&self, id: RunId, run: &Run) {
         let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
-            return self.surroundings.forget(Some(id));
+            return self.shared.forget(Some(id));
         };
         let event = (run.ltime != NO_LTIME).then(|| run.event());
         let found = self.find(wanted, event.as_ref());
@@ -190,37 +190,37 @@ impl Handlers {
             let killed =
                 found.filter(|_| event.is_some() && process.as_ref().is_some_and(survivor::was_killed));
             killed.inspect(|handler| handler.note_ended("the host or container stopped during the run"));
-            return self.surroundings.forget(Some(id));
+            return self.shared.forget(Some(id));
         };
         let blocks = !run.is_query();
         let effect = if blocks { ". Later runs wait for it" } else { "" };
         warn!(target: "agent", "{what}, and is still running as process {}{effect}", process.id);
         let own_limit = found.as_ref().and_then(|handler| handler.spec.rule.timeout);
-        let limit = own_limit.or(self.surroundings.time_limit.get());
+        let limit = own_limit.or(self.shared.time_limit.get());
         let lane = found
             .as_ref()
             .map_or_else(|| (wanted.digest.clone(), 0), |handler| handler.lane.clone());
-        let surroundings = Rc::clone(&self.surroundings);
+        let shared = Rc::clone(&self.shared);
         if blocks {
-            surroundings.change_schedule(|schedule| schedule.occupy(lane.clone()));
+            shared.change_schedule(|schedule| schedule.occupy(lane.clone()));
         }
         found.as_ref().inspect(|handler| count(&handler.running));
-        self.surroundings.spawn(async move {
+        self.shared.spawn(async move {
             tokio::select! {
                 is_ended = survivor::adopt(&process, limit) => {
                     found.as_ref().filter(|_| is_ended).inspect(|handler| handler.note_ended("timed out"));
-                    surroundings.forget(Some(id));
+                    shared.forget(Some(id));
                 }
                 never = survivor::remind(&process, &what), if blocks => match never {},
                 // The next agent takes over the wait.
-                () = surroundings.stopped() => {}
+                () = shared.stopped() => {}
             }
             if !survivor::is_running(&process) {
                 info!(target: "agent", "{what}, and has now exited; its result is unknown");
             }
             found.inspect(|handler| handler.running.update(|running| running - 1));
             if blocks {
-                surroundings.change_schedule(|schedule| schedule.release(&lane));
+                shared.change_schedule(|schedule| schedule.release(&lane));
             }
         });
     }
@@ -237,7 +237,7 @@ impl Handlers {
     }
 }
 
-impl Surroundings {
+impl Shared {
     fn edit<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> Option<T> {
         Some(self.stored.get()?.backlog.edit(change))
     }
@@ -290,11 +290,11 @@ impl Handler {
 
 impl Job {
     /// Stores the run in this stage, if the next agent needs it.
-    pub(super) fn store(&mut self, surroundings: &Surroundings, stage: Stage) {
+    pub(super) fn store(&mut self, shared: &Shared, stage: Stage) {
         let Some(run) = self.handler.stored_run(&self.event, stage) else {
             return;
         };
-        surroundings.edit(|edit| match self.stored {
+        shared.edit(|edit| match self.stored {
             Some(id) => edit.replace(id, run),
             None => self.stored = edit.add(run),
         });
@@ -302,19 +302,17 @@ impl Job {
 
     /// Stores the start ahead of the script if the last agent may have started it, too. A script that takes its agent
     /// down at once would otherwise beat the flush again at each start.
-    pub(super) async fn store_start_if_repeatable(&self, surroundings: &Surroundings) {
+    pub(super) async fn store_start_if_repeatable(&self, shared: &Shared) {
         let (Some(id), Some(run)) = (
             self.stored,
             self.handler.stored_run(&self.event, Stage::Started(None)),
         ) else {
             return;
         };
-        if self.resumed.is_none()
-            && run.ltime >= surroundings.node.read(Node::fetched_before).await.unwrap_or(0)
-        {
+        if self.resumed.is_none() && run.ltime >= shared.node.read(Node::fetched_before).await.unwrap_or(0) {
             return;
         }
-        let flushed = surroundings.edit(|edit| {
+        let flushed = shared.edit(|edit| {
             edit.replace(id, run);
             edit.flushed()
         });
@@ -391,7 +389,11 @@ mod tests {
                 name: name.to_owned(),
                 ..run_of(&job, Stage::Started(Some(process)))
             });
-            assert_eq!(host.handlers.figures()[&job.text].ended, ended, "{name}, {birth}");
+            assert_eq!(
+                host.handlers.statistics()[&job.text].ended,
+                ended,
+                "{name}, {birth}"
+            );
             host.stop().await;
         }
     }
@@ -420,7 +422,7 @@ mod tests {
                 resumed,
                 ..Job::new(handler, user_event(ltime), Some(id))
             };
-            run.store_start_if_repeatable(&host.handlers.surroundings).await;
+            run.store_start_if_repeatable(&host.handlers.shared).await;
             assert_eq!(host.stored().pop(), Some(stage), "{ltime}, {:?}", run.resumed);
         }
         tokio::join!(host.stop(), peer.stop());

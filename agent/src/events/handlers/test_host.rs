@@ -53,7 +53,7 @@ impl TestHost {
         let node = node.await;
         let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), WayIn::default());
         if cluster == Cluster::Unreachable {
-            Rc::get_mut(&mut handlers.surroundings).unwrap().rejoin_timeout = Duration::from_millis(10);
+            Rc::get_mut(&mut handlers.shared).unwrap().rejoin_timeout = Duration::from_millis(10);
         }
         let snapshot = snapshot.unwrap();
         handlers.store_in(&snapshot);
@@ -110,7 +110,11 @@ impl TestHost {
     pub async fn settle(&self) -> u64 {
         let exited = timeout(TIMEOUT, self.handlers.all_exited()).await;
         exited.expect("the handlers are still busy");
-        self.handlers.figures().values().map(|figures| figures.done).sum()
+        self.handlers
+            .statistics()
+            .values()
+            .map(|statistics| statistics.done)
+            .sum()
     }
 
     /// A command line that runs until [`TestHost::stop`], or until a failed test removes its directory.

@@ -16,13 +16,13 @@ use super::outbox::{Outbox, Reply};
 use super::rights::{Rights, only_reads};
 use super::session::{Next, Session, deny};
 use super::subscriptions::Subscriptions;
-use crate::listen::{Connection, Reader, Seat};
+use crate::listen::{Connection, Reader, Slot};
 use crate::rpc::frame::{FrameReader, MAX_REQUEST_BYTES};
 use crate::rpc::types::{Request, RequestHeader, UNSUPPORTED_COMMAND};
 use fyrd_runtime::problem::Problem;
 
 /// The time for an RPC client's handshake, and for its token if one is needed. Without this limit, strangers could hold
-/// all seats. Afterwards the client may idle for as long as it likes.
+/// all slots. Afterwards the client may idle for as long as it likes.
 const RPC_INTRODUCTION: Duration = Duration::from_secs(60);
 
 /// The maximum size of an object from an RPC client before its handshake and token. A token is much shorter.
@@ -41,12 +41,12 @@ pub(super) struct Client<B> {
     session: Session<B>,
     /// The deadline for the handshake, and for the token if one is needed.
     introduced_by: Instant,
-    /// The client's seat; `None` once another client has got it.
-    seat: Option<Seat>,
+    /// The client's slot; `None` once another client has got it.
+    slot: Option<Slot>,
     peer: String,
 }
 
-/// Refuses a client that gets no seat. The client reads the reason in the answer to its first request.
+/// Refuses a client that gets no slot. The client reads the reason in the answer to its first request.
 pub(super) async fn refuse(connection: Connection, max: usize) {
     let Connection { reader, writer, .. } = connection;
     let requests = FrameReader::new(reader, RPC_FRAME_OF_STRANGER);
@@ -71,7 +71,7 @@ impl<B: Backend> Client<B> {
     pub(super) fn new(
         connection: Connection,
         backend: B,
-        seat: Seat,
+        slot: Slot,
         guesses: Guesses,
         listing: Rc<Listing>,
     ) -> Client<B> {
@@ -94,7 +94,7 @@ impl<B: Backend> Client<B> {
                 listing,
             ),
             introduced_by: Instant::now() + RPC_INTRODUCTION,
-            seat: Some(seat),
+            slot: Some(slot),
             peer,
         }
     }
@@ -153,27 +153,27 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Reads the header of the next request. `None` if the client is gone or has lost its seat.
+    /// Reads the header of the next request. `None` if the client is gone or has lost its slot.
     async fn next_request(&mut self) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
         loop {
             let is_idle = self.session.subscriptions.tidy();
             let limit = self.introduction_limit();
-            let Some(seat) = &self.seat else {
+            let Some(slot) = &self.slot else {
                 return Ok(None);
             };
-            seat.set_idle(is_idle);
+            slot.set_idle(is_idle);
             let frame = async { own(self.requests.next().await) };
             tokio::select! {
-                // A request that has arrived is served even if another client wants the seat.
+                // A request that has arrived is served even if another client wants the slot.
                 biased;
                 frame = frame => {
-                    seat.set_idle(false);
+                    slot.set_idle(false);
                     return frame;
                 }
                 () = sleep_until(limit.unwrap_or_else(Instant::now)), if limit.is_some() => return Err(not_in_time()),
                 // Without this subscription, the client may be idle.
                 () = self.session.subscriptions.one_ended() => continue,
-                () = seat.wanted() => {}
+                () = slot.wanted() => {}
             }
             self.give_way().await;
         }
@@ -182,7 +182,7 @@ impl<B: Backend> Client<B> {
     /// Closes the connection of an idle client, and tells it the reason under the request number 0. No request has this
     /// number, so Serf's own client ignores the message.
     async fn give_way(&mut self) {
-        self.seat = None;
+        self.slot = None;
         let reason = "Idle connection closed: the limit of RPC clients (rpc_max_clients) is reached";
         // An error means that the client is gone.
         let _ = self.outbox.answer(0, reason, None::<&()>).await;
@@ -192,7 +192,7 @@ impl<B: Backend> Client<B> {
         (!self.is_admitted()).then_some(self.introduced_by)
     }
 
-    /// Reads the next object. A client that has not introduced itself has a deadline, so that it cannot hold a seat for
+    /// Reads the next object. A client that has not introduced itself has a deadline, so that it cannot hold a slot for
     /// ever.
     async fn next_frame(&mut self) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
         let limit = self.introduction_limit();
@@ -203,12 +203,12 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Marks the client as introduced once it has its rights. Such a client keeps its seat longer than strangers, and
+    /// Marks the client as introduced once it has its rights. Such a client keeps its slot longer than strangers, and
     /// may send large requests.
     fn note_admission(&mut self) {
         if self.is_admitted()
-            && let Some(seat) = &self.seat
-            && seat.admit()
+            && let Some(slot) = &self.slot
+            && slot.admit()
         {
             self.requests.set_limit(MAX_REQUEST_BYTES);
         }

@@ -33,7 +33,7 @@ use tokio::sync::Notify;
 use tracing::{debug, error, warn};
 
 use crate::events::hub::Subscription;
-use crate::listen::{self, Connection, Listener, Seats};
+use crate::listen::{self, Connection, Listener, Slots};
 use crate::rpc::types::{
     HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
     RotateResponse, RotateWithoutResponse, SiteReport,
@@ -100,8 +100,8 @@ pub trait Backend: Clone + 'static {
     async fn force_leave_failed(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem>;
     /// Deletes the tags `delete`, then adds the tags `set`.
     async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem>;
-    /// Ends a drain once the checks pass, or after `patience`. In the second case, the error names the failing checks.
-    async fn end_drain(&self, patience: Duration) -> Result<(), Problem>;
+    /// Ends a drain once the checks pass, or after `timeout`. In the second case, the error names the failing checks.
+    async fn end_drain(&self, timeout: Duration) -> Result<(), Problem>;
     /// The agent's statistics, in groups.
     async fn stats(&self) -> Pairs<&'static str, Group>;
     /// The members whose last acknowledgement was relayed, each with its relay.
@@ -193,19 +193,19 @@ async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
     let guesses = Guesses::default();
     let listing = Rc::new(Listing::default());
     let max = backend.limits().clients;
-    let seats = Seats::new(
+    let slots = Slots::new(
         max,
         "client",
         " (rpc_max_clients)",
         |line| warn!(target: "agent.ipc", "{line}"),
     );
-    let serve = |connection: Connection, seat| {
+    let serve = |connection: Connection, slot| {
         debug!(target: "agent.ipc", "Accepted client: {}", connection.peer);
         backend.note_client();
         let (backend, guesses, listing) = (backend.clone(), guesses.clone(), Rc::clone(&listing));
-        Client::new(connection, backend, seat, guesses, listing).run(left.clone())
+        Client::new(connection, backend, slot, guesses, listing).run(left.clone())
     };
     let log = |error| error!(target: "agent.ipc", "Failed to accept client: {error}");
     let refuse = |connection| client::refuse(connection, max);
-    listen::serve(&listener, &seats, log, serve, refuse).await;
+    listen::serve(&listener, &slots, log, serve, refuse).await;
 }

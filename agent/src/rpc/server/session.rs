@@ -145,7 +145,7 @@ impl<B: Backend> Session<B> {
             }
             Request::Tags(body) => {
                 let done = match body.end_drain {
-                    Some(patience) => backend.end_drain(Duration::from_nanos(patience)).await,
+                    Some(max_wait) => backend.end_drain(Duration::from_nanos(max_wait)).await,
                     None => backend.set_tags(body.tags, body.delete_tags).await,
                 };
                 reply.acknowledge(done).await?;

@@ -24,7 +24,7 @@ use fyrd_runtime::driver::QueryReply;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const GREETING: &str = "82a7436f6d6d616e64a968616e647368616b65a3536571 01 81a756657273696f6e01";
 const GREETED: &str = "82a54572726f72a0a353657101";
 
@@ -144,8 +144,8 @@ impl Backend for Fake {
         Ok(())
     }
 
-    async fn end_drain(&self, patience: Duration) -> Result<(), Problem> {
-        self.note(format!("end-drain {patience:?}"));
+    async fn end_drain(&self, max_wait: Duration) -> Result<(), Problem> {
+        self.note(format!("end-drain {max_wait:?}"));
         Ok(())
     }
 
@@ -317,7 +317,7 @@ async fn with_server<F: Future<Output = ()>>(token: Option<&str>, test: impl FnO
         log: backend.log.clone(),
         state: backend.state.clone(),
     };
-    let test = timeout(PATIENCE, test(server));
+    let test = timeout(TIMEOUT, test(server));
     tokio::pin!(test);
     let ended = tokio::select! {
         () = serve(listener, backend) => true,
@@ -366,7 +366,7 @@ async fn greet(addr: SocketAddr) -> TcpStream {
 async fn exchange(stream: &mut TcpStream, request: &[u8], expected: &[u8]) {
     stream.write_all(request).await.unwrap();
     let mut got = vec![0; expected.len()];
-    timeout(PATIENCE, stream.read_exact(&mut got))
+    timeout(TIMEOUT, stream.read_exact(&mut got))
         .await
         .expect("an answer")
         .unwrap();
@@ -376,7 +376,7 @@ async fn exchange(stream: &mut TcpStream, request: &[u8], expected: &[u8]) {
 
 async fn expect_end(stream: &mut TcpStream) {
     let mut rest = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut rest))
+    timeout(TIMEOUT, stream.read_to_end(&mut rest))
         .await
         .expect("the connection must be closed")
         .unwrap();
@@ -1149,7 +1149,7 @@ async fn clients_without_a_token_have_small_requests_and_slow_guesses() {
         let _ = stream.write_all(&request("auth", 2, &large)).await;
         let mut rest = Vec::new();
         // Closing over unread bytes may look like a reset.
-        let _ = timeout(PATIENCE, stream.read_to_end(&mut rest))
+        let _ = timeout(TIMEOUT, stream.read_to_end(&mut rest))
             .await
             .expect("an end");
         assert_eq!(rest, b"");
@@ -1201,7 +1201,7 @@ async fn clients_without_a_token_yield_to_newcomers() {
         exchange(&mut other, &token, &response("", 2, b"")).await;
         let mut told = Vec::new();
         // Closing over unread bytes may look like a reset.
-        let _ = timeout(PATIENCE, held[0].read_to_end(&mut told))
+        let _ = timeout(TIMEOUT, held[0].read_to_end(&mut told))
             .await
             .expect("an end");
         let stop = request("stop", 3, b"\x81\xa4Stop\x09");

@@ -22,7 +22,7 @@ pub(in crate::serf) struct Absence {
     /// up to date.
     restored: Option<u64>,
     /// The time after the first push/pull at which this node counts as up to date: all members may have restarted.
-    patience: Duration,
+    timeout: Duration,
     first_peer: Option<Time>,
     /// The event clock in the latest push/pull.
     pub peer_clock: u64,
@@ -34,7 +34,7 @@ impl Absence {
         Absence {
             has_left: config.left,
             restored: (restored > 0 && !config.profile.behaves_as_serf()).then_some(restored),
-            patience: config.profile.serf.reconnect_interval,
+            timeout: config.profile.serf.reconnect_interval,
             ..Absence::default()
         }
     }
@@ -42,7 +42,7 @@ impl Absence {
     /// While this node may be behind its cluster: a Lamport time before which all events are older than a restart or a join.
     pub fn behind(&self, now: Time) -> Option<u64> {
         self.restored
-            .filter(|_| self.first_peer.is_none_or(|met| now < met + self.patience))
+            .filter(|_| self.first_peer.is_none_or(|met| now < met + self.timeout))
     }
 
     /// The end of the wait for a peer that is up to date, while a node that had left has met only others.
@@ -98,7 +98,7 @@ mod tests {
         let mut absence = Absence {
             has_left,
             restored: Some(5),
-            patience: Duration::from_secs(30),
+            timeout: Duration::from_secs(30),
             ..Absence::default()
         };
         for &(second, clock, behind, held) in meetings {

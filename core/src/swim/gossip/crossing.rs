@@ -8,8 +8,8 @@
 //! All members know the same list, so they agree on the ring without a message. Hosts without a site count as one more
 //! site. Updates about members go everywhere at random, because failure detection depends on them.
 
-mod keepers;
 mod link;
+mod link_hosts;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -147,7 +147,7 @@ impl Slowness {
     /// The longest extra time for an answer, if the other hosts are as slow as this one. Probes wait this long, because
     /// all members hear of each suspicion and its refutation. If one ping in a thousand caused a suspicion, thousands
     /// of nodes on a few CPUs would be busy with suspicions alone.
-    pub fn patience(&self) -> Duration {
+    pub fn extra_timeout(&self) -> Duration {
         self.longest * LAGS
     }
 
@@ -210,9 +210,9 @@ mod tests {
             lab.shared.slowness.slack()
         );
         assert!(
-            lab.shared.slowness.patience() < ms(1200),
+            lab.shared.slowness.extra_timeout() < ms(1200),
             "{:?}",
-            lab.shared.slowness.patience()
+            lab.shared.slowness.extra_timeout()
         );
         let suspicion_ends = |swim: &mut Swim, lab: &mut Lab| {
             lab.shared.timers = Default::default();
@@ -264,9 +264,9 @@ mod tests {
             lab.shared.slowness.slack()
         );
         assert!(
-            (ms(3000)..=ms(4000)).contains(&lab.shared.slowness.patience()),
+            (ms(3000)..=ms(4000)).contains(&lab.shared.slowness.extra_timeout()),
             "{:?}",
-            lab.shared.slowness.patience()
+            lab.shared.slowness.extra_timeout()
         );
         // The host has its processors back.
         (0..1000).for_each(|_| {
@@ -274,9 +274,9 @@ mod tests {
                 .note_late_timer(&mut lab.at(Time::ZERO), Duration::ZERO)
         });
         assert!(
-            lab.shared.slowness.patience() < ms(3),
+            lab.shared.slowness.extra_timeout() < ms(3),
             "{:?}",
-            lab.shared.slowness.patience()
+            lab.shared.slowness.extra_timeout()
         );
     }
 

@@ -20,7 +20,7 @@ use crate::wire::ext::{GuestMessage, Visit, Welcome};
 use crate::wire::message::StreamMessage;
 
 /// Refreshes without an answer, and packets to the port that have not come back, before the log says so.
-const PATIENCE: u32 = 5;
+const UNANSWERED_MAX: u32 = 5;
 
 /// Marks the numbers of refreshes that go by UDP although a connection is open.
 const BY_UDP: u32 = 1 << 31;
@@ -159,7 +159,7 @@ impl Allocation {
 
     /// Returns true if this node gets no port here that it can use.
     pub fn is_useless(&self) -> bool {
-        self.ends || self.is_refused || self.unanswered > PATIENCE || self.port_checks > PATIENCE
+        self.ends || self.is_refused || self.unanswered > UNANSWERED_MAX || self.port_checks > UNANSWERED_MAX
     }
 
     /// When to refresh again while an answer is missing. The pause doubles after the second refresh, up to `most`.
@@ -188,7 +188,7 @@ impl Allocation {
     /// Refreshes the allocation.
     pub fn refresh(&mut self, cx: &mut Context<'_>, identity: Identity) {
         let is_regular = self.unanswered == 0 && self.hurries == 0 && self.is_open;
-        if self.tunnel.is_open() && self.unanswered > PATIENCE {
+        if self.tunnel.is_open() && self.unanswered > UNANSWERED_MAX {
             // The host may have lost power since its ack, which leaves the connection half-open.
             self.is_pinged = false;
         }
@@ -202,7 +202,7 @@ impl Allocation {
         let name = &config.facts.name;
         let refresh = Visit {
             closed_tcp: self.closed_tcp,
-            closed_udp: self.port_checks > PATIENCE,
+            closed_udp: self.port_checks > UNANSWERED_MAX,
             id: identity.id,
             node: name,
             number: self.number,
@@ -236,7 +236,7 @@ impl Allocation {
             self.check_port(cx, given, &refresh);
         }
         let gateway = self.gateway;
-        if self.unanswered == PATIENCE && is_news(cx, gateway) {
+        if self.unanswered == UNANSWERED_MAX && is_news(cx, gateway) {
             if self.is_pinged {
                 error!(target: "memberlist", "{gateway} answers, but is not a gateway: start its agent with -gateway");
             } else {
@@ -260,7 +260,7 @@ impl Allocation {
         }
         tell(cx, to, &GuestMessage::Visit(*refresh));
         self.port_checks += 1;
-        if self.port_checks == PATIENCE && is_news(cx, self.gateway) {
+        if self.port_checks == UNANSWERED_MAX && is_news(cx, self.gateway) {
             error!(target: "memberlist", "This host cannot reach its port {port} on the gateway {addr} over UDP: \
                 open the gateway_ports range in the gateway's firewall");
         }
@@ -310,7 +310,7 @@ impl Allocation {
             (self.unanswered, self.late) = (0, (self.late + 1).min(LATE_MAX));
             return false;
         }
-        if self.unanswered > PATIENCE {
+        if self.unanswered > UNANSWERED_MAX {
             info!(target: "memberlist", "The gateway {} answers again", self.gateway);
         }
         self.is_pinged = false;
@@ -321,7 +321,7 @@ impl Allocation {
         }
         self.unanswered = 0;
         if is_refused {
-            self.unanswered = PATIENCE - 2;
+            self.unanswered = UNANSWERED_MAX - 2;
             return false;
         }
         let Some(addr) = RawAddr::from_bytes(welcome.addr).filter(|_| welcome.port != 0) else {

@@ -8,7 +8,7 @@
 use tracing::info;
 
 /// Refreshes without an answer after which the node asks for another connection.
-const PATIENCE: u32 = 3;
+const UNANSWERED_MAX: u32 = 3;
 
 /// The connection to one gateway.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl Tunnel {
 
     /// Call this before each refresh.
     pub fn note_refresh(&mut self) {
-        if self.unanswered >= PATIENCE {
+        if self.unanswered >= UNANSWERED_MAX {
             self.number += 1;
             (self.is_wanted, self.is_open) = (true, false);
         }
@@ -62,7 +62,7 @@ impl Tunnel {
         // The last refresh went by UDP, and its answer may still come.
         self.udp_refresh = is_open.then_some(last);
         (self.is_open, self.is_proven) = (is_open, false);
-        self.unanswered = if is_open { 0 } else { PATIENCE };
+        self.unanswered = if is_open { 0 } else { UNANSWERED_MAX };
     }
 
     /// The gateway has answered the refresh of this number. `last` is the number of the last refresh. Returns whether UDP
@@ -95,7 +95,7 @@ mod tests {
     /// A tunnel whose first three refreshes were not answered, so that the fourth asks for a connection.
     fn blocked() -> Tunnel {
         let mut tunnel = Tunnel::default();
-        for _ in 0..PATIENCE {
+        for _ in 0..UNANSWERED_MAX {
             tunnel.note_refresh();
             assert_eq!(tunnel.number(), None);
         }
@@ -122,7 +122,7 @@ mod tests {
     fn a_connection_that_brings_no_answers_is_replaced() {
         let mut tunnel = blocked();
         tunnel.note(true, 4);
-        for _ in 0..PATIENCE {
+        for _ in 0..UNANSWERED_MAX {
             tunnel.note_refresh();
             assert_eq!(tunnel.number(), Some(1));
         }

@@ -198,9 +198,9 @@ impl Prober {
         let health = cx.slowness.health_score();
         cx.measures.degraded_probes += u64::from(health > 0);
         let interval = pace.interval.saturating_mul(health + 1);
-        let patience = cx.slowness.patience();
-        let interval = interval + patience;
-        let indirect_at = cx.now + pace.timeout + patience;
+        let extra_timeout = cx.slowness.extra_timeout();
+        let interval = interval + extra_timeout;
+        let indirect_at = cx.now + pace.timeout + extra_timeout;
         cx.timers.set(indirect_at, Timer::ProbeTimeout(seq_no));
         cx.timers.set(cx.now + interval, Timer::ProbeDeadline(seq_no));
         self.lane(circle).probe = Some(Probe {

@@ -157,9 +157,9 @@ impl AfterCut {
         if state == Some(State::Left) || members.find(&asked.facts.name).is_some_and(is_back) {
             return false;
         }
-        let patience = (pause_between(cx) * PINGS).max(LEAST);
+        let timeout = (pause_between(cx) * PINGS).max(LEAST);
         let times = if asked.answered { ANSWERED } else { 1 };
-        cx.now.since(self.begun) < patience * times
+        cx.now.since(self.begun) < timeout * times
     }
 }
 

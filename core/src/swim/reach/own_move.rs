@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const PINGS: u32 = 3;
 
 /// After this time, Serf's members accept the new address without a push/pull.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of old addresses that are remembered.
 const LEFT_MAX: usize = 8;
@@ -97,7 +97,7 @@ impl Calls {
     /// Tells a member that has missed the move.
     pub(crate) fn add(&mut self, cx: &mut Context<'_>, members: &Members, facts: Arc<Facts>) {
         if self.open.values().all(|call| call.facts.name != facts.name) {
-            (self.asks, self.until) = (true, cx.now + PATIENCE);
+            (self.asks, self.until) = (true, cx.now + MOVE_TIMEOUT);
             let (sent, due) = (0, cx.now);
             self.open
                 .insert(cx.questions.ask(Purpose::Call), Call { facts, sent, due });
@@ -136,7 +136,7 @@ impl Calls {
         self.open.clear();
         self.refusing.clear();
         self.told = self.old_answers.then(BTreeSet::new);
-        (self.asks, self.until) = (self.old_answers || may_have_serf, cx.now + PATIENCE);
+        (self.asks, self.until) = (self.old_answers || may_have_serf, cx.now + MOVE_TIMEOUT);
         let others = members
             .iter()
             .filter(|record| !record.state.is_gone() && !cx.config.facts.name.eq(&record.facts.name));

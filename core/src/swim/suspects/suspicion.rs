@@ -81,12 +81,12 @@ impl Suspicion {
     /// Extends the suspicion after a silence, which ended `now`. Other members are heard again, so the cause
     /// was this node or its network. This holds for each further silence, too.
     pub fn hold_up(&mut self, now: Time, by: Duration) {
-        self.postpone(now, by.min(self.patience()));
+        self.postpone(now, by.min(self.max_delay()));
     }
 
     /// The time for which this node may delay the verdict after the deadline, if it hears no other member.
     /// The delay has a limit, because the other members may really have failed.
-    pub fn patience(&self) -> Duration {
+    pub fn max_delay(&self) -> Duration {
         self.max
     }
 

@@ -24,10 +24,10 @@ use crate::members::report::KeysAtRestart;
 use crate::problem::Problem;
 
 /// The time that a key change waits for the snapshot's disk.
-const STORE_PATIENCE: Duration = Duration::from_secs(2);
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time that a report waits for the disk. After that, it shows the result of the last inspection.
-const INSPECT_PATIENCE: Duration = Duration::from_millis(250);
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The number of reports in a second that inspect the files. Further ones show the last result, because an inspection
 /// costs many times more than the rest of a `stats` request.
@@ -213,13 +213,9 @@ impl KeyStore {
             shared.verify_stored();
             shared.verify_configured();
         });
-        let patience = if is_stuck {
-            INSPECT_PATIENCE
-        } else {
-            STORE_PATIENCE
-        };
+        let max_wait = if is_stuck { INSPECT_TIMEOUT } else { STORE_TIMEOUT };
         // The state has the result.
-        let _ = timeout(patience, stored).await;
+        let _ = timeout(max_wait, stored).await;
         self.0.changed.notify_one();
         Ok(())
     }
@@ -251,7 +247,7 @@ impl KeyStore {
             shared.verify_configured();
             shared.verify_file();
         });
-        let _ = timeout(STORE_PATIENCE, read).await;
+        let _ = timeout(STORE_TIMEOUT, read).await;
         self.status().await
     }
 
@@ -263,7 +259,7 @@ impl KeyStore {
                 shared.verify_file();
                 shared.verify_stored();
             });
-            let _ = timeout(INSPECT_PATIENCE, verified).await;
+            let _ = timeout(INSPECT_TIMEOUT, verified).await;
         }
         self.0.status()
     }
@@ -276,7 +272,7 @@ impl KeyStore {
                 let staged = replace::stage(&path, Access::Owner, |file| file.write_all(b"\n"));
                 shared.state().cannot_save_file = staged.is_err();
             });
-            let _ = timeout(INSPECT_PATIENCE, tried).await;
+            let _ = timeout(INSPECT_TIMEOUT, tried).await;
         }
         self.0.state().cannot_save_file
     }

@@ -38,7 +38,7 @@ impl Tunnelled {
 
     /// The next user message, and the address that stands before it. `None` if the connection has ended.
     async fn hear(&mut self) -> Option<(Option<SocketAddr>, Vec<u8>)> {
-        let len = timeout(PATIENCE, self.stream.read_u16()).await.unwrap().ok()?;
+        let len = timeout(TIMEOUT, self.stream.read_u16()).await.unwrap().ok()?;
         let mut packet = vec![0; len.into()];
         self.stream.read_exact(&mut packet).await.ok()?;
         let (from, head) = split_source(&packet).unzip();

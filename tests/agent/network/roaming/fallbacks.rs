@@ -121,7 +121,7 @@ fn docker_hosts_take_their_addresses_back_after_an_outage_of_all() {
     (0..2).for_each(|host| remove(&network, host));
     network.heal();
     for agent in [&a, &b] {
-        eventually("the bridge is announced", PATIENCE, || {
+        eventually("the bridge is announced", TIMEOUT, || {
             let announced = agent.info()["fyrd"]["gossip_addr"].clone();
             announced
                 .starts_with("172.17.0.1:")

@@ -10,7 +10,7 @@ use fyrd_agent::rpc::types::Member;
 use super::history::{Broken, Clocks, Fact, Handled, check, is_gone};
 use super::subject::{SUBJECT, read_handled};
 use super::world::{World, handled_by};
-use crate::support::{PATIENCE, eventually};
+use crate::support::{TIMEOUT, eventually};
 
 /// Pause between two looks at a state.
 const POLL: Duration = Duration::from_millis(5);
@@ -79,14 +79,14 @@ impl World {
     }
 
     /// Waits until the subject and its peers see each other, with the same tags, and records whether they do.
-    pub fn meet(&mut self, patience: Duration) {
-        self.meet_if(patience, |_| Ok(()));
+    pub fn meet(&mut self, timeout: Duration) {
+        self.meet_if(timeout, |_| Ok(()));
     }
 
     /// As [`World::meet`], but the subject itself must have looked for its peers: one that has not missed it
     /// may meet it by chance.
-    pub fn rejoin(&mut self, patience: Duration) {
-        self.meet_if(patience, |world| {
+    pub fn rejoin(&mut self, timeout: Duration) {
+        self.meet_if(timeout, |world| {
             let line = "Re-joined to previously known node";
             let rejoined = world.subject.log().contains(line);
             rejoined
@@ -95,13 +95,13 @@ impl World {
         });
     }
 
-    fn meet_if(&mut self, patience: Duration, more: impl Fn(&World) -> Result<(), String>) {
+    fn meet_if(&mut self, timeout: Duration, more: impl Fn(&World) -> Result<(), String>) {
         let begun = Instant::now();
         let agreed = loop {
             match self.views().and_then(|()| more(self)) {
                 Ok(()) => break Ok(()),
-                Err(views) if begun.elapsed() > patience => {
-                    break Err(format!("not together after {patience:?}: {views}"));
+                Err(views) if begun.elapsed() > timeout => {
+                    break Err(format!("not together after {timeout:?}: {views}"));
                 }
                 Err(_) => std::thread::sleep(POLL),
             }
@@ -144,7 +144,7 @@ impl World {
 
     /// Waits until the missed events are handled and stored. After a kill before that, they may be handled
     /// again.
-    pub fn hear(&mut self, anything: bool, patience: Duration) {
+    pub fn hear(&mut self, anything: bool, timeout: Duration) {
         let missed = self.history.facts.iter().rev().find_map(|(_, fact)| match fact {
             Fact::Missed { names } => Some(names.clone()),
             _ => None,
@@ -158,7 +158,7 @@ impl World {
                 .iter()
                 .all(|name| handled.iter().any(|handled| handled.name == *name))
         };
-        while !heard(&self.subject.handled()) && begun.elapsed() < patience {
+        while !heard(&self.subject.handled()) && begun.elapsed() < timeout {
             std::thread::sleep(POLL);
         }
         self.settle();
@@ -196,7 +196,7 @@ impl World {
             ..
         } = self;
         let own = client.as_mut().expect("it runs");
-        eventually("all views are the same", PATIENCE, || {
+        eventually("all views are the same", TIMEOUT, || {
             let own = statuses(runtime.block_on(own.members()));
             for (peer, client) in peers.iter_mut() {
                 let theirs = statuses(runtime.block_on(client.members()));

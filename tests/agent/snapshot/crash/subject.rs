@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 
 use super::history::{Clocks, Handled, Stored};
 use super::observer::{Observer, Sight};
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 use crate::support::port::Port;
 
 pub const SUBJECT: &str = "subject";
@@ -112,7 +112,7 @@ impl Subject {
         loop {
             match observer.look(self.addr()) {
                 Ok(sight) => return sight,
-                Err(reason) => assert!(begun.elapsed() < PATIENCE, "{reason}\n{}", self.log()),
+                Err(reason) => assert!(begun.elapsed() < TIMEOUT, "{reason}\n{}", self.log()),
             }
             self.assert_running();
             std::thread::sleep(POLL);
@@ -125,7 +125,7 @@ impl Subject {
         loop {
             match runtime.block_on(Client::connect(&self.rpc_addr(), None)) {
                 Ok(client) => return client,
-                Err(reason) => assert!(begun.elapsed() < PATIENCE, "{reason}\n{}", self.log()),
+                Err(reason) => assert!(begun.elapsed() < TIMEOUT, "{reason}\n{}", self.log()),
             }
             self.assert_running();
             std::thread::sleep(POLL);

@@ -16,7 +16,7 @@ use super::history::{Fact, History};
 use super::observer::Observer;
 use super::sight::statuses;
 use super::subject::{SUBJECT, Subject, handler, read_handled};
-use crate::support::{Agent, KEY_32, Kind, PATIENCE, Plan, eventually, signal};
+use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, eventually, signal};
 
 /// A restarted node meets its peers again within this time, on a busy machine.
 pub const REJOIN: Duration = Duration::from_secs(30);
@@ -171,7 +171,7 @@ impl World {
         // The name tells which life has sent it.
         let name = format!("own{}-", self.subject.life());
         let name = self.name(&name);
-        let patience = Duration::from_millis(self.rng.random_range(1..30));
+        let max_wait = Duration::from_millis(self.rng.random_range(1..30));
         let client = self.client.as_mut().expect("it runs");
         let saying = async {
             match word {
@@ -186,7 +186,7 @@ impl World {
         };
         let said: Result<Result<(), ClientError>, _> = self
             .runtime
-            .block_on(async { tokio::time::timeout(patience, saying).await });
+            .block_on(async { tokio::time::timeout(max_wait, saying).await });
         if let Ok(said) = said {
             said.expect("what it was told to say");
         } else {
@@ -241,7 +241,7 @@ impl World {
         // that knows the newest need not know the others.
         let peers = self.peers.iter().map(|(peer, _)| peer);
         for peer in peers.chain(&self.passing) {
-            eventually("all know what it has missed", PATIENCE, || {
+            eventually("all know what it has missed", TIMEOUT, || {
                 let handled = read_handled(&handled_by(peer), |_| None);
                 match names
                     .iter()

@@ -13,7 +13,7 @@ use super::super::{offline, progress};
 use fyrd_runtime::problem::Problem;
 
 /// The options of a rotation, from the command line.
-pub struct Wishes {
+pub struct Options {
     /// The new key or its fingerprint. Without it, a key is generated.
     pub new: Option<Zeroizing<String>>,
     /// The old keys or their fingerprints. The user must name them if members hold several keys.
@@ -27,15 +27,15 @@ pub struct Wishes {
     pub offline: Option<Duration>,
 }
 
-impl Wishes {
-    pub fn of(flags: &Flags, new: Option<Zeroizing<String>>) -> Result<Wishes, Failure> {
+impl Options {
+    pub fn of(flags: &Flags, new: Option<Zeroizing<String>>) -> Result<Options, Failure> {
         let cipher = cipher(flags)?;
         if cipher.is_some() && new.is_some() {
             return Err(Failure::error(
                 "Error: -cipher applies only to a generated key; omit either -cipher or the key".to_owned(),
             ));
         }
-        Ok(Wishes {
+        Ok(Options {
             new,
             old: flags.list("old").into_iter().map(Zeroizing::new).collect(),
             cipher,
@@ -71,7 +71,7 @@ pub(super) struct Choice {
 }
 
 /// Chooses the keys.
-pub(super) fn choose(survey: &Survey, wishes: &Wishes) -> Result<Choice, Problem> {
+pub(super) fn choose(survey: &Survey, options: &Options) -> Result<Choice, Problem> {
     let known: Vec<&Key> = survey
         .keys
         .iter()
@@ -80,9 +80,9 @@ pub(super) fn choose(survey: &Survey, wishes: &Wishes) -> Result<Choice, Problem
     if known.len() != survey.keys.len() {
         return Err("members have a key of an unknown type; use a newer version of fyrd".into());
     }
-    let new = match (&wishes.new, known.as_slice()) {
+    let new = match (&options.new, known.as_slice()) {
         (Some(word), _) => survey.find(word)?,
-        (None, [only]) => generate(wishes.cipher, only.cipher())?,
+        (None, [only]) => generate(options.cipher, only.cipher())?,
         (None, several) => {
             let names: Vec<String> = several.iter().map(|key| name(key)).collect();
             return Err(format!(
@@ -95,7 +95,7 @@ pub(super) fn choose(survey: &Survey, wishes: &Wishes) -> Result<Choice, Problem
         }
     };
     let others: Vec<Key> = known.into_iter().filter(|key| **key != new).cloned().collect();
-    let old = if wishes.old.is_empty() {
+    let old = if options.old.is_empty() {
         if others.len() > 1 {
             let names: Vec<String> = others.iter().map(name).collect();
             return Err(format!(
@@ -107,7 +107,7 @@ pub(super) fn choose(survey: &Survey, wishes: &Wishes) -> Result<Choice, Problem
         }
         others.clone()
     } else {
-        let found: Result<Vec<Key>, _> = wishes.old.iter().map(|word| survey.find(word)).collect();
+        let found: Result<Vec<Key>, _> = options.old.iter().map(|word| survey.find(word)).collect();
         let found = found?;
         let not_held = found.iter().find(|key| survey.holders(key) == 0);
         // If members hold none but these keys, an earlier run has already completed the rotation.
@@ -156,9 +156,9 @@ pub mod tests {
     use super::super::super::survey::tests::{K1, K2, K3, survey};
     use super::*;
 
-    pub fn wishes(new: Option<&str>, old: &[&str]) -> Wishes {
+    pub fn options(new: Option<&str>, old: &[&str]) -> Options {
         let owned = |text: &&str| Zeroizing::new((*text).to_owned());
-        Wishes {
+        Options {
             new: new.as_ref().map(owned),
             old: old.iter().map(owned).collect(),
             cipher: None,
@@ -179,20 +179,20 @@ pub mod tests {
         let three = [(K1, 3), (K2, 3), (K3, 3)];
         #[rustfmt::skip]
         let table = [
-            (&one[..], wishes(Some(K2), &[]), Ok((&[K1][..], Some(K1)))),
-            (&two, wishes(Some(K2), &[]), Ok((&[K1], Some(K1)))),
-            (&[(K2, 3)], wishes(Some(K2), &[]), Ok((&[], None))),
-            (&[(K1, 2), (K2, 3)], wishes(Some(K2), &[]), Ok((&[K1], None))),
-            (&three, wishes(Some(K2), &[K1, K3]), Ok((&[K1, K3], None))),
-            (&two, wishes(None, &[]), Err("specify the key to keep")),
-            (&three, wishes(Some(K2), &[]), Err("specify which to remove with -old")),
-            (&two, wishes(Some(K2), &[K2]), Err("cannot be both")),
-            (&two, wishes(Some(K2), &[K3]), Err("no member has")),
-            (&[(K2, 3)], wishes(Some(K2), &[K1]), Ok((&[K1], None))),
-            (&[("rot13:AAAA", 3)], wishes(Some(K2), &[]), Err("of an unknown type")),
+            (&one[..], options(Some(K2), &[]), Ok((&[K1][..], Some(K1)))),
+            (&two, options(Some(K2), &[]), Ok((&[K1], Some(K1)))),
+            (&[(K2, 3)], options(Some(K2), &[]), Ok((&[], None))),
+            (&[(K1, 2), (K2, 3)], options(Some(K2), &[]), Ok((&[K1], None))),
+            (&three, options(Some(K2), &[K1, K3]), Ok((&[K1, K3], None))),
+            (&two, options(None, &[]), Err("specify the key to keep")),
+            (&three, options(Some(K2), &[]), Err("specify which to remove with -old")),
+            (&two, options(Some(K2), &[K2]), Err("cannot be both")),
+            (&two, options(Some(K2), &[K3]), Err("no member has")),
+            (&[(K2, 3)], options(Some(K2), &[K1]), Ok((&[K1], None))),
+            (&[("rot13:AAAA", 3)], options(Some(K2), &[]), Err("of an unknown type")),
         ];
-        for (held, wishes, expected) in table {
-            match (choose(&survey(held, 3, &[]), &wishes), expected) {
+        for (held, options, expected) in table {
+            match (choose(&survey(held, 3, &[]), &options), expected) {
                 (Ok(choice), Ok((old, fallback))) => {
                     assert_eq!(choice.new, K2.parse().unwrap());
                     assert_eq!(choice.old, keys(old));
@@ -212,12 +212,12 @@ pub mod tests {
             (K1, Some(Cipher::ChaCha20Poly1305), Cipher::ChaCha20Poly1305),
             (K3, Some(Cipher::Aes256Gcm), Cipher::Aes256Gcm),
         ] {
-            let wishes = Wishes {
+            let options = Options {
                 cipher,
-                ..wishes(None, &[])
+                ..options(None, &[])
             };
             let choice =
-                choose(&survey(&[(held, 3)], 3, &[]), &wishes).unwrap_or_else(|text| panic!("{text}"));
+                choose(&survey(&[(held, 3)], 3, &[]), &options).unwrap_or_else(|text| panic!("{text}"));
             assert_eq!((choice.new.cipher(), choice.old), (expected, keys(&[held])));
         }
     }

@@ -17,7 +17,7 @@ use super::super::missed;
 use super::super::progress::ABANDONED;
 use super::super::survey::{Survey, name};
 use super::outcome::{self, Stop, switching};
-use super::{Choice, Wishes};
+use super::{Choice, Options};
 use crate::cli::Terminal;
 use crate::go::printable::word;
 use crate::rpc::client::{Client, KeyOperation};
@@ -34,12 +34,12 @@ const GO_BACK_TRIES: usize = 3;
 pub(super) async fn rotate(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    wishes: &Wishes,
+    options: &Options,
     again: &mut String,
 ) -> Result<(), Stop> {
     let mut rotation = Rotation {
-        deadline: Instant::now() + wishes.timeout,
-        timeout: wishes.timeout,
+        deadline: Instant::now() + options.timeout,
+        timeout: options.timeout,
         told: String::new(),
         pause: PAUSE,
         removed: 0,
@@ -48,10 +48,10 @@ pub(super) async fn rotate(
         terminal,
         client,
     };
-    let choice = rotation.prepare(wishes).await?;
+    let choice = rotation.prepare(options).await?;
     rotation.expected = [&choice.old[..], &choice.kept, std::slice::from_ref(&choice.new)].concat();
-    let result = rotation.run(&choice, wishes.print).await;
-    *again = outcome::again(Some(&choice), wishes, rotation.removed);
+    let result = rotation.run(&choice, options.print).await;
+    *again = outcome::again(Some(&choice), options, rotation.removed);
     result
 }
 
@@ -74,7 +74,7 @@ struct Rotation<'r, 't> {
 
 impl Rotation<'_, '_> {
     /// Waits until all members answer, and chooses the keys. This changes no key.
-    async fn prepare(&mut self, wishes: &Wishes) -> Result<Choice, Stop> {
+    async fn prepare(&mut self, options: &Options) -> Result<Choice, Stop> {
         let survey = loop {
             let survey = self.list().await?;
             if survey.is_unanimous() {
@@ -89,7 +89,7 @@ impl Rotation<'_, '_> {
                 return Err(self.doubt(&survey, what, state).await);
             }
         };
-        super::begin(self.terminal, self.client, &survey, wishes, &mut self.left).await
+        super::begin(self.terminal, self.client, &survey, options, &mut self.left).await
     }
 
     /// Gives the next step the full timeout. In a large cluster, the steps before may have taken longer than that.
@@ -294,7 +294,7 @@ mod tests {
     use zeroize::Zeroizing;
 
     use super::super::super::survey::tests::{K1, K2, K3};
-    use super::super::choice::tests::{keys, wishes};
+    use super::super::choice::tests::{keys, options};
     use super::*;
     use crate::cli::Failure;
     use crate::rpc::codec::encode_into;
@@ -498,14 +498,14 @@ mod tests {
         let (ours, theirs) = tokio::io::duplex(1 << 16);
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
-        let wishes = Wishes {
+        let options = Options {
             timeout: Duration::from_millis(millis),
-            ..wishes(Some(K2), model.old)
+            ..options(Some(K2), model.old)
         };
         let rotating = async {
             let mut client = Client::over(Box::new(ours), None).await.unwrap();
             let mut again = String::new();
-            let result = rotate(&mut terminal, &mut client, &wishes, &mut again).await;
+            let result = rotate(&mut terminal, &mut client, &options, &mut again).await;
             result.map_err(|stop| stop.report(&mut terminal, &again, false))
         };
         let (result, ()) = tokio::join!(rotating, model.serve(theirs));

@@ -6,7 +6,7 @@ use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
 use super::super::survey::name;
-use super::{Choice, Wishes};
+use super::{Choice, Options};
 use crate::cli::{Failure, Terminal, table};
 use crate::rpc::client::ClientError;
 use fyrd_runtime::problem::Problem;
@@ -83,8 +83,8 @@ impl Stop {
 }
 
 /// The command that continues a rotation of which `removed` old keys are gone.
-pub(super) fn again(choice: Option<&Choice>, wishes: &Wishes, removed: usize) -> String {
-    let offline = wishes
+pub(super) fn again(choice: Option<&Choice>, options: &Options, removed: usize) -> String {
+    let offline = options
         .offline
         .map(|duration| format!(" -offline={}s", duration.as_secs()));
     let offline = offline.unwrap_or_default();
@@ -92,7 +92,11 @@ pub(super) fn again(choice: Option<&Choice>, wishes: &Wishes, removed: usize) ->
         return format!("keys rotate{offline}");
     };
     // Without these, the next run would ask for them, or remove a key that is to stay.
-    let named = choice.old.iter().filter(|_| !wishes.old.is_empty()).skip(removed);
+    let named = choice
+        .old
+        .iter()
+        .filter(|_| !options.old.is_empty())
+        .skip(removed);
     let named: String = named.map(|key| format!(" -old={}", key.fingerprint())).collect();
     format!("keys rotate {}{named}{offline}", choice.new.fingerprint())
 }

@@ -142,8 +142,8 @@ impl Backend for Agent {
         self.0.tags.change(&self.0.checks, set, &delete).await
     }
 
-    async fn end_drain(&self, patience: Duration) -> Result<(), Problem> {
-        self.0.tags.end_drain(&self.0.checks, patience).await
+    async fn end_drain(&self, timeout: Duration) -> Result<(), Problem> {
+        self.0.tags.end_drain(&self.0.checks, timeout).await
     }
 
     async fn stats(&self) -> Pairs<&'static str, Group> {

@@ -16,7 +16,7 @@ use crate::rpc::types::{
 };
 use fyrd_core::node::Node;
 use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Step, Stop};
-use fyrd_runtime::hosts::lead::{Rotation, Wishes};
+use fyrd_runtime::hosts::lead::{ExclusiveOptions, Rotation};
 use fyrd_runtime::hosts::{Exclusion, away};
 use fyrd_runtime::members::report::field_of;
 use fyrd_runtime::problem::Problem;
@@ -57,13 +57,13 @@ pub(super) async fn rotate(
                 since: request.since,
                 trusted: request.admit.into_iter().collect(),
             };
-            let wishes = Wishes {
+            let options = ExclusiveOptions {
                 chosen: Some((members, exclusion)),
                 cipher: cipher(&request.cipher)?,
             };
             *slot = None;
             *slot =
-                Some(Rotation::start_exclusive(driver, hosts.ok_or(NO_HOST_KEYS)?, wishes, timeout).await?);
+                Some(Rotation::start_exclusive(driver, hosts.ok_or(NO_HOST_KEYS)?, options, timeout).await?);
             None
         }
         RotateAction::Withdraw => {
@@ -123,7 +123,9 @@ pub(super) async fn take_step(
     let step = match step {
         "begin" => {
             *slot = None;
-            *slot = Some(Rotation::start_exclusive(driver, hosts, Wishes::default(), Duration::ZERO).await?);
+            *slot = Some(
+                Rotation::start_exclusive(driver, hosts, ExclusiveOptions::default(), Duration::ZERO).await?,
+            );
             members = vec![agent.0.name.to_string()];
             Step::Install
         }

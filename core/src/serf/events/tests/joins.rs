@@ -3,7 +3,7 @@
 use super::*;
 use crate::serf::MemberStatus;
 use crate::serf::tests::member;
-use crate::wire::Wishes;
+use crate::wire::EventFlags;
 use crate::wire::ranges::Ranges;
 
 /// The last run of a node, which has had events 1 to 3.
@@ -146,9 +146,9 @@ impl Meeting {
             events: old.chain(last).collect(),
             ..PushPullState::default()
         }));
-        Wishes {
+        EventFlags {
             events_age: self.events_age,
-            ..Wishes::default()
+            ..EventFlags::default()
         }
         .add_to(&mut state);
         if !self.is_whole {

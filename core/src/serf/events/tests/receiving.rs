@@ -4,7 +4,7 @@ use super::*;
 use crate::serf::USER_EVENT_HARD_LIMIT;
 use crate::serf::memory::Record;
 use crate::serf::tests::{push_pull, records, returned};
-use crate::wire::Wishes;
+use crate::wire::EventFlags;
 
 const LARGE: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
 
@@ -91,9 +91,9 @@ fn too_many_events_end_the_wait_for_a_peer_that_is_up_to_date() {
         event_ltime: 5,
         ..PushPullState::default()
     }));
-    Wishes {
+    EventFlags {
         behind: 5,
-        ..Wishes::default()
+        ..EventFlags::default()
     }
     .add_to(&mut state);
     serf.merge_state(NOW, &state, false);

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::keepers::{Keepers, NamedSite};
+use super::link_hosts::{LinkHosts, NamedSite};
 use super::{pick, send_all};
 use crate::hash::stable_hash;
 use crate::swim::Context;
@@ -65,8 +65,8 @@ struct Expected {
 /// This node's part in the links of its site.
 #[derive(Debug, Default)]
 pub(super) struct RingLinks {
-    /// The keepers at both ends of each link.
-    keepers: Vec<Keepers>,
+    /// The hosts at both ends of each link.
+    link_hosts: Vec<LinkHosts>,
     /// The watchers of the links for which this node is the sender.
     watchers: Vec<Arc<Facts>>,
     watched: Vec<Watched>,
@@ -87,18 +87,18 @@ impl RingLinks {
     ) {
         self.watchers.clear();
         self.watched.clear();
-        let known = std::mem::take(&mut self.keepers);
+        let known = std::mem::take(&mut self.link_hosts);
         for there @ (name, hosts) in neighbours {
-            let mut keepers = |site, other| {
-                let keepers = Keepers::find(members, site, other, &known, changed);
-                let roles = keepers.roles();
-                self.keepers.push(keepers);
+            let mut link_hosts = |site, other| {
+                let link_hosts = LinkHosts::find(members, site, other, &known, changed);
+                let roles = link_hosts.roles();
+                self.link_hosts.push(link_hosts);
                 roles
             };
-            let Some(here) = keepers(home, name).filter(|here| here.contains(&members.me())) else {
+            let Some(here) = link_hosts(home, name).filter(|here| here.contains(&members.me())) else {
                 continue;
             };
-            let Some([sender, watcher]) = keepers(there, home.0) else {
+            let Some([sender, watcher]) = link_hosts(there, home.0) else {
                 continue;
             };
             let facts = |id| members.get(id).map(|record| Arc::clone(&record.facts));
@@ -142,7 +142,7 @@ impl RingLinks {
             cx.send(watcher, packet.plain().to_vec());
         }
         for link in &self.watched {
-            let until = cx.now + patience(cx, &link.sender);
+            let until = cx.now + reply_timeout(cx, &link.sender);
             for message in packet.messages() {
                 let hash = stable_hash([&message[1..]]);
                 if self.expected.len() < MESSAGES && !self.heard.contains(&(link.site, hash)) {
@@ -182,7 +182,7 @@ impl RingLinks {
             };
             let messages: Vec<&Vec<u8>> = late.iter().map(|expected| &expected.message).collect();
             send_all(cx, to, &messages);
-            let until = now + patience(cx, to);
+            let until = now + reply_timeout(cx, to);
             let left = late.into_iter().filter(|expected| expected.tries > 1);
             self.expected.extend(left.map(|expected| Expected {
                 until,
@@ -202,7 +202,7 @@ impl RingLinks {
 }
 
 /// The time within which a message comes back from another site: there and back, and the time in which it spreads.
-fn patience(cx: &Context<'_>, host: &Facts) -> Duration {
+fn reply_timeout(cx: &Context<'_>, host: &Facts) -> Duration {
     let round_trip = cx.above.round_trip(&host.name).unwrap_or(ROUND_TRIP);
     round_trip * 2 + cx.config.profile.gossip_interval
 }

@@ -13,7 +13,7 @@ use crate::time::Time;
 pub const PINGS: u32 = 5;
 
 /// The time in which a member of the same site answers. Messages to the member wait no longer for that answer.
-const PATIENCE: Duration = Duration::from_millis(100);
+const PING_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The shortest time between two rounds of pings that messages to the member cause.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ struct Round {
     near: Option<u32>,
     /// The same for the announced address.
     announced: Option<u32>,
-    /// True if the pings have had their [`PATIENCE`]. A later answer still counts.
+    /// True if the pings have had their [`PING_TIMEOUT`]. A later answer still counts.
     is_over: bool,
     /// True if a probe of the member had no answer.
     follows_silence: bool,
@@ -155,7 +155,7 @@ impl NearMember {
         let mut ask = || cx.questions.ask(Purpose::Nearby(announced));
         let (near, far) = (ask(), self.takes_gossip.then(ask));
         if self.takes_gossip {
-            cx.timers.set(cx.now + PATIENCE, Timer::Nearby(announced));
+            cx.timers.set(cx.now + PING_TIMEOUT, Timer::Nearby(announced));
         }
         self.round = Some(Round {
             began: cx.now,
@@ -181,7 +181,7 @@ impl NearMember {
     /// Judges the announced address when the pings have had their time. A single lost ping leaves the address
     /// unknown, so that it is asked again soon.
     pub fn end_round(&mut self, now: Time) -> Option<Finding> {
-        let is_due = |round: &&mut Round| !round.is_over && now.since(round.began) >= PATIENCE;
+        let is_due = |round: &&mut Round| !round.is_over && now.since(round.began) >= PING_TIMEOUT;
         let round = self.round.as_mut().filter(is_due)?;
         round.is_over = true;
         round.announced?;

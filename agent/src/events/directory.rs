@@ -12,7 +12,7 @@ use regex::Regex;
 use tokio::time::sleep;
 
 use super::filter::EventFilter;
-use super::rule::{Definition, Mistake};
+use super::rule::{Definition, DefinitionError};
 use super::spec::HandlerSpec;
 use crate::go;
 use crate::pattern::pattern;
@@ -23,7 +23,7 @@ const HEADER_BYTES: usize = 4096;
 /// The length of a file's beginning in which the agent looks for misplaced header lines.
 const SEARCHED_BYTES: u64 = 64 * 1024;
 
-/// The maximum number of files. A folder with more files is a mistake, such as a folder of data.
+/// The maximum number of files. A directory with more files is a mistake, such as a directory of data.
 const FILES_MAX: usize = 1000;
 
 /// The time without a change after which a file counts as complete. Before that, a program may still be
@@ -31,11 +31,11 @@ const FILES_MAX: usize = 1000;
 const QUIET: Duration = Duration::from_secs(1);
 
 /// After this many times [`QUIET`], a file runs even if it still changes.
-pub(super) const QUIET_PATIENCE: u32 = 10;
+pub(super) const QUIET_ROUNDS_MAX: u32 = 10;
 
-/// The handlers of a folder.
+/// The handlers of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Folder {
+pub struct HandlerDirectory {
     /// The handlers, by path.
     pub handlers: Vec<HandlerSpec>,
     /// Files that look like handlers and cannot run, by path.
@@ -53,13 +53,13 @@ pub struct Ignored {
     pub reason: String,
 }
 
-impl Folder {
-    /// Reads the handlers in a folder and in its direct subfolders.
-    pub fn read(folder: &Path) -> io::Result<Folder> {
-        let mut found = Folder::default();
+impl HandlerDirectory {
+    /// Reads the handlers in a directory and in its direct subfolders.
+    pub fn read(directory: &Path) -> io::Result<HandlerDirectory> {
+        let mut found = HandlerDirectory::default();
         let mut files = Vec::new();
-        let mut folders = vec![folder.to_owned()];
-        for path in entries(folder)? {
+        let mut folders = vec![directory.to_owned()];
+        for path in entries(directory)? {
             match fs::metadata(&path) {
                 Ok(about) if about.is_dir() => {
                     match entries(&path) {
@@ -105,7 +105,7 @@ impl Folder {
 /// Waits until a file has not changed for a moment, because a program may still be writing it. Returns false if the
 /// file is gone.
 pub(super) async fn is_written(file: &Path) -> bool {
-    for _ in 0..QUIET_PATIENCE {
+    for _ in 0..QUIET_ROUNDS_MAX {
         let Ok(about) = tokio::fs::metadata(file).await else {
             return false;
         };
@@ -165,15 +165,15 @@ enum Trouble {
     #[error("no event triggers it, although {0}")]
     Unread(Unread),
     #[error("{0}")]
-    Header(Mistake),
+    Header(DefinitionError),
     #[error("it cannot be read: {}", go::os_error(.0))]
     Unreadable(io::Error),
 }
 
-/// The paths in a folder, without hidden files and the copies that editors and packages leave behind.
-fn entries(folder: &Path) -> io::Result<Vec<PathBuf>> {
+/// The paths in a directory, without hidden files and the copies that editors and packages leave behind.
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
         if name.is_some_and(|name| !is_leftover(&name)) {
@@ -208,7 +208,7 @@ fn is_prose(path: &Path) -> bool {
 fn read_file(path: &Path) -> Result<Option<HandlerSpec>, Trouble> {
     let about = match fs::metadata(path) {
         Ok(about) if about.is_file() => about,
-        // The file was removed after the folder was read, or is not a regular file.
+        // The file was removed after the directory was read, or is not a regular file.
         _ => return Ok(None),
     };
     let named = event_of(path);
@@ -271,7 +271,7 @@ fn event_of(path: &Path) -> Option<String> {
 struct Header {
     definition: Definition,
     /// The first mistake in these lines.
-    result: Result<(), Mistake>,
+    result: Result<(), DefinitionError>,
     /// Lines that look like header lines but do not count.
     unread: Vec<Unread>,
 }
@@ -417,8 +417,8 @@ mod tests {
 
     use super::*;
 
-    fn put(folder: &Path, name: &str, mode: u32, text: &str) {
-        let path = folder.join(name);
+    fn put(directory: &Path, name: &str, mode: u32, text: &str) {
+        let path = directory.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
@@ -426,18 +426,18 @@ mod tests {
 
     #[test]
     fn files_run_at_the_event_of_their_name_or_header() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        put(folder, "member-join", 0o755, "#!/bin/sh\n");
-        put(folder, "user-deploy.sh", 0o755, "#!/bin/sh\n");
-        put(folder, "query-load.py", 0o755, "#!/usr/bin/env python3\n");
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        put(directory, "member-join", 0o755, "#!/bin/sh\n");
+        put(directory, "user-deploy.sh", 0o755, "#!/bin/sh\n");
+        put(directory, "query-load.py", 0o755, "#!/usr/bin/env python3\n");
         put(
-            folder,
+            directory,
             "hooks/notify",
             0o755,
             "#!/bin/sh\n# About.\n\n# fyrd-on: member-failed,member-leave\n# fyrd-once: yes\nfyrd-on: user\n",
         );
-        put(folder, "hooks/deeper/member-join", 0o755, "#!/bin/sh\n");
+        put(directory, "hooks/deeper/member-join", 0o755, "#!/bin/sh\n");
         for name in [
             ".member-join",
             "member-join~",
@@ -447,17 +447,17 @@ mod tests {
             "member-join.ucf-dist",
             "user.disabled",
         ] {
-            put(folder, name, 0o755, "#!/bin/sh\n");
+            put(directory, name, 0o755, "#!/bin/sh\n");
         }
-        put(folder, "README.md", 0o644, "member-join\n");
-        put(folder, "LICENSE", 0o755, "");
-        put(folder, "functions.sh", 0o644, "notify() { :; }\n");
-        let found = Folder::read(folder).unwrap();
+        put(directory, "README.md", 0o644, "member-join\n");
+        put(directory, "LICENSE", 0o755, "");
+        put(directory, "functions.sh", 0o644, "notify() { :; }\n");
+        let found = HandlerDirectory::read(directory).unwrap();
         assert_eq!(found.ignored, []);
         let shown: Vec<String> = found
             .handlers
             .iter()
-            .map(|handler| handler.text.replace(&format!("{}/", folder.display()), ""))
+            .map(|handler| handler.text.replace(&format!("{}/", directory.display()), ""))
             .collect();
         assert_eq!(
             shown,
@@ -473,16 +473,16 @@ mod tests {
 
     #[test]
     fn an_ignored_file_has_a_reason_with_its_cure() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        put(folder, "a", 0o755, "#!/bin/sh\n");
-        put(folder, "b", 0o755, "# fyrd-onn: user\n");
-        put(folder, "c", 0o755, "# fyrd-on: usr\n");
-        put(folder, "d", 0o644, "# fyrd-on: user\n");
-        put(folder, "e", 0o644, "set -eu\n# fyrd-on: user\n");
-        put(folder, "member-join", 0o644, "");
-        put(folder, "user", 0o775, "#!/bin/sh\n");
-        let found = Folder::read(folder).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        put(directory, "a", 0o755, "#!/bin/sh\n");
+        put(directory, "b", 0o755, "# fyrd-onn: user\n");
+        put(directory, "c", 0o755, "# fyrd-on: usr\n");
+        put(directory, "d", 0o644, "# fyrd-on: user\n");
+        put(directory, "e", 0o644, "set -eu\n# fyrd-on: user\n");
+        put(directory, "member-join", 0o644, "");
+        put(directory, "user", 0o775, "#!/bin/sh\n");
+        let found = HandlerDirectory::read(directory).unwrap();
         assert_eq!(found.handlers, []);
         for (ignored, expected) in found.ignored.iter().zip([
             "no event triggers it: name it",
@@ -505,14 +505,14 @@ mod tests {
             ("notify", 0o300, true),
             ("token", 0o200, false),
         ] {
-            let folder = tempfile::tempdir().unwrap();
-            let folder = folder.path();
-            put(folder, name, mode, "");
+            let directory = tempfile::tempdir().unwrap();
+            let directory = directory.path();
+            put(directory, name, mode, "");
             // Root can read every file.
-            if fs::read(folder.join(name)).is_ok() {
+            if fs::read(directory.join(name)).is_ok() {
                 return;
             }
-            let ignored = Folder::read(folder).unwrap().ignored;
+            let ignored = HandlerDirectory::read(directory).unwrap().ignored;
             let reasons: Vec<_> = ignored.iter().map(|ignored| &*ignored.reason).collect();
             let expected = is_reported.then_some("it cannot be read: permission denied");
             assert_eq!(reasons, expected.as_slice(), "{name}");
@@ -521,8 +521,8 @@ mod tests {
 
     #[test]
     fn a_header_that_does_not_count_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
         let long = format!("#!/bin/sh\n#{}\n# fyrd-on: user\n", "x".repeat(HEADER_BYTES));
         for (number, (text, expected)) in [
             (
@@ -570,23 +570,23 @@ mod tests {
         .enumerate()
         {
             let name = format!("handler{number}");
-            put(folder, &name, 0o755, text);
-            let found = Folder::read(folder).unwrap();
+            put(directory, &name, 0o755, text);
+            let found = HandlerDirectory::read(directory).unwrap();
             let reason = &found.ignored[0].reason;
             assert!(
                 reason.starts_with("no event triggers it, although ") && reason.contains(expected),
                 "{text}: {reason}"
             );
-            fs::remove_file(folder.join(name)).unwrap();
+            fs::remove_file(directory.join(name)).unwrap();
         }
         // These are for people.
-        put(folder, "README.md", 0o644, "# fyrd-on: user\n");
-        put(folder, "user-deploy.txt", 0o644, "");
+        put(directory, "README.md", 0o644, "# fyrd-on: user\n");
+        put(directory, "user-deploy.txt", 0o644, "");
         assert_eq!(
-            Folder::read(folder).unwrap(),
-            Folder {
+            HandlerDirectory::read(directory).unwrap(),
+            HandlerDirectory {
                 is_changing: true,
-                ..Folder::default()
+                ..HandlerDirectory::default()
             }
         );
     }

@@ -52,7 +52,7 @@ const DOUBT: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_secs(10);
 
 /// While members keep changing, a file is updated after at most this many quiet times.
-const IMPATIENCE: u32 = 10;
+const QUIET_ROUNDS_MAX: u32 = 10;
 
 /// The interval at which the log repeats the same problem.
 const REPEAT: Duration = Duration::from_secs(300);
@@ -62,7 +62,7 @@ const VARIABLE: &str = "FYRD_TEMPLATE_";
 
 /// All templates of an agent.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct Templates {
     active: RefCell<Vec<Active>>,
     /// Counts changes of the cluster.
     changes: watch::Sender<u64>,
@@ -130,9 +130,9 @@ impl std::fmt::Display for Report {
     }
 }
 
-impl Default for Keeper {
-    fn default() -> Keeper {
-        Keeper {
+impl Default for Templates {
+    fn default() -> Templates {
+        Templates {
             active: RefCell::default(),
             changes: watch::Sender::new(0),
             written: watch::Sender::new(0),
@@ -141,7 +141,7 @@ impl Default for Keeper {
     }
 }
 
-impl Keeper {
+impl Templates {
     /// Replaces the templates. Unchanged templates are rendered again, because their source may have changed.
     /// Needs a `LocalRuntime`.
     pub fn replace(&self, specs: Vec<Spec>, source: &impl Source) {
@@ -325,7 +325,7 @@ impl<S: Source> Task<S> {
     /// Waits until the members have not changed for the quiet time.
     async fn be_quiet(&self, changes: &mut watch::Receiver<u64>) {
         let start = Instant::now();
-        while start.elapsed() < self.spec.wait * IMPATIENCE {
+        while start.elapsed() < self.spec.wait * QUIET_ROUNDS_MAX {
             tokio::select! {
                 () = sleep(self.spec.wait) => return,
                 changed = changes.changed() => if changed.is_err() {

@@ -7,7 +7,7 @@ use fyrd_core::swim::profile::Profile;
 
 /// Timeouts for a healthy network. They follow from the profile.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct Timeouts {
     /// The time until all nodes list a dead node as failed. Nodes probe it, perhaps with the worst health
     /// score, and then suspect it for the longest time. A node that misses the gossip learns of the failure
     /// in a push/pull.
@@ -19,7 +19,7 @@ pub struct Patience {
     pub spread: Duration,
 }
 
-impl Patience {
+impl Timeouts {
     /// The limits for a cluster of `n` nodes.
     pub fn of(profile: &Profile, n: usize) -> Self {
         let (_, suspicion) = suspicion_bounds(
@@ -31,7 +31,7 @@ impl Patience {
         let exchange = push_pull_interval(profile.push_pull_interval, n);
         let slow_probe = profile.probe_interval * profile.awareness_max_multiplier;
         let detect = slow_probe * 2 + suspicion + exchange * 2;
-        Patience {
+        Timeouts {
             detect,
             recover: detect + profile.serf.reconnect_interval * 6 + exchange * 2,
             spread: exchange * 4,

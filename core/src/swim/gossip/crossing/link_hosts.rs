@@ -11,40 +11,40 @@ pub(super) type NamedSite<'a> = (&'a Arc<str>, &'a Arc<Hosts>);
 
 /// The hosts of `site` whose names have the lowest hashes together with the name `other`.
 #[derive(Debug)]
-pub(super) struct Keepers {
+pub(super) struct LinkHosts {
     site: Arc<str>,
     other: Arc<str>,
     /// At most two hosts with their hashes, the lowest first.
     lowest: Vec<(u64, NodeId)>,
 }
 
-impl Keepers {
-    /// Finds the keepers. `known` are those from before the members in `changed` changed. The whole site is searched
-    /// only if the link is new, or if one of its keepers has changed.
+impl LinkHosts {
+    /// Finds the link hosts. `known` are those from before the members in `changed` changed. The whole site is searched
+    /// only if the link is new, or if one of its link hosts has changed.
     pub fn find(
         members: &Members,
         (site, hosts): NamedSite<'_>,
         other: &Arc<str>,
-        known: &[Keepers],
+        known: &[LinkHosts],
         changed: &[NodeId],
-    ) -> Keepers {
-        let mut keepers = Keepers {
+    ) -> LinkHosts {
+        let mut link_hosts = LinkHosts {
             site: Arc::clone(site),
             other: Arc::clone(other),
             lowest: Vec::new(),
         };
-        let is_valid = |known: &&Keepers| {
+        let is_valid = |known: &&LinkHosts| {
             let stays = |(_, id): &(u64, NodeId)| changed.binary_search(id).is_err();
             (&known.site, &known.other) == (site, other) && known.lowest.iter().all(stays)
         };
         if let Some(known) = known.iter().find(is_valid) {
-            keepers.lowest.clone_from(&known.lowest);
+            link_hosts.lowest.clone_from(&known.lowest);
             let new = changed.iter().filter(|id| hosts.ids.contains(id));
-            new.for_each(|&id| keepers.offer(members, id));
+            new.for_each(|&id| link_hosts.offer(members, id));
         } else {
-            hosts.ids.iter().for_each(|id| keepers.offer(members, id));
+            hosts.ids.iter().for_each(|id| link_hosts.offer(members, id));
         }
-        keepers
+        link_hosts
     }
 
     fn offer(&mut self, members: &Members, id: NodeId) {
@@ -84,8 +84,8 @@ mod tests {
             }
             let changed = members.update_sites("dc");
             let site = members.sites().first_key_value().unwrap();
-            let followed = Keepers::find(&members, site, &other, &known, &changed);
-            let searched = Keepers::find(&members, site, &other, &[], &[]);
+            let followed = LinkHosts::find(&members, site, &other, &known, &changed);
+            let searched = LinkHosts::find(&members, site, &other, &[], &[]);
             assert_eq!(followed.lowest, searched.lowest, "step {step}");
             known = vec![followed];
         }

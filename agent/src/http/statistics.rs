@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::checks;
-use crate::events::handlers::HandlerFigures;
+use crate::events::handlers::HandlerStatistics;
 use crate::templates;
 use fyrd_core::node::{GuestCounts, Reachability};
 use fyrd_core::serf::Stats;
@@ -18,7 +18,7 @@ use fyrd_runtime::snapshot;
 
 /// All statistics at one moment.
 #[derive(Clone, Debug)]
-pub struct Figures {
+pub struct Statistics {
     /// The node's name.
     pub name: String,
     /// The name of the node's timing profile.
@@ -56,7 +56,7 @@ pub struct Figures {
     /// The number of problems that would spoil a rotation after a theft; `None` if this host has no host key.
     pub host_key_problems: Option<usize>,
     /// The statistics of each event handler, by its definition.
-    pub handlers: Vec<(String, HandlerFigures)>,
+    pub handlers: Vec<(String, HandlerStatistics)>,
     /// The statistics of each template, by its output file.
     pub templates: Vec<(String, templates::Report)>,
     /// The state of the snapshot, if there is one.
@@ -73,7 +73,7 @@ pub struct Figures {
     pub is_drained: bool,
 }
 
-impl Figures {
+impl Statistics {
     /// True if this host can take work.
     pub fn is_ready(&self) -> bool {
         self.reasons(false).is_empty()

@@ -41,7 +41,7 @@ const ASIDE: &str = "unreadable-";
 
 /// A snapshot's locked directory. Dropping it releases the lock.
 #[derive(Debug)]
-pub(super) struct Folder {
+pub(super) struct SnapshotDirectory {
     pub path: PathBuf,
     /// The directory that holds the store.
     pub store: PathBuf,
@@ -50,9 +50,9 @@ pub(super) struct Folder {
     pub warning: Option<String>,
 }
 
-impl Folder {
+impl SnapshotDirectory {
     /// Locks the directory, which must exist, and records this process and its node as the owner.
-    pub fn lock(path: &Path, node: &str) -> Result<Folder, OpenError> {
+    pub fn lock(path: &Path, node: &str) -> Result<SnapshotDirectory, OpenError> {
         refuse_foreign(path)?;
         make_private(path);
         let lock = path.join(LOCK);
@@ -74,7 +74,7 @@ impl Folder {
                 os_text(&reason)
             )
         });
-        Ok(Folder {
+        Ok(SnapshotDirectory {
             path: path.to_owned(),
             store: store_in(path),
             lock,

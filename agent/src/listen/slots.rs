@@ -1,7 +1,7 @@
-//! Connection limits for RPC, HTTP and DNS. Each client holds one slot, a [`Seat`].
+//! Connection limits for RPC, HTTP and DNS. Each client holds one [`Slot`].
 //!
-//! When all seats are taken, a new client waits for a seat, and further clients wait in the socket's backlog.
-//! The client that has been idle for longest and has no subscription loses its seat. It can connect again. If
+//! When all slots are taken, a new client waits for a slot, and further clients wait in the socket's backlog.
+//! The client that has been idle for longest and has no subscription loses its slot. It can connect again. If
 //! no client can be removed for a while, the new client is refused with an error.
 
 use std::cell::{Cell, RefCell};
@@ -13,39 +13,39 @@ use tokio::time::{Instant, timeout_at};
 
 use super::loss::Loss;
 
-/// The idle time after which a client without a subscription can lose its seat, if all seats are taken. It is
+/// The idle time after which a client without a subscription can lose its slot, if all slots are taken. It is
 /// longer than the pause that programs make between two requests.
-const SEAT_YIELD_AFTER: Duration = Duration::from_secs(1);
+const SLOT_YIELD_AFTER: Duration = Duration::from_secs(1);
 
-/// The time that a client waits for a free seat before it is refused. A command takes the agent for dead after 10 s.
-const SEAT_WAIT: Duration = Duration::from_secs(5);
+/// The time that a client waits for a free slot before it is refused. A command takes the agent for dead after 10 s.
+const SLOT_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(crate) struct Seats {
+pub(crate) struct Slots {
     max: usize,
-    /// Clients that were refused because all seats were taken.
+    /// Clients that were refused because all slots were taken.
     refused: Loss,
-    /// Clients that lost their seat to another client.
+    /// Clients that lost their slot to another client.
     yielded: Loss,
-    /// The idle time after which a client can lose its seat.
+    /// The idle time after which a client can lose its slot.
     yield_after: Duration,
-    /// The time that a new client waits for a seat.
+    /// The time that a new client waits for a slot.
     wait: Duration,
-    taken: RefCell<Vec<Rc<Sitter>>>,
+    taken: RefCell<Vec<Rc<SlotState>>>,
     freed: Notify,
     /// The time since which no client could be removed.
     full_since: Cell<Option<Instant>>,
 }
 
-/// The seat of one client. Dropping it frees the seat.
+/// The slot of one client. Dropping it frees the slot.
 #[derive(Debug)]
-pub(crate) struct Seat {
-    sitter: Rc<Sitter>,
-    seats: Rc<Seats>,
+pub(crate) struct Slot {
+    state: Rc<SlotState>,
+    slots: Rc<Slots>,
 }
 
 #[derive(Debug)]
-struct Sitter {
+struct SlotState {
     /// The time since which the client is idle. `None` while it is served, or has a subscription.
     idle_since: Cell<Option<Instant>>,
     gives_way: Cell<bool>,
@@ -54,15 +54,15 @@ struct Sitter {
     wanted: Notify,
 }
 
-impl Seats {
-    /// Creates `max` seats. In the log, `who` stands for a client, and `option` is the setting for the number of seats.
-    pub(crate) fn new(max: usize, who: &str, option: &str, log: fn(&str)) -> Rc<Seats> {
+impl Slots {
+    /// Creates `max` slots. In the log, `who` stands for a client, and `option` is the setting for the number of slots.
+    pub(crate) fn new(max: usize, who: &str, option: &str, log: fn(&str)) -> Rc<Slots> {
         let refused =
             format!("Refused {who}: the limit of {max} connections{option} is reached, and none is idle");
         let yielded =
             format!("Closed the longest-idle {who}: the limit of {max} connections{option} is reached");
         let losses = [refused, yielded].map(|text| Loss::logged(text, log));
-        Seats::with_times(max, SEAT_YIELD_AFTER, SEAT_WAIT, losses)
+        Slots::with_times(max, SLOT_YIELD_AFTER, SLOT_WAIT, losses)
     }
 
     fn with_times(
@@ -70,8 +70,8 @@ impl Seats {
         yield_after: Duration,
         wait: Duration,
         [refused, yielded]: [Loss; 2],
-    ) -> Rc<Seats> {
-        Rc::new(Seats {
+    ) -> Rc<Slots> {
+        Rc::new(Slots {
             max,
             refused,
             yielded,
@@ -83,12 +83,12 @@ impl Seats {
         })
     }
 
-    /// Waits for a free seat. Returns `None` if no client gives up its seat in time.
-    pub(crate) async fn take(self: &Rc<Seats>) -> Option<Seat> {
+    /// Waits for a free slot. Returns `None` if no client gives up its slot in time.
+    pub(crate) async fn take(self: &Rc<Slots>) -> Option<Slot> {
         loop {
             if self.taken.borrow().len() < self.max {
                 self.full_since.set(None);
-                return Some(self.sit());
+                return Some(self.occupy());
             }
             let now = Instant::now();
             let full_since = self.full_since.get().unwrap_or(now);
@@ -99,72 +99,72 @@ impl Seats {
                 return None;
             }
             let next = match self.longest_idle() {
-                Some((sitter, at)) if at <= now => {
-                    sitter.gives_way.set(true);
-                    sitter.wanted.notify_one();
+                Some((state, at)) if at <= now => {
+                    state.gives_way.set(true);
+                    state.wanted.notify_one();
                     refused_at
                 }
                 Some((_, at)) => at.min(refused_at),
                 None => refused_at,
             };
-            // The next iteration checks whether a seat is free.
+            // The next iteration checks whether a slot is free.
             let _ = timeout_at(next, self.freed.notified()).await;
         }
     }
 
-    fn sit(self: &Rc<Seats>) -> Seat {
-        let sitter = Rc::new(Sitter {
+    fn occupy(self: &Rc<Slots>) -> Slot {
+        let state = Rc::new(SlotState {
             idle_since: Cell::new(None),
             gives_way: Cell::new(false),
             is_known: Cell::new(false),
             wanted: Notify::new(),
         });
-        self.taken.borrow_mut().push(Rc::clone(&sitter));
-        Seat {
-            sitter,
-            seats: Rc::clone(self),
+        self.taken.borrow_mut().push(Rc::clone(&state));
+        Slot {
+            state,
+            slots: Rc::clone(self),
         }
     }
 
-    /// The client that has been idle for longest, and the time from which it can lose its seat. Clients that have not
+    /// The client that has been idle for longest, and the time from which it can lose its slot. Clients that have not
     /// introduced themselves are the first to go, without delay.
-    fn longest_idle(&self) -> Option<(Rc<Sitter>, Instant)> {
+    fn longest_idle(&self) -> Option<(Rc<SlotState>, Instant)> {
         let taken = self.taken.borrow();
-        let idle = taken.iter().filter(|sitter| !sitter.gives_way.get());
-        let idle = idle.filter_map(|sitter| Some((sitter, sitter.idle_since.get()?)));
-        let (sitter, since) = idle.min_by_key(|(sitter, since)| (sitter.is_known.get(), *since))?;
-        let enough = if sitter.is_known.get() {
+        let idle = taken.iter().filter(|state| !state.gives_way.get());
+        let idle = idle.filter_map(|state| Some((state, state.idle_since.get()?)));
+        let (state, since) = idle.min_by_key(|(state, since)| (state.is_known.get(), *since))?;
+        let enough = if state.is_known.get() {
             self.yield_after
         } else {
             Duration::ZERO
         };
-        Some((Rc::clone(sitter), since + enough))
+        Some((Rc::clone(state), since + enough))
     }
 }
 
-impl Seat {
+impl Slot {
     /// Marks the client as introduced. Returns true on the first call.
     pub(crate) fn admit(&self) -> bool {
-        !self.sitter.is_known.replace(true)
+        !self.state.is_known.replace(true)
     }
 
     /// Marks the client as idle or busy.
     pub(crate) fn set_idle(&self, idle: bool) {
-        self.sitter.idle_since.set(idle.then(Instant::now));
+        self.state.idle_since.set(idle.then(Instant::now));
     }
 
-    /// Waits until this client must give up its seat.
+    /// Waits until this client must give up its slot.
     pub(crate) async fn wanted(&self) {
-        self.sitter.wanted.notified().await;
-        self.seats.yielded.add(1);
+        self.state.wanted.notified().await;
+        self.slots.yielded.add(1);
     }
 }
 
-impl Drop for Seat {
+impl Drop for Slot {
     fn drop(&mut self) {
-        let mut taken = self.seats.taken.borrow_mut();
-        taken.retain(|sitter| !Rc::ptr_eq(sitter, &self.sitter));
-        self.seats.freed.notify_one();
+        let mut taken = self.slots.taken.borrow_mut();
+        taken.retain(|state| !Rc::ptr_eq(state, &self.state));
+        self.slots.freed.notify_one();
     }
 }
 
@@ -175,20 +175,20 @@ mod tests {
     const YIELD_AFTER: Duration = Duration::from_millis(50);
     const WAIT: Duration = Duration::from_millis(300);
 
-    fn with_times(max: usize, yield_after: Duration) -> Rc<Seats> {
+    fn with_times(max: usize, yield_after: Duration) -> Rc<Slots> {
         let losses = [(); 2].map(|()| Loss::logged(String::new(), |_| {}));
-        Seats::with_times(max, yield_after, WAIT, losses)
+        Slots::with_times(max, yield_after, WAIT, losses)
     }
 
     #[tokio::test]
     async fn the_longest_idle_client_loses_its_place_and_without_one_the_next_is_refused() {
-        let seats = with_times(3, YIELD_AFTER);
+        let slots = with_times(3, YIELD_AFTER);
         let mut taken = Vec::new();
         for _ in 0..3 {
-            let seat = seats.take().await.unwrap();
-            assert!(seat.admit() && !seat.admit());
-            taken.push(seat);
-            taken.iter().for_each(|seat| seat.set_idle(true));
+            let slot = slots.take().await.unwrap();
+            assert!(slot.admit() && !slot.admit());
+            taken.push(slot);
+            taken.iter().for_each(|slot| slot.set_idle(true));
         }
         let start = Instant::now();
         taken[1].set_idle(true);
@@ -200,7 +200,7 @@ mod tests {
             drop(third);
             start.elapsed()
         };
-        let (next, after) = tokio::join!(seats.take(), giving);
+        let (next, after) = tokio::join!(slots.take(), giving);
         assert!(
             next.is_some() && after + Duration::from_millis(5) >= YIELD_AFTER,
             "{after:?}"
@@ -208,30 +208,30 @@ mod tests {
         // No client is idle.
         taken[1].set_idle(false);
         let start = Instant::now();
-        assert!(seats.take().await.is_none());
+        assert!(slots.take().await.is_none());
         assert!(start.elapsed() >= WAIT);
         let start = Instant::now();
         for _ in 0..100 {
-            assert!(seats.take().await.is_none());
+            assert!(slots.take().await.is_none());
         }
         assert!(start.elapsed() < 50 * WAIT, "each has waited");
         drop(next);
-        assert!(seats.take().await.is_some());
+        assert!(slots.take().await.is_some());
     }
 
     #[tokio::test]
     async fn unknown_clients_lose_their_place_first_and_at_once() {
-        let seats = with_times(2, 100 * WAIT);
-        let known = seats.take().await.unwrap();
+        let slots = with_times(2, 100 * WAIT);
+        let known = slots.take().await.unwrap();
         known.admit();
         known.set_idle(true);
-        let stranger = seats.take().await.unwrap();
+        let stranger = slots.take().await.unwrap();
         stranger.set_idle(true);
         let giving = async {
             stranger.wanted().await;
             drop(stranger);
         };
-        let (next, ()) = tokio::join!(seats.take(), giving);
+        let (next, ()) = tokio::join!(slots.take(), giving);
         assert!(next.is_some());
     }
 }
