@@ -85,9 +85,9 @@ fn every_target_has_its_fuzzer_and_is_run() {
     }
 }
 
-/// `tests/fuzz/run` begins with it.
+/// Writes the seeds and the corpus into files. `tests/fuzz/run` begins with it.
 #[test]
-#[ignore = "writes the seeds and the corpus into files for the fuzzers"]
+#[ignore = "manual"]
 fn write_seeds() {
     for (name, _) in TARGETS {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -15,7 +15,7 @@ jobs:
     container:
       image: debian:bookworm
       options: --privileged
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
       - uses: actions/checkout@v5
@@ -25,9 +25,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: tests/run
-      - run: tests/run --rest
-        if: ${{ !cancelled() }}
+      - run: .ci/run
 
   # Hosts with released versions, which are compiled from the history.
   upgrade:
@@ -80,6 +78,8 @@ jobs:
           until target/debug/fyrd members -name=w1 -status=alive | grep w1; do sleep 1; done
           target/debug/fyrd leave
           wait $!
+      - run: cargo test --locked --no-run
+        if: ${{ !cancelled() }}
       - run: cargo test --locked --lib --no-fail-fast
         if: ${{ !cancelled() }}
 

@@ -9,7 +9,8 @@ permissions:
   contents: read
 
 jobs:
-  # Simulated worlds that no earlier run has seen. A failure prints its seed, and the command that repeats it.
+  # Simulations of 3,000 hosts, and worlds that no earlier run has seen. A failed world prints its seed, and the command that
+  # repeats it.
   campaign:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -17,9 +18,10 @@ jobs:
       - uses: actions/checkout@v5
       - uses: dtolnay/rust-toolchain@1.95
       - uses: Swatinem/rust-cache@v2
-      - run: cargo test --locked -p fyrd-sim --test sim -- --ignored --nocapture fresh_seeds
+      - run: tests/run nightly
         env:
           FYRD_SEEDS: "5000"
+          FYRD_TEST_TIMEOUT: "4800"
 
   # Operator actions on real agents. The container has Debian's Serf, and its init reaps handlers that outlive their agent.
   operator-campaign:

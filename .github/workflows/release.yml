@@ -8,6 +8,28 @@ permissions:
   contents: read
 
 jobs:
+  # Installs the deb and the rpm, and upgrades from earlier releases. A job of its own, because both steps overwrite target/dist.
+  test:
+    runs-on: ubuntu-latest
+    container:
+      image: debian:bookworm
+      options: --privileged
+    timeout-minutes: 120
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - uses: dtolnay/rust-toolchain@1.95
+      # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Compiling it would take longer than the tests.
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-semver-checks@0.51.0
+      - run: tests/run dist
+      - run: tests/run upgrade
+
   # Debian 12, because the packages must need no newer glibc than it has.
   build:
     runs-on: ubuntu-latest
@@ -38,7 +60,7 @@ jobs:
 
   # A job of its own, so that no build script runs with permission to write.
   draft:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-latest
     permissions:
       contents: write

@@ -603,6 +603,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
+    #[ignore = "namespaces"]
     fn a_file_is_written_in_place_only_if_it_can_never_be_replaced() {
         use std::os::unix::fs::PermissionsExt;
 

@@ -33,7 +33,8 @@ pub(crate) fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// Runs `body` in a new process of the test with this name, in a directory that the script `setup` has prepared. The script
-/// may mount. `body` has no capabilities, so file permissions apply even if the tests run as root.
+/// may mount, so the test needs `#[ignore = "namespaces"]`.
+/// `body` has no capabilities, so file permissions apply even if the tests run as root.
 #[cfg(target_os = "linux")]
 pub(crate) fn in_container(test: &str, setup: &str, body: impl FnOnce()) {
     const INSIDE: &str = "FYRD_TEST_IN_CONTAINER";
@@ -41,7 +42,7 @@ pub(crate) fn in_container(test: &str, setup: &str, body: impl FnOnce()) {
         return body();
     }
     let directory = tempfile::tempdir().unwrap();
-    let script = format!("{setup}\nexec setpriv --bounding-set=-all \"$0\" --exact {test}");
+    let script = format!("{setup}\nexec setpriv --bounding-set=-all \"$0\" --ignored --exact {test}");
     let output = std::process::Command::new("unshare")
         .args(["--mount", "--map-root-user", "sh", "-ec", &script])
         .arg(std::env::current_exe().unwrap())

@@ -26,8 +26,8 @@
 //! docs/keys.md runs under a pseudo-terminal, so that it shows what people see. With `MANUAL_ON_TERMINAL=1` all documents
 //! do. Their output is then not compared, but no command may warn about its own flags.
 //!
-//! A document runs with `cargo test --test interop manual::NAME -- --include-ignored`, as root. To try its steps by hand, start hosts
-//! with `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
+//! A document runs with `tests/run agent manual::NAME`, as root. To try its steps by hand, start hosts with
+//! `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
 //! tests/tidy looks for blocks without a comment, and for documents that do not run.
 
 mod migrated;
@@ -87,9 +87,9 @@ enum Step {
     Cable { hosts: Vec<usize>, plugged: bool },
 }
 
-/// Starts the hosts of a document; without root there are none.
-fn start() -> Option<Hosts> {
-    let hosts = Hosts::start(&NAMES)?;
+/// Starts the hosts of a document.
+fn start() -> Hosts {
+    let hosts = Hosts::start(&NAMES);
     let all: Vec<usize> = (0..NAMES.len()).collect();
     support::side_by_side(&all, |&host| {
         hosts.succeed(host, SET_UP);
@@ -97,7 +97,7 @@ fn start() -> Option<Hosts> {
         let name = package.file_name().expect("a package");
         fs::copy(package, hosts.root(host).join("root").join(name)).expect("a copy of the package");
     });
-    Some(hosts)
+    hosts
 }
 
 /// Runs a script on a host: whether it succeeded, and what it printed.
@@ -335,7 +335,7 @@ fn run(document: &str) {
 fn run_with(document: &str, prepare: impl FnOnce(&Hosts)) {
     let steps = steps(&read(document));
     assert!(steps.len() > 2, "{steps:?}");
-    let Some(hosts) = start() else { return };
+    let hosts = start();
     prepare(&hosts);
     let output = match document {
         "keys.md" => Output::Terminal,
@@ -349,7 +349,7 @@ fn run_with(document: &str, prepare: impl FnOnce(&Hosts)) {
 
 /// The first host has a clone whose program is built, and no installed one.
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn readme() {
     run_with("../README.md", |hosts| {
         let clone = "cd; mkdir -p target/release; mv /usr/bin/fyrd target/release/
@@ -360,85 +360,85 @@ fn readme() {
 }
 
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn the_first_cluster() {
     run("first-cluster.md");
 }
 
 #[test]
-#[ignore = "needs python, curl and root (tests/run)"]
+#[ignore = "root"]
 fn production() {
     run("production.md");
 }
 
 #[test]
-#[ignore = "needs python, curl and root (tests/run)"]
+#[ignore = "root"]
 fn checks() {
     run("checks.md");
 }
 
 #[test]
-#[ignore = "needs nginx, python and root (tests/run)"]
+#[ignore = "root"]
 fn operations() {
     run("operations.md");
 }
 
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn keys() {
     run("keys.md");
 }
 
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn security() {
     run("security.md");
 }
 
 #[test]
-#[ignore = "needs the real Serf, python and root (tests/run)"]
+#[ignore = "root"]
 fn moving_from_serf() {
     run("moving-from-serf.md");
 }
 
 #[test]
-#[ignore = "needs curl, prometheus, python and root (tests/run)"]
+#[ignore = "root"]
 fn monitoring() {
     run("monitoring.md");
 }
 
 #[test]
-#[ignore = "needs curl, python and root (tests/run)"]
+#[ignore = "root"]
 fn interfaces() {
     run("interfaces.md");
 }
 
 #[test]
-#[ignore = "needs curl, python and root (tests/run)"]
+#[ignore = "root"]
 fn page() {
     run("page.md");
 }
 
 #[test]
-#[ignore = "needs dig, python and root (tests/run)"]
+#[ignore = "root"]
 fn dns() {
     run("dns.md");
 }
 
 #[test]
-#[ignore = "needs nginx, haproxy, caddy, dnsmasq, unbound, named, dig, prometheus, curl, python and root (tests/run)"]
+#[ignore = "root"]
 fn recipes() {
     run("load-balancers.md");
 }
 
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn gateways() {
     run("gateways.md");
 }
 
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn tuning() {
     run("tuning.md");
 }

@@ -1,7 +1,6 @@
 //! Fyrd on Windows, run under wine, alone and in one cluster with Fyrd and the real Serf on Linux.
 //!
-//! `tests/run` (its part `tests/windows.sh`) builds the program and makes the wine prefix; without them these
-//! tests fail.
+//! `tests/run windows` builds the binary and makes the wine prefix; without them these tests fail.
 
 mod wine;
 
@@ -168,7 +167,7 @@ fn events_from_all(members: &[&Mixed], name: &str) {
 
 /// Two hosts with Linux and one with Windows, all with Fyrd, and one more with Serf: encrypted, wan.
 #[test]
-#[ignore = "needs wine and the real Serf (tests/run)"]
+#[ignore = "wine"]
 fn a_mixed_cluster_of_two_systems_and_two_programs() {
     let mut wine = Wine::boot();
     let mut l1 = mixed(&wine, Kind::Fyrd, "l1", None);
@@ -237,7 +236,7 @@ fn a_mixed_cluster_of_two_systems_and_two_programs() {
 }
 
 #[test]
-#[ignore = "needs wine, network namespaces and root (tests/run)"]
+#[ignore = "wine"]
 fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
     let network = Routed::new(3).expect("network namespaces");
     let mut wine = Wine::boot_in(&network.launcher(2));
@@ -289,7 +288,7 @@ fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
 
 /// Files as Windows has them, a handler without a shell, tags kept in a file.
 #[test]
-#[ignore = "needs wine and the real Serf (tests/run)"]
+#[ignore = "wine"]
 fn files_and_handlers_of_windows() {
     let wine = Wine::boot();
     let folder = tempfile::Builder::new().prefix("c d ").tempdir().unwrap();
@@ -336,7 +335,7 @@ fn files_and_handlers_of_windows() {
 }
 
 #[test]
-#[ignore = "needs wine and the real Serf (tests/run)"]
+#[ignore = "wine"]
 fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
     let wine = Wine::boot();
     let script = "@echo off\r\necho begun>>runs\r\n:wait\r\nif exist go goto over\r\nping -n 2 127.0.0.1 >nul\r\n\
@@ -364,7 +363,7 @@ fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
 
 /// Under wine, all files belong to one user, as those in a Downloads directory do.
 #[test]
-#[ignore = "needs wine (tests/run)"]
+#[ignore = "wine"]
 fn a_binary_and_a_configuration_that_one_user_can_change_cause_warnings() {
     let wine = Wine::boot();
     let directory = tempfile::tempdir().unwrap();
@@ -384,7 +383,7 @@ fn a_binary_and_a_configuration_that_one_user_can_change_cause_warnings() {
 
 /// Features that Windows does not have are refused with a clear error.
 #[test]
-#[ignore = "needs wine and the real Serf (tests/run)"]
+#[ignore = "wine"]
 fn features_that_windows_lacks_are_refused() {
     let wine = Wine::boot();
     let unix = wine.run(&["members", "-rpc-addr=unix:/run/fyrd.sock"]);
@@ -479,7 +478,7 @@ impl<'a> Service<'a> {
 
 /// The service manager starts the agent and stops it, which is a leave if the configuration says so; twice.
 #[test]
-#[ignore = "needs wine and the real Serf (tests/run)"]
+#[ignore = "wine"]
 fn a_service_is_installed_started_stopped_and_removed() {
     let wine = Wine::boot();
     let service = Service::new(&wine, "fyrd");
@@ -541,7 +540,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
 
 /// Without a key, the agent would talk to every network.
 #[test]
-#[ignore = "needs wine and the real Serf (tests/run)"]
+#[ignore = "wine"]
 fn a_service_without_a_right_configuration_never_runs() {
     let wine = Wine::boot();
     let service = Service::new(&wine, "bare");
@@ -566,7 +565,7 @@ fn a_service_without_a_right_configuration_never_runs() {
 
 /// The token must not count as configuration, or the service would start at the next boot without a key.
 #[test]
-#[ignore = "needs wine, network namespaces and root (tests/run)"]
+#[ignore = "wine"]
 fn only_a_new_installation_in_the_default_directory_gets_a_token() {
     // Commands send the token only to the default address.
     let network = Network::new().expect("a network namespace");

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use super::tier::Tier;
 use super::until;
 
 /// Without these options, ext4 hides a missing sync: it writes a file's data before a rename, and commits its journal
@@ -22,6 +23,7 @@ pub struct Device {
 impl Device {
     /// Mounts an empty file system.
     pub fn format() -> Device {
+        Tier::Root.require();
         let directory = tempfile::tempdir_in("/dev/shm").expect("a temporary directory");
         let device = Device { directory, boots: 0 };
         let image = fs::File::create(device.image()).expect("an image");

@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use super::Finished;
+use super::tier::{is_root, unshare};
 
 /// A mount namespace with a disk in memory, kept by a process that does nothing else.
 #[derive(Debug)]
 pub struct Disk {
     keeper: Child,
-    as_root: bool,
     folder: TempDir,
 }
 
@@ -20,27 +20,18 @@ impl Disk {
     /// Makes one of so many bytes, or says why this machine does not allow it.
     pub fn new(bytes: u64) -> Result<Disk, String> {
         let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let uid = Command::new("id")
-            .arg("-u")
-            .output()
-            .map_err(|error| error.to_string())?;
-        let as_root = uid.stdout == b"0\n";
-        let flags: &[&str] = if as_root { &["-m"] } else { &["-m", "-r"] };
+        let launcher = unshare("--mount");
         let at = folder.path().display();
         let script = format!("mount -t tmpfs -o size={bytes} none {at} && echo ready && exec cat");
-        let keeper = Command::new("unshare")
-            .args(flags)
+        let keeper = Command::new(launcher[0])
+            .args(&launcher[1..])
             .args(["sh", "-c", &script])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
-        let mut disk = Disk {
-            keeper,
-            as_root,
-            folder,
-        };
+        let mut disk = Disk { keeper, folder };
         let mut line = String::new();
         let stdout = disk.keeper.stdout.take().ok_or("no output")?;
         let read = BufReader::new(stdout).read_line(&mut line);
@@ -69,7 +60,7 @@ impl Disk {
     pub fn launcher(&self) -> Vec<String> {
         let pid = self.keeper.id().to_string();
         let mut words = vec!["nsenter", "-t", &pid, "-m"];
-        if !self.as_root {
+        if !is_root() {
             words.extend(["-U", "--preserve-credentials"]);
         }
         words.push("--");

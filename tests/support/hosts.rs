@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 
 use tempfile::TempDir;
 
+use super::tier::{Tier, is_root};
 use super::{KEY_32, side_by_side, until};
 
 /// The file where the agents of [`Hosts::cluster`] write events.
@@ -21,19 +22,10 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Starts a host for each name, and installs the package on it. Without root there are none, and the test
-    /// is skipped.
-    pub fn start(names: &[&str]) -> Option<Hosts> {
-        let user = Command::new("id").arg("-u").output().expect("coreutils' `id`");
-        if user.stdout != b"0\n" {
-            // Written past the capture of a test that passes.
-            let text = format!(
-                "left out, because hosts need root: {:?}\n",
-                std::thread::current().name()
-            );
-            let _ = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
-            return None;
-        }
+    /// Starts a host for each name, and installs the package on it.
+    pub fn start(names: &[&str]) -> Hosts {
+        Tier::Root.require();
+        assert!(is_root(), "hosts need root");
         let hosts = Hosts {
             folder: tempfile::tempdir().expect("a temporary folder"),
         };
@@ -42,12 +34,12 @@ impl Hosts {
         let mut up = hosts.script("up");
         up.args([count.as_str(), "--names", &names.join(","), "--network", "10.0.0"]);
         succeed(up.args(["--while", &owner, "--package", package]));
-        Some(hosts)
+        hosts
     }
 
     /// Starts hosts whose agents have formed a cluster. Each agent appends the payloads of user events to [`EVENTS`].
-    pub fn cluster(names: &[&str]) -> Option<Hosts> {
-        let hosts = Hosts::start(names)?;
+    pub fn cluster(names: &[&str]) -> Hosts {
+        let hosts = Hosts::start(names);
         let all: Vec<usize> = (0..names.len()).collect();
         let join: Vec<String> = all.iter().map(|&host| hosts.address(host)).collect();
         let settings = serde_json::json!({
@@ -65,7 +57,7 @@ impl Hosts {
         for host in all {
             until("all are members", || hosts.run(host, &alive).status.success());
         }
-        Some(hosts)
+        hosts
     }
 
     /// The address of a host.

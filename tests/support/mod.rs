@@ -19,6 +19,7 @@ pub mod port;
 pub mod process;
 pub mod rough;
 pub mod theft;
+pub mod tier;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -26,6 +27,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 pub use agent::{Agent, Plan};
+use tier::Tier;
 
 /// Long enough for every state change on a machine that is busy with other tests as well.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
@@ -96,6 +98,7 @@ impl Kind {
 
 /// A missing Serf is a failure, never a reason to skip: the promise to be its equal would go unchecked.
 fn serf_program() -> &'static str {
+    Tier::Tools.require();
     static CHECKED: OnceLock<bool> = OnceLock::new();
     let present = CHECKED.get_or_init(|| {
         let probe = Command::new("serf")
@@ -248,11 +251,18 @@ pub fn all_alive(agents: &[&Agent]) {
 /// Runs the cases side by side, for each spends most of its time waiting, and fails naming all that failed.
 #[track_caller]
 pub fn side_by_side<C: Sync + std::fmt::Debug>(cases: &[C], test: impl Fn(&C) + Sync) {
+    let test = &test;
     let failed: Vec<String> = std::thread::scope(|scope| {
-        let running: Vec<_> = cases
-            .iter()
-            .map(|case| (case, scope.spawn(|| test(case))))
-            .collect();
+        // A thread with the name of the test has its tier.
+        let name = std::thread::current().name().unwrap_or_default().to_owned();
+        let start = |case| {
+            let thread = std::thread::Builder::new().name(name.clone());
+            (
+                case,
+                thread.spawn_scoped(scope, move || test(case)).expect("a thread"),
+            )
+        };
+        let running: Vec<_> = cases.iter().map(start).collect();
         let ended = running.into_iter().map(|(case, thread)| (case, thread.join()));
         ended
             .filter(|(_, result)| result.is_err())

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
+use super::tier::{is_root, unshare};
 /// The only address of the network beside its loopback; private, as RFC 6890 means it.
 pub const PRIVATE_ADDRESS: &str = "10.77.0.1";
 
@@ -21,7 +22,6 @@ exec cat";
 #[derive(Debug)]
 pub struct Network {
     keeper: Child,
-    as_root: bool,
 }
 
 impl Network {
@@ -32,21 +32,16 @@ impl Network {
 
     /// Makes one by a script of its own.
     fn set_up(script: &str) -> Result<Network, String> {
-        let uid = Command::new("id")
-            .arg("-u")
-            .output()
-            .map_err(|error| error.to_string())?;
-        let as_root = uid.stdout == b"0\n";
-        let flags: &[&str] = if as_root { &["-n"] } else { &["-n", "-r"] };
-        let keeper = Command::new("unshare")
-            .args(flags)
+        let launcher = unshare("--net");
+        let keeper = Command::new(launcher[0])
+            .args(&launcher[1..])
             .args(["sh", "-c", script])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
-        let mut network = Network { keeper, as_root };
+        let mut network = Network { keeper };
         network.ready()?;
         Ok(network)
     }
@@ -80,7 +75,7 @@ impl Network {
     pub fn launcher(&self) -> Vec<String> {
         let pid = self.keeper.id().to_string();
         let mut words = vec!["nsenter", "-t", &pid, "-n"];
-        if !self.as_root {
+        if !is_root() {
             words.extend(["-U", "--preserve-credentials"]);
         }
         words.push("--");
@@ -371,10 +366,7 @@ impl Network {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
-        let mut network = Network {
-            keeper,
-            as_root: self.as_root,
-        };
+        let mut network = Network { keeper };
         network.ready()?;
         Ok(network)
     }

@@ -1,13 +1,13 @@
-//! Circles in a graph.
+//! Cycles in a graph.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The groups of nodes that reach each other along the arrows.
-pub fn circles<N: Ord + Clone>(arrows: &BTreeSet<(N, N)>) -> Vec<BTreeSet<N>> {
+/// The groups of nodes that reach each other along the edges.
+pub fn cycles<N: Ord + Clone>(edges: &BTreeSet<(N, N)>) -> Vec<BTreeSet<N>> {
     let mut found: Vec<BTreeSet<N>> = Vec::new();
-    let reached: BTreeMap<N, BTreeSet<N>> = arrows
+    let reached: BTreeMap<N, BTreeSet<N>> = edges
         .iter()
-        .map(|(from, _)| (from.clone(), reach(from, arrows)))
+        .map(|(from, _)| (from.clone(), reach(from, edges)))
         .collect();
     for (from, reached_from) in &reached {
         if reached_from.contains(from) && !found.iter().any(|group| group.contains(from)) {
@@ -18,14 +18,14 @@ pub fn circles<N: Ord + Clone>(arrows: &BTreeSet<(N, N)>) -> Vec<BTreeSet<N>> {
     found
 }
 
-/// All that is reached from a node, along one arrow at least.
-fn reach<N: Ord + Clone>(from: &N, arrows: &BTreeSet<(N, N)>) -> BTreeSet<N> {
+/// All that is reached from a node, along one edge at least.
+fn reach<N: Ord + Clone>(from: &N, edges: &BTreeSet<(N, N)>) -> BTreeSet<N> {
     let next = |from: &N| {
         let from = from.clone();
-        arrows
+        edges
             .iter()
-            .filter(move |arrow| arrow.0 == from)
-            .map(|arrow| arrow.1.clone())
+            .filter(move |edge| edge.0 == from)
+            .map(|edge| edge.1.clone())
     };
     let mut reached = BTreeSet::new();
     let mut open: Vec<N> = next(from).collect();
@@ -38,8 +38,8 @@ fn reach<N: Ord + Clone>(from: &N, arrows: &BTreeSet<(N, N)>) -> BTreeSet<N> {
 }
 
 #[test]
-fn circles_are_found_and_nothing_else() {
-    let graph = |arrows: &[(u8, u8)]| circles(&arrows.iter().copied().collect());
+fn cycles_are_found_and_nothing_else() {
+    let graph = |edges: &[(u8, u8)]| cycles(&edges.iter().copied().collect());
     assert!(graph(&[(1, 2), (2, 3), (1, 3), (4, 3)]).is_empty());
     assert_eq!(
         graph(&[(1, 2), (2, 3), (3, 1), (3, 4), (5, 1)]),

@@ -1,13 +1,12 @@
-//! The picture of the house: crates and rooms, their order, and that nothing goes round in a circle.
+//! The order of crates and of their top-level modules, and the absence of dependency cycles.
 //!
-//! A room is a module at the top of a crate. Modules beside each other, with all that is in them, must not
-//! use each other in a circle. A module and those inside it may: the outer one is their door.
+//! Sibling modules, with their submodules, must not use each other in a cycle. A module and its own submodules may.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::cycles::circles;
-use crate::sources::{House, Place};
+use crate::cycles::cycles;
+use crate::sources::{Place, Sources};
 
 /// The crates, and their roots.
 const CRATES: [(&str, &str); 7] = [
@@ -20,7 +19,7 @@ const CRATES: [(&str, &str); 7] = [
     ("fyrd_keys", "keys/src/lib.rs"),
 ];
 
-/// The order of crates and rooms: each uses only what stands below it. Who is not listed stands below all.
+/// The order of crates and top-level modules: each uses only what stands below it. What is not listed stands below all.
 const ORDER: &[&str] = &[
     "main",
     "fyrd",
@@ -56,43 +55,43 @@ const ORDER: &[&str] = &[
 ];
 
 #[test]
-fn no_modules_use_each_other_in_a_circle() {
-    assert_eq!(circles_in(&house()), [""; 0]);
+fn no_modules_use_each_other_in_a_cycle() {
+    assert_eq!(cycles_in(&sources()), [""; 0]);
 }
 
 #[test]
-fn every_arrow_points_down() {
-    let upward = upward_in(&house());
+fn each_module_imports_only_from_lower_layers() {
+    let upward = upward_in(&sources());
     assert!(upward.is_empty(), "{upward:#?}");
 }
 
-/// The design draws a line of rooms for each crate.
+/// The design draws a line of top-level modules for each crate.
 #[test]
-fn the_design_shows_this_picture() {
+fn the_design_shows_this_order() {
     let design = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/internals/design.md");
     let design = std::fs::read_to_string(design).expect("the design");
     for name in ["fyrd_agent", "fyrd_runtime", "fyrd_core"] {
-        let rooms = ORDER.iter().filter_map(|listed| listed.split_once("::"));
-        let rooms = rooms.filter(|(of, _)| *of == name).map(|(_, room)| room);
-        let line = rooms.collect::<Vec<_>>().join(" -> ");
+        let modules = ORDER.iter().filter_map(|listed| listed.split_once("::"));
+        let modules = modules.filter(|(of, _)| *of == name).map(|(_, module)| module);
+        let line = modules.collect::<Vec<_>>().join(" -> ");
         assert!(design.contains(&line), "the design does not show: {line}");
     }
 }
 
 #[test]
-fn planted_circles_and_upward_arrows_are_noticed() {
-    let house_of = |core: &str, shell: &str| {
-        let mut house = House::default();
-        house.add_text("fyrd_core", core);
-        house.add_text("fyrd_agent", shell);
-        house
+fn planted_cycles_and_upward_imports_are_noticed() {
+    let sources_of = |core: &str, shell: &str| {
+        let mut sources = Sources::default();
+        sources.add_text("fyrd_core", core);
+        sources.add_text("fyrd_agent", shell);
+        sources
     };
-    let circles_of = |core: &str| circles_in(&house_of(core, ""));
+    let cycles_of = |core: &str| cycles_in(&sources_of(core, ""));
     assert_eq!(
-        circles_of("mod a { use crate::b::B; } mod b { pub struct B; }"),
+        cycles_of("mod a { use crate::b::B; } mod b { pub struct B; }"),
         [""; 0]
     );
-    let circle = ["fyrd_core::a fyrd_core::b"];
+    let cycle = ["fyrd_core::a fyrd_core::b"];
     for (a, b) in [
         ("use crate::b::B;", "pub struct B; fn f(_: crate::a::A) {}"),
         ("use super::b as c;", "fn f() { println!(\"{}\", crate::a::A); }"),
@@ -103,14 +102,14 @@ fn planted_circles_and_upward_arrows_are_noticed() {
         let core = format!(
             "pub use b::B; mod a {{ pub struct A; {a} }} mod b {{ {b} }} mod c {{ pub use crate::a::A; }}"
         );
-        assert_eq!(circles_of(&core), circle, "{core}");
+        assert_eq!(cycles_of(&core), cycle, "{core}");
     }
     // Tests may use what they like, and a module and what is in it belong together.
     let core = "mod a { mod d { use super::A; } use d::D; } mod b { #[cfg(test)] mod t { use crate::a; } \
                 use crate::c; } mod c { #[test] fn f() { crate::b::f(); } }";
-    assert_eq!(circles_of(core), [""; 0]);
+    assert_eq!(cycles_of(core), [""; 0]);
 
-    let upward = |core: &str, shell: &str| upward_in(&house_of(core, shell));
+    let upward = |core: &str, shell: &str| upward_in(&sources_of(core, shell));
     assert_eq!(upward("mod wire {}", "mod cli { use fyrd_core::wire; }"), [""; 0]);
     assert_eq!(
         upward("mod wire { use crate::swim; } mod swim {}", ""),
@@ -126,36 +125,36 @@ fn planted_circles_and_upward_arrows_are_noticed() {
     );
 }
 
-fn house() -> House {
-    let mut house = House::default();
+fn sources() -> Sources {
+    let mut sources = Sources::default();
     for (name, root) in CRATES {
-        house.add_crate(name, &Path::new(env!("CARGO_MANIFEST_DIR")).join(root));
+        sources.add_crate(name, &Path::new(env!("CARGO_MANIFEST_DIR")).join(root));
     }
-    house
+    sources
 }
 
-/// Circles of modules that stand beside each other.
-fn circles_in(house: &House) -> Vec<String> {
-    let arrows: BTreeSet<(Place, Place)> = house.arrows().iter().filter_map(beside).collect();
-    let text = |circle: &BTreeSet<Place>| {
-        let names: Vec<String> = circle.iter().map(|place| place.join("::")).collect();
+/// Cycles of sibling modules.
+fn cycles_in(sources: &Sources) -> Vec<String> {
+    let imports: BTreeSet<(Place, Place)> = sources.imports().iter().filter_map(siblings).collect();
+    let text = |cycle: &BTreeSet<Place>| {
+        let names: Vec<String> = cycle.iter().map(|place| place.join("::")).collect();
         names.join(" ")
     };
-    circles(&arrows).iter().map(text).collect()
+    cycles(&imports).iter().map(text).collect()
 }
 
-/// The modules beside each other that an arrow goes between; none if it goes out of a module or into one.
-fn beside((from, to): &(Place, Place)) -> Option<(Place, Place)> {
+/// The sibling modules that an import goes between; none if it goes out of a module or into one.
+fn siblings((from, to): &(Place, Place)) -> Option<(Place, Place)> {
     let shared = from.iter().zip(to).take_while(|(a, b)| a == b).count();
     let at = |place: &Place| place.get(..=shared).map(<[String]>::to_vec);
     Some((at(from)?, at(to)?))
 }
 
-/// Arrows between rooms that go against the order.
-fn upward_in(house: &House) -> Vec<String> {
-    let rank = |room: &str| ORDER.iter().position(|listed| *listed == room);
+/// Imports between top-level modules that go against the order.
+fn upward_in(sources: &Sources) -> Vec<String> {
+    let rank = |module: &str| ORDER.iter().position(|listed| *listed == module);
     let mut upward = Vec::new();
-    for (from, to) in rooms_in(house) {
+    for (from, to) in top_level_imports(sources) {
         let below = rank(&to).is_none_or(|to| rank(&from).is_some_and(|from| from < to));
         if !below {
             upward.push(format!("{from} -> {to}"));
@@ -164,24 +163,13 @@ fn upward_in(house: &House) -> Vec<String> {
     upward
 }
 
-/// The arrows between rooms. The small crates are a room each.
-fn rooms_in(house: &House) -> BTreeSet<(String, String)> {
-    let room = |place: &Place| match place[0].as_str() {
+/// The imports between top-level modules. The small crates are not divided.
+fn top_level_imports(sources: &Sources) -> BTreeSet<(String, String)> {
+    let module = |place: &Place| match place[0].as_str() {
         "fyrd_agent" | "fyrd_runtime" | "fyrd_core" => place[..place.len().min(2)].join("::"),
         name => name.to_owned(),
     };
-    let arrows = house.arrows();
-    let rooms = arrows.iter().map(|(from, to)| (room(from), room(to)));
-    rooms.filter(|(from, to)| from != to).collect()
-}
-
-#[test]
-fn the_picture_is_shown() {
-    let mut below: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (from, to) in rooms_in(&house()) {
-        below.entry(from).or_default().insert(to);
-    }
-    for (from, to) in &below {
-        println!("{from} -> {}", to.iter().cloned().collect::<Vec<_>>().join(", "));
-    }
+    let imports = sources.imports();
+    let modules = imports.iter().map(|(from, to)| (module(from), module(to)));
+    modules.filter(|(from, to)| from != to).collect()
 }

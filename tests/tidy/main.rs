@@ -1,5 +1,5 @@
-//! What keeps the repository readable: its pointers lead somewhere, and its rooms stand in one order. And the libraries keep
-//! what they have released.
+//! Checks of the repository: links, generated pages, the order of modules, and the released public items.
+#![cfg(unix)]
 
 mod commands;
 mod configuration;

@@ -5,32 +5,60 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 /// A copy of `tests/run` in an empty repository, where tests put programs of their own.
-struct Sandbox(tempfile::TempDir);
+struct Sandbox {
+    directory: tempfile::TempDir,
+    timeout: &'static str,
+}
 
 impl Sandbox {
     /// `flaky` is the content of the script's list of that name.
     fn new(flaky: &str) -> Sandbox {
-        let sandbox = Sandbox(tempfile::tempdir().expect("a directory"));
+        let sandbox = Sandbox {
+            directory: tempfile::tempdir().expect("a directory"),
+            timeout: "600",
+        };
         let script = include_str!("../run").replacen("\nflaky=(", &format!("\nflaky=({flaky} "), 1);
         sandbox.write("tests/run", &script);
-        fs::create_dir(sandbox.0.path().join("tests/hostile")).expect("a writable directory");
+        sandbox.write(
+            "cargo",
+            "#!/bin/sh\necho '  Executable tests/agent/main.rs (./program)'\n",
+        );
+        // Keeps the script from installing anything.
+        sandbox.write("cc", "#!/bin/sh\n");
         sandbox
     }
 
     fn write(&self, name: &str, script: &str) {
-        let path = self.0.path().join(name);
+        let path = self.directory.path().join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("a writable directory");
         fs::write(&path, script).expect("a writable directory");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("an own file");
+    }
+
+    /// Gives the test binary one test, `a::races`, which runs this script and is ignored if there is a reason.
+    fn test(&self, reason: Option<&str>, script: &str) {
+        let program = format!(
+            "#!/bin/sh
+            case $* in
+                --list*--ignored) ! {is_ignored} || echo 'a::races: test' ;;
+                --list*) echo 'a::races: test' ;;
+                *--include-ignored*) {script} ;;
+                *) echo 'test a::races ... ignored{reason}' ;;
+            esac",
+            is_ignored = reason.is_some(),
+            reason = reason.unwrap_or_default(),
+        );
+        self.write("program", &program);
     }
 
     /// The output of `tests/run KIND`, and whether it succeeds.
     fn run(&self, kind: &str) -> (String, bool) {
         let path = std::env::var("PATH").unwrap_or_default();
         let output = Command::new("bash")
-            .arg(self.0.path().join("tests/run"))
+            .arg(self.directory.path().join("tests/run"))
             .arg(kind)
-            .env("PATH", format!("{}:{path}", self.0.path().display()))
+            .env("PATH", format!("{}:{path}", self.directory.path().display()))
+            .env("FYRD_TEST_TIMEOUT", self.timeout)
             .output()
             .expect("bash");
         (
@@ -40,37 +68,20 @@ impl Sandbox {
     }
 }
 
-/// The last line of `tests/run wire`, and whether it succeeds, if cargo prints this and exits with this code.
-fn last_line(printed: &str, code: u8) -> (String, bool) {
-    let sandbox = Sandbox::new("");
-    let script =
-        format!("#!/bin/sh\ncase \"$*\" in *--no-run*) exit ;; esac\nprintf '{printed}'\nexit {code}\n");
-    sandbox.write("cargo", &script);
-    let (said, succeeds) = sandbox.run("wire");
-    (said.lines().next_back().unwrap_or_default().to_owned(), succeeds)
-}
-
 #[test]
 fn a_test_that_passes_only_alone_fails_the_run_unless_it_is_listed() {
     for (flaky, passes_alone, succeeds) in [
         ("", true, false),
-        ("'hostile a::races_too'", true, false),
-        ("'hostile a::races'", true, true),
-        ("'hostile a::races'", false, false),
+        ("'agent a::races_too'", true, false),
+        ("'agent a::races'", true, true),
+        ("'agent a::races'", false, false),
     ] {
         let sandbox = Sandbox::new(flaky);
-        sandbox.write(
-            "cargo",
-            "#!/bin/sh\necho '  Executable tests/hostile/main.rs (./program)'\n",
-        );
-        let program = format!(
-            "#!/bin/sh\n[ $1 != --list ] || exec echo 'a::races: test'\n! mkdir tried && {passes_alone}\n"
-        );
-        sandbox.write("program", &program);
-        let (said, has_succeeded) = sandbox.run("hostile");
+        sandbox.test(None, &format!("! mkdir tried && {passes_alone}"));
+        let (said, has_succeeded) = sandbox.run("agent");
         assert_eq!(has_succeeded, succeeds, "{said}");
         assert_eq!(
-            said.contains("passed alone: look for a race\nhostile a::races\n"),
+            said.contains("passed alone: look for a race\nagent a::races\n"),
             passes_alone,
             "{said}"
         );
@@ -96,18 +107,58 @@ fn the_last_line_counts_the_tests() {
             101,
             "3 passed, 2 failed, 0 skipped",
         ),
-        (
-            "error: could not compile\\n",
-            101,
-            "0 passed, 1 failed, 0 skipped",
-        ),
+        ("Segmentation fault\\n", 139, "0 passed, 1 failed, 0 skipped"),
     ] {
+        let sandbox = Sandbox::new("");
+        sandbox.test(Some(", slow"), &format!("printf '{printed}'; exit {code}"));
+        let (said, succeeds) = sandbox.run("slow");
         assert_eq!(
-            last_line(printed, code),
-            (expected.to_owned(), code == 0),
-            "{printed}"
+            (said.lines().next_back(), succeeds),
+            (Some(expected), code == 0),
+            "{said}"
         );
     }
+}
+
+#[test]
+fn a_test_without_a_tier_fails_the_run() {
+    for (reason, is_tier) in [
+        (", manual", true),
+        (", nightly", true),
+        ("", false),
+        (", flaky", false),
+        (", slow and flaky", false),
+    ] {
+        let sandbox = Sandbox::new("");
+        sandbox.test(Some(reason), "false");
+        let (said, succeeds) = sandbox.run("slow");
+        assert_eq!(succeeds, is_tier, "{reason}: {said}");
+        assert_eq!(
+            said.contains("a::races belongs to no tier"),
+            !is_tier,
+            "{reason}: {said}"
+        );
+    }
+}
+
+#[test]
+fn a_test_that_hangs_fails_after_its_timeout() {
+    let mut sandbox = Sandbox::new("");
+    sandbox.timeout = "1";
+    sandbox.test(Some(", slow"), "exec sleep 100");
+    let (said, succeeds) = sandbox.run("slow");
+    assert!(
+        !succeeds && said.contains("=== FAILED\nslow a::races\n"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_run_fails_if_the_build_does() {
+    let sandbox = Sandbox::new("");
+    sandbox.write("cargo", "#!/bin/sh\nexit 101\n");
+    let (said, succeeds) = sandbox.run("agent");
+    assert!(!succeeds, "{said}");
 }
 
 #[test]

@@ -9,9 +9,9 @@ use syn::{Attribute, Expr, ExprLit, Item, Lit, Meta, UseTree};
 /// Where a module is: the crate's name, then the modules down to it.
 pub type Place = Vec<String>;
 
-/// The modules of all crates, and the arrows between them.
+/// The modules of all crates, and the imports between them.
 #[derive(Debug, Default)]
-pub struct House {
+pub struct Sources {
     modules: BTreeMap<Place, Module>,
 }
 
@@ -24,7 +24,7 @@ struct Module {
     paths: BTreeSet<Vec<String>>,
 }
 
-impl House {
+impl Sources {
     /// Adds the crate whose root is this file.
     pub fn add_crate(&mut self, name: &str, root: &Path) {
         self.add_file(vec![name.to_owned()], root, root);
@@ -36,19 +36,19 @@ impl House {
         self.add_items(vec![name.to_owned()], &file.items, Path::new(""), Path::new(""));
     }
 
-    /// Each arrow from a module to another one.
-    pub fn arrows(&self) -> BTreeSet<(Place, Place)> {
-        let mut arrows = BTreeSet::new();
+    /// Each import from a module to another one.
+    pub fn imports(&self) -> BTreeSet<(Place, Place)> {
+        let mut imports = BTreeSet::new();
         for (place, module) in &self.modules {
             for path in module.imports.values().chain(&module.paths) {
                 if let Some(to) = self.resolve(place, path, 0)
                     && to != *place
                 {
-                    arrows.insert((place.clone(), to));
+                    imports.insert((place.clone(), to));
                 }
             }
         }
-        arrows
+        imports
     }
 
     fn add_file(&mut self, place: Place, path: &Path, root: &Path) {
@@ -122,7 +122,7 @@ impl House {
     }
 }
 
-/// Re-exports of re-exports end by then, or go in a circle of their own.
+/// Re-exports of re-exports end by then, or go in a cycle of their own.
 const DEPTH_MAX: usize = 8;
 
 /// The file of a module that the file at `path` names, counted from the crate's root.
@@ -181,7 +181,7 @@ impl Reader {
                     .imports
                     .insert(name.ident.to_string(), with(&name.ident));
             }
-            // What has no name of its own is still an arrow.
+            // What has no name of its own is still an import.
             UseTree::Rename(rename) if rename.rename == "_" => {
                 self.module.paths.insert(with(&rename.ident));
             }

@@ -808,7 +808,9 @@ mod tests {
             );
             sleep(Duration::from_millis(5)).await;
         }
-        let ended = std::process::Command::new("kill").args(["-KILL", pid]).status();
+        let ended = std::process::Command::new("sh")
+            .args(["-c", &format!("kill -KILL {pid}")])
+            .status();
         assert!(ended.unwrap().success());
     }
 

@@ -111,6 +111,7 @@ fn secs(secs: u64) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hosts_that_return_together_skip_the_jobs_of_their_absence_and_run_later_ones() {
     for (count, away, seeds) in [(5, 3, &[][..]), (5, 3, &[0, 1]), (10, 8, &[]), (5, 1, &[3, 4])] {
         for seed in 0..8 {

@@ -47,6 +47,7 @@ fn missed(world: &World, hosts: &[HostId], count: usize) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_of_thousands_reaches_all() {
     for (senders, each) in [(1, 8000), (3, 3000)] {
         for seed in 1..=2 {
@@ -71,6 +72,7 @@ fn stream_bytes(world: &World, hosts: &[HostId]) -> u64 {
 /// A node that is deaf for a moment of the burst gets the events of that moment from the others, who hold them
 /// no longer than that takes.
 #[test]
+#[ignore = "slow"]
 fn gaps_in_a_burst_are_repaired_and_push_pulls_are_small_again_soon() {
     let (mut world, hosts) = at_rest(5, Link::lan());
     let push_pulls = |world: &mut World| {
@@ -101,6 +103,7 @@ fn gaps_in_a_burst_are_repaired_and_push_pulls_are_small_again_soon() {
 
 /// The driver lets its callers wait like this.
 #[test]
+#[ignore = "slow"]
 fn senders_that_wait_for_their_turn_reach_all_with_any_number_of_events() {
     for (senders, each, loss) in [(1, 20_000, 0.05), (3, 3000, 0.0)] {
         let (mut world, hosts) = at_rest(7, Link::lan().losing(loss));

@@ -1,6 +1,6 @@
 //! Many worlds drawn from seeds. All checkers watch each of them.
 //!
-//! `cargo test --test sim campaign` runs 200 fixed seeds. One seed again, with its plan and a journal:
+//! `tests/run slow campaign::` runs 200 fixed seeds. One seed again, with its plan and a journal:
 //!
 //! ```text
 //! FYRD_SEED=17 cargo test --test sim -- --ignored --nocapture one_seed
@@ -226,6 +226,7 @@ fn assert_exemptions_are_rare(outcomes: &[Outcome]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_promise_is_broken_in_200_worlds() {
     let outcomes = run_seeds(FIXED_SEEDS);
     judge(&outcomes);
@@ -257,8 +258,9 @@ fn no_promise_is_broken_in_200_worlds() {
     assert_eq!(sums.len(), outcomes.len());
 }
 
+/// Replays the seed in `FYRD_SEED`.
 #[test]
-#[ignore = "repeats one seed: FYRD_SEED=N"]
+#[ignore = "manual"]
 fn one_seed() {
     let seed = std::env::var("FYRD_SEED").ok().and_then(|text| text.parse().ok());
     let outcome = campaign::run_with_journal(seed.expect("FYRD_SEED is the number of a seed"));
@@ -270,8 +272,9 @@ fn one_seed() {
     judge(&[outcome]);
 }
 
+/// `FYRD_SEEDS` is a number of seeds, or a range.
 #[test]
-#[ignore = "as long as you like: FYRD_SEEDS=N"]
+#[ignore = "nightly"]
 fn fresh_seeds() {
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)

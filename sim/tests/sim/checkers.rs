@@ -425,6 +425,7 @@ fn a_disk_that_gets_no_records_is_noticed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_table_that_only_grows_is_noticed() {
     let found = bites(
         None,

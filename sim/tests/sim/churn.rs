@@ -32,6 +32,7 @@ fn run(trial: &Trial, churn: Churn) -> (Report, ChurnReport) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn churn_causes_no_false_failure_loses_no_event_and_hardly_delays_any() {
     for has_sites in [false, true] {
         let load = Churn::new(1000.0, 2.0, Duration::from_secs(36));

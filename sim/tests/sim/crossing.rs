@@ -70,6 +70,7 @@ fn traffic(has_setting: bool) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn little_crosses_between_sites() {
     let (with, without) = (traffic(true), traffic(false));
     println!("bytes a second at rest, and for an event: {with:?} with site_tag, {without:?} without");
@@ -79,6 +80,7 @@ fn little_crosses_between_sites() {
 
 /// Digests in acks repair what a member has missed, so a regular push/pull seldom has anything to bring.
 #[test]
+#[ignore = "slow"]
 fn regular_push_pulls_cross_a_quarter_as_often_but_surely() {
     let streams = |has_setting| {
         let (mut world, hosts) = three_sites(1, 18, 0.0, has_setting);
@@ -113,6 +115,7 @@ fn times(loss: f64, has_setting: bool) -> Vec<Duration> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn events_reach_all_members_as_soon_as_without_sites() {
     for loss in [0.0, 0.05] {
         let (with, without) = (times(loss, true), times(loss, false));
@@ -170,6 +173,7 @@ fn events_cross_while_a_host_of_each_site_is_dead_and_not_known_to_be() {
 
 /// Queries that were on their way to the dead host still arrive.
 #[test]
+#[ignore = "slow"]
 fn queries_miss_no_more_members_than_without_sites_while_a_host_of_a_site_of_three_dies() {
     let missed = |seed, has_setting| {
         let (mut world, mut hosts) = three_sites(seed, 9, 0.0, has_setting);
@@ -223,6 +227,7 @@ fn have_event(world: &World, hosts: &[HostId], number: usize) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_event_reaches_sites_of_any_size_by_gossip_in_at_most_three_copies_each() {
     let layouts: [&[usize]; 6] = [&[3; 6], &[2; 30], &[12, 2, 1], &[3, 3, 1, 1, 1], &[4, 4], &[1, 1]];
     for sizes in layouts {
@@ -362,6 +367,7 @@ fn carriers(world: &mut World, hosts: &[HostId], site: usize, number: usize) -> 
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_event_is_lost_while_all_hosts_that_carry_news_between_sites_die() {
     let (mut world, mut hosts) = three_sites(1, 90, 0.0, true);
     let mut sent = 0;
@@ -427,6 +433,7 @@ fn guests_in_a_cluster_with_sites_hear_and_send_all_events_and_bear_a_pause() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_site_without_power_is_known_to_all_others() {
     let time = |seed, has_setting| {
         let (mut world, hosts) = three_sites(seed, 18, 0.0, has_setting);

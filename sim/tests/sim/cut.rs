@@ -25,6 +25,7 @@ fn seen_alive(world: &World, host: HostId) -> usize {
 /// A file that is made from the list loses healthy hosts if the list is short while the host does not count
 /// as cut off.
 #[test]
+#[ignore = "slow"]
 fn a_host_counts_as_cut_off_until_its_list_is_whole_again() {
     for seed in SEEDS {
         for (count, length) in [(5, 20), (5, 60), (5, 600), (40, 120)] {

@@ -15,6 +15,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// `FYRD_SEEDS=0..500` runs other worlds.
 #[test]
+#[ignore = "slow"]
 fn no_member_fails_and_no_event_is_lost_in_the_three_steps() {
     let seeds = std::env::var("FYRD_SEEDS").ok().and_then(|text| {
         let (first, end) = text.split_once("..")?;
@@ -44,6 +45,7 @@ fn no_member_fails_and_no_event_is_lost_in_the_three_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_fail_if_a_step_is_skipped() {
     for steps in [[Decrypts, Done], [Encrypts, Done]] {
         let findings = |seed| campaign::encrypt(seed, &steps).findings;

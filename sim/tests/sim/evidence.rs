@@ -80,6 +80,7 @@ fn median_notice(profile: &str, count: usize, loss: f64, end: End, evidence: boo
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_process_is_known_in_two_thirds_of_serfs_time_in_all_clusters() {
     for (profile, count, loss) in [
         ("lan", 2, 0.0),
@@ -130,6 +131,7 @@ fn mixed(world: &mut World, count: usize, fyrds: usize) -> Vec<HostId> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_few_members_that_understand_refusals_are_enough_for_all() {
     let cases = [("lan", 60, 2), ("wan", 4, 1), ("wan", 30, 1)];
     let slow = cases.map(|(profile, count, fyrds)| {
@@ -166,6 +168,7 @@ fn noticed_in_turns(seed: u64, in_turns: bool) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_member_is_probed_within_two_intervals_if_all_agree_on_turns() {
     // The pause between two refusals, and how long acks and neighbours are waited for.
     let within = secs(2) + secs(2) + millis(500);
@@ -180,6 +183,7 @@ fn a_killed_member_is_probed_within_two_intervals_if_all_agree_on_turns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_that_is_silent_has_the_time_that_serf_gives_it() {
     for (profile, count) in [("lan", 3), ("lan", 20), ("wan", 12)] {
         for end in [End::Gone, End::Stopped] {
@@ -196,7 +200,7 @@ fn a_host_that_is_silent_has_the_time_that_serf_gives_it() {
 
 /// The figures of docs/internals/design.md#evidence.
 #[test]
-#[ignore = "prints a table, and takes minutes"]
+#[ignore = "manual"]
 fn table_of_detection_times() {
     for profile in ["lan", "wan"] {
         for count in [3, 10, 60, 1000] {
@@ -210,6 +214,7 @@ fn table_of_detection_times() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_process_restarted_in_place_within_two_seconds_never_fails() {
     for (profile, count) in [("lan", 2), ("lan", 3), ("lan", 12), ("wan", 6)] {
         for seed in 1..=4 {
@@ -263,6 +268,7 @@ fn nor_does_one_that_refuses_the_only_member_who_knows_of_refusals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_whose_tcp_port_alone_is_closed_never_fails() {
     for (profile, count) in [("lan", 2), ("lan", 3), ("lan", 12), ("wan", 8)] {
         for seed in 1..=4 {
@@ -282,6 +288,7 @@ fn a_host_whose_tcp_port_alone_is_closed_never_fails() {
 /// connections that it cannot pass on. So from either side, the whole other site refuses. Only a host that is
 /// alone on its side looks like one whose process is gone: the others reach it only through that box.
 #[test]
+#[ignore = "slow"]
 fn a_cut_link_whose_end_resets_connections_is_no_evidence() {
     for (profile, count, cut_secs) in [("lan", 12, 3), ("lan", 60, 6), ("wan", 12, 25)] {
         for here in [1, 2, 3, count / 2] {

@@ -291,6 +291,7 @@ fn streams_reach_a_guest() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_promises_hold_in_a_cluster_with_guests() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
@@ -351,6 +352,7 @@ fn moves(world: &mut World, hosts: &[HostId], guest: HostId, gateway: HostId) ->
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
     for seed in 1..11 {
         let (mut world, hosts, laptop) = at_two_gateways(seed);
@@ -424,6 +426,7 @@ fn a_guest_in_need_gets_a_port_that_another_keeps_in_reserve() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_guest_stays_when_its_own_network_fails_or_it_sleeps() {
     for seed in SEEDS {
         let (mut world, hosts, laptop) = at_two_gateways(seed);
@@ -460,6 +463,7 @@ fn a_guest_finds_its_only_gateway_at_another_address() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_guest_has_at_most_a_fifth_more_traffic_than_other_members() {
     for profile in ["lan", "wan"] {
         let mut config = WorldConfig::new(1);

@@ -59,12 +59,13 @@ fn one_new_host(count: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_host_and_a_settled_cluster_know_each_others_keys_within_a_minute() {
     one_new_host(500);
 }
 
 #[test]
-#[ignore = "takes 20 s of CPU time"]
+#[ignore = "nightly"]
 fn a_new_host_and_3000_others_know_each_others_keys_within_a_minute() {
     one_new_host(3000);
 }
@@ -129,6 +130,7 @@ fn in_a_mass_start_most_requests_and_answers_travel_with_the_probes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hosts_that_start_one_after_the_other_leave_most_requests_to_the_probes() {
     let mut world = World::new(WorldConfig::new(1));
     world.tap();
@@ -150,6 +152,7 @@ fn hosts_that_start_one_after_the_other_leave_most_requests_to_the_probes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_that_no_probe_reaches_in_ten_minutes_are_asked_at_two_requests_a_second() {
     let (mut world, hosts) = fleet(250, 0.0);
     hosts.iter().for_each(|host| world.install_host_key(*host));

@@ -77,6 +77,7 @@ fn assert_heard(world: &mut World, hosts: &[HostId], what: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_incarnation_evicts_a_node_or_makes_it_unheard() {
     let limits = [
         2,
@@ -452,6 +453,7 @@ fn lone_node() -> (World, Node) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invented_names_fill_neither_list_beyond_its_bound() {
     let (world, mut node) = lone_node();
     let mut now = world.now();

@@ -133,6 +133,7 @@ fn a_site_without_a_hairpin_knows_of_a_dead_host_as_soon_as_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_site_without_a_hairpin_loses_no_host_and_no_event_on_lossy_links() {
     for seed in SEEDS {
         let (mut world, hosts) = site_alone(seed, 12);
@@ -170,6 +171,7 @@ fn messages_inside(world: &mut World, hosts: &[HostId]) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gossip_stays_at_the_announced_address_while_that_answers_and_returns_there() {
     for seed in SEEDS {
         let (mut world, hosts) = together(seed, 6, true);
@@ -197,6 +199,7 @@ fn gossip_stays_at_the_announced_address_while_that_answers_and_returns_there() 
 
 /// The router that connects a site to the others also sends packets back into the site.
 #[test]
+#[ignore = "slow"]
 fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
     for (seed, size) in SEEDS.zip([3, 6, 6, 12, 30]) {
         let (mut world, hosts) = together(seed, size, true);
@@ -228,6 +231,7 @@ fn a_site_alone_comes_together_by_its_snapshots_after_a_power_cut() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_halves_of_a_site_find_each_other_after_an_hour() {
     for seed in SEEDS {
         let (mut world, site) = site_alone(seed, 6);
@@ -269,6 +273,7 @@ fn a_seed_that_is_named_by_its_inside_address_counts_as_a_member_and_knows_itsel
 
 /// A cloud gives a host that starts again another public address.
 #[test]
+#[ignore = "slow"]
 fn a_host_keeps_its_name_with_a_new_announced_address_and_the_old_one_inside() {
     for (seed, has_snapshot) in SEEDS.zip([true, false, true, false, true]) {
         let (mut world, hosts) = together(seed, 6, false);

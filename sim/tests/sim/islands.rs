@@ -45,6 +45,7 @@ fn cut_at_the_start(seed: u64, retry: bool, for_long: Duration) -> (World, Vec<H
 }
 
 #[test]
+#[ignore = "slow"]
 fn islands_behind_one_name_become_one_cluster_within_30_s() {
     for seed in SEEDS {
         for retry in [false, true] {
@@ -146,6 +147,7 @@ fn a_lone_host_with_a_new_name_is_joined_only_at_a_seed_address_and_with_a_key()
 
 /// The address of a member that is gone now belongs to another cluster with the same key.
 #[test]
+#[ignore = "slow"]
 fn strangers_at_an_old_address_are_not_joined() {
     for (seed, key) in SEEDS.flat_map(|seed| [(seed, None), (seed, some_key())]) {
         // The dead are tried again as failed members, and the seed as one given by its address.
@@ -185,6 +187,7 @@ fn strangers_at_an_old_address_are_not_joined() {
 
 /// Discovery asks once a minute. Who answers and is no member any more is joined again.
 #[test]
+#[ignore = "slow"]
 fn discovered_nodes_are_joined_again_after_all_memory_is_gone() {
     for seed in SEEDS {
         let mut config = WorldConfig::new(seed);

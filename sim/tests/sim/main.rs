@@ -1,4 +1,5 @@
-//! Whole clusters in the simulator.
+//! Whole clusters in the simulator. A test that takes more than a CPU second has `#[ignore = "slow"]`, and runs with
+//! `tests/run slow`.
 
 mod absence;
 mod address;

@@ -595,6 +595,7 @@ fn a_link_that_works_one_way_only_fails_no_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_half_detached_node_makes_no_healthy_one_fail() {
     for seed in SEEDS {
         let mut world = world(seed);
@@ -692,6 +693,7 @@ fn no_node_asks_itself_for_an_indirect_ping() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_member_list_is_left_behind_by_a_lossy_network() {
     for seed in SEEDS {
         let mut world = world(seed);
@@ -716,6 +718,7 @@ fn no_member_list_is_left_behind_by_a_lossy_network() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_timer_still_runs_after_a_day() {
     let mut world = world(11);
     let hosts = world.cluster(3);

@@ -297,6 +297,7 @@ fn a_node_that_went_long_ago_is_not_kept_from_coming_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_that_went_while_a_node_was_away_are_gone_and_not_dialled_for_ever() {
     // It makes no difference whether the node goes to another or is met by it.
     for (seed, goes) in SEEDS.into_iter().flat_map(|seed| [(seed, true), (seed, false)]) {

@@ -38,6 +38,7 @@ fn hears_nobody(world: &World, host: HostId) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_survivors_of_half_a_cluster_never_count_as_alone() {
     let mut isolations = 0;
     for (seed, profile) in SEEDS.flat_map(|seed| [(seed, "lan"), (seed, "wan")]) {
@@ -77,6 +78,7 @@ fn a_host_is_in_a_minority_only_while_it_hears_a_member() {
 
 /// With no server left, `min` keeps the file. With one, that server would get all traffic after the partition.
 #[test]
+#[ignore = "slow"]
 fn two_load_balancers_that_are_cut_off_together_list_all_servers_or_none() {
     for (seed, profile) in SEEDS.flat_map(|seed| [(seed, "lan"), (seed, "wan")]) {
         let (mut world, hosts) = cluster(seed, profile, 7);

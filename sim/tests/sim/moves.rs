@@ -43,6 +43,7 @@ enum Old {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds() {
     let (mut runs, mut late) = (0, 0);
     for (seed, old) in SEEDS.zip([Old::Drops, Old::Refuses, Old::Another].into_iter().cycle()) {

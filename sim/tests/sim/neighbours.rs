@@ -61,6 +61,7 @@ fn times(size: usize, pace: &str, seeds: u64) -> Vec<Duration> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_without_power_is_known_to_all_after_ten_seconds() {
     for (size, seeds) in [(3, 20), (10, 10), (50, 2)] {
         let found = times(size, "lan", seeds);
@@ -72,6 +73,7 @@ fn a_host_without_power_is_known_to_all_after_ten_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_site_whose_link_is_cut_for_half_a_minute_loses_no_host() {
     for seed in 1..=5 {
         let (mut world, hosts) = three_sites(seed, 6, "lan");
@@ -108,6 +110,7 @@ fn a_site_whose_inner_network_breaks_loses_no_host_while_the_other_sites_reach_i
 
 /// Nearly all members stand at the site, so chance seldom picks one from outside for an indirect ping.
 #[test]
+#[ignore = "slow"]
 fn a_large_site_whose_inner_network_breaks_accuses_few_hosts() {
     let mut accusations = 0;
     for seed in 1..=5 {
@@ -157,6 +160,7 @@ fn is_failed_after(world: &mut World, hosts: &[HostId], host: HostId, pause: Dur
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_that_pauses_for_long_fails_at_the_pace_of_its_site() {
     for seed in 1..=5 {
         for (size, pace, pause, fails) in [

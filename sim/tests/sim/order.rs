@@ -60,6 +60,7 @@ fn assert_all_get(world: &mut World, hosts: &[HostId], last: usize, within: Dura
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_event_missed_in_an_outage_is_delivered_before_the_next_one() {
     // Hosts in all, hosts behind the link, and the length of the outage.
     for (count, isolated, outage) in [(3, 1, 4), (18, 6, 20)] {

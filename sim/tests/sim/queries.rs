@@ -154,6 +154,7 @@ fn clocks_are_levelled_after_an_older_release_has_asked_members_one_by_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_member_answers_once_at_ten_percent_loss() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 18, 0);
     world.net.links.change_all(|link| link.loss = 0.1);
@@ -185,6 +186,7 @@ fn key_queries_are_repeated_for_serf_and_its_handlers_never_run_twice() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn answers_of_any_size_bypass_a_link_that_has_just_failed() {
     for (seed, size) in (1..).zip([10, 970, 1100, 200_000]) {
         let (mut world, hosts) = cluster(with_sites(seed), 18, 0);
@@ -208,7 +210,7 @@ fn answers_of_any_size_bypass_a_link_that_has_just_failed() {
 
 /// The target of the promise. Ten queries begin in each second, at random hosts.
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "nightly"]
 fn all_queries_complete_among_3000_hosts_in_30_sites_at_two_percent_loss() {
     let mut config = with_sites(1);
     config.compress = false;

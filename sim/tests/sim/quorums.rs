@@ -85,6 +85,7 @@ fn after_a_failure(seed: u64) -> (World, Vec<HostId>, HostId) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_that_joins_the_smaller_side_at_any_moment_counts_both_sides() {
     for seed in SEEDS {
         for after in [0, 2, 4, 8, 16, 120] {
@@ -203,6 +204,7 @@ fn a_host_that_missed_a_prune_forgets_the_member_but_not_after_its_return() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn force_leave_on_any_host_clears_a_failure_even_for_a_host_that_missed_the_command() {
     for seed in SEEDS {
         let (mut world, hosts, new) = after_a_failure(seed);
@@ -248,6 +250,7 @@ fn until_the_minority_gives_up(seed: u64, profile: &str, has_sites: bool) -> Dur
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_smaller_side_gives_up_its_majority_within_the_documented_time() {
     for (profile, has_sites, bound) in [("lan", false, 35), ("wan", false, 130), ("wan", true, 130)] {
         let mut times: Vec<_> = (1..5)

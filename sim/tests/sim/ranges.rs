@@ -190,6 +190,7 @@ fn invent_members(world: &mut World, host: HostId, numbers: Range<usize>) -> usi
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restart_fetches_what_has_changed_and_no_full_list() {
     let mut world = world(1);
     let hosts = form(&mut world, 100, Duration::ZERO);
@@ -218,6 +219,7 @@ fn a_restart_fetches_what_has_changed_and_no_full_list() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_members_do_not_gossip_the_list_that_they_have_fetched() {
     let mut world = world(2);
     world.tap();
@@ -279,6 +281,7 @@ fn two_clusters_merge_through_a_new_member_that_joins_both() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lists_above_the_size_limit_of_a_stream_are_repaired_in_both_directions() {
     let mut config = WorldConfig::new(4);
     (config.link, config.compress) = (Link::lan(), false);
@@ -356,7 +359,7 @@ fn a_peer_that_is_replaced_after_its_ack_gets_the_full_list() {
 
 /// A tool: prints the traffic of 400 agents by kind. Headers of IP, UDP and TCP are not counted.
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual"]
 fn traffic_of_400_agents() {
     for pause in [0, 5, 40].map(Duration::from_millis) {
         let mut world = world(1);

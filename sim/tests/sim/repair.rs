@@ -96,6 +96,7 @@ fn missed_news_arrives_after_two_probes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn at_rest_push_pulls_are_rare_and_never_end() {
     let mut bytes = Vec::new();
     // A push/pull by range digests takes two streams.
@@ -134,6 +135,7 @@ fn dialled_in_a_storm(profile: Profile, nodes: usize, a_second: u32) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_storm_of_changes_brings_no_storm_of_exchanges() {
     for a_second in [1, 10] {
         let [with, plain] = [lan(), without()].map(|profile| dialled_in_a_storm(profile, 100, a_second));
@@ -164,6 +166,7 @@ fn forms_at_once(profile: &Profile, seed: u64) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_that_start_together_and_join_through_several_see_all_in_seconds() {
     let paced = Profile {
         eager_share: 0,
@@ -217,6 +220,7 @@ fn missed_death(seed: u64) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_missed_a_death_learns_it_when_the_member_refuses() {
     let times: Vec<Duration> = (1..=12).map(missed_death).collect();
     println!("{times:?}");

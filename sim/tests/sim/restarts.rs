@@ -233,6 +233,7 @@ fn a_member_that_returns_after_a_long_time_is_announced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leave_ends_in_time_with_every_profile_and_when_all_leave_at_once() {
     let mut late = Vec::new();
     for name in ["lan", "wan", "local"] {

@@ -132,7 +132,7 @@ fn confirmations_accumulate_under_heavy_loss() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "nightly"]
 fn three_thousand_hosts_rotate_within_half_a_minute_at_two_percent_loss() {
     let took = time_under_loss(1, 3000, "wan", Link::wan().losing(0.02));
     println!("{took:?}");
@@ -677,6 +677,7 @@ fn exclude_thief(seeds: Range<u64>, tactic: Tactic, fault: Option<fn(HostId) -> 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_thief_never_makes_a_rotation_falsely_succeed() {
     assert_eq!(exclude_thief(0..10, Tactic::Stealth, None), (10, String::new()));
     assert_eq!(exclude_thief(0..5, Tactic::Sabotage, None).1, "");
@@ -716,6 +717,7 @@ fn change_by_hand(seed: u64, tactic: Tactic, fault: Option<fn(HostId) -> Fault>)
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_rounds_by_hand_succeed_on_rings_that_a_thief_has_filled() {
     for (seed, tactic) in (0..6).zip(
         [Tactic::Stealth, Tactic::Sabotage, Tactic::Rotations]

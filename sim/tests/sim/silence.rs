@@ -54,6 +54,7 @@ fn mistakes(seed: u64, gap: Duration, minds_silence: bool) -> [usize; 2] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves() {
     // In a millisecond some thirty datagrams are read, of those that have waited longest.
     let gaps = [
@@ -113,6 +114,7 @@ fn a_host_that_is_cut_off_learns_that_it_is_alone() {
 /// Few living members are left to be heard. Deaths are noticed all the same, and no later. One world takes up
 /// to twice as long as another, so their sums are compared.
 #[test]
+#[ignore = "slow"]
 fn survivors_of_a_disaster_notice_it() {
     for left in [1, 2, 5, 10, 20] {
         let [without, with] = [false, true].map(|minds_silence| {
@@ -152,6 +154,7 @@ fn told(world: &World, host: HostId) -> Vec<(Time, bool)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_an_isolated_host_reports_its_isolation_and_does_so_in_ten_seconds() {
     for seed in 1..=6 {
         for count in [3, 10, 40] {
@@ -234,6 +237,7 @@ fn a_host_that_lost_most_members_reports_it_in_10_s_until_they_have_failed() {
 
 /// A rack goes down: three of its hosts may well be probed in a row, but the others are heard meanwhile.
 #[test]
+#[ignore = "slow"]
 fn a_rack_that_dies_makes_no_other_host_count_as_cut_off() {
     for seed in 1..=3 {
         let mut world = World::new(WorldConfig::new(seed));

@@ -37,6 +37,7 @@ fn ask(world: &mut World, host: HostId) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_query_from_a_site_is_answered_by_all_members() {
     for seed in SEEDS {
         let (mut world, hosts) = two_sites(seed);
@@ -51,6 +52,7 @@ fn a_query_from_a_site_is_answered_by_all_members() {
 
 /// An event that reaches the host in the middle by a push/pull is not gossiped on, and waits for a repair.
 #[test]
+#[ignore = "slow"]
 fn nearly_every_event_from_a_site_is_everywhere_within_a_second() {
     let mut late = Vec::new();
     for seed in SEEDS {

@@ -77,6 +77,7 @@ fn calm(world: &mut World, hosts: &[HostId]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_nodes_agree_again_after_any_trouble() {
     for seed in (0..20).chain([134, 154]) {
         let mut config = WorldConfig::new(seed);

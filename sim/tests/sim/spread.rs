@@ -121,6 +121,7 @@ impl Spread {
 }
 
 #[test]
+#[ignore = "slow"]
 fn news_does_not_wait_for_the_rounds_and_costs_no_more_packets() {
     let mut all = [(0, 0); 2];
     for (nodes, loss, events, faster) in [
@@ -169,6 +170,7 @@ fn missed_by_gossip(profile: Profile, loss: f64) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn neighbours_on_the_ring_leave_no_member_out() {
     let random = |profile| Profile {
         gossip_ring: 0,
@@ -207,6 +209,7 @@ fn longest_queue(world: &mut World, micros: u64) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flood_waits_for_the_rounds_if_peers_cannot_take_it() {
     let (mut world, hosts) = at_rest(eager(), Link::lan(), 30, 3);
     world.tap();
@@ -229,6 +232,7 @@ fn a_flood_waits_for_the_rounds_if_peers_cannot_take_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_arrives_whole_within_half_a_second() {
     let mut late = 0;
     // At loss, one of 300 times 60 may be missed by all copies, and is brought by the digests of acks.

@@ -69,6 +69,7 @@ fn noticed(seed: u64, shape: Shape, as_serf: bool) -> Notice {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hosts_that_stand_still_at_times_notice_deaths_about_as_soon_as_with_serf() {
     const SEEDS: u64 = 15;
     for (agents, stall_ms, period_ms) in [
@@ -135,6 +136,7 @@ fn starved(seed: u64, period: Duration, notices: bool) -> (f64, usize) {
 /// A host runs a thousand agents, or its container has too little processor time. All answer late, and more
 /// questions make all answers later still.
 #[test]
+#[ignore = "slow"]
 fn hosts_that_seldom_get_a_processor_make_no_more_work_for_each_other() {
     for (seed, period) in [(1, 700), (2, 1000)] {
         let period = Duration::from_millis(period);
@@ -193,6 +195,7 @@ fn cost_of_restarts(seed: u64, count: usize) -> (usize, usize) {
 
 /// The rules for overload begin at 100 members, so 99 show the cost without them.
 #[test]
+#[ignore = "slow"]
 fn slow_restarts_in_an_overloaded_cluster_cause_no_suspicions() {
     for seed in 1..=2 {
         let [without, with] = [99, 100].map(|count| cost_of_restarts(seed, count));

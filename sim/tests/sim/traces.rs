@@ -24,7 +24,7 @@ const HEADING: &str = "\
 ";
 
 #[test]
-#[ignore = "compares with code of before: see sim/tests/sim/traces.rs"]
+#[ignore = "manual"]
 fn behaviour_is_unchanged() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/traces.txt");
     let text = std::fs::read_to_string(&path).expect("traces.txt can be read");

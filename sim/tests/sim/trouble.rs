@@ -173,6 +173,7 @@ fn wrong_views_through_a_hub(seed: u64) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sites_joined_by_one_host_alone_see_each_other() {
     let runs: Vec<f64> = SEEDS.map(wrong_views_through_a_hub).collect();
     // It would be a tenth of the time if the members for indirect pings were drawn only at random.

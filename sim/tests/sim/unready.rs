@@ -61,6 +61,7 @@ fn failed(world: &World, hosts: &[HostId]) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_thousand_hosts_that_become_unfit_at_once_agree_again_and_none_fails() {
     let mut world = World::new(WorldConfig::new(1));
     let hosts = world.acquainted(1000);

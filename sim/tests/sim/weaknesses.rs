@@ -175,8 +175,8 @@ fn every_weakness_has_its_tests() {
             );
             let ignored = before.iter().find(|line| line.contains("#[ignore"));
             assert!(
-                ignored.is_none_or(|line| line.contains("(tests/run)")),
-                "{test} is ignored"
+                ignored.is_none_or(|line| !line.contains("manual") && !line.contains("nightly")),
+                "CI does not run {test}"
             );
         }
     }

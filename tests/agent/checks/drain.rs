@@ -8,7 +8,7 @@ fn is_drained_for(member: &Agent) -> bool {
 }
 
 #[test]
-#[ignore = "needs the real Serf, network namespaces, nftables and root (tests/run)"]
+#[ignore = "root"]
 fn a_drain_reaches_a_member_without_udp_and_fails_if_it_reaches_none() {
     for kinds in [
         [Kind::Fyrd, Kind::Fyrd],

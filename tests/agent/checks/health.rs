@@ -142,7 +142,7 @@ fn an_unfit_host_never_looks_fit() {
 
 /// Serf bundles events for up to three seconds, and hands only the last one of a member to its handlers.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn handlers_of_serf_hear_of_a_host_whose_checks_pass_right_after_its_join() {
     let fyrd = Plan::new(Kind::Fyrd, "fyrd").start();
     let serf = Plan::new(Kind::Serf, "serf").arg("-event-handler=member-join=cat >>joined");
@@ -493,7 +493,7 @@ fn a_tag_drain_without_a_reason_is_no_drain() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_drain_works_with_an_agent_of_serf() {
     let serf = Plan::new(Kind::Serf, "serf").start();
     let fyrd = Plan::new(Kind::Fyrd, "fyrd").join(&serf).start();

@@ -13,10 +13,9 @@ use std::time::{Duration, Instant};
 
 use regex::Regex;
 
-use crate::support::TIMEOUT;
+use crate::support::{self, Kind, TIMEOUT};
 
 const FYRD: &str = env!("CARGO_BIN_EXE_fyrd");
-const SERF: &str = "serf";
 const KEY: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
 const OTHER_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 
@@ -30,7 +29,7 @@ struct Agent {
 impl Agent {
     fn start(name: &str, extra: &[&str]) -> Agent {
         let (gossip, rpc) = (free_address(), free_address());
-        let child = Command::new(SERF)
+        let child = Command::new(Kind::Serf.program())
             .args([
                 "agent",
                 "-profile=local",
@@ -49,7 +48,10 @@ impl Agent {
         let agent = Agent { child, gossip, rpc };
         // With rpc_auth set, "Authentication required" is a sign of life as well.
         poll("the agent answers", || {
-            !agent.run(SERF, &["members"]).text().contains("Error connecting")
+            !agent
+                .run(Kind::Serf.program(), &["members"])
+                .text()
+                .contains("Error connecting")
         });
         agent
     }
@@ -61,11 +63,14 @@ impl Agent {
             &[extra, &["-tag", "role=web", "-tag", "dc=e<a>st"]].concat(),
         );
         let second = Agent::start("n2", extra);
-        assert_eq!(first.run(SERF, &["join", &second.gossip]).code, Some(0));
+        assert_eq!(
+            first.run(Kind::Serf.program(), &["join", &second.gossip]).code,
+            Some(0)
+        );
         for agent in [&first, &second] {
             poll("the agents know each other", || {
                 agent
-                    .run(SERF, &["members", "-status=alive"])
+                    .run(Kind::Serf.program(), &["members", "-status=alive"])
                     .stdout
                     .lines()
                     .count()
@@ -139,7 +144,7 @@ fn run<S: AsRef<OsStr>>(program: &str, words: &[S], environment: &[(&str, &str)]
 }
 
 fn compare<S: AsRef<OsStr> + std::fmt::Debug>(words: &[S], environment: &[(&str, &str)]) -> Outcome {
-    let serf = run(SERF, words, environment);
+    let serf = run(Kind::Serf.program(), words, environment);
     let mut fyrd = run(FYRD, words, environment);
     // After a key change, Fyrd adds one line: Serf's agents cannot report whether they keep the key over a restart.
     if fyrd
@@ -225,7 +230,7 @@ fn poll(what: &str, mut done: impl FnMut() -> bool) {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn dispatcher() {
     let cases: &[&[&str]] = &[
         &[],
@@ -288,7 +293,7 @@ fn dispatcher() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn flag_syntax() {
     let cases: &[&[&str]] = &[
         &["members", "--h"],
@@ -333,7 +338,7 @@ fn flag_syntax() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn no_connection() {
     let nobody = free_address();
     for command in [
@@ -391,7 +396,7 @@ fn no_connection() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn reading_commands() {
     let (n1, n2) = Agent::start_pair(&[]);
     let members = n1.compare(&["members"]);
@@ -449,12 +454,12 @@ fn reading_commands() {
 
 /// Coordinates change with every probe, so that the programs need not agree at the first try.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn rtt() {
     let (n1, _n2) = Agent::start_pair(&[]);
     for words in [&["rtt", "n2"][..], &["rtt", "n1", "n1"], &["rtt", "n1", "n2"]] {
         poll("both programs estimate the same", || {
-            let (serf, fyrd) = (n1.run(SERF, words), n1.run(FYRD, words));
+            let (serf, fyrd) = (n1.run(Kind::Serf.program(), words), n1.run(FYRD, words));
             // There is no coordinate before the first probe.
             fyrd.stdout.starts_with("Estimated n") && serf == fyrd
         });
@@ -462,7 +467,7 @@ fn rtt() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn changing_commands() {
     let (n1, n2) = Agent::start_pair(&[]);
     let cases: &[&[&str]] = &[
@@ -501,26 +506,36 @@ fn changing_commands() {
     );
     let outcome = n1.run(FYRD, &["tags", "-set=made=here"]);
     assert_eq!(outcome.stdout, "Successfully updated agent tags\n");
-    assert!(n1.run(SERF, &["members"]).stdout.contains("made=here"));
+    assert!(
+        n1.run(Kind::Serf.program(), &["members"])
+            .stdout
+            .contains("made=here")
+    );
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn leave_and_force_leave() {
     let mut outcomes = Vec::new();
-    for program in [SERF, FYRD] {
+    for program in [Kind::Serf.program(), FYRD] {
         let (n1, mut n2) = Agent::start_pair(&[]);
         outcomes.push((n2.run(program, &["leave"]), n2.wait()));
         let (mut n3, n4) = Agent::start_pair(&[]);
         drop(n4);
         poll("the failure is seen", || {
-            n3.run(SERF, &["members", "-status=failed"]).stdout.contains("n2")
+            n3.run(Kind::Serf.program(), &["members", "-status=failed"])
+                .stdout
+                .contains("n2")
         });
         outcomes.push((n3.run(program, &["force-leave", "n2"]), None));
-        assert!(n3.run(SERF, &["members", "-status=left"]).stdout.contains("n2"));
+        assert!(
+            n3.run(Kind::Serf.program(), &["members", "-status=left"])
+                .stdout
+                .contains("n2")
+        );
         outcomes.push((n3.run(program, &["force-leave", "-prune", "n2"]), None));
         poll("the member is gone", || {
-            !n3.run(SERF, &["members"]).stdout.contains("n2")
+            !n3.run(Kind::Serf.program(), &["members"]).stdout.contains("n2")
         });
         outcomes.push((n3.run(program, &["leave", "junk"]), n3.wait()));
         drop(n1);
@@ -534,7 +549,7 @@ fn leave_and_force_leave() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn authentication() {
     let directory = tempfile::tempdir().unwrap();
     let config = directory.path().join("config.json");
@@ -573,7 +588,7 @@ fn authentication() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn keys() {
     let (n1, _n2) = Agent::start_pair(&["-encrypt", KEY]);
     let cases: &[&[&str]] = &[
@@ -599,7 +614,7 @@ fn keys() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn queries() {
     let (n1, n2) = Agent::start_pair(&[
         "-event-handler",
@@ -632,7 +647,7 @@ fn queries() {
 
 #[cfg(unix)]
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn payloads_may_be_any_bytes() {
     use std::os::unix::ffi::OsStringExt;
     let agent = Agent::start("n1", &["-event-handler", "query:echo=cat"]);
@@ -641,7 +656,7 @@ fn payloads_may_be_any_bytes() {
         .map(OsString::from)
         .collect();
     let payload = OsString::from_vec(b"a\xff\x01b\n".to_vec());
-    for program in [SERF, FYRD] {
+    for program in [Kind::Serf.program(), FYRD] {
         let output = Command::new(program)
             .args(&words)
             .arg(&payload)
@@ -655,11 +670,11 @@ fn payloads_may_be_any_bytes() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn reachability() {
     let (n1, n2) = Agent::start_pair(&[]);
     // Acks come in any order, and so are only counted.
-    for program in [SERF, FYRD] {
+    for program in [Kind::Serf.program(), FYRD] {
         let outcome = n1.run(program, &["reachability", "-verbose"]);
         assert_eq!(outcome.code, Some(0), "{outcome:?}");
         let mut lines: Vec<&str> = outcome.stdout.lines().collect();
@@ -675,9 +690,11 @@ fn reachability() {
         assert_eq!(lines, expected, "{program}");
     }
     drop(n2);
-    for program in [SERF, FYRD] {
+    for program in [Kind::Serf.program(), FYRD] {
         poll("the failure is seen", || {
-            n1.run(SERF, &["members", "-status=failed"]).stdout.contains("n2")
+            n1.run(Kind::Serf.program(), &["members", "-status=failed"])
+                .stdout
+                .contains("n2")
         });
         let outcome = n1.run(program, &["reachability"]);
         assert_eq!(outcome.code, Some(0), "{outcome:?}");
@@ -689,9 +706,9 @@ fn reachability() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn keygen() {
-    for program in [SERF, FYRD] {
+    for program in [Kind::Serf.program(), FYRD] {
         for words in [&["keygen"][..], &["keygen", "-x", "junk"]] {
             let outcome = run(program, words, &[]);
             assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(0), ""));
@@ -782,25 +799,19 @@ impl Drop for Running {
 
 #[cfg(unix)]
 fn interrupt(running: &[Running]) {
-    let ids = running.iter().map(|running| running.child.id().to_string());
-    assert!(
-        Command::new("kill")
-            .arg("-INT")
-            .args(ids)
-            .status()
-            .unwrap()
-            .success()
-    );
+    for running in running {
+        support::signal(running.child.id(), "INT");
+    }
 }
 
 #[cfg(unix)]
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_query_that_is_cut_short() {
     for end_by_signal in [true, false] {
         let agent = Agent::start("n1", &[]);
-        let mut both =
-            [SERF, FYRD].map(|program| Running::start(program, &["query", "-timeout=60s", "x"], &agent));
+        let mut both = [Kind::Serf.program(), FYRD]
+            .map(|program| Running::start(program, &["query", "-timeout=60s", "x"], &agent));
         both.iter_mut().for_each(|query| query.wait_for("Ack from 'n1'"));
         if end_by_signal {
             interrupt(&both);
@@ -816,12 +827,12 @@ fn a_query_that_is_cut_short() {
 
 #[cfg(unix)]
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn monitor() {
     for end_by_signal in [true, false] {
         let agent = Agent::start("n1", &[]);
-        let mut both =
-            [SERF, FYRD].map(|program| Running::start(program, &["monitor", "-log-level=debug"], &agent));
+        let mut both = [Kind::Serf.program(), FYRD]
+            .map(|program| Running::start(program, &["monitor", "-log-level=debug"], &agent));
         for monitor in &mut both {
             monitor.wait_for("agent: Serf agent starting");
             monitor.wait_for("Accepted client");
@@ -829,7 +840,7 @@ fn monitor() {
         // A stream may still be starting when the first lines of the log come. Held back for others to come
         // with it, such an event could come after the one that is looked for.
         poll("both monitors are subscribed", || {
-            agent.run(SERF, &["event", "-coalesce=false", "ready"]);
+            agent.run(Kind::Serf.program(), &["event", "-coalesce=false", "ready"]);
             both.iter_mut().all(|monitor| {
                 monitor.seen.extend(monitor.lines.try_iter());
                 monitor.seen.iter().any(|line| line == "\tName: \"ready\"")
@@ -838,7 +849,10 @@ fn monitor() {
         for monitor in &mut both {
             monitor.seen.clear();
         }
-        agent.run(SERF, &["event", "-coalesce=false", "deploy", "a\"\u{e4}"]);
+        agent.run(
+            Kind::Serf.program(),
+            &["event", "-coalesce=false", "deploy", "a\"\u{e4}"],
+        );
         for monitor in &mut both {
             monitor.wait_for("agent: Received event: user-event: deploy");
             monitor.wait_for("\"deploy\"");
@@ -875,7 +889,7 @@ impl Running {
 
 /// The reader of a pipe may go away at any time, as `head` does.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_closed_pipe_ends_the_program_quietly() {
     let agent = Agent::start("n1", &[]);
     for words in [
@@ -896,7 +910,7 @@ fn a_closed_pipe_ends_the_program_quietly() {
         drop(child.stdout.take());
         poll("the program ends", || {
             // Something for monitor to write.
-            agent.run(SERF, &["event", "x"]);
+            agent.run(Kind::Serf.program(), &["event", "x"]);
             child.try_wait().unwrap().is_some()
         });
         let mut errors = String::new();

@@ -220,7 +220,7 @@ const BAD_ARGUMENTS: &[BadArguments] = &[
 ];
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn every_error_has_serfs_words_and_status_1() {
     let folder = tempfile::tempdir().expect("a folder");
     write_files(folder.path());
@@ -278,7 +278,7 @@ fn an_error_is_one_line() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_port_in_use_is_named() {
     let holder = Plan::new(Kind::Fyrd, "holder").start();
     let (gossip, rpc) = (holder.gossip_port(), holder.rpc_port());

@@ -177,13 +177,13 @@ fn a_restart_of_the_asked_agent_does_not_make_the_others_new() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_restart_of_the_asked_agent_does_not_make_serfs_members_new() {
     restart_beside(Kind::Serf);
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn serf_members_send_no_report_and_log_no_query() {
     let a = plan("a").start();
     let serf = Plan::new(Kind::Serf, "s")

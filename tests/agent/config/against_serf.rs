@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::Kind;
+
 /// The expected output, compared with Serf's.
 enum Ours {
     /// The same.
@@ -119,7 +121,7 @@ const FLAGS: &[(&[&str], Ours)] = &[
 ];
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn bad_files_give_serfs_words() {
     compare_all(
         FILES
@@ -129,7 +131,7 @@ fn bad_files_give_serfs_words() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn bad_flags_give_serfs_words() {
     compare_all(
         FLAGS
@@ -139,13 +141,13 @@ fn bad_flags_give_serfs_words() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn too_large_tags_give_serfs_words() {
     compare_all([(vec![format!("-tag=a={}", "x".repeat(600))], &Same)].into_iter());
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_port_in_use_gives_serfs_words() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let bind = format!("-bind={}", taken.local_addr().unwrap());
@@ -154,12 +156,11 @@ fn a_port_in_use_gives_serfs_words() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn bad_flag_values_go_to_the_error_channel() {
-    need_serf();
     for flag in ["-nosuch", "-protocol=x", "-retry-max=x", "-syslog=maybe", "-node"] {
         let directory = tempfile::tempdir().unwrap();
-        let theirs = run("serf", &[flag.to_string()], directory.path());
+        let theirs = run(Kind::Serf.program(), &[flag.to_string()], directory.path());
         let ours = run(env!("CARGO_BIN_EXE_fyrd"), &[flag.to_string()], directory.path());
         assert_eq!(text(&ours.stderr), text(&theirs.stderr), "{flag}");
         assert_eq!(ours.status.code(), theirs.status.code(), "{flag}");
@@ -171,17 +172,8 @@ fn bad_flag_values_go_to_the_error_channel() {
     }
 }
 
-fn need_serf() {
-    let found = Command::new("serf").arg("version").output().is_ok();
-    assert!(
-        found,
-        "this test compares with the real serf, which is not installed: run tests/run, or apt-get install serf"
-    );
-}
-
 /// Runs both with each input; shows all differences before it fails.
 fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Ours)>) {
-    need_serf();
     let mut differences = 0;
     for (flags, expected) in cases {
         let directory = tempfile::tempdir().unwrap();
@@ -196,15 +188,29 @@ fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Ours)>) {
         ));
         let fine = match expected {
             Other(words, _) => ours == (words.to_string(), Some(1)),
-            Same => ours == normal(&run("serf", &with_free_ports(&flags), directory.path())),
+            Same => {
+                ours == normal(&run(
+                    Kind::Serf.program(),
+                    &with_free_ports(&flags),
+                    directory.path(),
+                ))
+            }
             More => {
-                let theirs = normal(&run("serf", &with_free_ports(&flags), directory.path()));
+                let theirs = normal(&run(
+                    Kind::Serf.program(),
+                    &with_free_ports(&flags),
+                    directory.path(),
+                ));
                 ours.0.starts_with(theirs.0.trim_end()) && ours.1 == theirs.1
             }
         };
         if !fine {
             differences += 1;
-            let theirs = normal(&run("serf", &with_free_ports(&flags), directory.path()));
+            let theirs = normal(&run(
+                Kind::Serf.program(),
+                &with_free_ports(&flags),
+                directory.path(),
+            ));
             println!(
                 "--- {flags:?}\nours   {:?}: {}\ntheirs {:?}: {}",
                 ours.1, ours.0, theirs.1, theirs.0

@@ -165,7 +165,7 @@ fn a_mistake_changes_nothing_and_is_named() {
 
 /// Beside the real Serf: both read a hidden file, and Serf ends at what an editor leaves.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn files_that_editors_leave_behind_are_skipped() {
     for kind in [Kind::Fyrd, Kind::Serf] {
         let plan = plan(kind, r#"{"tags":{"a":"1","a":"2"}}"#)
@@ -216,7 +216,7 @@ fn a_directory_that_becomes_empty_changes_nothing() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn reload_messages_are_serfs() {
     for kind in [Kind::Fyrd, Kind::Serf] {
         // Flags beat files, so the level is left to the file.
@@ -433,7 +433,7 @@ fn a_start_a_reload_and_validate_agree_on_each_configuration() {
 }
 
 #[test]
-#[ignore = "needs network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_host_without_a_private_address_is_valid_if_its_agent_starts() {
     let network = Routed::new(1).unwrap();
     let (launcher, key) = (network.launcher(0), format!("-encrypt={KEY_32}"));

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 
+use crate::support::tier::tool;
 use crate::support::{Finished, KEY_32, Kind, Plan};
 
 fn validate(folder: &Path, words: &[&str]) -> Finished {
@@ -274,7 +275,7 @@ fn what_only_the_node_refuses_is_reported() {
 /// The schema and the decoder have the same rules, except for input that only the decoder accepts, as Serf
 /// does: null, keys in other cases, and numbers with a fraction.
 #[test]
-#[ignore = "needs python3-jsonschema (tests/run)"]
+#[ignore = "tools"]
 fn the_schema_and_the_agent_refuse_the_same() {
     const CHECK: &str = "import json, jsonschema, sys
 folder = sys.argv[1]
@@ -322,7 +323,7 @@ print(json.dumps([valid(config) for config in json.load(open(folder + '/configs'
         serde_json::to_vec(&configs).unwrap(),
     )
     .unwrap();
-    let judged = Command::new("python3")
+    let judged = tool("python3")
         .args(["-c", CHECK, folder.path().to_str().unwrap()])
         .stderr(Stdio::inherit())
         .output()

@@ -55,14 +55,7 @@ impl Agent {
     }
 
     fn signal(&self, name: &str) {
-        let pid = self.child.id().to_string();
-        assert!(
-            Command::new("kill")
-                .args([format!("-{name}"), pid])
-                .status()
-                .unwrap()
-                .success()
-        );
+        crate::support::signal(self.child.id(), name);
     }
 
     /// Runs a command against it.
@@ -359,10 +352,7 @@ fn signals_without_a_meaning_are_ignored() {
         .into_iter()
         .chain((35..=64).map(|number| number.to_string()))
     {
-        let sent = Command::new("kill")
-            .args(["-s", &name, &agent.child.id().to_string()])
-            .status();
-        assert!(sent.unwrap().success(), "{name}");
+        agent.signal(&name);
     }
     assert_eq!(agent.command(&["members"]).status.code(), Some(0));
     assert_eq!(agent.child.try_wait().unwrap(), None);

@@ -9,21 +9,16 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::port::Port;
+use crate::support::tier::unshare;
 use crate::support::{self, Kind, TIMEOUT, eventually, until};
 
 /// Runs an agent of a kind with `folder` in the place of `/dev`.
 fn command(kind: Kind, folder: &Path, flags: &[&str]) -> Command {
-    let uid = Command::new("id").arg("-u").output().unwrap();
-    let namespaces: &[&str] = if uid.stdout == b"0\n" {
-        &["-m"]
-    } else {
-        &["-m", "-r"]
-    };
     let script = "mount --bind \"$0\" /dev && exec \"$@\"";
     let mut command = Command::new("setpriv");
     command
-        .args(["--pdeathsig", "KILL", "--", "unshare"])
-        .args(namespaces)
+        .args(["--pdeathsig", "KILL", "--"])
+        .args(unshare("--mount"))
         .args(["sh", "-c", script])
         .arg(folder)
         .args([
@@ -80,7 +75,7 @@ fn receive(daemon: &UnixDatagram, text: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs the real Serf and a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn records_are_those_of_serf() {
     let (_keep, settings) = config(r#"{"syslog_facility":"daemon"}"#);
     for kind in [Kind::Serf, Kind::Fyrd] {
@@ -107,7 +102,7 @@ fn records_are_those_of_serf() {
 }
 
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn the_level_filters() {
     let folder = tempfile::tempdir().unwrap();
     let daemon = UnixDatagram::bind(folder.path().join("log")).unwrap();
@@ -132,7 +127,7 @@ fn the_level_filters() {
 }
 
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_restarted_daemon_is_found_again_and_a_stream_will_do() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("log");
@@ -165,7 +160,7 @@ fn a_restarted_daemon_is_found_again_and_a_stream_will_do() {
 }
 
 #[test]
-#[ignore = "needs the real Serf and a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn errors_are_serfs() {
     let folder = tempfile::tempdir().unwrap();
     let (_keep, bad) = config(r#"{"syslog_facility":"LOCAL8"}"#);

@@ -40,7 +40,7 @@ fn names(output: &str, prefix: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn every_event_reaches_every_agent_once() {
     let agents = cluster();
     let rounds = 15;
@@ -82,7 +82,7 @@ fn every_event_reaches_every_agent_once() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn only_selected_members_answer_a_query() {
     let agents = cluster();
     let table: [(&[&str], &[&str]); 6] = [
@@ -114,7 +114,7 @@ fn only_selected_members_answer_a_query() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_new_member_gets_past_events_only_on_request() {
     let agents = cluster();
     for n in 0..5 {
@@ -155,7 +155,7 @@ fn a_new_member_gets_past_events_only_on_request() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn an_event_name_in_latin1_loses_only_that_event() {
     let serf = plan(Kind::Serf, "serf", "web").start();
     let present = plan(Kind::Fyrd, "present", "web").join(&serf).start();

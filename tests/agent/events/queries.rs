@@ -172,7 +172,7 @@ fn a_member_with_an_rpc_stream_gives_its_reason_and_is_still_awaited() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn serf_is_listed_as_silent_and_its_client_gets_no_reasons() {
     let fyrd = cluster(&[("fyrd", "exit 3")]).remove(0);
     let serf = Plan::new(Kind::Serf, "serf")

@@ -35,7 +35,7 @@ fn counts(output: &str) -> (usize, usize) {
 }
 
 #[test]
-#[ignore = "needs a network namespace and root (tests/run)"]
+#[ignore = "root"]
 fn all_of_100_queries_complete_among_18_agents_at_ten_percent_loss() {
     let network = network();
     let agents = lossy_cluster(&network, &[Kind::Fyrd; 18]);
@@ -55,7 +55,7 @@ fn all_of_100_queries_complete_among_18_agents_at_ten_percent_loss() {
 }
 
 #[test]
-#[ignore = "needs the real Serf, a network namespace and root (tests/run)"]
+#[ignore = "root"]
 fn internal_queries_are_repeated_for_serf_and_its_handlers_run_once() {
     let network = network();
     let agents = lossy_cluster(
@@ -75,7 +75,7 @@ fn internal_queries_are_repeated_for_serf_and_its_handlers_run_once() {
 }
 
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn an_agent_that_cannot_reach_its_advertised_address_gets_its_own_responses() {
     let network = network();
     let agent = Plan::new(Kind::Fyrd, "alone")

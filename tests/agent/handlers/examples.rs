@@ -25,8 +25,8 @@ fn rule() -> String {
 
 const WEB: [usize; 3] = [1, 2, 3];
 
-fn start() -> Option<Hosts> {
-    let hosts = Hosts::cluster(&["hook", "w1", "w2", "w3"])?;
+fn start() -> Hosts {
+    let hosts = Hosts::cluster(&["hook", "w1", "w2", "w3"]);
     hosts.succeed(0, &format!("systemd-run --unit=hook python3 -c '{HOOK}'"));
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/handlers");
     side_by_side(&[0, 1, 2, 3], |&host| {
@@ -67,13 +67,13 @@ RULE
                 .success()
         });
     }
-    Some(hosts)
+    hosts
 }
 
 #[test]
-#[ignore = "needs root (tests/run)"]
+#[ignore = "root"]
 fn the_example_handlers_work_on_real_hosts() {
-    let Some(hosts) = start() else { return };
+    let hosts = start();
     let list = hosts.succeed(1, "fyrd handlers list");
     assert!(!list.contains("ignored"), "{list}");
     for (query, answer) in [("load", "."), ("facts", "\"processors\""), ("units", "none")] {

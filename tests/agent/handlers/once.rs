@@ -81,7 +81,7 @@ fn is_idle(agent: &Agent) -> bool {
 }
 
 #[test]
-#[ignore = "needs network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn one_host_tells_of_each_failure_and_in_a_split_only_the_larger_side() {
     let mut network =
         Routed::new(2).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));

@@ -144,7 +144,7 @@ fn stop_container(agent: &Agent, times: usize) {
 }
 
 #[test]
-#[ignore = "needs unshare (tests/run)"]
+#[ignore = "namespaces"]
 fn a_container_that_is_stopped_waits_for_its_running_handler_and_starts_no_other() {
     side_by_side(&[true, false], |&leaves| {
         let mut agent = container(leaves);
@@ -164,7 +164,7 @@ fn a_container_that_is_stopped_waits_for_its_running_handler_and_starts_no_other
 }
 
 #[test]
-#[ignore = "needs unshare (tests/run)"]
+#[ignore = "namespaces"]
 fn a_second_signal_or_a_leave_command_ends_a_container_with_its_handler() {
     side_by_side(&[true, false], |&by_signal| {
         let mut agent = container(true);

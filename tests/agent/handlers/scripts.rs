@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::tier::tool;
 use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side, until};
 
 /// Appends what a script is given to the file that its argument names.
@@ -100,7 +101,7 @@ fn recording(kind: Kind, name: &str) -> Agent {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn scripts_get_the_same_input_as_with_serf() {
     let fyrd = recording(Kind::Fyrd, "fyrd");
     let serf = recording(Kind::Serf, "serf");
@@ -173,7 +174,7 @@ fn scripts_get_the_same_input_as_with_serf() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn queries_are_answered_as_serf_answers_them() {
     let flags = [
         "-config-file=c.json",
@@ -237,7 +238,7 @@ fn queries_are_answered_as_serf_answers_them() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn answers_that_cannot_be_sent_are_logged() {
     let flags = [
         "-event-handler=query:big=seq 1000",
@@ -269,7 +270,7 @@ fn answers_that_cannot_be_sent_are_logged() {
 /// Scripts run one after the other: in the order of events, and for one event in the order of the
 /// configuration. Scripts that share a file rely on it.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn events_run_their_handlers_one_after_the_other() {
     side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
         let agent = plan(kind, "n1")
@@ -298,7 +299,7 @@ fn events_run_their_handlers_one_after_the_other() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn setting_the_same_tags_causes_no_event() {
     side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
         let agent = plan(kind, "n1")
@@ -334,7 +335,7 @@ fn independent_handlers_do_not_wait_for_each_other() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn the_answer_of_the_first_configured_handler_counts() {
     side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
         let agent = plan(kind, "n1")
@@ -414,7 +415,9 @@ fn a_handler_ends_with_its_shell() {
         pids.len() == 3 && pids.iter().all(|pid| !is_over(pid)),
         "{pids:?}"
     );
-    let ended = Command::new("kill").arg("-KILL").args(&pids).status();
+    let ended = Command::new("sh")
+        .args(["-c", &format!("kill -KILL {}", pids.join(" "))])
+        .status();
     assert!(text.contains("Response from 'n1': started"), "{text}");
     assert!(ended.unwrap().success());
 }
@@ -422,7 +425,7 @@ fn a_handler_ends_with_its_shell() {
 /// As the first process of a container or a subreaper, an agent becomes the parent of processes that its
 /// scripts leave behind.
 #[test]
-#[ignore = "needs the real Serf and python3 (tests/run)"]
+#[ignore = "tools"]
 fn processes_that_scripts_leave_behind_are_reaped() {
     // PR_SET_CHILD_SUBREAPER stays over an exec.
     let subreaper = "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0); os.execvp(sys.argv[1], sys.argv[1:])";
@@ -446,7 +449,7 @@ fn processes_that_scripts_leave_behind_are_reaped() {
 }
 
 fn zombies_of(agent: &Agent) -> usize {
-    let children = Command::new("ps")
+    let children = tool("ps")
         .args(["-o", "stat=", "--ppid", &agent.pid().to_string()])
         .output()
         .expect("ps");
@@ -493,7 +496,9 @@ fn a_slow_handler_delays_no_query_and_no_gossip() {
     assert!(agent.lines("quick").is_empty(), "it overtook an event");
     // The scripts of a killed agent go on. Here they are ended, so that they do not outlive the test.
     let group = format!("-{}", agent.lines("slow")[0]);
-    let ended = Command::new("kill").args(["-KILL", "--", &group]).status();
+    let ended = Command::new("sh")
+        .args(["-c", &format!("kill -KILL {group}")])
+        .status();
     assert!(ended.unwrap().success());
 }
 

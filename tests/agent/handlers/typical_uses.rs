@@ -48,7 +48,7 @@ fn holds(agent: &Agent, file: &str, want: &str) {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_deploy_event_runs_everywhere_and_acts_where_the_role_is_right() {
     side_by_side(&CLUSTERS, deploy);
 }
@@ -101,7 +101,7 @@ echo "$SERF_SELF_NAME $SERF_USER_EVENT $payload" >>deployed
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_handler_for_everything_sees_each_event_its_members_and_the_new_state() {
     side_by_side(&CLUSTERS, watch);
 }
@@ -203,7 +203,7 @@ fn parse_runs(text: &str) -> Vec<Run> {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn an_event_is_answered_by_events_of_all_receivers() {
     side_by_side(&CLUSTERS, memory);
 }

@@ -1,10 +1,10 @@
 //! Members by name, as the real `dig` sees them.
 
 use std::net::UdpSocket;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::port::Port;
+use crate::support::tier::tool;
 use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, signal, until};
 
 /// The zone of SRV targets stands after the address.
@@ -28,7 +28,7 @@ impl Server {
 
     /// What dig prints.
     fn dig(&self, args: &[&str]) -> String {
-        let output = Command::new("dig")
+        let output = tool("dig")
             .args(["@127.0.0.1", "-p", &self.port.number().to_string()])
             .args(["+tries=1", "+time=5"])
             .args(args)
@@ -68,7 +68,7 @@ fn web(number: usize, seed: &Agent) -> Agent {
 }
 
 #[test]
-#[ignore = "needs dig"]
+#[ignore = "tools"]
 fn names_are_answered_with_1_30_and_200_members() {
     let server = Server::start("Name.Server", &["-tag=role=db", "-tag=dc=eu west"]);
     assert_eq!(server.short(&["name.server.node.fyrd"]), ["127.0.0.1"]);
@@ -130,7 +130,7 @@ fn names_are_answered_with_1_30_and_200_members() {
 }
 
 #[test]
-#[ignore = "needs dig"]
+#[ignore = "tools"]
 fn names_follow_tags_joins_and_failures() {
     let server = Server::start("server", &[]);
     let seed = &server.agent;
@@ -165,7 +165,7 @@ fn names_follow_tags_joins_and_failures() {
 }
 
 #[test]
-#[ignore = "needs dig"]
+#[ignore = "tools"]
 fn an_agent_that_has_met_nobody_fails_and_one_that_is_cut_off_remembers() {
     let friend = Port::reserve();
     let join = format!("-retry-join=127.0.1.1:{}", friend.number());
@@ -202,7 +202,7 @@ fn an_agent_that_has_met_nobody_fails_and_one_that_is_cut_off_remembers() {
 }
 
 #[test]
-#[ignore = "needs dig"]
+#[ignore = "tools"]
 fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected() {
     let key = format!("-encrypt={KEY_32}");
     let plain = ["-profile=wan", "-snapshot=snapshot", &key];
@@ -254,7 +254,7 @@ fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected
 }
 
 #[test]
-#[ignore = "needs dig"]
+#[ignore = "tools"]
 fn a_reload_keeps_names_and_tells_what_needs_a_restart() {
     let port = Port::reserve();
     let config =
@@ -316,7 +316,7 @@ fn wrong_and_open_addresses_are_told() {
 
 /// A thousand questions a second, which all are answered, and no member is suspected meanwhile.
 #[test]
-#[ignore = "needs dig"]
+#[ignore = "tools"]
 fn a_thousand_questions_a_second_do_not_delay_gossip() {
     let server = Server::start("server", &[]);
     let others: Vec<Agent> = (1..=4).map(|number| web(number, &server.agent)).collect();

@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use crate::support::network::Network;
 use crate::support::port::Port;
+use crate::support::tier::Tier;
 use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually};
 
 /// A running program that has a folder of its own.
@@ -26,6 +27,7 @@ impl Neighbour {
         let place = folder.path().display().to_string();
         let file = format!("{place}/config");
         fs::write(&file, config.replace("{folder}", &place)).expect("its configuration");
+        Tier::Tools.require();
         let process = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "--"])
             .args(command)
@@ -62,7 +64,7 @@ fn ask(port: u16, path: &str) -> BufReader<TcpStream> {
 }
 
 #[test]
-#[ignore = "needs haproxy"]
+#[ignore = "tools"]
 fn haproxy_finds_an_agent_healthy_with_each_form_of_its_check() {
     let (_agent, port) = agent("checked", &[]);
     let port = port.number();
@@ -99,7 +101,7 @@ fn haproxy_finds_an_agent_healthy_with_each_form_of_its_check() {
 }
 
 #[test]
-#[ignore = "needs nginx"]
+#[ignore = "tools"]
 fn events_and_changes_pass_through_nginx_as_it_is_installed() {
     let (agent, port) = agent("proxied", &[]);
     let front = Port::reserve();
@@ -155,7 +157,7 @@ fn events_and_changes_pass_through_nginx_as_it_is_installed() {
 }
 
 #[test]
-#[ignore = "needs the real Serf, curl and a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn each_wildcard_takes_ipv4_and_ipv6_as_with_serf() {
     for wildcard in ["0.0.0.0", "[::]", ""] {
         for kind in [Kind::Serf, Kind::Fyrd] {

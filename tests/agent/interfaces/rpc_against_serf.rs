@@ -62,7 +62,7 @@ const MISUSED: &[&[&str]] = &[
 ];
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn command_lines_and_agents_of_both_kinds_answer_alike() {
     let (fyrd, serf) = pair();
     for agent in [&fyrd, &serf] {
@@ -90,7 +90,7 @@ fn command_lines_and_agents_of_both_kinds_answer_alike() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn tags_too_large_are_refused_with_the_same_words() {
     let (fyrd, serf) = pair();
     let large = format!("large={}", "x".repeat(600));
@@ -116,7 +116,7 @@ fn tags_too_large_are_refused_with_the_same_words() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn info_has_the_groups_keys_and_counts_of_serf() {
     let (fyrd, serf) = pair();
     let keys = |agent: &Agent| -> BTreeSet<String> {
@@ -151,7 +151,7 @@ fn info_has_the_groups_keys_and_counts_of_serf() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn join_tags_force_leave_and_leave_work_from_the_other_command_line() {
     for (own, other) in [(Kind::Fyrd, Kind::Serf), (Kind::Serf, Kind::Fyrd)] {
         let mut agent = Plan::new(own, "agent").start();
@@ -200,7 +200,7 @@ fn join_tags_force_leave_and_leave_work_from_the_other_command_line() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn an_rpc_token_is_asked_for_and_honoured() {
     for kind in BOTH {
         let folder = tempfile::tempdir().expect("a folder");
@@ -259,7 +259,7 @@ fn an_rpc_token_is_asked_for_and_honoured() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn commands_without_an_agent_fail_alike() {
     for command in ["members", "info", "leave", "rtt"] {
         for address in ["127.0.0.1:1", "127.0.0.1", "127.0.0.1:99999"] {
@@ -272,7 +272,7 @@ fn commands_without_an_agent_fail_alike() {
 
 /// Requests as a client may send them, and the replies compared byte by byte.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn replies_are_the_same_bytes() {
     let (fyrd, serf) = pair();
     let handshake = request("handshake", 1, "81a756657273696f6e01");

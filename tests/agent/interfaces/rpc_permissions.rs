@@ -82,7 +82,7 @@ fn clients_without_the_socket_or_a_token_may_only_read() {
 
 /// Serf's client waits for a body after most errors.
 #[test]
-#[ignore = "needs serf (tests/run)"]
+#[ignore = "tools"]
 fn programs_written_for_serf_read_by_tcp_and_command_from_handlers() {
     let agent = agent(Kind::Serf);
     refuses_orders_by_tcp(&agent, Kind::Serf);

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::support::tier::tool;
 use crate::support::{
     self, Agent, Finished, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, until,
 };
@@ -45,7 +46,7 @@ const COMMANDS: &[&[&str]] = &[
 ];
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn both_command_lines_get_the_same_from_both_agents() {
     for key in [None, Some(KEY_32)] {
         let large = "x".repeat(600);
@@ -77,7 +78,7 @@ fn both_command_lines_get_the_same_from_both_agents() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_protocol_without_queries_says_so() {
     let agents = BOTH.map(|kind| Plan::new(kind, "a").arg("-protocol=3").start());
     for command in [
@@ -106,7 +107,7 @@ fn normal(mut finished: Finished) -> Finished {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn keys_rotate_from_either_command_line() {
     let first = Plan::new(Kind::Fyrd, "first").key(Some(KEY_16)).start();
     let second = Plan::new(Kind::Serf, "second")
@@ -144,7 +145,7 @@ fn keys_rotate_from_either_command_line() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_stream_has_the_recorded_bytes_and_queries_take_one_answer() {
     let agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
     let mut client = Raw::greeted(&agent);
@@ -334,7 +335,7 @@ fn a_monitor_has_the_backlog_then_live_lines_of_its_own_level() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn the_real_monitor_shows_events_and_lines_until_the_agent_ends() {
     let agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
     for program in BOTH.map(Kind::program) {
@@ -439,7 +440,7 @@ fn a_unix_socket_serves_its_owner_and_goes_with_the_agent() {
 
 /// The third-party client `serfclient` 1.2.0 from PyPI, driven by `serfclient_test.py`.
 #[test]
-#[ignore = "needs Python with venv (tests/run)"]
+#[ignore = "tools"]
 fn a_third_party_client_works() {
     let python = python_with_serfclient();
     let agent = Plan::new(Kind::Fyrd, "n1")
@@ -479,7 +480,7 @@ fn python_with_serfclient() -> PathBuf {
     let python = venv.join("bin/python");
     let works = || run_quietly(Command::new(&python).args(["-c", "import serfclient.client"])).is_ok();
     if !works() {
-        let made = run_quietly(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv));
+        let made = run_quietly(tool("python3").args(["-m", "venv", "--clear"]).arg(&venv));
         made.expect("this test needs python3 with venv and pip; on Debian: apt-get install python3-venv");
         let pip = [
             "-m",

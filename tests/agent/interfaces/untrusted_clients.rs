@@ -134,7 +134,7 @@ fn no_answer_is_longer_than_its_question() {
 
 /// The same at Serf, which is what makes the test above worth its while.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn serf_answers_more_than_it_is_asked() {
     let agent = Plan::new(Kind::Serf, "n1").start();
     let to = SocketAddr::from(([127, 0, 0, 1], agent.gossip_port()));
@@ -243,7 +243,7 @@ fn filters_that_take_too_much_work_are_refused() {
 
 /// Members without a replay window, or with a wrong clock, get an error that explains it.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_replay_window_refuses_serf_with_an_error() {
     let key = Some(support::KEY_32);
     let first = Plan::new(Kind::Fyrd, "n1")

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::port::Port;
+use crate::support::tier::Tier;
 use crate::support::{Kind, Plan, http};
 
 /// Three for each agent that the script starts, and one for a proxy.
@@ -11,11 +12,12 @@ const PORTS: usize = 37;
 
 /// With FYRD_SCREENSHOTS=FOLDER it also writes the pictures of the manual: `docs/images`.
 #[test]
-#[ignore = "needs chromium with its driver (tests/run)"]
+#[ignore = "tools"]
 fn browsers_show_the_cluster() {
     let folder = tempfile::tempdir().expect("a folder");
     let ports: Vec<String> = (0..PORTS).map(|_| Port::for_good().to_string()).collect();
     // Another Python may come first in the path, and Debian's has selenium.
+    Tier::Tools.require();
     let output = Command::new("timeout")
         .args(["900", "/usr/bin/python3", "-B"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/interfaces/web_ui/page_test.py"))

@@ -15,7 +15,7 @@ struct Stranger {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn strangers_are_refused_and_the_cluster_is_undisturbed() {
     let strangers = [
         (Some(CHACHA), Kind::Fyrd, Some(OTHER_CHACHA)),
@@ -45,7 +45,7 @@ fn strangers_are_refused_and_the_cluster_is_undisturbed() {
 
 /// The other way round: what Fyrd sends with a wrong key must not disturb a Serf cluster either.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_serf_cluster_refuses_strange_fyrds() {
     let mut cluster = start(Kind::Serf, Some(support::KEY_32));
     for key in [None, Some(support::KEY_16), Some(CHACHA)] {

@@ -183,7 +183,7 @@ impl Drop for EndLoad<'_> {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn rotations_under_load_lose_no_event_and_no_member() {
     let cluster = Cluster::start(&[
         (Kind::Fyrd, "f1"),
@@ -265,7 +265,7 @@ fn rotations_under_load_lose_no_event_and_no_member() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back() {
     let mut cluster = Cluster::start(&[(Kind::Fyrd, "f1"), (Kind::Fyrd, "f2"), (Kind::Serf, "s1")]);
     for lost in ["s1", "f2"] {
@@ -321,7 +321,7 @@ fn a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back() {
 
 /// A member that was away when a key was installed would be cut off for good.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn keys_are_not_used_or_removed_while_a_member_is_missing() {
     let mut cluster = Cluster::start(&[(Kind::Fyrd, "f1"), (Kind::Serf, "s1"), (Kind::Fyrd, "f2")]);
     let fyrd = |cluster: &Cluster, words: &[&str]| cluster.agent("f1").cli_of(Kind::Fyrd, words);
@@ -395,7 +395,7 @@ fn from_aes_to_chacha_and_back_from_the_file() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_serf_member_refuses_chacha_by_name_and_nothing_breaks() {
     let cluster = Cluster::start(&[(Kind::Fyrd, "f1"), (Kind::Serf, "s1"), (Kind::Fyrd, "f2")]);
     let stopped = cluster
@@ -426,7 +426,7 @@ fn a_serf_member_refuses_chacha_by_name_and_nothing_breaks() {
 
 /// The same commands, sent by the real `serf` to clusters of either kind, print the same.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn key_commands_read_the_same_from_both_kinds_of_agents() {
     let install = format!("-install={K2}");
     let utilise = format!("-use={K2}");
@@ -475,7 +475,7 @@ fn key_commands_read_the_same_from_both_kinds_of_agents() {
 /// A keyring whose list does not fit into a datagram reaches a Fyrd agent completely. For a Serf agent it is
 /// truncated like Serf does it, with the same remark.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_long_key_list_is_truncated_only_for_serf() {
     let key = |n: u8| base64::Engine::encode(&base64::engine::general_purpose::STANDARD, [n; 32]);
     let ring: Vec<String> = (1..=40).map(key).collect();
@@ -502,7 +502,7 @@ fn a_long_key_list_is_truncated_only_for_serf() {
 
 /// The stolen host has the old key and runs the real Serf, which answers every sender. It asks and orders after each step.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_stolen_host_never_learns_a_key_that_is_changed_by_hand() {
     let names = ["a", "b", "c"];
     let mut members = names.map(|name| (Kind::Fyrd, name)).to_vec();

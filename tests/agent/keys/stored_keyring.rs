@@ -11,6 +11,7 @@ use super::interrupted_rotations::{OTHER_KEY as BY_HAND, fingerprint, here};
 use crate::library::embedded::{on, wait};
 use crate::support::disk::Disk;
 use crate::support::port::Port;
+use crate::support::tier::Tier;
 use crate::support::{Agent, KEY_16 as OLD, KEY_24 as OTHER, KEY_32 as NEW, Kind, Plan, all_alive, until};
 
 const COPIES: [&str; 2] = ["state/.keyring-1", "state/.keyring-2"];
@@ -356,8 +357,9 @@ fn a_rotation_stops_after_the_installation_while_a_member_cannot_store_the_key()
 }
 
 #[test]
-#[ignore = "needs strace (tests/run)"]
+#[ignore = "tools"]
 fn keys_are_stored_on_a_file_system_that_cannot_sync_directories() {
+    Tier::Tools.require();
     let failing = |error: &str| {
         let script = format!(
             r#"[ "$1" = agent ] || exec "$0" "$@"

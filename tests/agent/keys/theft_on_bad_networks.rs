@@ -11,7 +11,7 @@ use crate::support::{self, Agent, KEY_32, TIMEOUT, all_alive, eventually};
 const MEMBERS: &str = "FYRD_THEFT_MEMBERS";
 
 #[test]
-#[ignore = "needs a network namespace, nftables and root (tests/run)"]
+#[ignore = "root"]
 fn a_stolen_host_is_out_within_ten_seconds_though_packets_are_lost() {
     let count = std::env::var(MEMBERS).map_or(25, |text| text.parse().expect("a number"));
     let network =
@@ -66,7 +66,7 @@ fn a_stolen_host_is_out_within_ten_seconds_though_packets_are_lost() {
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_host_gets_the_key_though_the_leader_reaches_it_only_through_another_one() {
     let mut network =
         Routed::new(4).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
@@ -90,7 +90,7 @@ fn a_host_gets_the_key_though_the_leader_reaches_it_only_through_another_one() {
 }
 
 #[test]
-#[ignore = "needs a network namespace, nftables and root (tests/run)"]
+#[ignore = "root"]
 fn eighteen_members_rotate_ten_times_though_a_tenth_of_the_packets_is_lost() {
     let network =
         Network::new().unwrap_or_else(|reason| panic!("this test needs a network of its own: {reason}"));

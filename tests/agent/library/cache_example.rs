@@ -70,7 +70,7 @@ fn entries(agent: &Agent) -> usize {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn programs_with_the_library_share_a_cache_in_a_cluster_of_serf() {
     let serf = Plan::new(Kind::Serf, "serf").start();
     let seed = serf.address();

@@ -17,7 +17,7 @@ fn a_program_around_the_library_is_a_member_beside_fyrd() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_program_around_the_library_is_a_member_beside_serf() {
     takes_part_beside(Kind::Serf, "127.0.0.32");
 }

@@ -10,7 +10,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_keys::Keyring;
 use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
 
-use crate::support::TIMEOUT;
+use crate::support::{Kind, TIMEOUT};
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
@@ -24,13 +24,13 @@ struct Serf {
 impl Serf {
     fn start(name: &str, more: &[&str]) -> Serf {
         let (gossip, rpc) = (free_addr(), free_addr());
-        let agent = Program::new("serf")
+        let agent = Program::new(Kind::Serf.program())
             .args(["agent", "-profile=local", &format!("-node={name}")])
             .args([format!("-bind={gossip}"), format!("-rpc-addr={rpc}")])
             .args(more)
             .stdout(Stdio::null())
             .spawn()
-            .expect("the real serf is needed: run tests/run, or apt-get install serf");
+            .expect("serf starts");
         let serf = Serf { agent, gossip, rpc };
         until("the Serf agent answers", || serf.run(&["members"]).contains(name));
         serf
@@ -38,7 +38,7 @@ impl Serf {
 
     fn run(&self, args: &[&str]) -> String {
         let (command, rest) = args.split_first().unwrap();
-        let output = Program::new("serf")
+        let output = Program::new(Kind::Serf.program())
             .arg(command)
             .arg(format!("-rpc-addr={}", self.rpc))
             .args(rest)
@@ -113,7 +113,7 @@ fn join(to: SocketAddr) -> Command {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_node_is_an_equal_member_beside_real_serf() {
     for key in [None, Some(KEY)] {
         let encrypt = key.map(|key| format!("-encrypt={key}"));
@@ -192,7 +192,7 @@ fn a_node_is_an_equal_member_beside_real_serf() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_missing_or_wrong_key_is_reported_when_joining_real_serf() {
     let encrypt = format!("-encrypt={KEY}");
     let (keyed, plain) = (Serf::start("keyed", &[&encrypt]), Serf::start("plain", &[]));

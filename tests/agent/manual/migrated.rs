@@ -10,24 +10,22 @@ const BETA: usize = 1;
 const GAMMA: usize = 2;
 
 #[test]
-#[ignore = "needs the real Serf, python and root (tests/run)"]
+#[ignore = "root"]
 fn from_debians_package_with_a_keyring_file() {
-    let Some(hosts) = serf_hosts(
+    let hosts = serf_hosts(
         r#"echo "[\"$KEY\"]" >/var/lib/serf/ring
         echo '{"keyring_file": "/var/lib/serf/ring", "snapshot_path": "/var/lib/serf/snap"}' >/etc/serf/agent.json
         systemctl enable --now serf"#,
-    ) else {
-        return;
-    };
+    );
     migrate(&hosts, "serf");
     follow_the_recipes(&hosts);
     roll_back(&hosts, "serf");
 }
 
 #[test]
-#[ignore = "needs the real Serf, python and root (tests/run)"]
+#[ignore = "root"]
 fn from_flags_and_an_environment_file_in_a_unit_of_another_name() {
-    let Some(hosts) = serf_hosts(
+    let hosts = serf_hosts(
         r#"echo GREETING=hello >/etc/default/serf
         cat >/etc/systemd/system/serf-agent.service <<UNIT
 [Service]
@@ -38,9 +36,7 @@ ExecStart=/usr/bin/serf agent -node=%H -bind=$(hostname -i) -role "" -config-dir
 WantedBy=multi-user.target
 UNIT
         systemctl enable --now serf-agent"#,
-    ) else {
-        return;
-    };
+    );
     let advice = "if fyrd from-serf -check; then exit 1; fi
         fyrd from-serf -check -unit=serf-agent | grep 'has EnvironmentFile=,'
         mkdir /etc/systemd/system/fyrd.service.d
@@ -61,9 +57,9 @@ UNIT
 }
 
 #[test]
-#[ignore = "needs the real Serf, python and root (tests/run)"]
+#[ignore = "root"]
 fn from_a_binary_in_opt_that_was_replaced_before_a_rotation() {
-    let Some(hosts) = serf_hosts(
+    let hosts = serf_hosts(
         r#"install -D /usr/bin/serf /opt/serf/0.9/serf
         ln -s 0.9 /opt/serf/current
         chown nobody /var/lib/serf
@@ -77,9 +73,7 @@ ExecStart=/opt/serf/current/serf agent -config-dir /etc/serf
 WantedBy=multi-user.target
 UNIT
         systemctl enable --now serf"#,
-    ) else {
-        return;
-    };
+    );
     let replace = recipe("moving-from-serf.md", "Option 1", "cat >replace-binary");
     on(&hosts, &[ALPHA, GAMMA], &replace);
     until(&hosts, ALPHA, "fyrd keys list | grep -F '[2/2]'");
@@ -111,16 +105,14 @@ UNIT
 
 /// Up to version 0.1.6, `from-serf` left the key in the configuration, and removed the package's file.
 #[test]
-#[ignore = "needs the real Serf, python and root (tests/run)"]
+#[ignore = "root"]
 fn a_host_with_a_configured_key_is_restored() {
-    let Some(hosts) = serf_hosts(
+    let hosts = serf_hosts(
         r#"rm /etc/fyrd/*.json
         cp /etc/serf/join.json /etc/fyrd
         echo "{\"node_name\": \"$(hostname)\", \"encrypt_key\": \"$KEY\"}" >/etc/fyrd/zz-flags.json
         systemctl enable --now fyrd"#,
-    ) else {
-        return;
-    };
+    );
     on(
         &hosts,
         &[ALPHA],
@@ -131,13 +123,13 @@ fn a_host_with_a_configured_key_is_restored() {
 }
 
 /// Starts hosts, and runs this script on `alpha` and `gamma`, which must then form a cluster.
-fn serf_hosts(script: &str) -> Option<Hosts> {
-    let hosts = start()?;
+fn serf_hosts(script: &str) -> Hosts {
+    let hosts = start();
     let seeds = r#"{"retry_join": ["10.0.0.1", "10.0.0.3"], "retry_interval": "1s"}"#;
     let common = format!("KEY={KEY_32}; mkdir -p /var/lib/serf; echo '{seeds}' >/etc/serf/join.json");
     on(&hosts, &[ALPHA, GAMMA], &format!("{common}\n{script}"));
     until(&hosts, ALPHA, "serf members -status=alive | grep gamma");
-    Some(hosts)
+    hosts
 }
 
 fn migrate(hosts: &Hosts, unit: &str) {

@@ -36,7 +36,7 @@ fn all_notice(agents: &[Agent]) {
 }
 
 #[test]
-#[ignore = "needs serf (tests/run)"]
+#[ignore = "tools"]
 fn fyrds_mark_a_killed_agent_as_failed_by_evidence_and_serfs_believe_them() {
     use Kind::{Fyrd, Serf};
     let mut agents = cluster(&[Fyrd, Fyrd, Serf, Fyrd, Fyrd, Serf]);

@@ -12,7 +12,7 @@ struct Case {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn five_agents_of_both_kinds_agree_on_everything() {
     // Each profile is there with both beginnings, and each kind of key once.
     let case = |profile, key, first| Case { profile, key, first };
@@ -111,7 +111,7 @@ fn has_its_tags(member: &Member) -> bool {
 /// Serf 0.9.4 does not limit the length of names. Names that fit into a datagram work normally. A longer one,
 /// which Fyrd cannot hold, must keep neither Fyrd nor other members out, whether Fyrd hears of it or from it.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_member_with_an_overlong_name_keeps_no_other_out() {
     const HANDLER: &str = "-event-handler=query:ask=printf heard";
     let (long, listed, asking) = ("n".repeat(1500), "l".repeat(1300), "a".repeat(600));
@@ -154,7 +154,7 @@ fn a_member_with_an_overlong_name_keeps_no_other_out() {
 /// Fyrd's acknowledgements have a field that Serf does not know. Serf still reads the rest, which is the
 /// coordinate.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn serf_accepts_acks_that_carry_a_digest() {
     let plan = |kind, name: &str| {
         Plan::new(kind, name)

@@ -8,7 +8,7 @@ use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, all_see, event
 const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn killed_members_are_failed_for_all_and_alive_again_after_a_restart() {
     let mut victims = [
         member(Kind::Fyrd, "f-victim", None),
@@ -42,7 +42,7 @@ fn killed_members_are_failed_for_all_and_alive_again_after_a_restart() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn force_leave_by_either_kind_works_on_either_kind() {
     side_by_side(&BOTH, |&remover| {
         let other = if remover == Kind::Serf {
@@ -98,7 +98,7 @@ fn force_leave_by_either_kind_works_on_either_kind() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_graceful_leave_is_left_for_all() {
     let fyrd = member(Kind::Fyrd, "f", None);
     let serf = member(Kind::Serf, "s", Some(&fyrd));
@@ -138,7 +138,7 @@ fn a_graceful_leave_is_left_for_all() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_left_member_may_come_back() {
     let fyrd = member(Kind::Fyrd, "f", None);
     let serf = member(Kind::Serf, "s", Some(&fyrd));
@@ -165,7 +165,7 @@ fn a_left_member_may_come_back() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_change_of_tags_reaches_all() {
     let fyrd = member(Kind::Fyrd, "f", None);
     let serf = member(Kind::Serf, "s", Some(&fyrd));
@@ -199,7 +199,7 @@ fn a_change_of_tags_reaches_all() {
 
 /// Frozen for a moment: suspected, but able to refute, and never lost for good.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_frozen_member_refutes_the_suspicion() {
     side_by_side(&BOTH, |&kind| {
         let (fyrd, serf, sleeper) = with_sleeper(kind);
@@ -224,7 +224,7 @@ fn a_frozen_member_refutes_the_suspicion() {
 
 /// Frozen until the others gave it up: failed, and alive again for all when it wakes.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_member_frozen_for_long_returns_when_it_wakes() {
     side_by_side(&BOTH, |&kind| {
         let (fyrd, serf, sleeper) = with_sleeper(kind);

@@ -71,7 +71,7 @@ fn drop_incoming(network: &Switched, host: usize, selectors: &[String]) {
 }
 
 #[test]
-#[ignore = "needs prometheus, curl and namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn each_alert_fires_for_its_cause() {
     let network = Switched::new(9).expect("a network");
     let disk = Disk::new(16 << 20).expect("a disk");

@@ -1,6 +1,7 @@
 //! The log, the metrics and the commands say what happened, and what to do about it.
 
 use crate::support::disk::Disk;
+use crate::support::tier::Tier;
 use crate::support::{KEY_32, Kind, Plan, all_alive, http, until};
 
 const MANUAL: &str = "docs/operations.md#handler-permissions";
@@ -46,13 +47,14 @@ fn a_write_to_a_read_only_directory_points_to_the_manual() {
 }
 
 #[test]
-#[ignore = "needs namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_trial_run_of_a_handler_says_if_the_agent_is_another_user() {
     let agent = Plan::new(Kind::Fyrd, "a").arg("-event-handler=user=true").start();
     let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let run =
         |launcher: &[String]| Kind::Fyrd.run_with(&["handlers", "run", &address, "true"], launcher, &[]);
     assert_eq!(run(&[]).stderr, "");
+    Tier::Namespaces.require();
     let other = run(&["unshare", "--map-user=54321"].map(str::to_owned));
     assert_eq!(other.code, Some(0), "{other:?}");
     assert!(

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use crate::support::port::Port;
+use crate::support::tier::Tier;
+use crate::support::tier::tool;
 use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
 use regex::Regex;
 use serde_json::Value;
@@ -45,6 +47,7 @@ impl Prometheus {
         for (name, text) in files {
             std::fs::write(folder.path().join(name), text).expect("a file");
         }
+        Tier::Tools.require();
         let process = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "--"])
             .args(launcher)
@@ -125,7 +128,7 @@ fn agent(name: &str, role: &str, seed: Option<&Agent>) -> (Agent, Port) {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "tools"]
 fn prometheus_finds_the_hosts_of_a_role_and_scrapes_them() {
     let (balancer, http) = agent("lb", "lb", None);
     let (first, _first_port) = agent("w1", "web", Some(&balancer));
@@ -143,10 +146,10 @@ fn prometheus_finds_the_hosts_of_a_role_and_scrapes_them() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "tools"]
 fn the_alerts_fire_when_they_should_and_only_then() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/prometheus");
-    let checked = Command::new("promtool")
+    let checked = tool("promtool")
         .args(["test", "rules", "alerts_test.yml"])
         .current_dir(folder)
         .output()
@@ -311,7 +314,6 @@ fn read(path: &str) -> String {
 }
 
 #[test]
-#[ignore = "beside those who use its metrics"]
 fn the_manual_the_alerts_and_the_dashboard_name_existing_metrics() {
     let (shown, mut documented) = (shown(), documented());
     for (name, metric) in &mut documented {
@@ -372,7 +374,7 @@ fn expressions() -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "tools"]
 fn the_dashboard_is_valid_and_prometheus_accepts_its_queries() {
     let board: Value = serde_json::from_str(&read("dist/grafana/fyrd.json")).expect("JSON");
     for key in ["uid", "title"] {
@@ -442,7 +444,7 @@ fn the_dashboard_is_valid_and_prometheus_accepts_its_queries() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     // JSON is YAML, too.
     std::fs::write(folder.path().join("rules.yml"), rules.to_string()).expect("the rules");
-    let checked = Command::new("promtool")
+    let checked = tool("promtool")
         .args(["check", "rules", "rules.yml"])
         .current_dir(folder.path())
         .output()

@@ -46,7 +46,7 @@ fn pair(one: Plan) -> (Agent, Agent) {
 
 /// The same story told to both kinds gives the same counts.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn usr1_prints_the_same_metrics_as_serf() {
     let tell = |kind: Kind| {
         let (one, two) = pair(Plan::new(kind, "one"));
@@ -141,7 +141,7 @@ fn check_lines(text: &str) {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_statsd_gets_lines() {
     let statsd = UdpSocket::bind("127.0.0.1:0").unwrap();
     statsd.set_read_timeout(Some(TIMEOUT)).unwrap();

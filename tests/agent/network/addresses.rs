@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::support::network::{Network, PRIVATE_ADDRESS};
+use crate::support::tier::Tier;
 use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
 
 const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
@@ -25,7 +26,7 @@ fn network() -> Network {
 /// Agents with the default bind address announce a v4-mapped address of 16 bytes, those with a specific one
 /// an address of 4 bytes. A member that passes one on in the other form causes a name conflict.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn both_lengths_of_an_ipv4_address_survive_gossip_and_push_pull() {
     let network = network();
     let plan = |kind, name: &str, host: &str| {
@@ -56,7 +57,7 @@ fn both_lengths_of_an_ipv4_address_survive_gossip_and_push_pull() {
 
 /// The same mixture where the machine's own addresses do not matter.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn the_default_bind_with_an_advertised_address_lives_beside_specific_binds() {
     let plan = |kind, name: &str| Plan::new(kind, name).args(["-profile=local", "-log-level=DEBUG"]);
     let any = |kind, name: &str| {
@@ -76,7 +77,7 @@ fn the_default_bind_with_an_advertised_address_lives_beside_specific_binds() {
 /// On the default bind, Fyrd announces the address Serf would, or fails as Serf would; and what it
 /// announces can be reached.
 #[test]
-#[ignore = "needs the real Serf and a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn the_default_bind_finds_the_address_that_serf_finds() {
     let plan = |kind, name: &str| Plan::new(kind, name).host("0.0.0.0");
     let serf = match plan(Kind::Serf, "s").try_start() {
@@ -108,7 +109,7 @@ fn the_default_bind_finds_the_address_that_serf_finds() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_mixed_cluster_lives_on_ipv6() {
     let plan = |kind, name: &str| Plan::new(kind, name).host("[::1]").key(Some(support::KEY_32));
     let f1 = plan(Kind::Fyrd, "f1").start();
@@ -128,7 +129,7 @@ fn a_mixed_cluster_lives_on_ipv6() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn every_form_of_a_join_address_works() {
     side_by_side(&BOTH, |&joiner| {
         for target in BOTH {
@@ -146,7 +147,7 @@ fn every_form_of_a_join_address_works() {
 
 /// A missing port is the joiner's own.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_join_address_without_a_port_means_the_own_port() {
     for (joiner, target) in [
         (Kind::Fyrd, Kind::Serf),
@@ -213,7 +214,7 @@ fn stays_in_peace_over_push_pull(all: &[&Agent]) {
 
 /// A name server that is silent must not keep an agent from ending.
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn an_agent_ends_while_it_still_looks_up_a_name() {
     let network = network();
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -223,6 +224,7 @@ fn an_agent_ends_while_it_still_looks_up_a_name() {
     let script = "ip neigh replace 10.77.0.99 lladdr 02:00:00:00:00:01 dev here
 mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
     let servers = servers.to_string_lossy().into_owned();
+    Tier::Root.require();
     let words = ["unshare", "-m", "sh", "-c", script, &servers].map(str::to_owned);
     let launcher = [network.launcher(), words.into()].concat();
     let mut agent = Plan::new(Kind::Fyrd, "n1")
@@ -243,7 +245,7 @@ mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
 /// Both warn if a cluster without encryption can be reached from everywhere, also if that address is only
 /// announced.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_public_address_without_encryption_is_warned_about() {
     let warning = "[WARN] memberlist: Binding to public address without encryption!";
     for kind in [Kind::Serf, Kind::Fyrd] {

@@ -80,7 +80,7 @@ fn an_unreachable_host_is_told_and_causes_no_handler_to_run() {
 }
 
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn an_agent_without_routes_reports_no_failures_and_learns_them_later() {
     let network =
         Routed::new(3).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));

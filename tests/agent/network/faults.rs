@@ -11,6 +11,7 @@ use crate::support::http::{FLAG, get};
 use crate::support::network::Routed;
 use crate::support::process::Holdings;
 use crate::support::rough::{RoughWays, Roughness};
+use crate::support::tier::Tier;
 use crate::support::{self, Agent, Kind, Plan, all_alive, all_see, eventually, side_by_side};
 
 /// Real Serf tries one failed member each half minute, if it tries at all.
@@ -144,7 +145,7 @@ fn routed_cluster(kinds: &[Kind]) -> (Routed, Vec<Agent>) {
 }
 
 #[test]
-#[ignore = "needs the real Serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_partition_of_two_minutes_heals_and_leaves_nothing_behind() {
     let (mut network, agents) = routed_cluster(&mixed(10));
     let all: Vec<&Agent> = agents.iter().collect();
@@ -181,7 +182,7 @@ fn a_partition_of_two_minutes_heals_and_leaves_nothing_behind() {
 }
 
 #[test]
-#[ignore = "needs the real Serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back() {
     let (mut network, agents) = routed_cluster(&mixed(6));
     let all: Vec<&Agent> = agents.iter().collect();
@@ -206,7 +207,7 @@ fn cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn restart_storms_end_in_agreement() {
     let first = plan(Kind::Fyrd, "n0").start();
     let mut others: Vec<Agent> = (1..7)
@@ -236,6 +237,7 @@ fn restart_storms_end_in_agreement() {
 
 /// Debian's libfaketime, which shows a program another wall clock; the monotonic one stays as it is.
 fn faketime() -> PathBuf {
+    Tier::Tools.require();
     let folders = std::fs::read_dir("/usr/lib").expect("a folder").flatten();
     folders
         .map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"))
@@ -244,7 +246,7 @@ fn faketime() -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs the real Serf and libfaketime (tests/run)"]
+#[ignore = "tools"]
 fn a_clock_that_is_set_back_or_forward_fails_no_member() {
     side_by_side(&["-2h", "+2h"], |jump| clock_jump(jump));
 }
@@ -263,7 +265,7 @@ fn by_clock(clock: &Path) -> Vec<String> {
 
 /// Many hosts set their clock only after the agent has started.
 #[test]
-#[ignore = "needs libfaketime (tests/run)"]
+#[ignore = "tools"]
 fn times_follow_a_clock_that_is_set_after_the_start() {
     let now = || chrono::Utc::now().timestamp();
     let folder = tempfile::tempdir().expect("a folder");
@@ -381,7 +383,7 @@ fn clock_jump(jump: &str) {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn loss_and_delay_end_in_agreement() {
     let ways = RoughWays::new(7);
     let start = |kind, name: &str| {

@@ -25,7 +25,7 @@ fn servers(network: &Routed, members: &[(Kind, &str)], gateways: usize) -> Vec<A
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_laptop_at_home_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
     let network =
         Routed::new(4).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
@@ -70,7 +70,7 @@ fn a_laptop_at_home_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_laptop_without_udp_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
     let network =
         Routed::new(4).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
@@ -111,7 +111,7 @@ fn a_laptop_without_udp_is_a_member_for_all_also_after_a_restart_of_its_gateway(
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_guest_says_what_its_gateway_lacks() {
     let network =
         Routed::new(2).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
@@ -130,7 +130,7 @@ fn a_guest_says_what_its_gateway_lacks() {
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_laptop_that_only_joins_finds_its_gateway_before_any_member_lists_it() {
     let network =
         Routed::new(6).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
@@ -178,13 +178,13 @@ fn a_laptop_that_only_joins_finds_its_gateway_before_any_member_lists_it() {
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_laptop_goes_to_a_second_gateway_when_its_own_one_is_killed_or_ends() {
     goes_to_a_second_gateway(false);
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_laptop_without_udp_goes_to_a_second_gateway_too() {
     goes_to_a_second_gateway(true);
 }

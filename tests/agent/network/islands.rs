@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::support::network::Routed;
+use crate::support::tier::Tier;
 use crate::support::{Agent, Kind, Plan, all_alive, eventually};
 
 /// The common name of the hosts.
@@ -31,6 +32,7 @@ impl HostsFile {
     fn launcher(&self, outer: Vec<String>) -> Vec<String> {
         let script = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
         let file = self.0.to_string_lossy().into_owned();
+        Tier::Root.require();
         let words = ["unshare", "-m", "sh", "-c", script, &file].map(str::to_owned);
         [outer, words.into()].concat()
     }
@@ -78,7 +80,7 @@ fn start(network: &Routed, folder: &Path, addresses: [&[usize]; 2]) -> (Vec<Agen
 }
 
 #[test]
-#[ignore = "needs network and mount namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_name_that_stands_for_other_hosts_by_now_is_resolved_again() {
     let folder = tempfile::tempdir().expect("a folder");
     let network =

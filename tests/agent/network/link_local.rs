@@ -19,7 +19,7 @@ fn number_of_eth0(network: &Switched, host: usize) -> u32 {
 }
 
 #[test]
-#[ignore = "needs network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn members_reach_each_other_by_link_local_addresses() {
     let network = Switched::new(3).unwrap_or_else(|error| panic!("network namespaces are needed: {error}"));
     let plan = |host: usize, bind: String| {

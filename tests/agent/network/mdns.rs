@@ -62,19 +62,19 @@ fn finds(second: Kind, first: Kind) {
 }
 
 #[test]
-#[ignore = "needs the real Serf and a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn fyrd_finds_serf() {
     finds(Kind::Fyrd, Kind::Serf);
 }
 
 #[test]
-#[ignore = "needs the real Serf and a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn serf_finds_fyrd() {
     finds(Kind::Serf, Kind::Fyrd);
 }
 
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn fyrd_finds_fyrd_and_not_another_cluster() {
     let network = network();
     let one = plan(&network, Kind::Fyrd, "one.with dots", "Testc").start();
@@ -85,7 +85,7 @@ fn fyrd_finds_fyrd_and_not_another_cluster() {
 }
 
 #[test]
-#[ignore = "needs the real Serf and a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn many_members_are_joined_at_once() {
     let network = network();
     let kinds = [Kind::Fyrd, Kind::Serf, Kind::Fyrd];
@@ -107,7 +107,7 @@ fn many_members_are_joined_at_once() {
 }
 
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn ipv6_alone_is_enough() {
     let network = network();
     let only_v6 = |name: &str| {
@@ -121,7 +121,7 @@ fn ipv6_alone_is_enough() {
 }
 
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_chosen_interface_is_used_alone() {
     let network = network();
     let here = plan(&network, Kind::Fyrd, "here", "c")
@@ -140,7 +140,7 @@ fn a_chosen_interface_is_used_alone() {
 
 /// The answer to a question by another program, to the byte where it can be known.
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn questions_from_any_source_are_answered() {
     let network = network();
     let agent = plan(&network, Kind::Fyrd, "n1", "c").start();
@@ -173,7 +173,7 @@ print(source[1], answer.hex())";
 }
 
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn errors_of_discovery_are_reported() {
     let network = network();
     let table: [(&[&str], &str); 3] = [
@@ -202,7 +202,7 @@ fn errors_of_discovery_are_reported() {
 
 /// A host that cannot be joined is named, and does not keep the others from being joined later.
 #[test]
-#[ignore = "needs a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_failed_join_is_logged() {
     let network = network();
     let serf = plan(&network, Kind::Fyrd, "plain", "c").start();
@@ -218,7 +218,7 @@ fn a_failed_join_is_logged() {
 /// name. Of two clusters with different labels, the second one has to be found among the answers of the
 /// first.
 #[test]
-#[ignore = "needs the real Serf and a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn hosts_of_one_name_are_told_apart() {
     let network = Switched::new(6).unwrap_or_else(|error| panic!("network namespaces are needed: {error}"));
     let start = |host: usize, kind: Kind, label: &str| {

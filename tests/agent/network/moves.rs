@@ -20,7 +20,7 @@ fn is_seen_there(seen_by: &[&Agent], agent: &Agent) {
 /// The real Serf keeps the old addresses until it forgets them, and logs conflicts. No agent ends because of
 /// it.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn fyrd_agents_restart_one_by_one_at_new_ports_beside_serf_and_none_ends() {
     let mut agents: Vec<Agent> = Vec::new();
     for (number, kind) in [Kind::Serf, Kind::Serf, Kind::Fyrd, Kind::Fyrd, Kind::Fyrd]
@@ -56,7 +56,7 @@ fn fyrd_agents_restart_one_by_one_at_new_ports_beside_serf_and_none_ends() {
 
 /// An odd and an even number of voters, half of them the real Serf.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_newcomer_with_a_taken_name_ends_where_serfs_vote_too() {
     side_by_side(&[4, 5], |&count| {
         let mut agents: Vec<Agent> = Vec::new();

@@ -53,7 +53,7 @@ fn expect(agent: &Agent, target: &str, code: i32, kinds: &[&str]) -> Value {
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn each_broken_path_to_a_serf_member_is_named() {
     let mut network = network(3);
     let a = plan(&network, 0, Kind::Fyrd, "a").start();
@@ -97,7 +97,7 @@ fn advice(result: &Value) -> &str {
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn an_advertise_address_that_does_not_work_is_named() {
     side_by_side(&[Kind::Serf, Kind::Fyrd], |kind| {
         let network = network(2);
@@ -111,7 +111,7 @@ fn an_advertise_address_that_does_not_work_is_named() {
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn packet_loss_and_a_firewall_that_rejects_are_named() {
     let network = network(2);
     let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).start());
@@ -134,7 +134,7 @@ fn packet_loss_and_a_firewall_that_rejects_are_named() {
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn each_address_of_a_name_is_tested() {
     let network = network(2);
     let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).start());
@@ -157,7 +157,7 @@ fn each_address_of_a_name_is_tested() {
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn reachability_succeeds_through_a_relay_and_names_it() {
     let mut network = network(3);
     let a = plan(&network, 0, Kind::Fyrd, "a").start();
@@ -178,7 +178,7 @@ fn reachability_succeeds_through_a_relay_and_names_it() {
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn the_gateway_and_the_tunnel_of_a_guest_are_shown() {
     let network = network(3);
     network.hide(2, 200);
@@ -193,7 +193,7 @@ fn the_gateway_and_the_tunnel_of_a_guest_are_shown() {
 }
 
 #[test]
-#[ignore = "needs dig, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_gateway_and_its_dns_server_reply_from_a_floating_address() {
     const FLOATING: &str = "10.78.1.9";
     let network = network(2);

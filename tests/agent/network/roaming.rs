@@ -75,7 +75,7 @@ fn is_reached(agent: &Agent, how: &str) {
 }
 
 #[test]
-#[ignore = "needs serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_running_agent_follows_a_new_lease_even_after_serf_has_declared_it_failed() {
     side_by_side(&[None, Some("-iface=eth0")], |flag| {
         let network = network(3);
@@ -105,7 +105,7 @@ fn a_running_agent_follows_a_new_lease_even_after_serf_has_declared_it_failed() 
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_laptop_takes_a_gateway_at_home_and_says_so_when_it_has_none() {
     let network = network(4);
     let [serf, release] = servers(&network);
@@ -150,7 +150,7 @@ fn a_laptop_takes_a_gateway_at_home_and_says_so_when_it_has_none() {
 }
 
 #[test]
-#[ignore = "needs serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn an_agent_waits_for_an_address_if_it_has_seeds_to_retry() {
     side_by_side(&[None, Some("-iface=eth0")], |flag| {
         let network = network(3);
@@ -178,7 +178,7 @@ fn an_agent_waits_for_an_address_if_it_has_seeds_to_retry() {
 }
 
 #[test]
-#[ignore = "needs serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_server_with_a_public_address_and_docker_announces_the_one_that_works() {
     side_by_side(&[Kind::Serf, Kind::Fyrd], |kind| {
         let network = network(3);
@@ -205,7 +205,7 @@ fn a_server_with_a_public_address_and_docker_announces_the_one_that_works() {
 }
 
 #[test]
-#[ignore = "needs serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn the_handlers_of_serf_get_an_update_with_the_new_address() {
     let network = network(2);
     let handler = r#"-event-handler=echo "$SERF_EVENT $(cat)" | xargs"#;
@@ -219,7 +219,7 @@ fn the_handlers_of_serf_get_an_update_with_the_new_address() {
 }
 
 #[test]
-#[ignore = "needs serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn serf_follows_an_agent_that_crashes_and_comes_back_at_another_address() {
     let network = network(3);
     let [serf, release] = servers(&network);
@@ -233,7 +233,7 @@ fn serf_follows_an_agent_that_crashes_and_comes_back_at_another_address() {
 
 /// The test runs itself in a network namespace, where `FYRD_INSIDE` is set.
 #[test]
-#[ignore = "needs network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_program_that_opts_in_follows_the_address_of_its_host() {
     const NAME: &str = "network::roaming::a_program_that_opts_in_follows_the_address_of_its_host";
     if std::env::var_os("FYRD_INSIDE").is_none() {

@@ -5,7 +5,7 @@ use crate::support::network::{Network, Routed};
 use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, until};
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_site_is_seen_as_a_whole_and_is_named_once_when_it_is_silent() {
     let shown = Plan::new(Kind::Fyrd, "shown")
         .args([FLAG, "-site-tag=dc", "-tag=dc=east"])
@@ -57,7 +57,7 @@ fn a_site_is_seen_as_a_whole_and_is_named_once_when_it_is_silent() {
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn a_dead_link_is_named_once_and_queries_bypass_it() {
     let mut network =
         Routed::new(3).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
@@ -97,7 +97,7 @@ fn a_dead_link_is_named_once_and_queries_bypass_it() {
 
 /// All agents run in a network of their own, where each listens at all addresses.
 #[test]
-#[ignore = "needs the real Serf and a network namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn an_inside_address_is_for_hosts_of_the_same_site_and_only_where_it_answers() {
     let network =
         Network::new().unwrap_or_else(|reason| panic!("this test needs a network of its own: {reason}"));
@@ -165,7 +165,7 @@ fn an_inside_address_is_for_hosts_of_the_same_site_and_only_where_it_answers() {
 }
 
 #[test]
-#[ignore = "needs the real Serf, network namespaces, nftables and root (tests/run)"]
+#[ignore = "root"]
 fn hosts_that_reach_each_other_only_inside_their_site_are_members_like_others() {
     let network =
         Routed::new(4).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
@@ -215,7 +215,7 @@ fn hosts_that_reach_each_other_only_inside_their_site_are_members_like_others() 
 }
 
 #[test]
-#[ignore = "needs network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn guests_from_one_home_use_each_others_own_address_and_no_other_host_does() {
     let network =
         Routed::new(3).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));

@@ -50,7 +50,7 @@ fn the_invariants_hold_for_seed_2_with_keyring_files() {
 
 /// Without a choice this is seed 3, which includes Serf.
 #[test]
-#[ignore = "needs serf (tests/run)"]
+#[ignore = "tools"]
 fn the_invariants_hold_for_the_chosen_seeds() {
     let seeds = Mutex::new(chosen_seeds().unwrap_or(3..4));
     let next = || seeds.lock().expect("the seeds").next();

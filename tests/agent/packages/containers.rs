@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::Value;
 
 use crate::support::network::Routed;
+use crate::support::tier::tool;
 use crate::support::{KEY_16, KEY_32, signal, until};
 
 const PODS: usize = 3;
@@ -20,7 +21,7 @@ fn sources() -> &'static Path {
 /// The documents of a YAML file.
 fn read(file: &str) -> Vec<Value> {
     let program = "import json, sys, yaml; print(json.dumps(list(yaml.safe_load_all(open(sys.argv[1])))))";
-    let read = Command::new("/usr/bin/python3")
+    let read = tool("/usr/bin/python3")
         .args(["-c", program])
         .arg(sources().join("dist").join(file))
         .output();
@@ -257,19 +258,19 @@ fn kubernetes(file: &str) {
 }
 
 #[test]
-#[ignore = "needs root, dnsmasq, curl and python3-yaml (tests/run)"]
+#[ignore = "root"]
 fn the_daemon_set_forms_a_cluster_that_survives_a_rotation() {
     kubernetes("kubernetes/daemonset.yaml");
 }
 
 #[test]
-#[ignore = "needs root, dnsmasq, curl and python3-yaml (tests/run)"]
+#[ignore = "root"]
 fn the_stateful_set_forms_a_cluster_that_survives_a_rotation() {
     kubernetes("kubernetes/statefulset.yaml");
 }
 
 #[test]
-#[ignore = "needs python3-yaml (tests/run)"]
+#[ignore = "tools"]
 fn pods_request_resources_and_can_write_temporary_files() {
     for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
         let pod = &read(file)[1]["spec"]["template"]["spec"];
@@ -296,7 +297,7 @@ fn pods_request_resources_and_can_write_temporary_files() {
 
 /// Some clusters give their pods IPv6 addresses, or IPv4 addresses that are not private.
 #[test]
-#[ignore = "needs root and python3-yaml (tests/run)"]
+#[ignore = "root"]
 fn pods_can_have_any_address() {
     let alone = [
         "unshare",
@@ -318,7 +319,7 @@ fn pods_can_have_any_address() {
 }
 
 #[test]
-#[ignore = "needs root, dnsmasq, curl and python3-yaml (tests/run)"]
+#[ignore = "root"]
 fn the_compose_file_forms_a_cluster_that_survives_a_rotation() {
     let documents = read("compose.yaml");
     let service = &documents[0]["services"]["fyrd"];

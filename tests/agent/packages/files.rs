@@ -1,9 +1,10 @@
 //! The packaged files work with the programs that read them.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 
 use crate::support::hosts::Hosts;
+use crate::support::tier::tool;
 use crate::support::{Kind, until};
 
 fn dist(name: &str) -> PathBuf {
@@ -11,7 +12,7 @@ fn dist(name: &str) -> PathBuf {
 }
 
 fn run(program: &str, args: &[&str]) -> Output {
-    Command::new(program)
+    tool(program)
         .args(args)
         .output()
         .unwrap_or_else(|error| panic!("{program} is needed for this test, tests/run installs it: {error}"))
@@ -19,7 +20,7 @@ fn run(program: &str, args: &[&str]) -> Output {
 
 /// systemd looks whether the program is there, so it is shown one that is.
 #[test]
-#[ignore = "needs systemd"]
+#[ignore = "tools"]
 fn the_units_are_valid_and_the_agent_is_well_confined() {
     let unit = std::fs::read_to_string(dist("systemd/fyrd.service")).expect("the unit");
     assert!(unit.contains("ExecStart=/usr/bin/fyrd agent"));
@@ -43,11 +44,9 @@ fn the_units_are_valid_and_the_agent_is_well_confined() {
 }
 
 #[test]
-#[ignore = "needs nginx and root (tests/run)"]
+#[ignore = "root"]
 fn checks_see_the_processes_of_the_host_and_the_status_names_those_that_fail() {
-    let Some(hosts) = Hosts::cluster(&["web"]) else {
-        return;
-    };
+    let hosts = Hosts::cluster(&["web"]);
     let commands = [
         "pidof nginx",
         "pgrep nginx",
@@ -77,7 +76,7 @@ fn checks_see_the_processes_of_the_host_and_the_status_names_those_that_fail() {
 }
 
 #[test]
-#[ignore = "needs systemd"]
+#[ignore = "tools"]
 fn the_user_can_be_made() {
     let path = dist("sysusers/fyrd.conf");
     let root = tempfile::tempdir().expect("a temporary folder");
@@ -97,11 +96,9 @@ fn the_user_can_be_made() {
 }
 
 #[test]
-#[ignore = "needs nginx and root (tests/run)"]
+#[ignore = "root"]
 fn a_booting_host_is_out_of_service_until_its_web_server_has_started() {
-    let Some(hosts) = Hosts::cluster(&["web"]) else {
-        return;
-    };
+    let hosts = Hosts::cluster(&["web"]);
     let on = |script: &str| hosts.succeed(0, script);
     let waits = || on("journalctl --sync; journalctl -u fyrd | grep -c 'until its web servers' || true");
     hosts.reboot(0);
@@ -134,19 +131,16 @@ CONF
 }
 
 #[test]
-#[ignore = "needs systemd and root (tests/run)"]
+#[ignore = "root"]
 fn from_serf_carries_everything_over_or_changes_nothing() {
-    if let Some(hosts) = Hosts::start(&["web"]) {
-        hosts.succeed(0, include_str!("../../from_serf.sh"));
-    }
+    let hosts = Hosts::start(&["web"]);
+    hosts.succeed(0, include_str!("../../from_serf.sh"));
 }
 
 #[test]
-#[ignore = "needs systemd and root (tests/run)"]
+#[ignore = "root"]
 fn other_users_cannot_enter_the_tmpdir_of_handlers() {
-    let Some(hosts) = Hosts::start(&["web"]) else {
-        return;
-    };
+    let hosts = Hosts::start(&["web"]);
     hosts.succeed(
         0,
         r#"echo '{"event_handlers": ["member-join=mktemp >/run/fyrd/file"]}' >/etc/fyrd/agent.json

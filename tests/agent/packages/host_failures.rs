@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-#[ignore = "needs root, systemd, dbus and python3 (tests/run)"]
+#[ignore = "root"]
 fn hosts_in_trouble_handle_each_event_once() {
     let results = tempfile::tempdir().expect("a folder");
     let run = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/trouble"))

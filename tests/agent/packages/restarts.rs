@@ -30,11 +30,9 @@ fn each_is_handled_once(hosts: &Hosts, host: usize, last: u32) {
 }
 
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn a_restart_by_systemd_loses_no_user_event() {
-    let Some(hosts) = Hosts::cluster(&["alpha", "beta"]) else {
-        return;
-    };
+    let hosts = Hosts::cluster(&["alpha", "beta"]);
     thread::scope(|scope| {
         let sender = scope.spawn(|| send(&hosts, 1, 80));
         while !sender.is_finished() {
@@ -45,11 +43,9 @@ fn a_restart_by_systemd_loses_no_user_event() {
 }
 
 #[test]
-#[ignore = "needs python and root (tests/run)"]
+#[ignore = "root"]
 fn a_host_returns_with_its_state_after_a_power_cut() {
-    let Some(hosts) = Hosts::cluster(&["alpha", "beta"]) else {
-        return;
-    };
+    let hosts = Hosts::cluster(&["alpha", "beta"]);
     send(&hosts, 1, 10);
     each_is_handled_once(&hosts, 1, 10);
     // The agent has to find the cluster again from its snapshot.
@@ -67,11 +63,9 @@ fn a_host_returns_with_its_state_after_a_power_cut() {
 
 /// The web server starts after the agent, as some services want it. At its stop, it asks the other host for the members.
 #[test]
-#[ignore = "needs nginx, curl and root (tests/run)"]
+#[ignore = "root"]
 fn a_host_leaves_at_shutdown_before_its_web_server_whatever_their_order() {
-    let Some(hosts) = Hosts::cluster(&["alpha", "beta"]) else {
-        return;
-    };
+    let hosts = Hosts::cluster(&["alpha", "beta"]);
     hosts.succeed(
         0,
         r#"echo '{"http_addr": "10.0.0.1:7380"}' >/etc/fyrd/http.json; systemctl restart fyrd"#,
@@ -106,11 +100,9 @@ fn a_host_leaves_at_shutdown_before_its_web_server_whatever_their_order() {
 
 /// The order is that of docs/operations.md#boot-and-shutdown-order.
 #[test]
-#[ignore = "needs root (tests/run)"]
+#[ignore = "root"]
 fn a_unit_that_starts_after_the_leave_unit_can_send_an_event_at_shutdown() {
-    let Some(hosts) = Hosts::cluster(&["alpha", "beta"]) else {
-        return;
-    };
+    let hosts = Hosts::cluster(&["alpha", "beta"]);
     hosts.succeed(
         1,
         r#"printf '[Unit]\nAfter=%s\n[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStop=%s\n[Install]\nWantedBy=%s\n' \

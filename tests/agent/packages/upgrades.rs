@@ -8,11 +8,9 @@ const UPGRADE: &str = "dpkg --install --force-unsafe-io /tmp/package.deb 2>&1 | 
 const PROCESS: &str = "systemctl show --property=MainPID --value fyrd";
 
 #[test]
-#[ignore = "needs root (tests/run)"]
+#[ignore = "root"]
 fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
-    let Some(hosts) = Hosts::start(&["alpha"]) else {
-        return;
-    };
+    let hosts = Hosts::start(&["alpha"]);
     let on = |script: &str| hosts.succeed(0, script);
     on("useradd --system site; groupadd extra
         install -d -o site /srv/site
@@ -55,11 +53,9 @@ fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
 
 /// dpkg calls the script that starts the agent with the same words in both cases.
 #[test]
-#[ignore = "needs root (tests/run)"]
+#[ignore = "root"]
 fn a_reinstalled_agent_starts_if_enabled_and_an_upgrade_starts_no_stopped_one() {
-    let Some(hosts) = Hosts::start(&["alpha"]) else {
-        return;
-    };
+    let hosts = Hosts::start(&["alpha"]);
     let on = |script: &str| hosts.succeed(0, script);
     let state = || on("systemctl is-active fyrd fyrd-leave || true");
     on("echo '{}' >/etc/fyrd/agent.json; systemctl enable --now fyrd");
@@ -77,11 +73,9 @@ fn a_reinstalled_agent_starts_if_enabled_and_an_upgrade_starts_no_stopped_one() 
 }
 
 #[test]
-#[ignore = "needs root (tests/run)"]
+#[ignore = "root"]
 fn a_handler_that_upgrades_the_package_finishes() {
-    let Some(hosts) = Hosts::start(&["alpha"]) else {
-        return;
-    };
+    let hosts = Hosts::start(&["alpha"]);
     let script = include_str!("../../upgrade/by_handler.sh");
     hosts.succeed(0, &format!("set -- /tmp/package.deb /tmp/package.deb\n{script}"));
 }

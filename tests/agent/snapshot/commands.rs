@@ -180,7 +180,7 @@ fn other_files_and_folders_are_refused() {
 
 /// Also while the agent runs.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_snapshot_of_serf_is_shown() {
     let serf = Plan::new(Kind::Serf, "s").arg("-snapshot=snap").start();
     serf.cli(&["event", "e"]).success();

@@ -47,7 +47,7 @@ fn two_hundred_kills_world_3() {
 
 /// One of the peers is the real Serf.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn two_hundred_kills_world_4_with_serf() {
     survive(Kind::Serf, 4);
 }

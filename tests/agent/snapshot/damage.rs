@@ -67,7 +67,7 @@ fn stored(path: &Path) -> (BTreeSet<String>, BTreeSet<String>) {
 }
 
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_full_disk_interrupts_only_the_snapshot() {
     let disk = disk(16 << 20);
     let path = disk.path().join("snapshot");
@@ -142,7 +142,7 @@ fn a_full_disk_interrupts_only_the_snapshot() {
 }
 
 #[test]
-#[ignore = "needs a mount namespace and root (tests/run)"]
+#[ignore = "root"]
 fn an_agent_joins_although_its_disk_is_read_only_at_the_start() {
     let disk = disk(16 << 20);
     let path = disk.path().join("snapshot");

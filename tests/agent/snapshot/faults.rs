@@ -19,6 +19,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use crate::support::device::Device;
+use crate::support::tier::{tool, unshare};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
@@ -272,7 +273,7 @@ int flock(int fd, int how) {
 "#;
     let (source, library) = (folder.join("shim.c"), folder.join("shim.so"));
     fs::write(&source, SOURCE).unwrap();
-    let built = Command::new("cc")
+    let built = tool("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])
         .args([&library, &source])
         .arg("-ldl")
@@ -283,7 +284,7 @@ int flock(int fd, int how) {
 
 /// There is no room from the first write on, then from the second, and so on.
 #[test]
-#[ignore = "needs a C compiler (tests/run)"]
+#[ignore = "tools"]
 fn a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts() {
     const TEST: &str = "a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts";
     if let Some(path) = std::env::var_os(LIFE) {
@@ -337,7 +338,7 @@ fn a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts() {
 
 /// The killed start leaves a store that is not complete.
 #[test]
-#[ignore = "needs a C compiler (tests/run)"]
+#[ignore = "tools"]
 fn an_agent_starts_on_a_full_disk_after_a_killed_first_start() {
     const TEST: &str = "an_agent_starts_on_a_full_disk_after_a_killed_first_start";
     if let Some(path) = std::env::var_os(LIFE) {
@@ -359,7 +360,7 @@ fn an_agent_starts_on_a_full_disk_after_a_killed_first_start() {
 }
 
 #[test]
-#[ignore = "needs a C compiler (tests/run)"]
+#[ignore = "tools"]
 fn a_start_without_file_locks_reads_the_snapshot() {
     const TEST: &str = "a_start_without_file_locks_reads_the_snapshot";
     if let Some(path) = std::env::var_os(LIFE) {
@@ -394,7 +395,7 @@ impl Drop for Ends {
 /// After a power cut there is only what the device has, and not what the system still holds in memory. Half
 /// of the cuts come in the first second. FYRD_POWER_CUTS: 100 for all.
 #[test]
-#[ignore = "needs root, ext4 and loop devices (tests/run)"]
+#[ignore = "root"]
 fn power_cuts_lose_nothing_that_was_stored() {
     const TEST: &str = "power_cuts_lose_nothing_that_was_stored";
     const SAMPLE: usize = 4;
@@ -427,14 +428,9 @@ fn power_cuts_lose_nothing_that_was_stored() {
 
 /// Runs a shell script in a mount namespace of its own.
 fn in_namespace(script: &str, words: &[&str]) -> String {
-    let id = Command::new("id").arg("-u").output().unwrap();
-    let flags: &[&str] = if id.stdout == b"0\n" {
-        &["-m"]
-    } else {
-        &["-m", "-r"]
-    };
-    let output = Command::new("unshare")
-        .args(flags)
+    let launcher = unshare("--mount");
+    let output = Command::new(launcher[0])
+        .args(&launcher[1..])
         .args(["sh", "-ec", script])
         .args(words)
         .output()
@@ -451,7 +447,7 @@ fn in_namespace(script: &str, words: &[&str]) -> String {
 /// The snapshot is a mount point, came with the image of a container, or is on a read-only disk; and in each
 /// case, it is damaged or not.
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_start_reads_the_snapshot_on_every_kind_of_mount() {
     const TEST: &str = "a_start_reads_the_snapshot_on_every_kind_of_mount";
     if let Some(path) = std::env::var_os(LIFE) {

@@ -85,7 +85,7 @@ fn export(mover: &Agent) {
 
 /// There and back without a leave.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_killed_agent_that_is_replaced_misses_and_repeats_nothing() {
     let (s, f, mut mover) = cluster(&[]);
     handles(&mover, &s, "e1");
@@ -133,7 +133,7 @@ fn a_killed_agent_that_is_replaced_misses_and_repeats_nothing() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn an_agent_that_left_rejoins_with_the_flag() {
     let (s, f, mut mover) = cluster(&["-rejoin"]);
     handles(&mover, &s, "e1");
@@ -163,7 +163,7 @@ fn an_agent_that_left_rejoins_with_the_flag() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn an_agent_that_left_stays_away_without_the_flag() {
     let (s, f, mut mover) = cluster(&[]);
     stop(&mut mover, End::Left);

@@ -13,6 +13,7 @@ use fyrd_core::node::memory::{Commit, Keeper, Marks, Record, SeenEvent};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 
+use crate::support::tier::unshare;
 const TIMEOUT: Duration = Duration::from_secs(90);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
 const DISK: &str = "FYRD_TEST_DISK";
@@ -23,15 +24,9 @@ fn on_a_small_disk(test: &str) -> Option<PathBuf> {
         return Some(disk.into());
     }
     let directory = tempfile::tempdir().unwrap();
-    let id = Command::new("id").arg("-u").output().unwrap();
-    let flags: &[&str] = if id.stdout == b"0\n" {
-        &["-m"]
-    } else {
-        &["-m", "-r"]
-    };
     let status = Command::new("timeout")
-        .args(["300", "unshare"])
-        .args(flags)
+        .arg("300")
+        .args(unshare("--mount"))
         .args([
             "sh",
             "-c",
@@ -197,7 +192,7 @@ fn reason(life: &Life) -> String {
 }
 
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn recording_resumes_when_the_disk_does() {
     let Some(disk) = on_a_small_disk("recording_resumes_when_the_disk_does") else {
         return;
@@ -250,7 +245,7 @@ fn recording_resumes_when_the_disk_does() {
 }
 
 #[test]
-#[ignore = "needs a mount namespace and root (tests/run)"]
+#[ignore = "root"]
 fn a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room() {
     let Some(disk) = on_a_small_disk("a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room")
     else {
@@ -294,7 +289,7 @@ fn a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room() {
 
 /// Older versions have no log.
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
     let Some(disk) = on_a_small_disk("a_store_without_a_whole_log_is_read_on_a_full_disk") else {
         return;
@@ -340,7 +335,7 @@ fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
 
 /// A start without the state would replace the store as soon as the disk can be written.
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable() {
     let Some(disk) =
         on_a_small_disk("a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable")
@@ -355,7 +350,7 @@ fn a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable() {
 }
 
 #[test]
-#[ignore = "needs a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn a_mounted_snapshot_of_serf_is_read_and_the_status_asks_for_a_directory() {
     let Some(disk) =
         on_a_small_disk("a_mounted_snapshot_of_serf_is_read_and_the_status_asks_for_a_directory")

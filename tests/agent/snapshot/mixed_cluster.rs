@@ -156,7 +156,7 @@ fn cut_power(agents: &mut [&mut Agent]) {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn a_cluster_forms_again_after_a_power_cut() {
     let agent = |kind, name| plan(kind, name, "wan").arg("-snapshot=snap").start();
     let mut fyrds = ["f1", "f2", "f3"].map(|name| agent(Kind::Fyrd, name));
@@ -267,7 +267,7 @@ fn a_cluster_forms_again_after_a_power_cut() {
 
 /// Events from the time when an agent was down arrive afterwards, once and in order.
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn missed_events_arrive_once_and_in_order() {
     let s = plan(Kind::Serf, "s", "wan").start();
     let f = plan(Kind::Fyrd, "f", "wan").join(&s).start();

@@ -94,7 +94,7 @@ impl Host {
 }
 
 #[test]
-#[ignore = "needs root, ext4 and loop devices (tests/run)"]
+#[ignore = "root"]
 fn each_confirmed_key_change_survives() {
     let steps: [(&[&str], &[&str]); 7] = [
         (&["keys", "install", KEY_16], &[KEY_32, KEY_16]),
@@ -116,7 +116,7 @@ fn each_confirmed_key_change_survives() {
 }
 
 #[test]
-#[ignore = "needs root, ext4 and loop devices (tests/run)"]
+#[ignore = "root"]
 fn trusted_and_renewed_host_keys_survive() {
     let mut host = Host::boot(&[KEYRING_FILE]);
     let first = own(&host.agent);
@@ -145,7 +145,7 @@ fn trusted_and_renewed_host_keys_survive() {
 }
 
 #[test]
-#[ignore = "needs root, ext4 and loop devices (tests/run)"]
+#[ignore = "root"]
 fn confirmed_tags_and_drains_survive() {
     let steps: [(&[&str], &str, Option<&str>); 4] = [
         (&["drain", "-wait=0s", "-reason=disk"], "drain", Some("disk")),
@@ -164,7 +164,7 @@ fn confirmed_tags_and_drains_survive() {
 }
 
 #[test]
-#[ignore = "needs root, ext4 and loop devices (tests/run)"]
+#[ignore = "root"]
 fn queued_runs_and_keys_survive_even_if_one_copy_is_damaged_afterwards() {
     const HANDLER: &str = "-event-handler=user:deploy=cat >>runs; while [ -e hold ]; do sleep 0.05; done";
     for (key, damaged) in [

@@ -50,7 +50,7 @@ fn clocks(agent: &Agent) -> [u64; 3] {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn snapshots_of_the_real_agent_are_read() {
     let mut a = serf("a").start();
     let mut b = serf("two words").join(&a).start();
@@ -182,7 +182,7 @@ fn handles(agent: &Agent, b: &Agent, missed: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn the_real_agent_continues_from_an_export() {
     let b = with_events();
     let (a, _folder) = start_on(&memory(&b, 1), false, &[]);
@@ -201,7 +201,7 @@ fn the_real_agent_continues_from_an_export() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn the_real_agent_stays_away_after_a_leave_and_handles_nothing_twice() {
     let b = with_events();
     let (a, _folder) = start_on(&memory(&b, 1), true, &[]);
@@ -212,7 +212,7 @@ fn the_real_agent_stays_away_after_a_leave_and_handles_nothing_twice() {
 }
 
 #[test]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 fn the_real_agent_overlooks_a_leave_when_told_to() {
     let b = with_events();
     let (a, _folder) = start_on(&memory(&b, 2), true, &["-rejoin"]);

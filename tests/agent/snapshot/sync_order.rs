@@ -16,7 +16,7 @@ exec unshare --mount --map-root-user sh -ec 'mount --bind state/mounted state/mo
     strace -D -ff -z -y -s0 -o trace -e 'trace=/^(p?write|f(data)?sync|rename|unlink|mkdir)' "$0" "$@""#;
 
 #[test]
-#[ignore = "needs strace and a mount namespace (tests/run)"]
+#[ignore = "namespaces"]
 fn each_change_is_synced_before_the_next_one() {
     check(
         &["-encrypt-file=key", "-snapshot=state/snapshot"],

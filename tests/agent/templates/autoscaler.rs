@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::io::Write;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::time::UNIX_EPOCH;
 
+use crate::support::tier::tool;
 use crate::support::{Agent, Kind, Plan, until};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/autoscaler");
@@ -34,7 +35,7 @@ impl Scaler {
             .with_file("settings.toml", &settings)
             .start();
         let log = fs::File::create(agent.file("scale.log")).expect("a log");
-        let process = Command::new("/usr/bin/python3")
+        let process = tool("/usr/bin/python3")
             .args([&format!("{EXAMPLE}/scale"), "settings.toml"])
             .current_dir(agent.file("."))
             .env("FYRD", Kind::Fyrd.program())
@@ -80,7 +81,7 @@ fn note() -> String {
 }
 
 #[test]
-#[ignore = "needs python3 (tests/run)"]
+#[ignore = "tools"]
 fn the_autoscaler_gives_up_for_a_while_on_hosts_that_never_become_ready() {
     let changes = [("patience = 30", "patience = 1"), ("tries = 3", "tries = 2")];
     let mut scaler = Scaler::start(&[note()], &changes);
@@ -90,7 +91,7 @@ fn the_autoscaler_gives_up_for_a_while_on_hosts_that_never_become_ready() {
 
 /// Otherwise the host would run for ever without being a member.
 #[test]
-#[ignore = "needs python3 (tests/run)"]
+#[ignore = "tools"]
 fn the_autoscaler_stops_a_host_again_until_that_succeeds() {
     let changes = [
         ("stop = \"/bin/true\"", "stop = \"./stop\""),
@@ -108,7 +109,7 @@ fn the_autoscaler_stops_a_host_again_until_that_succeeds() {
 
 /// Otherwise it would start another host at each look.
 #[test]
-#[ignore = "needs python3 (tests/run)"]
+#[ignore = "tools"]
 fn the_autoscaler_starts_no_host_if_decisions_are_not_written_down() {
     let mut scaler = Scaler::start(&[], &[("/bin/true", "/bin/mkdir")]);
     scaler.says("the handler `note` has not written this to decisions");
@@ -121,7 +122,7 @@ fn the_autoscaler_starts_no_host_if_decisions_are_not_written_down() {
 }
 
 #[test]
-#[ignore = "needs python3 (tests/run)"]
+#[ignore = "tools"]
 fn the_autoscaler_survives_odd_lines_and_a_missing_driver() {
     let changes = [
         ("/bin/true", "/nowhere/start"),
@@ -147,7 +148,7 @@ fn the_autoscaler_survives_odd_lines_and_a_missing_driver() {
 }
 
 #[test]
-#[ignore = "needs python3 (tests/run)"]
+#[ignore = "tools"]
 fn the_autoscaler_stops_a_host_that_is_not_ready_before_a_healthy_one() {
     let mut scaler = Scaler::start(&[note()], &[("min = 1", "min = 0")]);
     let web = |name: &str, check: &str| {

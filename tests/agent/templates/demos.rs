@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::support::tier::Tier;
 use crate::support::{Finished, Kind, TIMEOUT, eventually, side_by_side, until};
 use tempfile::TempDir;
 
@@ -43,6 +44,7 @@ impl Example {
     }
 
     fn run(&self, args: &[&str]) -> Finished {
+        Tier::Tools.require();
         let output = Command::new("timeout")
             .args(["--kill-after=20", COMMAND_SECONDS])
             .arg(&self.script)
@@ -136,7 +138,7 @@ impl Drop for Example {
 
 /// The state that HAProxy's main process leaves behind if it is ended during a reload.
 #[test]
-#[ignore = "needs pgrep (tests/run)"]
+#[ignore = "tools"]
 fn children_that_end_later_than_their_parent_are_ended_as_well() {
     let script = r#"
         set -euo pipefail
@@ -183,7 +185,7 @@ fn get(address: &str) -> std::io::Result<Result<String, String>> {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy and curl (tests/run)"]
+#[ignore = "tools"]
 fn the_balancer_follows_the_cluster() {
     side_by_side(&["nginx", "haproxy"], follow);
 }
@@ -239,7 +241,7 @@ fn follow(balancer: &&str) {
 }
 
 #[test]
-#[ignore = "needs HAProxy and curl (tests/run)"]
+#[ignore = "tools"]
 fn a_host_that_leaves_at_once_waits_for_the_list_that_is_still_being_checked() {
     let example = Example::new("load-balancer");
     let slow = example.parent.path().join("haproxy");
@@ -281,7 +283,7 @@ fn while_requested(example: &Example, action: impl FnOnce()) {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy and curl (tests/run)"]
+#[ignore = "tools"]
 fn the_load_balancer_demo_works_and_leaves_room_for_another_run() {
     side_by_side(&["nginx", "haproxy"], |balancer| {
         let example = Example::new("load-balancer");
@@ -296,7 +298,7 @@ fn the_load_balancer_demo_works_and_leaves_room_for_another_run() {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy and curl (tests/run)"]
+#[ignore = "tools"]
 fn the_autoscaler_demo_works_with_both_balancers() {
     side_by_side(&["nginx", "haproxy"], |balancer| {
         let example = Example::new("autoscaler");
@@ -324,7 +326,7 @@ fn the_autoscaler_demo_works_with_both_balancers() {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy and curl (tests/run)"]
+#[ignore = "tools"]
 fn a_second_start_is_refused_and_leaves_the_first_alone() {
     let example = Example::new("load-balancer");
     example.must(&["start", "haproxy"]);

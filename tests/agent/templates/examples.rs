@@ -1,9 +1,10 @@
 //! The templates of `examples/templates`, read by the programs that they are for.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use crate::support::Kind;
+use crate::support::tier::Tier;
+use crate::support::tier::tool;
 use tempfile::TempDir;
 
 const MEMBERS: &str = r#"{"members": [
@@ -50,7 +51,7 @@ impl Rendered {
 fn accepts(program: &str, args: &[&str]) {
     let mut path = std::env::var("PATH").unwrap_or_default();
     path.push_str(":/usr/sbin:/sbin");
-    let done = Command::new(program)
+    let done = tool(program)
         .args(args)
         .env("PATH", path)
         .output()
@@ -59,7 +60,7 @@ fn accepts(program: &str, args: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs nginx and root (tests/run)"]
+#[ignore = "root"]
 fn nginx_takes_the_upstream() {
     let upstream = Rendered::new("nginx.conf.j2", MEMBERS);
     assert_eq!(upstream.text.matches("server ").count(), 3, "{}", upstream.text);
@@ -86,7 +87,7 @@ fn nginx_takes_the_upstream() {
 }
 
 #[test]
-#[ignore = "needs haproxy (tests/run)"]
+#[ignore = "tools"]
 fn haproxy_takes_the_backend() {
     let backend = Rendered::new("haproxy.cfg.j2", MEMBERS);
     let main = "defaults\n    mode http\n    timeout connect 1s\n    timeout client 1s\n    timeout server 1s\n\
@@ -104,7 +105,7 @@ fn haproxy_takes_the_backend() {
 }
 
 #[test]
-#[ignore = "needs prometheus (tests/run)"]
+#[ignore = "tools"]
 fn prometheus_takes_the_targets() {
     for (members, targets) in [(MEMBERS, 3), (r#"{"members": null}"#, 0)] {
         let list = Rendered::new("prometheus.json.j2", members);
@@ -122,7 +123,7 @@ fn prometheus_takes_the_targets() {
 
 /// The system's own look-up, in a mount namespace of its own.
 #[test]
-#[ignore = "needs unshare and root (tests/run)"]
+#[ignore = "root"]
 fn the_system_resolves_by_the_hosts_file() {
     let hosts = Rendered::new("hosts.j2", MEMBERS);
     let script = format!(
@@ -130,6 +131,7 @@ fn the_system_resolves_by_the_hosts_file() {
          && ! grep -q w3 /etc/hosts",
         hosts.path()
     );
+    Tier::Root.require();
     accepts("unshare", &["--mount", "sh", "-c", &script]);
 }
 

@@ -149,8 +149,8 @@ const TROUBLES_BY_NAME: [Trouble; 5] = [
 ];
 
 /// A balancer and four web hosts, which say so by their tags.
-fn web_hosts() -> Option<Hosts> {
-    let hosts = Hosts::cluster(&["lb", "w1", "w2", "w3", "w4"])?;
+fn web_hosts() -> Hosts {
+    let hosts = Hosts::cluster(&["lb", "w1", "w2", "w3", "w4"]);
     for host in WEB {
         hosts.succeed(
             host,
@@ -160,7 +160,7 @@ fn web_hosts() -> Option<Hosts> {
         );
     }
     std::fs::write(hosts.root(0).join("root/client.py"), CLIENT).expect("the client");
-    Some(hosts)
+    hosts
 }
 
 /// Asks at these ports of the balancer while each trouble happens. No request may fail.
@@ -193,9 +193,9 @@ fn ask_through(hosts: &Hosts, ports: &[&str], troubles: &[Trouble]) {
 }
 
 #[test]
-#[ignore = "needs root (tests/run)"]
+#[ignore = "root"]
 fn balancers_that_follow_the_cluster_lose_no_request() {
-    let Some(hosts) = web_hosts() else { return };
+    let hosts = web_hosts();
     std::fs::write(hosts.root(0).join("etc/polkit-1/rules.d/50-fyrd.rules"), rule()).expect("a rule");
     hosts.succeed(0, &recipes(BY_TEMPLATE, "## nginx", "When `gamma` leaves", "1"));
     let follows = r#"test "$(grep -c ':8080' /var/lib/fyrd/nginx.conf)$(grep -c ':8080' /var/lib/fyrd/haproxy.cfg)" = 44"#;
@@ -206,9 +206,9 @@ fn balancers_that_follow_the_cluster_lose_no_request() {
 }
 
 #[test]
-#[ignore = "needs haproxy, dig and root (tests/run)"]
+#[ignore = "root"]
 fn haproxy_that_asks_for_names_loses_no_request() {
-    let Some(hosts) = web_hosts() else { return };
+    let hosts = web_hosts();
     hosts.succeed(0, &recipes(BY_DNS, "## Enable DNS", "### HAProxy", "all"));
     hosts.succeed(0, &recipes(BY_DNS, "### HAProxy", "### Caddy", "1"));
     std::fs::write(hosts.root(0).join("root/serving.py"), SERVING).expect("a script");
@@ -223,9 +223,9 @@ fn haproxy_that_asks_for_names_loses_no_request() {
 }
 
 #[test]
-#[ignore = "needs haproxy, nginx, dig and root (tests/run)"]
+#[ignore = "root"]
 fn dead_and_drained_servers_get_no_requests_while_their_agents_live() {
-    let Some(hosts) = web_hosts() else { return };
+    let hosts = web_hosts();
     let check = r#"{"checks": [{"name": "web", "command": "curl -fsS http://127.0.0.1:8080/check", "interval": "1s"}]}"#;
     for host in WEB {
         // The log shows the requests of the balancers alone.

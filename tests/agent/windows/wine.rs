@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use crate::support::tier::Tier;
 use crate::support::{Agent, Finished, Kind, Plan};
 
 /// Debian's `wine` asks for its 32-bit half at each start; the program behind it does not.
@@ -29,6 +30,7 @@ impl Wine {
 
     /// Starts the server through a launcher, such as that of a network namespace.
     pub fn boot_in(launcher: &[String]) -> Wine {
+        Tier::Wine.require();
         let prefix = new_prefix();
         let variable = format!("WINEPREFIX={}", prefix.path().display());
         let env = [

@@ -1064,7 +1064,7 @@ async fn real_serf(addr: SocketAddr, args: &[&str]) -> Option<(Option<i32>, Stri
 }
 
 #[tokio::test(flavor = "local")]
-#[ignore = "needs the real Serf (tests/run)"]
+#[ignore = "tools"]
 async fn the_real_command_line_understands_this_server() {
     with_server(None, async |server: Server| {
         let run = async |args: &[&str]| real_serf(server.addr, args).await;

@@ -70,6 +70,7 @@ fn a_host_that_stays_on_its_fallback_is_found() {
 /// A host that has failed twice takes no ack as proof of its address. So a verdict from behind the NAT still stands
 /// when acks arrive again.
 #[test]
+#[ignore = "slow"]
 fn a_host_that_withdraws_just_after_its_nat_has_gone_returns_within_a_minute() {
     for hidden in (5000..25_000).step_by(500).map(Duration::from_millis) {
         let (mut world, hosts) = cluster(1, 0);

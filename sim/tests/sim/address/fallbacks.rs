@@ -79,6 +79,7 @@ fn a_short_loss_of_the_address_moves_a_host_to_no_other_one_on_its_interface() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_floating_address_is_a_fallback_for_as_long_as_the_own_one_is_gone() {
     for has_iface in [false, true] {
         in_each_cluster(|mut world, hosts, times| {
@@ -95,6 +96,7 @@ fn a_floating_address_is_a_fallback_for_as_long_as_the_own_one_is_gone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_leaves_a_storage_network_once_its_firewall_or_its_address_is_repaired() {
     for (is_firewall, peers) in [(true, 1), (true, 5), (false, 1), (false, 5)] {
         in_each_cluster(|mut world, hosts, times| {
@@ -270,6 +272,7 @@ fn a_host_whose_first_choice_is_gone_for_good_returns_to_its_best_fallback() {
 
 /// The firewall opens between the verdict and the test, so the address seems to fail in spite of the gateway's word.
 #[test]
+#[ignore = "slow"]
 fn a_host_that_falls_back_just_as_its_firewall_opens_returns_in_time() {
     let blocked_after_return = |seed| {
         let mut config = WorldConfig::new(seed);

@@ -272,6 +272,7 @@ fn tunnelled(world: &mut World, seed: HostId, name: &str) -> HostId {
 
 /// A tunnelled packet leaves from the gateway's own host, so it reaches the bridge as well.
 #[test]
+#[ignore = "slow"]
 fn a_restarted_gateway_does_not_announce_a_bridge_that_only_its_tunnelled_guests_reach() {
     for seed in 1..7 {
         for (servers, is_cut) in [(0, false), (2, false), (2, true)] {
@@ -367,6 +368,7 @@ fn a_guest_behind_a_stateful_firewall_keeps_its_port_after_a_partition() {
 
 /// Each of them tells the others of its move at the ports that they have just lost.
 #[test]
+#[ignore = "slow"]
 fn guests_that_fail_over_together_learn_of_each_other() {
     for seed in 1..7 {
         let mut world = World::new(wan(seed));

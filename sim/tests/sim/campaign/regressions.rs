@@ -341,6 +341,7 @@ fn an_asker_that_moves_during_its_query_gets_all_responses() {
 
 /// A host that has withdrawn its address accuses nobody, so it goes on listing the members that are gone.
 #[test]
+#[ignore = "slow"]
 fn an_isolated_host_finds_the_few_members_that_are_left() {
     for seed in 1..=20 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 9);
@@ -377,6 +378,7 @@ fn cluster_after_return() -> (World, Vec<HostId>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_goes_offline_during_a_return_is_told_again() {
     for delay in (0..3000).step_by(50).map(millis) {
         let (mut world, hosts) = cluster_after_return();
@@ -391,6 +393,7 @@ fn a_member_that_goes_offline_during_a_return_is_told_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_moves_during_a_return_is_told_again() {
     for delay in (0..3000).step_by(50).map(millis) {
         let (mut world, hosts) = cluster_after_return();

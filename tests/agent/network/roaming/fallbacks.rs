@@ -31,7 +31,7 @@ fn keeps(agent: &Agent, ip: &str, seconds: u64) {
 }
 
 #[test]
-#[ignore = "needs serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn a_floating_address_is_only_a_fallback() {
     const FLOATING: &str = "10.78.3.99";
     side_by_side(&[None, Some("-iface=eth0")], |flag| {
@@ -58,7 +58,7 @@ fn a_floating_address_is_only_a_fallback() {
 }
 
 #[test]
-#[ignore = "needs serf and network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn an_agent_with_iface_prefers_ipv4_however_late_that_comes() {
     side_by_side(&[false, true], |has_advertise| {
         let network = network(3);
@@ -84,7 +84,7 @@ fn an_agent_with_iface_prefers_ipv4_however_late_that_comes() {
 }
 
 #[test]
-#[ignore = "needs serf, network namespaces and root (tests/run)"]
+#[ignore = "root"]
 fn an_agent_leaves_a_second_network_once_its_firewall_is_repaired() {
     const STORAGE: &str = "10.99.0.1";
     let network = network(3);
@@ -105,7 +105,7 @@ fn an_agent_leaves_a_second_network_once_its_firewall_is_repaired() {
 }
 
 #[test]
-#[ignore = "needs network namespaces (tests/run)"]
+#[ignore = "namespaces"]
 fn docker_hosts_take_their_addresses_back_after_an_outage_of_all() {
     let mut network = network(2);
     (0..2).for_each(|host| network.add_bridge(host, "172.17.0.1/16"));
