@@ -4,6 +4,7 @@ use crate::support::disk::Disk;
 use crate::support::{Kind, Plan};
 
 #[test]
+#[ignore = "namespaces"]
 fn a_drain_that_cannot_be_saved_takes_effect_with_a_warning() {
     for setting in ["tags_file", "snapshot_path"] {
         let disk = Disk::new(4 << 20).expect("a small disk");

@@ -249,11 +249,13 @@ fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
 }
 
 #[test]
+#[ignore = "namespaces"]
 fn a_full_disk_does_not_protect_a_stolen_host() {
     rotate_without_beside_a_broken_disk("cat /dev/zero >full", "rm full");
 }
 
 #[test]
+#[ignore = "namespaces"]
 fn a_read_only_disk_does_not_protect_a_stolen_host() {
     rotate_without_beside_a_broken_disk("mount -o remount,bind,ro $PWD", "mount -o remount,bind,rw $PWD");
 }

@@ -274,6 +274,7 @@ fn a_member_keeps_no_text_of_a_retired_key_in_memory() {
 }
 
 #[test]
+#[ignore = "namespaces"]
 fn members_that_will_lose_the_key_are_named_and_a_full_disk_fails_no_change() {
     let disk = Disk::new(4 << 20).expect("a small disk");
     let kept = plan("kept", OLD).start();
@@ -324,6 +325,7 @@ fn members_that_will_lose_the_key_are_named_and_a_full_disk_fails_no_change() {
 }
 
 #[test]
+#[ignore = "namespaces"]
 fn a_rotation_stops_after_the_installation_while_a_member_cannot_store_the_key() {
     let disk = Disk::new(4 << 20).expect("a small disk");
     let a = plan("a", OLD).start();

@@ -7,6 +7,7 @@ use crate::support::{KEY_32, Kind, Plan, all_alive, http, until};
 const MANUAL: &str = "docs/operations.md#handler-permissions";
 
 #[test]
+#[ignore = "namespaces"]
 fn a_write_to_a_read_only_directory_points_to_the_manual() {
     let disk = Disk::new(1 << 20).expect("a small disk");
     disk.shell("mount -o remount,ro $PWD").success();
@@ -64,6 +65,7 @@ fn a_trial_run_of_a_handler_says_if_the_agent_is_another_user() {
 }
 
 #[test]
+#[ignore = "namespaces"]
 fn a_snapshot_that_is_a_mounted_file_asks_for_a_directory() {
     for options in ["rw", "ro"] {
         let disk = Disk::new(4 << 20).expect("a small disk");

@@ -26,7 +26,7 @@ fn network() -> Network {
 /// Agents with the default bind address announce a v4-mapped address of 16 bytes, those with a specific one
 /// an address of 4 bytes. A member that passes one on in the other form causes a name conflict.
 #[test]
-#[ignore = "tools"]
+#[ignore = "namespaces"]
 fn both_lengths_of_an_ipv4_address_survive_gossip_and_push_pull() {
     let network = network();
     let plan = |kind, name: &str, host: &str| {
@@ -224,7 +224,7 @@ fn an_agent_ends_while_it_still_looks_up_a_name() {
     let script = "ip neigh replace 10.77.0.99 lladdr 02:00:00:00:00:01 dev here
 mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
     let servers = servers.to_string_lossy().into_owned();
-    Tier::Root.require();
+    Tier::Namespaces.require();
     let words = ["unshare", "-m", "sh", "-c", script, &servers].map(str::to_owned);
     let launcher = [network.launcher(), words.into()].concat();
     let mut agent = Plan::new(Kind::Fyrd, "n1")

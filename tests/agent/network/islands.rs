@@ -32,7 +32,7 @@ impl HostsFile {
     fn launcher(&self, outer: Vec<String>) -> Vec<String> {
         let script = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
         let file = self.0.to_string_lossy().into_owned();
-        Tier::Root.require();
+        Tier::Namespaces.require();
         let words = ["unshare", "-m", "sh", "-c", script, &file].map(str::to_owned);
         [outer, words.into()].concat()
     }
