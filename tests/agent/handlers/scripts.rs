@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::tier::tool;
+use crate::support::tier::{Tier, tool};
 use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side, until};
 
 /// Appends what a script is given to the file that its argument names.
@@ -649,7 +649,10 @@ fn balanced(name: &str, role: &str) -> Agent {
 
 /// The demo of Serf's web load balancer: scripts keep a list of servers up to date.
 #[test]
+#[ignore = "tools"]
 fn the_web_load_balancer_demo_works() {
+    // For `uptime`.
+    Tier::Tools.require();
     let balancer = balanced("lb", "lb");
     balancer.says("Received event: member-join");
     until("its own join is over", || balancer.lines("reloads").len() == 1);
