@@ -185,7 +185,7 @@ fn queries_are_answered_as_serf_answers_them() {
         "-event-handler=query:silent=true",
         "-event-handler=query:bare=printf x",
         "-event-handler=query:tail=seq 5000",
-        "-event-handler=query:background=(sleep 0.3; echo late) & echo early",
+        "-event-handler=query:background=(timeout 60 sh -c 'until [ -e go ]; do sleep 0.05; done'; echo late) & echo early",
     ];
     let start = |kind, name| {
         plan(kind, name)
@@ -207,9 +207,16 @@ fn queries_are_answered_as_serf_answers_them() {
         "unknown",
     ];
     side_by_side(&names, |&name| {
-        let text = fyrd
-            .cli(&["query", "-format=json", "-timeout=4s", name, "payload"])
-            .success();
+        let text = std::thread::scope(|scope| {
+            if name == "background" {
+                scope.spawn(|| {
+                    fyrd.says("script output: early");
+                    [&fyrd, &serf].map(|agent| agent.write("go", ""))
+                });
+            }
+            fyrd.cli(&["query", "-format=json", "-timeout=4s", name, "payload"])
+                .success()
+        });
         let answer: serde_json::Value = serde_json::from_str(&text).unwrap();
         let response = |from: &str| answer["Responses"][from].as_str().map(str::to_string);
         let (ours, theirs) = (response("fyrd"), response("serf"));
