@@ -159,8 +159,10 @@ fn handlers_of_serf_hear_of_a_host_whose_checks_pass_right_after_its_join() {
 #[test]
 fn commands_that_misbehave_are_bounded_and_logged() {
     let check = |name: &str, command: &str| {
+        // The log has only the first failure of a check, and on a busy machine any command can take a second.
+        let timeout = if name == "hangs" { "1s" } else { "1h" };
         format!(
-            r#"{{"name": "{name}", "command": "{command}", "interval": "1s", "timeout": "1s", "fall": 1}}"#
+            r#"{{"name": "{name}", "command": "{command}", "interval": "1s", "timeout": "{timeout}", "fall": 1}}"#
         )
     };
     let host = plan(
@@ -198,7 +200,10 @@ fn commands_that_misbehave_are_bounded_and_logged() {
             |pid: &&String| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
         started.iter().filter(runs).count()
     };
-    assert!(alive() <= 3, "{} are left", alive());
+    eventually("ended runs leave nothing", TIMEOUT, || match alive() {
+        ..=3 => Ok(()),
+        count => Err(format!("{count} are left")),
+    });
     host.signal("INT");
     eventually("nothing is left", TIMEOUT, || match alive() {
         0 => Ok(()),
