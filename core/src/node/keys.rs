@@ -71,7 +71,7 @@ impl Node {
         self.hold.await_store();
     }
 
-    /// The members that have recently left by themselves, so that they may be restarting.
+    /// The members that are listed as left, but may be restarting.
     #[doc(hidden)]
     pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
         self.serf.recently_left(now)

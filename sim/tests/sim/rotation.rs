@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fyrd_core::rotation::{Cause, Change, Doubt, LEASE, Plan, Primary, Progress, Stage};
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, key_verdict};
-use fyrd_core::serf::{Answer, Command};
+use fyrd_core::serf::{Answer, Command, MemberStatus};
 use fyrd_core::swim::profile::Profile;
 use fyrd_keys::{Cipher, Key, Keyring, MAX_KEYS};
 use fyrd_sim::check::{Checker, HandWins, Readable, TrueSuccess, Watch};
@@ -462,6 +462,42 @@ fn a_member_that_restarts_with_a_leave_gets_the_new_key() {
         );
         assert_rings(&world, &hosts, &[1]);
     }
+}
+
+/// Starts n3 without a snapshot, and runs the world until n0 has heard of it. Returns the status that n0 lists.
+fn reinstall(world: &mut World, hosts: &[HostId]) -> MemberStatus {
+    world.start_with(hosts[3], |config| config.records = false);
+    world.join(hosts[3], hosts[0]);
+    let has_heard = |world: &World| world.host(hosts[0]).status_of("n3") == Some(MemberStatus::Alive);
+    assert!(world.run_until(Duration::from_secs(5), has_heard));
+    world.node(hosts[0]).members()[3].status
+}
+
+/// Without a snapshot, its incarnation does not prove its return. So it is listed as left until it has answered.
+#[test]
+fn a_reinstalled_member_that_has_just_joined_gets_the_new_key() {
+    for seconds_away in [60, 300] {
+        let (mut world, hosts) = cluster(12, 4);
+        leave(&mut world, hosts[3]);
+        world.run_for(Duration::from_secs(seconds_away));
+        assert_eq!(reinstall(&mut world, &hosts), MemberStatus::Left);
+        rotate(&mut world, hosts[0], 1);
+        let end = outcome(&mut world, hosts[0]);
+        assert!(
+            matches!(end, Progress::Done { members: 4, .. }),
+            "{seconds_away} s: {end:?}"
+        );
+        assert_rings(&world, &hosts, &[1]);
+    }
+}
+
+#[test]
+fn a_failed_member_that_returns_does_not_count_as_restarting() {
+    let (mut world, hosts) = cluster(12, 4);
+    world.crash(hosts[3]);
+    world.run_for(Duration::from_secs(120));
+    assert_eq!(reinstall(&mut world, &hosts), MemberStatus::Failed);
+    assert_eq!(world.node(hosts[0]).recently_left(world.now()).count(), 0);
 }
 
 #[test]

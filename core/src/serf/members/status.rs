@@ -176,14 +176,18 @@ impl MemberList {
         failed.map(|entry| Arc::clone(&entry.facts.name)).collect()
     }
 
-    /// The members that have left by themselves within [`RESTART_TIME`], and have not returned. A name may repeat.
+    /// The members that are listed as left, but may be restarting: they have left by themselves within
+    /// [`RESTART_TIME`], or are reported alive and have not answered yet. A name may repeat.
     pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
         let recent = self
             .departures
             .iter()
             .filter(move |(at, _)| now.since(*at) < RESTART_TIME);
         let names = recent.map(|(_, name)| name);
-        names.filter(|name| self.status_of(name) == Some(MemberStatus::Left))
+        let away = names.filter(|name| self.status_of(name) == Some(MemberStatus::Left));
+        let unannounced = self.unannounced.values();
+        let returning = unannounced.filter(|known| known.status == MemberStatus::Left);
+        away.chain(returning.map(|known| &known.facts.name))
     }
 
     /// Call this for a new leave intent. If its member has left already, it comes from an operator.
