@@ -16,16 +16,28 @@ pub const SECRET_VARIABLES: [&str; 3] = ["FYRD_ENCRYPT_KEY", "FYRD_RPC_AUTH", HA
 const HANDLERS_TOKEN: &str = "SERF_RPC_AUTH";
 
 /// Variables with which the agent reaches the service manager. A script that inherited them could send messages in the
-/// agent's name. Also the allocator settings of the systemd unit, which would slow down scripts with many threads.
-pub const SERVICE_VARIABLES: [&str; 7] = [
+/// agent's name.
+const SERVICE_VARIABLES: [&str; 6] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_USEC",
     "WATCHDOG_PID",
     "LISTEN_FDS",
     "LISTEN_PID",
     "LISTEN_FDNAMES",
-    "GLIBC_TUNABLES",
 ];
+
+/// `GLIBC_TUNABLES` as the systemd unit and the container image set it. It would slow down scripts with many threads.
+/// Any other value is the operator's, and scripts may depend on it.
+const PACKAGED_TUNABLES: &str = "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1:\
+    glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0";
+
+/// The names of the agent's variables that scripts do not inherit.
+pub fn withheld() -> impl Iterator<Item = &'static str> {
+    const TUNABLES: &str = "GLIBC_TUNABLES";
+    let is_packaged = std::env::var_os(TUNABLES).is_some_and(|value| value == PACKAGED_TUNABLES);
+    let always = SECRET_VARIABLES.into_iter().chain(SERVICE_VARIABLES);
+    always.chain(is_packaged.then_some(TUNABLES))
+}
 
 /// The way by which commands in event handlers, such as `tags`, reach the agent.
 #[derive(Debug, Default)]

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::go;
-use crate::scripts::environment::{SECRET_VARIABLES, SERVICE_VARIABLES};
+use crate::scripts::environment;
 use crate::scripts::program;
 use crate::scripts::shell::Shell;
 use crate::scripts::survivor::{self, LAST_WORDS};
@@ -373,7 +373,7 @@ impl Process {
             Rest::LivesOn | Rest::Ends => None,
         };
         let mut command = command(script.command, script.shell)?;
-        for own in SECRET_VARIABLES.iter().chain(&SERVICE_VARIABLES) {
+        for own in environment::withheld() {
             command.env_remove(own);
         }
         // A script that outlives the agent would take a part of its input for the whole. So the input is in the pipe

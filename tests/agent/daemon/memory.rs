@@ -59,3 +59,22 @@ fn hosts_that_have_left_cost_little_memory_and_keep_their_records() {
         (2 * HOSTS, 1)
     );
 }
+
+#[test]
+fn handlers_inherit_the_operators_allocator_settings_but_not_the_packaged_ones() {
+    let value_in = |file: &'static str| {
+        let setting = file.lines().find_map(|line| line.split_once("GLIBC_TUNABLES="));
+        setting.expect("the file sets the variable").1
+    };
+    let unit = value_in(include_str!("../../../dist/systemd/fyrd.service"));
+    let image = value_in(include_str!("../../../dist/Containerfile"));
+    let own = "glibc.malloc.arena_max=2:glibc.pthread.rseq=0";
+    for (value, inherited) in [(unit, "unset"), (image, "unset"), (own, own)] {
+        let agent = Plan::new(Kind::Fyrd, "host")
+            .launcher(&["env".to_owned(), format!("GLIBC_TUNABLES={value}")])
+            .arg("-event-handler=member-join=(printenv GLIBC_TUNABLES || echo unset) >seen")
+            .start();
+        until("the handler has run", || agent.read("seen").ends_with('\n'));
+        assert_eq!(agent.read("seen").trim_end(), inherited, "{value}");
+    }
+}

@@ -15,7 +15,6 @@ fn scripts_inherit_no_secret_but_handlers_the_rpc_token() {
         format!("FYRD_ENCRYPT_KEY={}", support::KEY_32),
         "SERF_RPC_AUTH=the token".to_owned(),
         "ORDINARY=kept".to_owned(),
-        "GLIBC_TUNABLES=glibc.malloc.arena_max=1".to_owned(),
         "prlimit".to_owned(),
         "--core=4096:8192".to_owned(),
     ];
@@ -50,7 +49,6 @@ fn scripts_inherit_no_secret_but_handlers_the_rpc_token() {
             (support::KEY_32, false),
             ("NOTIFY_SOCKET", false),
             ("WATCHDOG_USEC", false),
-            ("GLIBC_TUNABLES", false),
         ] {
             assert_eq!(
                 environment.contains(text),
