@@ -352,7 +352,7 @@ impl Delegate for Serf {
         };
         let mut out = Vec::with_capacity(1024);
         SerfMessage::PushPull(state).encode(&mut out);
-        let older_events = self.events.known.wants_older(self.events.order.is_catching_up);
+        let older_events = self.events.wants_older();
         let age = self
             .events
             .last_cluster

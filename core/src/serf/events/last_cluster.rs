@@ -138,6 +138,11 @@ impl LastCluster {
         self.newcomer = Newcomer::No;
     }
 
+    /// Returns true if this node has yet to join, and then takes the events from before its join.
+    pub fn awaits_history(&self) -> bool {
+        self.newcomer == Newcomer::No && !self.has_joined
+    }
+
     /// See [`UserEvents::meet`](super::UserEvents::meet).
     pub fn meet(
         &mut self,

@@ -101,6 +101,13 @@ impl UserEvents {
         floor.max(self.known.ring_start())
     }
 
+    /// Returns true if peers should also send the events from before their ring. A replay needs them in its first
+    /// push/pull, because a later one would bring them after the newer events.
+    pub fn wants_older(&self) -> bool {
+        let is_catching_up = self.order.is_catching_up || self.last_cluster.awaits_history();
+        self.known.wants_older(is_catching_up)
+    }
+
     /// Call this when a join has reached a node.
     pub fn end_join(&mut self, has_company: bool) {
         self.admission.end_doubt();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use fyrd_core::node::SiteSettings;
-use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, QueryParams, Tags};
+use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, QueryParams, Tags};
 use fyrd_core::wire::{LeaveIntent, Message, SerfMessage};
 use fyrd_sim::check::{Gossips, KeepsWord, Watch};
 use fyrd_sim::fault::Fault;
@@ -473,4 +473,29 @@ fn a_host_that_restarts_alone_with_a_new_key_still_gets_the_events_that_it_misse
         );
         assert_eq!(has(member, "new key"), sends);
     }
+}
+
+/// Peers still have the events from before their ring, and a later push/pull can bring those after the newer ones.
+#[test]
+fn a_replay_just_after_a_long_burst_is_in_order() {
+    let (mut world, hosts) = cluster(WorldConfig::new(1), 3);
+    for _ in 0..600 {
+        world.ask(hosts[0], event());
+        world.run_for(millis(20));
+    }
+    world.run_for(secs(5));
+    let new = world.add_many(1)[0];
+    for &peer in &hosts {
+        world.join(new, peer);
+        world.run_for(secs(3));
+    }
+    let ltimes = world
+        .host(new)
+        .events
+        .iter()
+        .filter_map(|(_, event)| match **event {
+            Event::User { ltime, .. } => Some(ltime),
+            _ => None,
+        });
+    assert_eq!(Vec::from_iter(ltimes), Vec::from_iter(1..=600));
 }

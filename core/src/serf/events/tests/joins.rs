@@ -488,3 +488,13 @@ fn the_store_keeps_the_last_key_until_the_node_has_used_the_new_one() {
         assert_eq!(serf.keeps_last_key(), keeps, "row {row}");
     }
 }
+
+#[test]
+fn a_new_node_asks_for_events_from_before_the_ring_only_until_its_replay() {
+    let asks = |serf: &Serf| EventFlags::of(&serf.local_state(false)).older_events;
+    assert!(!asks(&NEW.restart()));
+    let mut serf = Before { replays: true, ..NEW }.restart();
+    assert!(asks(&serf));
+    CALLER.with(&mut serf);
+    assert!(!asks(&serf));
+}
