@@ -810,9 +810,12 @@ fn interrupt(running: &[Running]) {
 fn a_query_that_is_cut_short() {
     for end_by_signal in [true, false] {
         let agent = Agent::start("n1", &[]);
-        let mut both = [Kind::Serf.program(), FYRD]
-            .map(|program| Running::start(program, &["query", "-timeout=60s", "x"], &agent));
-        both.iter_mut().for_each(|query| query.wait_for("Ack from 'n1'"));
+        // Serf's agent can lose the acks of a query if another one starts at the same moment.
+        let mut both = [Kind::Serf.program(), FYRD].map(|program| {
+            let mut query = Running::start(program, &["query", "-timeout=60s", "x"], &agent);
+            query.wait_for("Ack from 'n1'");
+            query
+        });
         if end_by_signal {
             interrupt(&both);
         } else {
