@@ -138,7 +138,7 @@ impl LastCluster {
         self.newcomer = Newcomer::No;
     }
 
-    /// Returns true if this node has yet to join, and then takes the events from before its join.
+    /// Returns true if this node has not joined yet, and wants the events from before its join.
     pub fn awaits_history(&self) -> bool {
         self.newcomer == Newcomer::No && !self.has_joined
     }
