@@ -469,6 +469,7 @@ impl Host {
         }
         #[cfg(feature = "campaign")]
         self.note_sent(net);
+        self.trace_thresholds(net);
         let deadline = self.endpoint.as_ref().and_then(Endpoint::next_deadline);
         if let Some(deadline) = deadline.map(|deadline| deadline - self.clock_ahead)
             && self.wake_at.is_none_or(|wake_at| deadline < wake_at)
@@ -477,6 +478,18 @@ impl Host {
             let at = deadline.max(net.now);
             self.wake_at = Some(at);
             net.agenda.set(at, Happening::Wake(self.id));
+        }
+    }
+
+    /// Adds the Lamport times to the trace by which an agent decides how its handlers get an event. No message or
+    /// record shows them.
+    fn trace_thresholds(&self, net: &mut Net) {
+        if cfg!(feature = "campaign")
+            && let Some(node) = self.node()
+        {
+            let thresholds = [node.missed_before(), node.fetched_before()].map(u64::to_be_bytes);
+            net.trace
+                .note(net.now, "thresholds", self.id.0, thresholds.as_flattened());
         }
     }
 
@@ -493,6 +506,7 @@ impl Host {
             Effect::Event(event) => {
                 net.trace
                     .note(net.now, "event", self.id.0, format!("{event:?}").as_bytes());
+                self.trace_thresholds(net);
                 self.events.push((net.now, Arc::clone(&event)));
                 if let (Event::Query { ltime, id, .. }, Some(payload)) = (&*event, self.responder.clone()) {
                     let (ltime, id) = (*ltime, *id);
