@@ -603,8 +603,9 @@ impl Serf {
     }
 
     fn deliver_events(&mut self) {
-        let has_left = self.misses_events();
-        self.events.deliver(&mut self.cx, self.members.len(), has_left);
+        let is_listed_as_left = self.misses_events();
+        self.events
+            .deliver(&mut self.cx, self.members.len(), is_listed_as_left);
     }
 
     /// Returns true if members know that this node has left. They no longer gossip to this node, so it

@@ -17,10 +17,10 @@ pub(in crate::serf) struct Absence {
     /// Events before this Lamport time were sent while peers took this node for gone, or did not know it.
     pub missed_before: u64,
     /// True if the last run ended with a leave.
-    has_left: bool,
+    follows_leave: bool,
     /// The highest event clock with which this node or a peer has restarted or has seen a member join, until a peer is
     /// up to date.
-    restored: Option<u64>,
+    stale_before: Option<u64>,
     /// The time after the first push/pull at which this node counts as up to date: all members may have restarted.
     timeout: Duration,
     first_peer: Option<Time>,
@@ -30,10 +30,10 @@ pub(in crate::serf) struct Absence {
 
 impl Absence {
     /// Begins a run with the event clock of the last one, or with 0.
-    pub fn new(config: &NodeConfig, restored: u64) -> Absence {
+    pub fn new(config: &NodeConfig, clock_at_start: u64) -> Absence {
         Absence {
-            has_left: config.left,
-            restored: (restored > 0 && !config.profile.behaves_as_serf()).then_some(restored),
+            follows_leave: config.left,
+            stale_before: (clock_at_start > 0 && !config.profile.behaves_as_serf()).then_some(clock_at_start),
             timeout: config.profile.serf.reconnect_interval,
             ..Absence::default()
         }
@@ -41,22 +41,24 @@ impl Absence {
 
     /// While this node may be behind its cluster: a Lamport time before which all events are older than a restart or a join.
     pub fn behind(&self, now: Time) -> Option<u64> {
-        self.restored
+        self.stale_before
             .filter(|_| self.first_peer.is_none_or(|met| now < met + self.timeout))
     }
 
     /// The end of the wait for a peer that is up to date, while a node that had left has met only others.
     pub fn waits_until(&self, now: Time) -> Option<Time> {
         let until = self.first_peer? + CURRENT_PEER_WAIT;
-        (self.has_left && self.restored.is_some() && now < until).then_some(until)
+        (self.follows_leave && self.stale_before.is_some() && now < until).then_some(until)
     }
 
     /// Call this for a push/pull with another node, which has reported `behind`. `held` is the lowest Lamport time of
     /// the events that wait for their delivery.
     pub fn meet(&mut self, now: Time, behind: Option<u64>, held: Option<u64>) {
-        let Some(restored) = self.behind(now) else { return };
+        let Some(stale_before) = self.behind(now) else {
+            return;
+        };
         let clock = self.peer_clock;
-        if self.has_left {
+        if self.follows_leave {
             let missed = match (self.first_peer, self.waits_until(now)) {
                 (None, _) => clock,
                 (_, Some(_)) => behind.unwrap_or(clock),
@@ -66,14 +68,14 @@ impl Absence {
             self.missed_before = self.missed_before.max(missed);
         }
         self.first_peer.get_or_insert(now);
-        let is_current = behind.is_none() && clock >= restored;
-        self.restored = behind.max(Some(restored)).filter(|_| !is_current);
+        let is_current = behind.is_none() && clock >= stale_before;
+        self.stale_before = behind.max(Some(stale_before)).filter(|_| !is_current);
     }
 
     /// Call this with the event clock when a member joins. The jobs of all earlier events were assigned without it, and
     /// its push/pull may come only after this node lists it as alive.
     pub fn note_joined(&mut self, clock: u64) {
-        self.restored = self.restored.map(|restored| restored.max(clock));
+        self.stale_before = self.stale_before.map(|stale_before| stale_before.max(clock));
     }
 
     /// Call this if the latest peer took this node for gone, or did not know it.
@@ -94,10 +96,10 @@ mod tests {
     }
 
     /// A node that has restarted with the clock 5.
-    fn after(has_left: bool, meetings: &[Meeting]) -> Absence {
+    fn after(follows_leave: bool, meetings: &[Meeting]) -> Absence {
         let mut absence = Absence {
-            has_left,
-            restored: Some(5),
+            follows_leave,
+            stale_before: Some(5),
             timeout: Duration::from_secs(30),
             ..Absence::default()
         };

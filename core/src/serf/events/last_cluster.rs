@@ -24,8 +24,8 @@ pub(in crate::serf) struct LastCluster {
     /// The members of the last run, until a peer has proved to be in that cluster. There are none if the node was in no
     /// cluster, or is a clone.
     names: BTreeSet<Arc<str>>,
-    /// True if the node has left that cluster for good. It has then missed nothing there.
-    has_left: bool,
+    /// True if the node has left that cluster, and does not rejoin it. It has then missed nothing there.
+    has_left_for_good: bool,
     /// False if the keyring lacks the primary key of the last run.
     shares_key: bool,
     /// For a node that has outlived all its members, and so knows no name: those in the first push/pull, if a peer has
@@ -85,16 +85,16 @@ pub(in crate::serf) struct Peer<'a> {
 impl LastCluster {
     /// Reads the names from the memory of the last run.
     pub fn of(memory: &Memory, config: &NodeConfig, now: Time) -> LastCluster {
-        let has_left = config.left && !config.rejoin_after_leave;
+        let has_left_for_good = config.left && !config.rejoin_after_leave;
         let names = memory.members.iter().map(|member| Arc::clone(&member.facts.name));
         let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
         LastCluster {
-            newcomer: match (has_left || names.is_empty()) && !config.replay {
+            newcomer: match (has_left_for_good || names.is_empty()) && !config.replay {
                 true => Newcomer::Alone,
                 false => Newcomer::No,
             },
             names,
-            has_left,
+            has_left_for_good,
             shares_key: true,
             callers: None,
             wants_exchange: false,
@@ -159,13 +159,13 @@ impl LastCluster {
         if peer.state.status_ltimes.iter().all(|(name, _)| cx.is_me(name)) {
             return;
         }
-        if self.recognise(cx, members, events, admission, peer) && !self.has_left {
+        if self.recognise(cx, members, events, admission, peer) && !self.has_left_for_good {
             self.returned.get_or_insert(cx.now);
             admission.want_missed();
         } else if peer.ignore_old && !self.is_member(cx, peer) {
             admission.doubt(peer.state.event_ltime);
             // No other target of the join can bring these events back, so later ones need not wait for its end.
-            if self.has_left || self.names.is_empty() {
+            if self.has_left_for_good || self.names.is_empty() {
                 order.skip_to(peer.state.event_ltime);
             }
         }

@@ -46,7 +46,7 @@ pub(super) struct UserEvents {
     pub early: EarlyEvents,
     pub absence: Absence,
     /// The time of the clock at the start of this run.
-    restored: u64,
+    clock_at_start: u64,
     /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
     tie: Option<(u64, Box<str>, Time)>,
     /// The last event of this node, and when it was sent.
@@ -67,7 +67,7 @@ impl UserEvents {
             order: EventOrder::new(memory),
             early: EarlyEvents::default(),
             absence: Absence::new(&cx.config, memory.marks.event),
-            restored: memory.marks.event,
+            clock_at_start: memory.marks.event,
             tie: None,
             last_sent: None,
             has_ended: false,
@@ -89,7 +89,9 @@ impl UserEvents {
     /// Returns true if the node has a new key, and has neither met a peer nor handled an event with it. The store then keeps
     /// the old key instead of a floor, which would also hide the events that the node has missed below its stored ones.
     pub fn keeps_last_key(&self, members: &MemberList) -> bool {
-        self.last_cluster.has_other_key() && !members.has_merged() && self.known.clock.time() == self.restored
+        self.last_cluster.has_other_key()
+            && !members.has_merged()
+            && self.known.clock.time() == self.clock_at_start
     }
 
     /// The floor for the next run. That run knows only the events of the store, so it must ignore all earlier events.
@@ -115,11 +117,11 @@ impl UserEvents {
         self.last_cluster.has_joined |= has_company;
     }
 
-    /// Delivers the events that need not wait. Once this node `has_left`, no gap closes any more: held events are left
+    /// Delivers the events that need not wait. Once this node `is_listed_as_left`, no gap closes any more: held events are left
     /// to the next run, or delivered at once if there is no store.
-    pub fn deliver(&mut self, cx: &mut Context, members: usize, has_left: bool) {
+    pub fn deliver(&mut self, cx: &mut Context, members: usize, is_listed_as_left: bool) {
         self.last_cluster.note_clock(cx.now, self.known.clock.time());
-        if has_left && self.order.first().is_some() {
+        if is_listed_as_left && self.order.first().is_some() {
             if cx.config.records {
                 return;
             }
@@ -182,7 +184,7 @@ impl UserEvents {
         let was_catching_up = self.order.is_catching_up;
         // A peer that is behind this node's last run, such as a new member, cannot supply the missed events.
         // Without repair, nothing would ask a second peer.
-        if clock >= self.restored || !cx.repairs() {
+        if clock >= self.clock_at_start || !cx.repairs() {
             self.order.is_catching_up = false;
         }
         let held = self.order.first().filter(|_| !was_catching_up).unwrap_or(0);
