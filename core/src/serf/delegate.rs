@@ -208,11 +208,11 @@ impl Delegate for Serf {
     }
 
     fn write_digest(&self, out: &mut Vec<u8>) {
-        self.events.known.write_digest(&self.events.admission, out);
+        self.events.write_digest(out);
     }
 
     fn agrees(&self, digest: &[u8]) -> bool {
-        self.events.known.agrees(&self.events.admission, digest)
+        self.events.agrees(digest)
     }
 
     fn ping_answered(&mut self, _now: Time, facts: &Facts, rtt: Duration, payload: &[u8]) {
@@ -307,13 +307,11 @@ impl Delegate for Serf {
     }
 
     fn is_exchange_due(&mut self) -> bool {
-        self.events.known.is_exchange_due() || std::mem::take(&mut self.events.last_cluster.wants_exchange)
+        self.events.is_exchange_due()
     }
 
     fn gap(&self) -> Option<u64> {
-        let (order, known) = (&self.events.order, &self.events.known);
-        let gap = order.gap(&self.cx, known, self.event_floor());
-        gap.filter(|_| !self.misses_events())
+        self.events.gap(&self.cx).filter(|_| !self.misses_events())
     }
 
     fn wants_older_events(&self, state: &[u8]) -> bool {
@@ -321,11 +319,11 @@ impl Delegate for Serf {
     }
 
     fn event_floor(&self) -> u64 {
-        self.events.admission.floor()
+        self.events.floor()
     }
 
     fn needs_full_state(&self) -> bool {
-        !self.members.has_company() || self.events.order.is_catching_up
+        !self.members.has_company() || self.events.is_catching_up()
     }
 
     /// Serf's part of a push/pull: the clocks, the last intent about each member, and recent events
@@ -343,27 +341,13 @@ impl Delegate for Serf {
                 .map(|entry| (&*entry.facts.name, entry.status_ltime))
                 .collect(),
             left_members: left.map(|entry| &*entry.facts.name).collect(),
-            event_ltime: self.events.known.clock.time(),
-            events: self
-                .events
-                .known
-                .wire_ring(&self.events.admission, with_older_events),
+            event_ltime: self.events.clock().time(),
+            events: self.events.wire_ring(with_older_events),
             query_ltime: self.queries.clock.time(),
         };
         let mut out = Vec::with_capacity(1024);
         SerfMessage::PushPull(state).encode(&mut out);
-        let older_events = self.events.wants_older();
-        let age = self
-            .events
-            .last_cluster
-            .events_age(self.cx.now)
-            .filter(|_| self.cx.repairs());
-        EventFlags {
-            behind: self.events.absence.behind(self.cx.now).unwrap_or(0),
-            events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
-            older_events,
-        }
-        .add_to(&mut out);
+        self.events.flags(&self.cx).add_to(&mut out);
         if self.cx.repairs() {
             add_failures(self.members.wire_failures(self.cx.now), &mut out);
         }
@@ -375,7 +359,7 @@ impl Delegate for Serf {
     }
 
     fn came_back(&mut self) {
-        self.events.absence.came_back();
+        self.events.came_back();
         self.members.came_back(&self.cx);
     }
 
@@ -407,19 +391,19 @@ impl Serf {
         };
         // A clock in a push/pull is the sender's next stamp, so the highest time that the sender has seen is
         // one lower.
+        let seen = |clock: u64| clock.saturating_sub(1);
         let clocks = [
-            (&mut self.members.clock, remote.ltime.saturating_sub(1)),
-            (&mut self.events.known.clock, remote.event_ltime.saturating_sub(1)),
-            (&mut self.queries.clock, remote.query_ltime.saturating_sub(1)),
+            (&self.members.clock, seen(remote.ltime)),
+            (self.events.clock(), seen(remote.event_ltime)),
+            (&self.queries.clock, seen(remote.query_ltime)),
         ];
         if let Some((_, ltime)) = clocks.iter().find(|(clock, seen)| !clock.accepts(*seen)) {
             return self
                 .cx
                 .refuse(format_args!("a push/pull with a clock at {ltime}: too far ahead"));
         }
-        for (clock, seen) in clocks {
-            clock.witness(seen);
-        }
+        self.members.clock.witness(seen(remote.ltime));
+        self.queries.clock.witness(seen(remote.query_ltime));
         self.queries.level_clocks(&mut self.cx);
         let is_first = !self.members.has_merged();
         self.members.note_merge(&mut self.cx);
@@ -442,16 +426,15 @@ impl Serf {
             behind: (behind > 0).then_some(behind),
             ignore_old,
             is_caller,
+            is_first,
+            lists_me_as_failed: has_failed_there,
         };
-        self.events.meet(&self.cx, &self.members, &peer, is_first);
-        // A peer may reconnect before this node's own join has ended. That join then finds this node listed as alive.
-        if is_first && has_failed_there {
-            self.came_back();
+        let is_listed_as_left = self.misses_events();
+        self.events
+            .merge(&mut self.cx, &self.members, &peer, is_listed_as_left);
+        if peer.ends_failure() {
+            self.members.came_back(&self.cx);
         }
-        self.dialer.hurries_until = self.events.absence.waits_until(now);
-        if !self.misses_events() {
-            self.events
-                .merge(&mut self.cx, remote.event_ltime, &remote.events);
-        }
+        self.dialer.hurries_until = self.events.awaits_current_peer_until(now);
     }
 }

@@ -52,7 +52,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::serf::context::Context;
 use crate::serf::coordinate::Coordinates;
-use crate::serf::events::UserEvents;
+use crate::serf::events::{JoinProgress, UserEvents};
 use crate::serf::join::Dialer;
 use crate::serf::keyring::{HELD_BACK, Holding, KeyBytes, KeyOp, KeyringResult};
 use crate::serf::keys::Keys;
@@ -176,31 +176,26 @@ impl Serf {
     }
 
     pub(crate) fn note_last_run(&mut self, last_run: LastRun) {
-        self.events
-            .last_cluster
-            .note_last_run(&mut self.events.admission, last_run);
+        self.events.note_last_run(last_run);
     }
 
     /// See [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
     pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
         if (has_seeds || self.dialer.rejoins) && self.cx.repairs() {
-            self.events.early.open(self.cx.now);
+            self.events.queue_early(self.cx.now);
         }
     }
 
     /// Sends the queued events that need not wait any longer. Call this after each input, and before each new event.
     pub(crate) fn send_early_events(&mut self, now: Time) {
         self.cx.now = now;
-        let has_peer = self.members.has_company();
-        // A node that has merged a state and is still alone has joined itself.
-        let is_founder = !self.dialer.rejoins && (self.is_seed() || self.members.has_merged());
-        let is_current = if has_peer {
-            !self.events.order.is_catching_up && self.events.absence.waits_until(now).is_none()
-        } else {
-            is_founder
+        let progress = JoinProgress {
+            has_peer: self.members.has_company(),
+            // A node that has merged a state and is still alone has joined itself.
+            is_founder: !self.dialer.rejoins && (self.is_seed() || self.members.has_merged()),
+            has_tried: self.dialer.has_tried(),
         };
-        let has_joined = is_current && self.dialer.has_tried();
-        self.events.early.note_progress(now, has_peer, has_joined);
+        self.events.note_join_progress(now, progress);
         if self.early_events() > 0 {
             self.deliver_events();
             self.events.send_early(&mut self.cx);
@@ -209,12 +204,12 @@ impl Serf {
 
     /// Sends all queued events, because the node is about to stop.
     pub(crate) fn flush_early_events(&mut self, now: Time) {
-        self.events.early.give_up();
+        self.events.give_up_join();
         self.send_early_events(now);
     }
 
     pub(crate) fn early_events(&self) -> usize {
-        self.events.early.len()
+        self.events.early_len()
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {
@@ -301,7 +296,7 @@ impl Serf {
     /// Joins these nodes. The command is answered once each node has answered or failed.
     pub fn join(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if !ignore_old {
-            self.events.last_cluster.want_old_events();
+            self.events.want_old_events();
         }
         self.dialer.join(&mut self.cx, id, targets, ignore_old);
     }
@@ -460,8 +455,7 @@ impl Serf {
     /// and no records.
     pub fn acquaint(&mut self, members: &Members) {
         self.members.acquaint(members);
-        self.events.last_cluster.has_joined = true;
-        self.events.last_cluster.want_old_events();
+        self.events.acquaint();
     }
 
     /// The number of known members, including failed and left members.
@@ -502,21 +496,21 @@ impl Serf {
     /// The Lamport time before which events were sent while peers took this node for gone, or did not know
     /// it. Such events may still arrive.
     pub fn missed_before(&self) -> u64 {
-        self.events.absence.missed_before
+        self.events.missed_before()
     }
 
     pub(crate) fn fetched_before(&self) -> u64 {
-        self.events.last_cluster.fetched_before
+        self.events.fetched_before()
     }
 
     /// The least number of user events that did not arrive.
     pub fn missed_events(&self) -> u64 {
-        self.events.order.missed
+        self.events.missed()
     }
 
     /// The number of user events that were delivered after one with a higher Lamport time.
     pub fn late_events(&self) -> u64 {
-        self.events.order.late
+        self.events.late()
     }
 
     /// Returns true if the last run had other members, and this run has met none of them.
@@ -547,7 +541,7 @@ impl Serf {
             left: self.members.count_gone(MemberStatus::Left),
             has_merged: self.members.has_merged(),
             member_time: self.members.clock.time(),
-            event_time: self.events.known.clock.time(),
+            event_time: self.events.clock().time(),
             query_time: self.queries.clock.time(),
             intent_queue: broadcasts.intents.len(),
             event_queue: broadcasts.events.len(),
@@ -568,7 +562,7 @@ impl Serf {
         Marks {
             incarnation: 0,
             member: self.members.clock.time(),
-            event: self.events.known.clock.time(),
+            event: self.events.clock().time(),
             query: self.queries.clock.time(),
             event_floor: self.events.next_floor(&self.members),
             query_floor: self.queries.floor(),
@@ -579,7 +573,7 @@ impl Serf {
     pub fn announced(&self) -> Marks {
         Marks {
             member: self.members.clock.announced(),
-            event: self.events.known.clock.announced(),
+            event: self.events.clock().announced(),
             query: self.queries.clock.announced(),
             ..Marks::default()
         }
@@ -621,7 +615,6 @@ impl Serf {
         let broadcasts = &self.cx.broadcasts;
         let own = [
             ("open key queries", self.keys.open_queries()),
-            ("bytes of held events", self.events.order.bytes),
             ("intent broadcasts", broadcasts.intents.len()),
             ("query broadcasts", broadcasts.queries.len()),
             ("event broadcasts", broadcasts.events.len()),
@@ -629,11 +622,7 @@ impl Serf {
             ("effects", self.cx.outgoing.len()),
             ("wishes to swim", self.cx.asks.len()),
         ];
-        let parts = self
-            .members
-            .lengths()
-            .into_iter()
-            .chain(self.events.known.lengths());
+        let parts = self.members.lengths().into_iter().chain(self.events.lengths());
         own.into_iter()
             .chain(parts)
             .chain(self.queries.lengths())

@@ -19,7 +19,7 @@ use crate::wire::{JoinIntent, LeaveIntent, PushPullState, Query, SerfMessage, Us
 pub(super) const NOW: Time = Time::from_nanos(100);
 
 /// The length of the windows in which events and queries are told apart.
-const WINDOW: u64 = 4;
+pub(super) const WINDOW: u64 = 4;
 
 pub(super) fn facts(name: &str) -> Arc<Facts> {
     Arc::new(Facts {
@@ -216,51 +216,6 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
     let queries = (2..=WINDOW + 1).map(|ltime| Record::Query((ltime, 9)));
     assert!(held.iter().cloned().eq(events.chain(queries)), "{held:?}");
     assert!(gossip(&mut serf, query(2, 8)), "another one of that time");
-}
-
-#[test]
-fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
-    let late: Vec<u64> = (1..8).map(|thousand| thousand * 1000).collect();
-    let mut serf = with_window(&Memory::default(), 8192);
-    for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
-        gossip(&mut serf, event(ltime));
-    }
-    serf.events.order.expire(NOW);
-    handled(&mut serf);
-    for &ltime in late.iter().chain(&late) {
-        gossip(&mut serf, event(ltime));
-    }
-    assert_eq!(handled(&mut serf), late);
-    assert!(serf.wants_older_events(&serf.local_state(false)));
-    let slots = |serf: &Serf, with_older| {
-        let ring = serf.events.known.wire_ring(&serf.events.admission, with_older);
-        (ring.len(), ring.iter().flatten().count())
-    };
-    assert_eq!(slots(&serf, false), (512, 512));
-    assert_eq!(slots(&serf, true), (8000, 8000));
-    // Two minutes later only hashes of them are left.
-    for minute in 1..=2 {
-        serf.handle_tick(NOW + Duration::from_secs(60) * minute);
-    }
-    assert_eq!(slots(&serf, true), (512, 512));
-    assert!(!serf.wants_older_events(&serf.local_state(false)));
-    for ltime in [1, 1000, 7000, 7600, 8000] {
-        assert!(!gossip(&mut serf, event(ltime)), "event {ltime}");
-    }
-}
-
-#[test]
-fn the_memory_for_settled_events_does_not_outgrow_their_window() {
-    let mut serf = with_window(&Memory::default(), 600);
-    for ltime in 1..=1000 {
-        gossip(&mut serf, event(ltime));
-        assert_eq!(handled(&mut serf), [ltime]);
-    }
-    for minute in 1..=5 {
-        serf.handle_tick(NOW + Duration::from_secs(60 * minute));
-    }
-    assert_eq!(serf.events.known.ltimes(0..u64::MAX).count(), 600);
-    assert!((1..=1000).all(|ltime| !gossip(&mut serf, event(ltime))));
 }
 
 #[test]
@@ -832,46 +787,4 @@ fn a_failure_is_stored_when_its_member_is_no_longer_kept_as_lost() {
         ..Memory::default()
     });
     assert_eq!(next_run.inherited_failures().len(), 1);
-}
-
-/// A gossiped event whose name is not UTF-8.
-fn latin1(ltime: u64) -> Vec<u8> {
-    let mut message = encoded(event(ltime));
-    let name = message.windows(6).position(|bytes| bytes == b"deploy").unwrap();
-    message[name + 1] = 0xe9;
-    message
-}
-
-#[test]
-fn an_unreadable_event_is_passed_on_once_and_leaves_no_gap_here_or_at_peers() {
-    let [mut serf, mut peer] = [(); 2].map(|()| with_window(&Memory::default(), 8192));
-    for node in [&mut serf, &mut peer] {
-        gossip(node, event(1));
-        gossip(node, event(3));
-        assert_eq!(handled(node), [1]);
-    }
-    for _ in 0..2 {
-        serf.user_message(NOW, &latin1(2));
-        assert_eq!((serf.cx.broadcasts.events.len(), serf.cx.refused), (3, 1));
-    }
-    peer.merge_state(NOW, &serf.local_state(false), false);
-    for node in [&mut serf, &mut peer] {
-        assert_eq!((handled(node), node.gap()), (vec![3], None));
-        node.events.order.count_missed(&node.events.known, 1, 4);
-        assert_eq!(node.events.order.missed, 0);
-    }
-}
-
-#[test]
-fn unreadable_events_count_only_within_the_window() {
-    let mut serf = new();
-    for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
-        serf.user_message(NOW, &latin1(ltime));
-    }
-    // Its name is sound, and its payload is cut off.
-    let mut broken = encoded(event(2 * WINDOW + 1));
-    broken.pop();
-    serf.user_message(NOW, &broken);
-    assert!(serf.events.known.ltimes(0..u64::MAX).eq([2 * WINDOW]));
-    assert_eq!(serf.events.known.clock.time(), 2 * WINDOW + 1);
 }

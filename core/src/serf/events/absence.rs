@@ -13,7 +13,7 @@ const CURRENT_PEER_WAIT: Duration = Duration::from_secs(1);
 
 /// What this node knows about the events of its absence.
 #[derive(Debug, Default)]
-pub(in crate::serf) struct Absence {
+pub(super) struct Absence {
     /// Events before this Lamport time were sent while peers took this node for gone, or did not know it.
     pub missed_before: u64,
     /// True if the last run ended with a leave.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 /// The way in which an event arrives.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::serf) enum Source {
+pub(super) enum Source {
     Gossip,
     /// A push/pull, the store, or this node itself.
     Other,
@@ -17,7 +17,7 @@ pub(in crate::serf) enum Source {
 /// * `next_floor` is 0, or above every withheld event. It has no effect on this run.
 /// * No event is withheld after the start, and a withheld one is forgotten only below both floors.
 #[derive(Debug, Default)]
-pub(in crate::serf) struct Admission {
+pub(super) struct Admission {
     /// Events before this Lamport time are ignored.
     floor: u64,
     /// The floor for events that arrive by gossip.

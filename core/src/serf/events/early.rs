@@ -24,7 +24,7 @@ const AFTER_FIRST_PEER: Duration = Duration::from_secs(1);
 
 /// An event of this node that has no Lamport time yet.
 #[derive(Debug)]
-pub(in crate::serf) struct Unstamped {
+pub(super) struct Unstamped {
     pub name: String,
     pub payload: Vec<u8>,
     pub coalesce: bool,
@@ -43,7 +43,7 @@ impl Unstamped {
 
 /// The events that wait for the join. The default queues nothing.
 #[derive(Debug, Default)]
-pub(in crate::serf) struct EarlyEvents {
+pub(super) struct EarlyEvents {
     /// The end of the time in which events are queued; `None` once the wait is over.
     until: Option<Time>,
     first_peer: Option<Time>,

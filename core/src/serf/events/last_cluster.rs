@@ -20,7 +20,7 @@ use crate::wire::PushPullState;
 
 /// What this node knows of the cluster of its last run, and of its arrival in the present one.
 #[derive(Debug)]
-pub(in crate::serf) struct LastCluster {
+pub(super) struct LastCluster {
     /// The members of the last run, until a peer has proved to be in that cluster. There are none if the node was in no
     /// cluster, or is a clone.
     names: BTreeSet<Arc<str>>,
@@ -80,6 +80,17 @@ pub(in crate::serf) struct Peer<'a> {
     pub ignore_old: bool,
     /// True if the peer has started the push/pull.
     pub is_caller: bool,
+    /// True for the first push/pull of this run.
+    pub is_first: bool,
+    pub lists_me_as_failed: bool,
+}
+
+impl Peer<'_> {
+    /// Returns true if this push/pull brings the node back from a failure. A peer may reconnect before the node's own
+    /// join has ended. That join then finds the node listed as alive.
+    pub fn ends_failure(&self) -> bool {
+        self.is_first && self.lists_me_as_failed
+    }
 }
 
 impl LastCluster {

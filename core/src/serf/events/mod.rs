@@ -9,6 +9,7 @@ mod admission;
 mod early;
 mod last_cluster;
 mod order;
+mod push_pull;
 mod remembered;
 mod send;
 
@@ -18,15 +19,17 @@ pub(crate) use last_cluster::LastRun;
 pub(super) use last_cluster::Peer;
 pub use order::HELD_EVENT_BYTES_MAX;
 pub use remembered::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX};
+pub(super) use send::JoinProgress;
 
 use super::Timer;
-use super::broadcasts::{user_message, verbatim};
+use super::broadcasts::verbatim;
 use super::context::Context;
+use super::lamport::LamportClock;
 use super::members::MemberList;
 use super::memory::{Memory, SeenEvent};
 use crate::time::Time;
+use crate::wire::UserEvent;
 use crate::wire::previous::Previous;
-use crate::wire::{RingEvent, SerfMessage, UserEvent, UserEvents as WireSlot};
 use absence::Absence;
 use admission::{Admission, Source};
 use early::EarlyEvents;
@@ -34,17 +37,14 @@ use last_cluster::LastCluster;
 use order::EventOrder;
 use remembered::Remembered;
 
-/// The number of Lamport times before a held event whose events are gossiped when a push/pull brings them.
-const REGOSSIPED: u64 = 32;
-
 #[derive(Debug)]
 pub(super) struct UserEvents {
-    pub known: Remembered,
-    pub admission: Admission,
-    pub last_cluster: LastCluster,
-    pub order: EventOrder,
-    pub early: EarlyEvents,
-    pub absence: Absence,
+    known: Remembered,
+    admission: Admission,
+    last_cluster: LastCluster,
+    order: EventOrder,
+    early: EarlyEvents,
+    absence: Absence,
     /// The time of the clock at the start of this run.
     clock_at_start: u64,
     /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
@@ -74,16 +74,53 @@ impl UserEvents {
         }
     }
 
-    /// Decides which events this node takes from a peer, and which it offers from now on. Call this after the peer's
-    /// members are merged, and before its events are. `is_first` is true for the first push/pull of this run.
-    pub fn meet(&mut self, cx: &Context, members: &MemberList, peer: &Peer<'_>, is_first: bool) {
-        let (known, admission, order) = (&mut self.known, &mut self.admission, &mut self.order);
-        self.absence.peer_clock = peer.state.event_ltime;
-        if members.has_company() {
-            self.absence.meet(cx.now, peer.behind, order.first());
-        }
-        order.meet(known, peer.state.event_ltime, is_first);
-        self.last_cluster.meet(cx, members, known, admission, order, peer);
+    pub fn note_last_run(&mut self, last_run: LastRun) {
+        self.last_cluster.note_last_run(&mut self.admission, last_run);
+    }
+
+    /// Lets a new node take the events from before its join.
+    pub fn want_old_events(&mut self) {
+        self.last_cluster.want_old_events();
+    }
+
+    /// Makes this node a founding member of a cluster that has formed without messages.
+    pub fn acquaint(&mut self) {
+        self.last_cluster.has_joined = true;
+        self.want_old_events();
+    }
+
+    pub fn clock(&self) -> &LamportClock {
+        &self.known.clock
+    }
+
+    /// Events before this Lamport time are ignored.
+    pub fn floor(&self) -> u64 {
+        self.admission.floor()
+    }
+
+    /// See [`Serf::missed_before`](super::Serf::missed_before).
+    pub fn missed_before(&self) -> u64 {
+        self.absence.missed_before
+    }
+
+    /// Events before this Lamport time may have come from a catch-up, which the next run would repeat.
+    pub fn fetched_before(&self) -> u64 {
+        self.last_cluster.fetched_before
+    }
+
+    /// The least number of events that did not arrive.
+    pub fn missed(&self) -> u64 {
+        self.order.missed
+    }
+
+    /// The number of events that were delivered after one with a higher Lamport time.
+    pub fn late(&self) -> u64 {
+        self.order.late
+    }
+
+    pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
+        let held = ("bytes of held events", self.order.bytes);
+        self.known.lengths().into_iter().chain([held])
     }
 
     /// Returns true if the node has a new key, and has neither met a peer nor handled an event with it. The store then keeps
@@ -101,13 +138,6 @@ impl UserEvents {
             false => self.admission.next_floor(),
         };
         floor.max(self.known.ring_start())
-    }
-
-    /// Returns true if peers should also send the events from before their ring. A replay needs them in its first
-    /// push/pull, because a later one would bring them after the newer events.
-    pub fn wants_older(&self) -> bool {
-        let is_catching_up = self.order.is_catching_up || self.last_cluster.awaits_history();
-        self.known.wants_older(is_catching_up)
     }
 
     /// Call this when a join has reached a node.
@@ -173,51 +203,6 @@ impl UserEvents {
     pub fn receive_unreadable(&mut self, cx: &mut Context, ltime: u64, message: &[u8]) {
         if self.skip_unreadable(cx, ltime, Source::Gossip) {
             cx.broadcasts.events.push(None, verbatim(message), None);
-        }
-    }
-
-    /// Handles the ring of a push/pull. `clock` is the event clock of its sender.
-    ///
-    /// Its events are not gossiped, because the peer does that. The exception is an event that closes a gap: its
-    /// gossip has ended without reaching this node, so others probably wait for it, too.
-    pub fn merge(&mut self, cx: &mut Context, clock: u64, ring: &[Option<WireSlot<'_>>]) {
-        let was_catching_up = self.order.is_catching_up;
-        // A peer that is behind this node's last run, such as a new member, cannot supply the missed events.
-        // Without repair, nothing would ask a second peer.
-        if clock >= self.clock_at_start || !cx.repairs() {
-            self.order.is_catching_up = false;
-        }
-        let held = self.order.first().filter(|_| !was_catching_up).unwrap_or(0);
-        let awaited = held.saturating_sub(REGOSSIPED)..held;
-        self.order.has_changed = true;
-        // A later event may push earlier ones out of the window, and the slots of a ring have no order.
-        let mut slots: Vec<_> = ring.iter().flatten().collect();
-        slots.sort_by_key(|slot| slot.ltime);
-        for slot in slots {
-            if slot.events.is_empty() {
-                self.skip_unreadable(cx, slot.ltime, Source::Other);
-            }
-            // Tied events get the order in which coalescing has delivered them on the other hosts.
-            let mut events = slot.events.clone();
-            events.sort_unstable_by_key(|event| (event.name, event.payload));
-            for RingEvent { name, payload } in events {
-                let (ltime, coalesce) = (slot.ltime, false);
-                let event = UserEvent {
-                    ltime,
-                    name,
-                    payload,
-                    coalesce,
-                };
-                let Some(seen) = self.accept(cx, &event, Source::Other) else {
-                    continue;
-                };
-                self.order.push(cx.now, seen, coalesce, None);
-                let fits = name.len() + payload.len() <= cx.config.profile.udp_buffer_size / 2;
-                if fits && awaited.contains(&ltime) {
-                    let message = user_message(&SerfMessage::UserEvent(event));
-                    cx.broadcasts.events.push(None, message, None);
-                }
-            }
         }
     }
 

@@ -37,7 +37,7 @@ struct Held {
 
 /// Decides when each event of a peer is delivered.
 #[derive(Debug, Default)]
-pub(in crate::serf) struct EventOrder {
+pub(super) struct EventOrder {
     /// The first Lamport time that has no event yet and was not given up. Earlier events may be delivered.
     expected: u64,
     /// The highest Lamport time of a peer's event that was delivered in this run.

@@ -56,14 +56,14 @@ pub(super) fn hash(ltime: u64, name: &str, payload: &[u8]) -> u32 {
 
 /// How the events of a peer compare with the restored ones, at the Lamport times for which both have any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::serf) enum History {
+pub(super) enum History {
     Same,
     Different,
     Unknown,
 }
 
 #[derive(Debug)]
-pub(in crate::serf) struct Remembered {
+pub(super) struct Remembered {
     pub clock: LamportClock,
     /// The number of recent Lamport times in which repetitions are recognised.
     pub window: u64,

@@ -10,6 +10,7 @@ use super::remembered::hash;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::limits::USER_EVENT_HARD_LIMIT;
+use crate::time::Time;
 use crate::wire::previous::Previous;
 use crate::wire::{SerfMessage, UserEvent};
 
@@ -19,6 +20,16 @@ const TIE_WINDOW: Duration = Duration::from_millis(500);
 
 /// An event names its sender's previous one if that is at most this old. Gossip has delivered older ones.
 const SERIES_PAUSE: Duration = Duration::from_secs(5);
+
+/// How far a node has come in its first join.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::serf) struct JoinProgress {
+    pub has_peer: bool,
+    /// True if the node need not expect a peer, because it is the first of its cluster.
+    pub is_founder: bool,
+    /// True once the first attempt to join has ended.
+    pub has_tried: bool,
+}
 
 impl UserEvents {
     /// Returns true if members would receive another event of this node in time. Newer events are sent before
@@ -83,6 +94,32 @@ impl UserEvents {
         let ltime = if ties { clock.share_stamp() } else { clock.stamp() };
         self.broadcast(cx, event.stamped(ltime));
         Ok(())
+    }
+
+    /// Queues this node's events until it has joined.
+    pub fn queue_early(&mut self, now: Time) {
+        self.early.open(now);
+    }
+
+    /// Ends the wait for the join if it is over. Call this after each input.
+    pub fn note_join_progress(&mut self, now: Time, progress: JoinProgress) {
+        let is_current = if progress.has_peer {
+            !self.is_catching_up() && self.awaits_current_peer_until(now).is_none()
+        } else {
+            progress.is_founder
+        };
+        self.early
+            .note_progress(now, progress.has_peer, is_current && progress.has_tried);
+    }
+
+    /// Makes all queued events due, and queues no more.
+    pub fn give_up_join(&mut self) {
+        self.early.give_up();
+    }
+
+    /// The number of events that wait for the join.
+    pub fn early_len(&self) -> usize {
+        self.early.len()
     }
 
     /// Stamps and sends the queued events that are due.

@@ -10,7 +10,7 @@ use super::*;
 use crate::serf::Serf;
 use crate::serf::tests::{NOW, encoded, event, facts, gossip, handled, with_window};
 use crate::swim::delegate::Delegate;
-use crate::wire::PushPullState;
+use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvents as WireSlot};
 
 /// A node without a last run.
 fn fresh() -> Serf {

@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::serf::USER_EVENT_HARD_LIMIT;
+use crate::serf::broadcasts::user_message;
 use crate::serf::memory::Record;
-use crate::serf::tests::{push_pull, records, returned};
+use crate::serf::tests::{WINDOW, push_pull, records, returned};
 use crate::wire::EventFlags;
 
 const LARGE: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
@@ -222,7 +223,7 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
             payload,
         }];
         serf.events
-            .merge(&mut serf.cx, 3, &[Some(WireSlot { ltime: 1, events })]);
+            .merge_ring(&mut serf.cx, 3, &[Some(WireSlot { ltime: 1, events })]);
         assert_eq!(
             (handled(&mut serf), serf.cx.broadcasts.events.len()),
             (vec![1, 2], queued)
@@ -265,4 +266,91 @@ fn digests_differ_if_a_peer_has_events_that_this_node_wants() {
         peer.write_digest(&mut digest);
         assert_eq!(serf.agrees(&digest), agrees, "{theirs:?} {floor} {clock}");
     }
+}
+
+#[test]
+fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
+    let late: Vec<u64> = (1..8).map(|thousand| thousand * 1000).collect();
+    let mut serf = with_window(&Memory::default(), 8192);
+    for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
+        gossip(&mut serf, event(ltime));
+    }
+    serf.events.order.expire(NOW);
+    handled(&mut serf);
+    for &ltime in late.iter().chain(&late) {
+        gossip(&mut serf, event(ltime));
+    }
+    assert_eq!(handled(&mut serf), late);
+    assert!(serf.wants_older_events(&serf.local_state(false)));
+    let slots = |serf: &Serf, with_older| {
+        let ring = serf.events.known.wire_ring(&serf.events.admission, with_older);
+        (ring.len(), ring.iter().flatten().count())
+    };
+    assert_eq!(slots(&serf, false), (512, 512));
+    assert_eq!(slots(&serf, true), (8000, 8000));
+    // Two minutes later only hashes of them are left.
+    for minute in 1..=2 {
+        serf.handle_tick(NOW + Duration::from_secs(60) * minute);
+    }
+    assert_eq!(slots(&serf, true), (512, 512));
+    assert!(!serf.wants_older_events(&serf.local_state(false)));
+    for ltime in [1, 1000, 7000, 7600, 8000] {
+        assert!(!gossip(&mut serf, event(ltime)), "event {ltime}");
+    }
+}
+
+#[test]
+fn the_memory_for_settled_events_does_not_outgrow_their_window() {
+    let mut serf = with_window(&Memory::default(), 600);
+    for ltime in 1..=1000 {
+        gossip(&mut serf, event(ltime));
+        assert_eq!(handled(&mut serf), [ltime]);
+    }
+    for minute in 1..=5 {
+        serf.handle_tick(NOW + Duration::from_secs(60 * minute));
+    }
+    assert_eq!(serf.events.known.ltimes(0..u64::MAX).count(), 600);
+    assert!((1..=1000).all(|ltime| !gossip(&mut serf, event(ltime))));
+}
+
+/// A gossiped event whose name is not UTF-8.
+fn latin1(ltime: u64) -> Vec<u8> {
+    let mut message = encoded(event(ltime));
+    let name = message.windows(6).position(|bytes| bytes == b"deploy").unwrap();
+    message[name + 1] = 0xe9;
+    message
+}
+
+#[test]
+fn an_unreadable_event_is_passed_on_once_and_leaves_no_gap_here_or_at_peers() {
+    let [mut serf, mut peer] = [(); 2].map(|()| with_window(&Memory::default(), 8192));
+    for node in [&mut serf, &mut peer] {
+        gossip(node, event(1));
+        gossip(node, event(3));
+        assert_eq!(handled(node), [1]);
+    }
+    for _ in 0..2 {
+        serf.user_message(NOW, &latin1(2));
+        assert_eq!((serf.cx.broadcasts.events.len(), serf.cx.refused), (3, 1));
+    }
+    peer.merge_state(NOW, &serf.local_state(false), false);
+    for node in [&mut serf, &mut peer] {
+        assert_eq!((handled(node), node.gap()), (vec![3], None));
+        node.events.order.count_missed(&node.events.known, 1, 4);
+        assert_eq!(node.events.order.missed, 0);
+    }
+}
+
+#[test]
+fn unreadable_events_count_only_within_the_window() {
+    let mut serf = with_window(&Memory::default(), WINDOW);
+    for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
+        serf.user_message(NOW, &latin1(ltime));
+    }
+    // Its name is sound, and its payload is cut off.
+    let mut broken = encoded(event(2 * WINDOW + 1));
+    broken.pop();
+    serf.user_message(NOW, &broken);
+    assert!(serf.events.known.ltimes(0..u64::MAX).eq([2 * WINDOW]));
+    assert_eq!(serf.events.known.clock.time(), 2 * WINDOW + 1);
 }
