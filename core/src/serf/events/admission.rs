@@ -10,7 +10,7 @@ pub(super) enum Source {
     Other,
 }
 
-/// The limits on the events of this run and the next. These invariants hold:
+/// The limits on the events of this run and the next. These invariants hold, and [`super::invariants`] checks them:
 ///
 /// * `gossip_floor <= floor`, and neither ever falls.
 /// * `doubtful_before` either returns to 0, or becomes part of both floors when the join ends.
@@ -47,6 +47,10 @@ impl Admission {
         self.floor
     }
 
+    pub fn gossip_floor(&self) -> u64 {
+        self.gossip_floor
+    }
+
     /// The floor that keeps the next run from offering disowned events.
     pub fn next_floor(&self) -> u64 {
         self.floor.max(self.next_floor)
@@ -79,6 +83,7 @@ impl Admission {
     /// Call this when the join is over. Events that are still unconfirmed are ignored for good.
     pub fn end_doubt(&mut self) {
         self.raise_floor(self.doubtful_before);
+        debug_assert!(self.doubtful_before <= self.gossip_floor.min(self.floor));
     }
 
     /// Call this when a peer has proved to be in the cluster of the last run.
@@ -91,5 +96,14 @@ impl Admission {
     pub fn disown_restored(&mut self) {
         let end = self.withheld.last().map_or(0, |(ltime, _)| ltime + 1);
         self.next_floor = self.next_floor.max(end);
+    }
+
+    pub fn check_invariants(&self) {
+        debug_assert!(self.gossip_floor <= self.floor, "{self:?}");
+        let is_below_next_floor = |(ltime, _): &(u64, u32)| *ltime < self.next_floor;
+        debug_assert!(
+            self.next_floor == 0 || self.withheld.last().is_none_or(is_below_next_floor),
+            "the next run would offer a disowned event: {self:?}"
+        );
     }
 }

@@ -7,6 +7,7 @@
 mod absence;
 mod admission;
 mod early;
+mod invariants;
 mod last_cluster;
 mod order;
 mod push_pull;
@@ -33,6 +34,7 @@ use crate::wire::previous::Previous;
 use absence::Absence;
 use admission::{Admission, Source};
 use early::EarlyEvents;
+use invariants::Checked;
 use last_cluster::LastCluster;
 use order::EventOrder;
 use remembered::Remembered;
@@ -54,6 +56,8 @@ pub(super) struct UserEvents {
     /// True if the agent has left and is about to end. No event handler runs then, so the next run handles
     /// the events.
     has_ended: bool,
+    /// `None` without debug assertions.
+    checked: Option<Box<Checked>>,
 }
 
 impl UserEvents {
@@ -71,6 +75,7 @@ impl UserEvents {
             tie: None,
             last_sent: None,
             has_ended: false,
+            checked: None,
         }
     }
 
@@ -150,6 +155,9 @@ impl UserEvents {
     /// Delivers the events that need not wait. Once this node `is_listed_as_left`, no gap closes any more: held events are left
     /// to the next run, or delivered at once if there is no store.
     pub fn deliver(&mut self, cx: &mut Context, members: usize, is_listed_as_left: bool) {
+        if self.order.has_changed {
+            self.check_invariants();
+        }
         self.last_cluster.note_clock(cx.now, self.known.clock.time());
         if is_listed_as_left && self.order.first().is_some() {
             if cx.config.records {

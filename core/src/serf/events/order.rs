@@ -106,6 +106,7 @@ impl EventOrder {
                 break;
             }
         }
+        debug_assert!(self.bytes <= HELD_EVENT_BYTES_MAX);
         if let Some(since) = self.waits_since() {
             cx.timers
                 .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
@@ -248,6 +249,22 @@ impl EventOrder {
 
     pub fn holds(&self, event: &SeenEvent) -> bool {
         self.held.contains_key(&(event.ltime, event.place))
+    }
+
+    pub fn expected(&self) -> u64 {
+        self.expected
+    }
+
+    pub fn check_invariants(&self) {
+        debug_assert!(
+            self.delivered < self.expected,
+            "an event was delivered across a gap"
+        );
+        debug_assert_eq!(self.bytes == 0, self.held.is_empty());
+        debug_assert!(
+            self.arrivals.is_empty() || !self.held.is_empty(),
+            "a timeout runs for no event"
+        );
     }
 
     fn note_late(&mut self, now: Time, event: &SeenEvent) {

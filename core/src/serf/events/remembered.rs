@@ -273,6 +273,7 @@ impl Remembered {
             // A hash would count in the digest.
             if admission.withheld.remove(&(event.ltime, event.place)) {
                 admission.raise_floor(event.ltime + 1);
+                debug_assert!(admission.is_too_old(event.ltime, Source::Gossip, 0));
                 continue;
             }
             let entry = (event.ltime, hash);
@@ -408,6 +409,22 @@ impl Remembered {
             }
         }
         ring
+    }
+
+    pub fn check_invariants(&self, admission: &Admission) {
+        debug_assert!(self.bytes <= EVENT_RING_BYTES_MAX);
+        debug_assert_eq!(self.bytes == 0, self.recent.is_empty());
+        debug_assert!(self.older.len() <= EVENT_HASHES_MAX);
+        debug_assert!(
+            self.stored_from <= self.ring_start(),
+            "the store lacks a part of the ring"
+        );
+        // Events are forgotten oldest first.
+        let oldest = admission.withheld.first();
+        debug_assert!(
+            oldest.is_none_or(|key| self.recent.contains_key(key)),
+            "a withheld event is forgotten"
+        );
     }
 
     pub fn lengths(&self) -> [(&'static str, usize); 3] {
