@@ -1,6 +1,7 @@
 //! Processes the node's events. Member events and some user events are coalesced. All events are logged, and passed to
 //! the handlers and to the subscribers of streams.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -63,6 +64,7 @@ impl EventLoop {
     /// Runs until the node has ended, or until `finish` is sent or dropped. Then all events that were held back are
     /// delivered.
     pub async fn run(mut self, mut events: Subscription, mut finish: oneshot::Receiver<()>) {
+        let handlers = Rc::clone(&self.agent.0.handlers);
         loop {
             let deadline = [self.members.next_deadline(), self.users.next_deadline()]
                 .into_iter()
@@ -81,14 +83,25 @@ impl EventLoop {
                     Some(event) => self.take(event).await,
                 },
                 () = timer => {}
+                () = handlers.coalescing_must_end() => {
+                    self.take_queued(&mut events).await;
+                    for (event, reserved) in self.users.release_until(u64::MAX) {
+                        self.announce(&event, reserved);
+                    }
+                    handlers.note_coalescing_ended();
+                }
                 _ = &mut finish => break,
             }
             self.deliver(self.now());
         }
+        self.take_queued(&mut events).await;
+        self.deliver(Time::from_nanos(u64::MAX));
+    }
+
+    async fn take_queued(&mut self, events: &mut Subscription) {
         while let Ok(event) = events.try_recv() {
             self.take(event).await;
         }
-        self.deliver(Time::from_nanos(u64::MAX));
     }
 
     fn now(&self) -> Time {

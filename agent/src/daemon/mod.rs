@@ -106,8 +106,14 @@ impl Agent {
         self.0.options.replace(options.clone());
     }
 
-    /// Leaves the cluster. Returns when the node has left.
+    /// Runs this host's `once` jobs, and leaves the cluster. Returns when the node has left.
     pub async fn leave_cluster(&self) -> Result<(), Problem> {
+        self.0.handlers.begin_leave();
+        self.0.handlers.finish_jobs().await;
+        self.announce_leave().await
+    }
+
+    async fn announce_leave(&self) -> Result<(), Problem> {
         info!(target: "agent", "requesting graceful leave from Serf");
         let result = self.command(Command::Leave).await;
         match &result {

@@ -10,9 +10,11 @@
 //! A slow script delays neither gossip nor streams. A limited number of events waits for each handler; further events
 //! are dropped, counted and logged.
 
+mod leave;
 mod queue;
 mod run;
 mod schedule;
+mod skipped;
 mod stored;
 #[cfg(all(test, unix))]
 mod test_host;
@@ -43,9 +45,11 @@ use fyrd_runtime::driver::Handle;
 use fyrd_runtime::pace::Pace;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::HandlerId;
+use leave::Leave;
 use queue::{Job, Lane};
 pub use schedule::Readiness;
 use schedule::{REJOIN_WAIT, Schedule};
+use skipped::SkippedJobs;
 pub use stored::Reserved;
 use stored::Stored;
 use waiting::Waiting;
@@ -119,6 +123,8 @@ struct Shared {
     /// Empty without a snapshot.
     stored: OnceCell<Stored>,
     schedule: RefCell<Schedule<Lane, Job>>,
+    leave: Leave,
+    skipped: Rc<SkippedJobs>,
     /// Each task holds a receiver.
     tasks: watch::Sender<()>,
 }
@@ -207,6 +213,8 @@ impl Handlers {
                 stop: watch::Sender::new(false),
                 stored: OnceCell::new(),
                 schedule: RefCell::default(),
+                leave: Leave::default(),
+                skipped: Rc::default(),
                 tasks: watch::Sender::new(()),
             }),
             active: RefCell::default(),
@@ -419,6 +427,7 @@ impl Handlers {
         self.shared.change_schedule(Schedule::close);
         self.shared.stop.send_replace(true);
         let _ = timeout(CLOSE_TIMEOUT, self.all_exited()).await;
+        self.shared.skipped.log();
     }
 
     fn waiting(&self) -> u64 {

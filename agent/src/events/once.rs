@@ -16,7 +16,7 @@ use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::members::counted;
 use fyrd_runtime::members::outlook::User;
-use fyrd_runtime::members::owner::{self, Candidate};
+use fyrd_runtime::members::owner::{self, Candidate, Quorum};
 
 /// The time for which events of other owners are remembered. If an owner is declared failed within this time after an
 /// event, it was most likely dead when the event came, and the next owner handles the event. Five of 20 hosts that die
@@ -30,6 +30,24 @@ const NEW_TOGETHER: Duration = Duration::from_secs(10);
 /// The maximum number of events to remember for one handler. Only an overwhelmed handler gets more within
 /// [`OWNER_DOUBT`].
 const EVENTS_MAX: usize = 1024;
+
+/// The reason why this host does not run a job that peers may have left to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Skip {
+    /// The event was sent while this host was out of the cluster.
+    Missed,
+    /// The member list cannot be trusted.
+    Isolated,
+    NoQuorum,
+    /// The event arrived after this host had announced its leave.
+    Leaving,
+    /// The last agent has stored the event, but not its owner.
+    OwnerUnknown,
+    /// The shutdown leaves the stored run to the next agent.
+    Postponed,
+    /// The shutdown cannot store the run.
+    Dropped,
+}
 
 /// The state of the node that decides which members are owners.
 #[derive(Debug, Default)]
@@ -71,13 +89,48 @@ impl View {
 
     /// The member that must run this handler for this event. `None` if this agent cannot know it.
     pub(super) fn owner(&self, spec: &HandlerSpec, event: &Event) -> Option<String> {
-        let is_missed = matches!(event, Event::User { ltime, .. } if *ltime < self.missed_before);
-        if self.is_alone || is_missed {
+        if self.is_alone || self.is_missed(event) {
             return None;
         }
         let candidates = self.candidates(&spec.rule, event);
         let owner = owner::owner(&spec.name, &candidates, spec.rule.once.unwrap_or_default());
         owner.ok().map(str::to_owned)
+    }
+
+    /// The reason why an event has no [owner](View::owner), if that would otherwise be `me`.
+    pub(super) fn why_skipped(&self, me: &str, spec: &HandlerSpec, event: &Event) -> Option<Skip> {
+        if self.is_leaving(me) || !self.would_own(me, spec, event) {
+            None
+        } else if self.is_missed(event) {
+            Some(Skip::Missed)
+        } else if self.is_alone {
+            Some(Skip::Isolated)
+        } else {
+            Some(Skip::NoQuorum)
+        }
+    }
+
+    /// True if `me` is leaving, and is still the owner for peers that have not heard so.
+    pub(super) fn has_given_up(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
+        self.is_leaving(me) && self.would_own(me, spec, event)
+    }
+
+    fn is_missed(&self, event: &Event) -> bool {
+        matches!(event, Event::User { ltime, .. } if *ltime < self.missed_before)
+    }
+
+    fn is_leaving(&self, me: &str) -> bool {
+        self.find(me)
+            .is_some_and(|(member, _)| member.status != MemberStatus::Alive)
+    }
+
+    /// True if a peer that lists `me` as alive would pick it, given a quorum.
+    fn would_own(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
+        let mut candidates = self.candidates(&spec.rule, event);
+        for candidate in candidates.iter_mut().filter(|candidate| candidate.name == me) {
+            candidate.status = MemberStatus::Alive.as_str();
+        }
+        owner::owner(&spec.name, &candidates, Quorum::None) == Ok(me)
     }
 
     /// The members that can own a handler for this event. Only members that were there before can own a join: a new
@@ -197,7 +250,7 @@ mod tests {
     use super::*;
     use crate::scripts::shell::Shell;
     use fyrd_core::serf::{RawAddr, Tags};
-    use fyrd_runtime::members::owner::{Quorum, owner};
+    use fyrd_runtime::members::owner::owner;
 
     fn member(name: &str, status: MemberStatus) -> Arc<Member> {
         Arc::new(Member {

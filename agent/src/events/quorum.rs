@@ -13,7 +13,7 @@ use tracing::info;
 
 use super::rule::Rule;
 use super::spec::HandlerSpec;
-use fyrd_core::serf::{MemberStatus, PING_QUERY, QueryParams, Tags};
+use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams, Tags};
 use fyrd_runtime::driver::{Handle, QueryReply};
 use fyrd_runtime::members::counted;
 use fyrd_runtime::members::owner::Quorum;
@@ -48,7 +48,7 @@ impl RollCall {
         last.take_if(|(asked, _)| asked.elapsed() >= ANSWERS_VALID);
         let mut calls = 0;
         loop {
-            let Some(Candidates { alive, total }) = Candidates::read(node, &spec.rule).await else {
+            let Some(Candidates { alive, total }) = Candidates::read(node, me, &spec.rule).await else {
                 // The node has ended. Its last list of members named this agent the owner, and must suffice.
                 return true;
             };
@@ -57,6 +57,8 @@ impl RollCall {
                 return true;
             }
             if !quorum.is_met(alive.len(), total) {
+                let (name, count) = (&spec.name, alive.len());
+                info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates are alive");
                 return false;
             }
             if calls == ROLL_CALLS {
@@ -84,13 +86,18 @@ struct Candidates {
 }
 
 impl Candidates {
-    async fn read(node: &Handle, rule: &Rule) -> Option<Candidates> {
+    async fn read(node: &Handle, me: &str, rule: &Rule) -> Option<Candidates> {
         let members = node.read(counted).await.ok()?;
+        // An owner runs its last jobs while it leaves, and still counts for them.
+        let status_of = |member: &Member| match *member.name == *me {
+            true => MemberStatus::Alive,
+            false => member.status,
+        };
         let with = |status| {
             let at = rule.at.as_ref();
-            members
-                .iter()
-                .filter(move |member| member.status == status && at.is_none_or(|at| at.is_in(&member.tags)))
+            members.iter().filter(move |member| {
+                status_of(member) == status && at.is_none_or(|at| at.is_in(&member.tags))
+            })
         };
         let alive: BTreeSet<String> = with(MemberStatus::Alive)
             .map(|member| member.name.to_string())

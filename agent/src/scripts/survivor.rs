@@ -51,7 +51,16 @@ pub(crate) fn is_init() -> bool {
 
 /// True if this script of the last agent is known to have ended with its container or host. Only Linux names the boot.
 pub(crate) fn was_killed(process: &Process) -> bool {
-    is_init() || cfg!(target_os = "linux") && !process.birth.starts_with(&boot())
+    is_init() || cfg!(target_os = "linux") && (!process.birth.starts_with(&boot()) || predates_init(process))
+}
+
+/// True if the process has started before process 1. A container has the boot ID of its host, so only this shows its restart.
+fn predates_init(process: &Process) -> bool {
+    let ticks = |birth: &str| birth.rsplit_once(' ')?.1.parse::<u64>().ok();
+    let init = birth(1).and_then(|birth| ticks(&birth));
+    ticks(&process.birth)
+        .zip(init)
+        .is_some_and(|(script, init)| script < init)
 }
 
 /// Waits until a script of the last agent has exited. Ends it once it has run for `limit`, and then returns true.

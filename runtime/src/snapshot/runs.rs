@@ -27,7 +27,7 @@ pub struct Run {
     pub ltime: u64,
     /// The name of a user event, or the type of another event.
     pub name: String,
-    /// The event's payload; empty once the script has started.
+    /// The event's payload; empty once the script has started, unless an earlier entry keeps the run queued.
     pub payload: Payload,
 }
 

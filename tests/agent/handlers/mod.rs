@@ -2,6 +2,7 @@
 
 mod directory;
 mod examples;
+mod leaving;
 mod once;
 mod restarts;
 mod scripts;

@@ -165,11 +165,17 @@ async fn end_by_signal(signal: Signal, running: &mut Running, console: &Console)
     if !graceful {
         return (FAILED, scripts);
     }
-    running.agent.0.handlers.suspend();
+    let handlers = &running.agent.0.handlers;
+    handlers.begin_leave();
+    handlers.suspend();
     console.headline("Gracefully shutting down agent...");
+    tokio::select! {
+        () = handlers.finish_jobs() => {}
+        _ = running.signals.next() => return (FAILED, Scripts::LetGo),
+    }
     let agent = running.agent.clone();
     let leaving: JoinHandle<Result<(), Problem>> =
-        tokio::task::spawn_local(async move { agent.leave_cluster().await });
+        tokio::task::spawn_local(async move { agent.announce_leave().await });
     let left = async {
         if let Ok(Err(reason)) = leaving.await {
             console.error(&format!("Error: {reason}"));

@@ -7,6 +7,7 @@ use tracing::warn;
 
 use super::schedule::{Origin, Schedule, Step, Ticket};
 use super::{Handler, Shared};
+use crate::events::once::Skip;
 use fyrd_core::serf::Event;
 use fyrd_runtime::snapshot::{RunId, Stage};
 
@@ -20,6 +21,8 @@ pub(super) struct Job {
     pub event: Arc<Event>,
     /// The run's entry in the snapshot.
     pub stored: Option<RunId>,
+    /// An entry that keeps the run queued while its script runs; see [`Job::keep_queued`].
+    pub still_queued: Option<RunId>,
     /// The stage in which the last agent has left the run. That agent has decided that this host owns the event.
     pub resumed: Option<Stage>,
 }
@@ -30,6 +33,7 @@ impl Job {
             handler,
             event,
             stored,
+            still_queued: None,
             resumed: None,
         }
     }
@@ -45,6 +49,15 @@ impl Job {
         } else {
             shared.spawn(self.find_owner(Rc::clone(shared), ticket));
         }
+    }
+
+    /// Call this if the shutdown keeps the run from starting.
+    pub fn note_unstarted(&self, shared: &Shared) {
+        let reason = match self.stored {
+            Some(_) if shared.is_recording() => Skip::Postponed,
+            _ => Skip::Dropped,
+        };
+        shared.skipped.note(reason, &self.handler, &self.event);
     }
 
     fn take_place(mut self, shared: &Rc<Shared>, ticket: Ticket) {
@@ -65,12 +78,16 @@ impl Job {
     async fn find_owner(self, shared: Rc<Shared>, ticket: Ticket) {
         let handler = Rc::clone(&self.handler);
         let _turn = handler.owner_turn.lock().await;
-        // During the shutdown, the members may no longer count this host. Its earlier decision stands.
-        let is_left = || self.stored.is_some() && shared.schedule.borrow().leaves_stored();
-        if !is_left() && self.is_ours(&shared).await {
+        let is_stored = self.stored.is_some();
+        let is_left = is_stored && shared.schedule.borrow().leaves_stored_of(&handler.lane);
+        if !is_left && self.is_ours(&shared).await {
             return self.take_place(&shared, ticket);
         }
-        if !is_left() {
+        // During the shutdown, the members may no longer answer this host. The next agent asks them again.
+        if is_stored && shared.schedule.borrow().leaves_stored() {
+            self.note_unstarted(&shared);
+            shared.schedule.borrow_mut().stop_finishing(&handler.lane);
+        } else {
             shared.forget(self.stored);
         }
         handler.dismiss(&self.event);
@@ -105,7 +122,10 @@ impl Shared {
         while let Some(step) = schedule.poll() {
             match step {
                 Step::Start(job) => self.spawn(Rc::clone(self).run(job)),
-                Step::Leave(job) => job.handler.dismiss(&job.event),
+                Step::Leave(job) => {
+                    job.note_unstarted(self);
+                    job.handler.dismiss(&job.event);
+                }
             }
         }
         result

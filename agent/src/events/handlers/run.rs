@@ -33,6 +33,11 @@ impl Handler {
         let noted = self.owners.take(&shared.view.borrow(), event);
         let owner = noted.or_else(|| shared.view.borrow().owner(&self.spec, event));
         if owner.as_deref() != Some(&**name) {
+            if owner.is_none()
+                && let Some(reason) = shared.view.borrow().why_skipped(name, &self.spec, event)
+            {
+                shared.skipped.note(reason, self, event);
+            }
             self.left_to_others.note(event, owner);
             return false;
         }
@@ -43,7 +48,10 @@ impl Handler {
         let Shared { node, name, .. } = shared;
         tokio::select! {
             found = shared.roll_call.finds_quorum(node, name, &self.spec) => found,
-            () = shared.stopped() => false,
+            () = shared.stopped() => {
+                warn!(target: "agent", "Handler {} has not confirmed its quorum before the shutdown", self.spec.name);
+                false
+            }
         }
     }
 
@@ -51,21 +59,28 @@ impl Handler {
     /// reason to give if the event is a query and stays unanswered.
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
         let is_due = self.is_due(shared, &job.event).await;
-        if is_due {
+        let is_job = self.spec.rule.once.is_some() && matches!(*job.event, Event::User { .. });
+        let is_last_job = is_job && shared.leave.has_begun();
+        if is_due && !is_last_job {
             job.store_start_if_repeatable(shared).await;
         }
         self.dismiss(&job.event);
         if *shared.stop.borrow() {
             job.store(shared, Stage::Waiting);
+            job.note_unstarted(shared);
             return NoAnswer::Failed;
         }
         let mut ended = Some(NoAnswer::NoHandler);
         if is_due {
             self.running.update(|running| running + 1);
-            ended = self.invoke(shared, &mut job).await;
+            ended = match is_last_job {
+                true => self.invoke_in_leave(shared, &mut job).await,
+                false => self.invoke(shared, &mut job).await,
+            };
             self.running.update(|running| running - 1);
         }
         if ended.is_some() {
+            shared.forget(job.still_queued);
             shared.forget(job.stored);
         }
         ended.unwrap_or(NoAnswer::Failed)
@@ -83,6 +98,14 @@ impl Handler {
             Some(file) => directory::is_written(file).await,
             None => true,
         }
+    }
+
+    async fn invoke_in_leave(&self, shared: &Shared, job: &mut Job) -> Option<NoAnswer> {
+        job.keep_queued();
+        shared.leave.note_start();
+        let ended = self.invoke(shared, job).await;
+        shared.leave.note_exit();
+        ended
     }
 
     /// Returns the same as [`Handler::run`], or `None` if the script outlives the agent.

@@ -4,9 +4,10 @@
 //!   do. A script that has outlived the last agent counts as running.
 //! * A run of the last agent waits until this agent is ready, and newer runs wait behind it.
 //! * A run whose owner is still being determined delays only its own handler.
-//! * During the shutdown, stored runs are left to the next agent if it can take them over.
+//! * During the shutdown, stored runs are left to the next agent if it can take them over. In a leave, the handlers
+//!   with `once` go on, each until one of its runs has to be left.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::Order;
@@ -25,6 +26,8 @@ pub(super) struct Schedule<L, J> {
     is_ready: bool,
     has_resumed: bool,
     leaves_stored: bool,
+    /// The handlers whose stored runs start even during the shutdown.
+    finishing: BTreeSet<L>,
     is_closed: bool,
 }
 
@@ -76,6 +79,7 @@ impl<L, J> Default for Schedule<L, J> {
             is_ready: false,
             has_resumed: false,
             leaves_stored: false,
+            finishing: BTreeSet::new(),
             is_closed: false,
         }
     }
@@ -132,6 +136,21 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         self.leaves_stored
     }
 
+    /// Exempts these handlers from [`Schedule::suspend`].
+    pub fn finish_in_shutdown(&mut self, lanes: BTreeSet<L>) {
+        self.finishing = lanes;
+    }
+
+    /// Call this when a run of this handler is left to the next agent. Its later runs must not overtake that one.
+    pub fn stop_finishing(&mut self, lane: &L) {
+        self.finishing.remove(lane);
+    }
+
+    /// True if all stored runs of this handler are left to the next agent.
+    pub fn leaves_stored_of(&self, lane: &L) -> bool {
+        self.leaves_stored && !self.finishing.contains(lane)
+    }
+
     /// True if a script runs.
     pub fn is_busy(&self) -> bool {
         !self.running.is_empty()
@@ -148,11 +167,18 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
             let (ticket, run) = queue.front()?;
             Some((*ticket, lane, run.as_ref()?.1))
         });
-        let is_left = |origin| self.is_closed || (self.leaves_stored && origin != Origin::Unstored);
-        if let Some((ticket, lane, _)) = first_of_each.clone().find(|(.., origin)| is_left(*origin)) {
-            return self.take(&lane.clone(), ticket).map(Step::Leave);
-        }
         let is_due = |(.., origin): &(Ticket, &L, Origin)| self.is_ready || *origin != Origin::Resumed;
+        let is_left = |first: &(Ticket, &L, Origin)| {
+            let (_, lane, origin) = *first;
+            let is_suspended = self.leaves_stored && origin != Origin::Unstored;
+            let is_exempt = self.finishing.contains(lane) && is_due(first);
+            self.is_closed || (is_suspended && !is_exempt)
+        };
+        if let Some((ticket, lane, _)) = first_of_each.clone().find(is_left) {
+            let lane = lane.clone();
+            self.stop_finishing(&lane);
+            return self.take(&lane, ticket).map(Step::Leave);
+        }
         let (ticket, lane, _) = match self.order {
             Order::Sequential => first_of_each
                 .min_by_key(|(ticket, ..)| *ticket)
@@ -199,6 +225,8 @@ mod tests {
         Reload(Order),
         Observe(Readiness),
         Suspend(bool),
+        /// A leave begins, and this handler has `once`.
+        Finish(u8),
         Close,
     }
 
@@ -219,6 +247,7 @@ mod tests {
             4 => order.prop_map(Action::Reload),
             4 => (any::<bool>(), any::<bool>(), 58..62_u64).prop_map(observe),
             2 => any::<bool>().prop_map(Action::Suspend),
+            3 => (0..3_u8).prop_map(Action::Finish),
             1 => Just(Action::Close),
         ]
     }
@@ -239,6 +268,7 @@ mod tests {
         running: Vec<u8>,
         is_ready: bool,
         must_leave: bool,
+        finishing: Option<u8>,
         is_closed: bool,
     }
 
@@ -282,11 +312,20 @@ mod tests {
                     self.must_leave |= snapshot_works || self.waiting.iter().any(is_held);
                     self.schedule.suspend(snapshot_works);
                 }
+                Action::Finish(lane) => {
+                    self.finishing = Some(lane);
+                    self.schedule.finish_in_shutdown([lane].into());
+                }
                 Action::Close => {
                     self.is_closed = true;
                     self.schedule.close();
                 }
             }
+        }
+
+        fn is_kept(&self, run: &Run) -> bool {
+            let is_held = run.origin == Origin::Resumed && !self.is_ready;
+            self.must_leave && run.origin != Origin::Unstored && (is_held || self.finishing != Some(run.lane))
         }
 
         /// The rules, for one run.
@@ -300,7 +339,7 @@ mod tests {
             let obstacles = [
                 !run.is_decided,
                 self.is_closed,
-                self.must_leave && run.origin != Origin::Unstored,
+                self.is_kept(run),
                 !self.is_ready && run.origin == Origin::Resumed,
                 self.running.iter().any(|lane| is_sequential || *lane == run.lane),
                 earlier(run.ticket).any(is_ahead),
@@ -318,8 +357,8 @@ mod tests {
                     assert!(self.may_start(&run), "{run:?} starts too early");
                     self.running.push(run.lane);
                 } else {
-                    let is_kept = self.must_leave && run.origin != Origin::Unstored;
-                    assert!(self.is_closed || is_kept, "{run:?} is lost");
+                    assert!(self.is_closed || self.is_kept(&run), "{run:?} is lost");
+                    self.finishing.take_if(|lane| *lane == run.lane);
                 }
                 self.waiting.remove(place);
             }

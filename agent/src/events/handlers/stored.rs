@@ -17,7 +17,7 @@ use super::queue::Job;
 use super::{Handler, Handlers, Shared, count};
 use crate::events::filter::kind;
 use crate::events::label::label;
-use crate::events::once::View;
+use crate::events::once::{Skip, View};
 use crate::events::spec::HandlerSpec;
 use crate::scripts::survivor;
 use fyrd_core::node::Node;
@@ -64,6 +64,16 @@ pub(super) fn identify(spec: &HandlerSpec) -> HandlerId {
     })
 }
 
+/// True if both entries are for the same handler and event.
+fn is_same_run(one: &Run, other: &Run) -> bool {
+    (&one.handler, one.ltime, &one.name, &one.payload)
+        == (&other.handler, other.ltime, &other.name, &other.payload)
+}
+
+fn was_killed(run: &Run) -> bool {
+    matches!(&run.stage, Stage::Started(Some(process)) if survivor::was_killed(process))
+}
+
 impl Handlers {
     /// Stores runs in this snapshot from now on. Returns the runs of the last agent, for [`Handlers::resume`].
     pub fn store_in(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
@@ -88,6 +98,10 @@ impl Handlers {
             let view = shared.view.borrow();
             let is_owner =
                 |it: &Handler| it.owners.note(&view, &it.spec, event).as_ref() == Some(&shared.name);
+            let given_up = handlers
+                .iter()
+                .filter(|it| view.has_given_up(&shared.name, &it.spec, event));
+            given_up.for_each(|handler| shared.skipped.note(Skip::Leaving, handler, event));
             handlers.retain(|handler| handler.spec.rule.once.is_none() || is_owner(handler));
         }
         let reserved = shared.edit(|edit| {
@@ -109,8 +123,7 @@ impl Handlers {
 
     /// Begins the shutdown. Returns true if the stored runs that have not started are left to the next agent.
     pub fn suspend(&self) -> bool {
-        let stored = self.shared.stored.get();
-        let works = stored.is_some_and(|stored| stored.watch.status().state == State::Recording);
+        let works = self.shared.is_recording();
         self.shared.change_schedule(|schedule| {
             schedule.suspend(works);
             schedule.leaves_stored()
@@ -119,11 +132,20 @@ impl Handlers {
 
     /// Queues the runs of the last agent. Call this before any other event is queued.
     pub fn resume(&self, runs: Vec<(RunId, Arc<Run>)>) {
-        let (started, waiting): (Vec<_>, Vec<_>) = runs
+        let (started, mut waiting): (Vec<_>, Vec<_>) = runs
             .into_iter()
             .partition(|(_, run)| matches!(run.stage, Stage::Started(_)));
         for (id, run) in started {
-            self.report_interrupted(id, &run);
+            let still_queued = waiting
+                .iter()
+                .position(|(earlier, queued)| *earlier < id && is_same_run(queued, &run));
+            if still_queued.is_some() && was_killed(&run) {
+                self.report_repeat(id, &run);
+            } else {
+                self.shared
+                    .forget(still_queued.map(|place| waiting.remove(place).0));
+                self.report_interrupted(id, &run);
+            }
         }
         let (mut resumed, mut dropped) = (0, BTreeMap::<&str, usize>::new());
         for (id, run) in &waiting {
@@ -156,6 +178,9 @@ impl Handlers {
     /// so handlers with `once` do not get it.
     fn resume_arrival(&self, id: RunId, event: &Arc<Event>) {
         let mut wanting = self.wanting(event);
+        for (handler, _) in &wanting {
+            self.shared.skipped.note(Skip::OwnerUnknown, handler, event);
+        }
         wanting.retain(|(handler, ..)| handler.spec.rule.once.is_none());
         let ids = self.shared.edit(|edit| {
             edit.remove(id);
@@ -169,6 +194,18 @@ impl Handlers {
             job.resumed = Some(Stage::Waiting);
             job.enqueue(&self.shared);
         }
+    }
+
+    /// Logs a job that has started in the last agent's leave, and has not outlived the host.
+    fn report_repeat(&self, id: RunId, run: &Run) {
+        let label = run.handler.as_ref().map_or("", |handler| &handler.label);
+        warn!(
+            target: "agent",
+            "Handler '{label}' was started for event '{}' (Lamport time {}) during the leave, and may have been killed \
+             with the host or container. Running it again",
+            run.name.escape_debug(), run.ltime
+        );
+        self.shared.forget(Some(id));
     }
 
     /// Logs and counts a run that the last agent has started and not seen finish. If its script still runs, it
@@ -187,8 +224,7 @@ impl Handlers {
                 warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
             }
             // Each shutdown starts the scripts for the last member events, so their end is no failure.
-            let killed =
-                found.filter(|_| event.is_some() && process.as_ref().is_some_and(survivor::was_killed));
+            let killed = found.filter(|_| event.is_some() && was_killed(run));
             killed.inspect(|handler| handler.note_ended("the host or container stopped during the run"));
             return self.shared.forget(Some(id));
         };
@@ -242,6 +278,12 @@ impl Shared {
         Some(self.stored.get()?.backlog.edit(change))
     }
 
+    /// True if there is a snapshot, and it works.
+    pub(super) fn is_recording(&self) -> bool {
+        let stored = self.stored.get();
+        stored.is_some_and(|stored| stored.watch.status().state == State::Recording)
+    }
+
     /// Removes a stored run.
     pub(super) fn forget(&self, id: Option<RunId>) {
         if let Some(id) = id {
@@ -291,13 +333,23 @@ impl Handler {
 impl Job {
     /// Stores the run in this stage, if the next agent needs it.
     pub(super) fn store(&mut self, shared: &Shared, stage: Stage) {
-        let Some(run) = self.handler.stored_run(&self.event, stage) else {
+        let Some(mut run) = self.handler.stored_run(&self.event, stage) else {
             return;
         };
+        if self.still_queued.is_some() {
+            // Tied events differ only in their payloads.
+            run.payload = Payload::Of(Arc::clone(&self.event));
+        }
         shared.edit(|edit| match self.stored {
             Some(id) => edit.replace(id, run),
             None => self.stored = edit.add(run),
         });
+    }
+
+    /// Keeps the run queued in the snapshot until its script has exited, and gives its start a second, later entry. A job
+    /// that starts in a leave may be killed with its host, and the next agent then runs it again.
+    pub(super) fn keep_queued(&mut self) {
+        self.still_queued = self.stored.take();
     }
 
     /// Stores the start ahead of the script if the last agent may have started it, too. A script that takes its agent
@@ -394,6 +446,41 @@ mod tests {
                 ended,
                 "{name}, {birth}"
             );
+            host.stop().await;
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test(flavor = "local")]
+    async fn a_job_that_started_in_a_leave_runs_again_only_after_a_reboot() {
+        let job = spec(json!({"command": "true", "once": "yes"}));
+        let own = survivor::identify(std::process::id(), None).unwrap();
+        let started = |birth: &str| {
+            let mut process = own.clone();
+            process.birth = birth.to_owned();
+            run_of(&job, Stage::Started(Some(process)))
+        };
+        let (killed, exited) = (started("last-boot 1"), started(&format!("{}1", own.birth)));
+        let queued = run_of(&job, Stage::Waiting);
+        let tied = Run {
+            payload: Payload::Own(b"other".to_vec()),
+            ..queued.clone()
+        };
+        for (entries, runs, case) in [
+            ([&queued, &killed], 1, "the host has rebooted"),
+            ([&queued, &exited], 0, "only the agent has restarted"),
+            ([&tied, &exited], 1, "another event has the same Lamport time"),
+            (
+                [&exited, &queued],
+                1,
+                "two filters of the handler match the event",
+            ),
+        ] {
+            let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+            let entries = entries.map(|run| (host.store(run.clone()), Arc::new(run.clone())));
+            host.handlers.resume(entries.into());
+            host.become_ready();
+            assert_eq!((host.settle().await, host.stored()), (runs, vec![]), "{case}");
             host.stop().await;
         }
     }

@@ -47,6 +47,10 @@ impl Waiting {
         self.count.get()
     }
 
+    pub fn has_user_events(&self) -> bool {
+        self.user_bytes.get() > 0
+    }
+
     /// The counter for this kind of event, what the event adds to it, and its limit.
     fn budget(&self, event: &Event) -> (&Cell<usize>, usize, usize) {
         match event {
