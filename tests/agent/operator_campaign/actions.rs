@@ -39,6 +39,9 @@ pub enum Action {
     /// These hosts of a settled cluster leave in turn, and the other one sends an event. Then they start at the same
     /// moment with each other as seeds, and the first one sends an event without waiting for its join.
     RestartTogether(Vec<usize>, usize),
+    /// Each of these hosts of a settled cluster sends an event with coalescing, and leaves after this time. The jobs must
+    /// run without it, as after a scale-in. It returns only when the cluster settles, and must not repeat them.
+    SendAndLeave(Vec<usize>, Duration),
     /// Starts the agent with a `-join` address at which no agent runs.
     FailToStart(usize),
     /// Waits until the snapshot has all that this host has done, so that a crash excuses no repeat.

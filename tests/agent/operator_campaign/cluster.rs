@@ -74,6 +74,7 @@ impl Cluster {
             Action::Stop(ref hosts, signal) => self.stop(hosts, signal),
             Action::Start(host) => self.start(host),
             Action::RestartTogether(ref hosts, sender) => self.restart_together(hosts, sender),
+            Action::SendAndLeave(ref hosts, pause) => self.send_and_leave(hosts, pause),
             Action::FailToStart(host) => self.fail_to_start(host),
             Action::Flush(host) => self.flush(host),
             Action::ForceLeave(by, host) => self.force_leave(by, host),

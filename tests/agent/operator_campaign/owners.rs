@@ -1,5 +1,8 @@
 //! The actions that put the handlers with `once` to the test.
 
+use std::thread;
+use std::time::Duration;
+
 use super::actions::Signal;
 use super::cluster::Cluster;
 use super::findings::{Fault, Finding};
@@ -28,6 +31,26 @@ impl Cluster {
         sure.retain(|host| !hosts[1..].contains(host));
         if let Some(event) = self.send(hosts[0]).filter(|_| have_left) {
             self.jobs.promise(event, Promise::RunsOn(sure));
+        }
+    }
+
+    /// See [`Action::SendAndLeave`](super::actions::Action::SendAndLeave).
+    pub fn send_and_leave(&mut self, hosts: &[usize], pause: Duration) {
+        for &host in hosts {
+            self.require(Cluster::check_owners);
+            let event = self.events.send(host);
+            self.cli(host, &["event", "deploy", &event.to_string()]).success();
+            thread::sleep(pause);
+            self.stop(&[host], Signal::Int);
+            // A busy machine may cut a leave short, and the host then counts as crashed.
+            if self.hosts[host].exit_code != Some(0) {
+                return;
+            }
+            self.jobs.promise(event, Promise::Once);
+            self.require(Cluster::check_jobs);
+            // The next event must not supersede this one on a host that still holds it.
+            let sender = self.members(0).into_iter().find(|&it| self.hosts[it].is_up);
+            self.run_jobs(sender.expect("a host stays"));
         }
     }
 

@@ -115,6 +115,15 @@ fn hosts_that_start_together_repeat_no_job_of_their_absence_and_run_later_ones()
 }
 
 #[test]
+fn hosts_that_send_an_event_and_leave_lose_no_job() {
+    run(
+        "scale-in",
+        Setup::default(),
+        &[SendAndLeave(vec![3, 1], Duration::ZERO)],
+    );
+}
+
+#[test]
 fn a_configured_key_that_was_retired_does_not_come_back() {
     let mut actions = keys(KeyStep::Rotate);
     actions.push(Settle);

@@ -54,6 +54,11 @@ pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
     if place <= ROUNDS {
         rounds.insert(place, generator.restart_together());
     }
+    // Serf lets later events overtake a coalesced one, and supersede it.
+    if !setup.has_serf && generator.rng.random() {
+        let place = generator.rng.random_range(0..=rounds.len());
+        rounds.insert(place, generator.scale_in());
+    }
     (setup, rounds.join(&Action::Settle))
 }
 
@@ -100,6 +105,15 @@ impl Generator {
         let sender = hosts.pop().expect("a Fyrd host");
         hosts.truncate(self.rng.random_range(1..HOSTS));
         vec![Action::RestartTogether(hosts, sender)]
+    }
+
+    /// A round of its own, like [`Generator::restart_together`].
+    fn scale_in(&mut self) -> Task {
+        let mut hosts = self.members.clone();
+        hosts.retain(|&host| host < HOSTS);
+        hosts.shuffle(&mut self.rng);
+        hosts.truncate(self.rng.random_range(1..hosts.len()));
+        vec![Action::SendAndLeave(hosts, self.up_to(1500))]
     }
 
     /// Merges the tasks so that all end at about the same time, and adds short pauses.
@@ -291,7 +305,7 @@ impl Generator {
 fn a_night_of_seeds_has_every_kind_of_trouble() {
     let actions = format!("{:?}", (0..150).map(generate).collect::<Vec<_>>());
     let kinds = "Install RotateOffline ConfigureKey Int Term Kill FailToStart ForceLeave Timeout Command \
-                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether";
+                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether SendAndLeave";
     for kind in kinds.split(' ') {
         let count = actions.matches(kind).count();
         assert!(count >= 5, "{kind} occurs {count} times");
