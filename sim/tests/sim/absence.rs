@@ -8,6 +8,8 @@ use fyrd_core::serf::{Answer, Command, Event, MemberStatus, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 /// A cluster as the package sets it up, whose hosts decide about jobs as agents do.
 struct Fleet {
     world: World,
@@ -104,10 +106,6 @@ impl Fleet {
             }
         }
     }
-}
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
 }
 
 #[test]

@@ -14,13 +14,11 @@ use fyrd_core::serf::{MemberEventKind, MemberStatus, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 const SEEDS: std::ops::Range<u64> = 1..4;
 const KEY: &str = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s=";
 const BRIDGE: [u8; 4] = [172, 17, 0, 1];
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 /// Five servers, of which the first ones are gateways.
 fn cluster(seed: u64, gateways: usize) -> (World, Vec<HostId>) {

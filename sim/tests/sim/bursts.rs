@@ -7,9 +7,7 @@ use fyrd_core::serf::{Command, Event};
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 /// Six nodes that have met long ago.
 fn at_rest(seed: u64, link: Link) -> (World, Vec<HostId>) {

@@ -15,12 +15,10 @@ use fyrd_sim::check::{
 use fyrd_sim::fault::Fault;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
+use crate::secs;
+
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const NEW_KEY: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 /// A cluster of six, perhaps sealed.
 fn cluster(key: Option<&str>) -> (World, Vec<HostId>) {

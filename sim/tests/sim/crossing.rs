@@ -9,11 +9,9 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SITES: usize = 3;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SITES: usize = 3;
 
 /// Three sites on three continents that lose this share of datagrams. The hosts stand in them in turn.
 fn three_sites(seed: u64, count: usize, loss: f64, has_setting: bool) -> (World, Vec<HostId>) {

@@ -7,11 +7,9 @@ use fyrd_core::serf::{MemberStatus, RetryJoin, Seeds};
 use fyrd_keys::Key;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 1..11;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 1..11;
 
 /// Those that listeners of this host see alive.
 fn seen_alive(world: &World, host: HostId) -> usize {

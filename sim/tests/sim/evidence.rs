@@ -9,9 +9,7 @@ use fyrd_core::time::Time;
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)

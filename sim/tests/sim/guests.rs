@@ -8,12 +8,10 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_sim::check::Watch;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
+use crate::secs;
+
 const KEY: &str = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s=";
 const SEEDS: std::ops::Range<u64> = 1..6;
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 fn outer(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 40_000))

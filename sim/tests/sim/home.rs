@@ -1,17 +1,13 @@
 //! A node takes and offers only the user events of its own cluster, and none from before its join
 //! (docs/internals/design.md#events-from-before-a-join).
 
-use std::time::Duration;
-
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds, Tags};
 use fyrd_keys::{Cipher, Key};
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
-const SEEDS: [u64; 4] = [61, 62, 63, 64];
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: [u64; 4] = [61, 62, 63, 64];
 
 fn send(world: &mut World, from: HostId, name: &str) {
     let event = Command::UserEvent {

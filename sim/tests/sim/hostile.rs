@@ -14,13 +14,11 @@ use fyrd_core::wire::{
 };
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 const SEEDS: [u64; 3] = [31, 32, 33];
 const VSN: [u8; 6] = [1, 5, 2, 2, 5, 5];
 const META: &[u8] = &[0xff, 0x80];
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 fn stranger() -> SocketAddr {
     "10.66.6.6:666".parse().expect("address")

@@ -1,7 +1,5 @@
 //! Hosts with two addresses: one for all members, and one inside their site.
 
-use std::time::Duration;
-
 use fyrd_core::node::SiteSettings;
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, QueryParams, Seeds};
 use fyrd_core::swim::profile::Profile;
@@ -10,12 +8,10 @@ use fyrd_core::wire::{Message, STREAM_MESSAGE_MAX, StreamMessage, decode_stream}
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 const SITES: usize = 3;
 const SEEDS: std::ops::Range<u64> = 1..6;
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 /// Three sites on three continents, whose hosts have two addresses and a snapshot. No host has joined yet.
 fn apart(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {

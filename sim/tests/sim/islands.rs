@@ -7,11 +7,9 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_keys::{Cipher, Key};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 1..11;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 1..11;
 
 /// Four hosts behind one name, each its own seed, as in a container platform; cut in two before they start.
 fn cut_at_the_start(seed: u64, retry: bool, for_long: Duration) -> (World, Vec<HostId>) {

@@ -7,11 +7,9 @@ use fyrd_core::serf::memory::Memory;
 use fyrd_core::serf::{Answer, Command, MemberEventKind, MemberStatus};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
     let mut config = WorldConfig::new(seed);

@@ -44,3 +44,9 @@ mod trouble;
 mod tunnels;
 mod unready;
 mod weaknesses;
+
+use std::time::Duration;
+
+fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}

@@ -8,11 +8,9 @@ use fyrd_core::wire::{Message, Scratch, decode_datagram};
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: [u64; 4] = [1, 2, 3, 4];
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: [u64; 4] = [1, 2, 3, 4];
 
 fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)

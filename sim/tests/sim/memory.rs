@@ -11,11 +11,9 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::{Alive, Message};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: [u64; 4] = [31, 32, 33, 34];
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: [u64; 4] = [31, 32, 33, 34];
 
 fn event(name: &str) -> Command {
     Command::UserEvent {

@@ -6,11 +6,9 @@ use fyrd_core::serf::{Command, MemberStatus};
 use fyrd_core::swim::profile::Profile;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 1..21;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 1..21;
 
 fn cluster(seed: u64, profile: &str, count: usize) -> (World, Vec<HostId>) {
     let mut world = World::new(WorldConfig {

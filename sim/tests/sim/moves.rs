@@ -1,15 +1,11 @@
 //! Hosts that come back at another address, and two that claim one name.
 
-use std::time::Duration;
-
 use fyrd_core::serf::{MemberEventKind, MemberStatus};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 1..21;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 1..21;
 
 /// A cluster with its hosts.
 fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {

@@ -7,11 +7,9 @@ use fyrd_core::serf::{Answer, MemberStatus};
 use fyrd_core::wire::{STREAM_MESSAGE_MAX, StreamMessage, decode_stream};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 1..6;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 1..6;
 
 /// Four hosts, of which the first ones are gateways.
 fn cluster(seed: u64, gateways: usize) -> (World, Vec<HostId>) {

@@ -9,9 +9,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 fn profile(name: &str) -> Profile {
     Profile::builtin(name).expect("a profile that is compiled in")

@@ -7,11 +7,9 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 0..12;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 0..12;
 
 fn world(seed: u64, profile: &str) -> World {
     let mut config = WorldConfig::new(seed);

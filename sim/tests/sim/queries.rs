@@ -13,11 +13,9 @@ use fyrd_core::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Query, QueryResponse, SerfMes
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 fn as_serf() -> Profile {
     Profile::parse("serf", "base = 'lan'\nas_serf = true").expect("a valid profile")

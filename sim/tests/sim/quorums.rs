@@ -9,13 +9,11 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 const SEEDS: std::ops::Range<u64> = 1..9;
 
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3600);
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 fn add(world: &mut World, name: &str) -> HostId {
     world.add_with(name, |config| config.records = true)

@@ -14,9 +14,7 @@ use fyrd_core::wire::{
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, Tapped, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 fn world(seed: u64) -> World {
     let mut config = WorldConfig::new(seed);

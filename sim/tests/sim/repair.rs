@@ -8,9 +8,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 fn lan() -> Profile {
     Profile::builtin("lan").expect("a profile that is compiled in")

@@ -12,9 +12,7 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::{Alive, Message};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 fn event(name: &str) -> Command {
     Command::UserEvent {

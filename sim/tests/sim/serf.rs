@@ -15,12 +15,10 @@ use fyrd_core::wire::{
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 const SEEDS: [u64; 4] = [11, 12, 13, 14];
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 fn world(seed: u64) -> World {
     World::new(WorldConfig::new(seed))

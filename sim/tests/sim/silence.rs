@@ -8,11 +8,9 @@ use fyrd_core::time::Time;
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: [u64; 4] = [1, 2, 3, 4];
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: [u64; 4] = [1, 2, 3, 4];
 
 fn world(seed: u64, minds_silence: bool) -> World {
     let mut config = WorldConfig::new(seed);

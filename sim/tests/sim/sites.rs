@@ -1,15 +1,11 @@
 //! Two sites that meet in one host: queries and events cross through it.
 
-use std::time::Duration;
-
 use fyrd_core::serf::{Answer, Command, QueryParams};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 1..11;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 1..11;
 
 /// Two sites of eight hosts, and the host between them, which comes last. All have had the time to probe each
 /// other.

@@ -11,9 +11,7 @@ use fyrd_core::wire::{Scratch, Suspect, decode_datagram};
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 fn eager() -> Profile {
     Profile::builtin("lan").expect("a profile that is compiled in")

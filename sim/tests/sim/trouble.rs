@@ -7,11 +7,9 @@ use fyrd_core::serf::{Command, MemberEventKind, MemberStatus};
 use fyrd_core::wire::Ping;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-const SEEDS: std::ops::Range<u64> = 1..6;
+use crate::secs;
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+const SEEDS: std::ops::Range<u64> = 1..6;
 
 fn world(seed: u64) -> World {
     World::new(WorldConfig::new(seed))

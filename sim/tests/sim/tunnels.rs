@@ -1,17 +1,14 @@
 //! Guests whose network blocks UDP, so that a TCP tunnel carries their datagrams.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use fyrd_core::serf::{Answer, Command, MemberStatus, QueryParams};
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 const KEY: &str = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s=";
 const SEEDS: std::ops::Range<u64> = 1..6;
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 fn outer(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 40_000))

@@ -11,6 +11,8 @@ use fyrd_core::serf::{Answer, Command, MAX_RECENT_INTENTS, MemberStatus};
 use fyrd_core::wire::{Dead, JoinIntent, LeaveIntent, Message, SerfMessage};
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::secs;
+
 /// The faults, and the tests against them, as `file: test`.
 const TABLE: &[(&str, &[&str])] = &[
     // Security and correctness.
@@ -183,10 +185,6 @@ fn every_weakness_has_its_tests() {
 }
 
 const SEEDS: [u64; 3] = [61, 62, 63];
-
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 fn stranger() -> SocketAddr {
     "10.66.6.6:666".parse().expect("address")

@@ -12,9 +12,7 @@ use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, Fallback, HostId, World, WorldConfig};
 
-fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
+use crate::secs;
 
 fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
