@@ -50,6 +50,8 @@ FIGURES = [
     Figure("kill", "kill_first", "kill -9: first notice", "s"),
     Figure("kill", "kill_last", "kill -9: last notice", "s"),
     Figure("kill", "kill_unseen", "agents that did not see it", "", worst=True),
+    Figure("restart", "restart", "a failed agent restarts: listed as alive by all", "s"),
+    Figure("restart", "restart_unseen", "agents that did not list it", "", worst=True),
     Figure("stop", "stop_last", "SIGSTOP: last notice", "s"),
     Figure("cut", "cut_last", "link cut: last notice", "s"),
     Figure("false", "false_failures", "failures told of agents that live", "", worst=True, must_be_zero=True),

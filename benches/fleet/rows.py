@@ -11,7 +11,7 @@ from collections.abc import Callable
 from .cluster import Agent, Cluster, cpu_s, memory_mb, wait_until
 from .figures import Samples
 from .network import Link, Network, Traffic
-from .rpc import COLLECTOR, Listener, packed
+from .rpc import COLLECTOR, Caller, Listener, packed
 
 BURST = 300
 # Gossip has missed an event that has not arrived by then. Only a later push/pull can bring it.
@@ -255,6 +255,41 @@ def silenced(contenders: Contenders, plan: Plan, key: str, silence: Callable[[Ag
 def kill(contenders: Contenders, plan: Plan) -> None:
     for _ in range(plan.kills):
         silenced(contenders, plan, "kill", lambda agent: agent.signal(signal.SIGKILL), True)
+
+
+def restart(contenders: Contenders, plan: Plan) -> None:
+    """Restarts the killed agents one by one from their snapshots. This polls the member lists, because member events are
+    coalesced for a second."""
+
+    def killed(contender: Contender) -> list[Agent]:
+        return [agent for agent in contender.cluster.agents if agent.process.poll() == -signal.SIGKILL]
+
+    def step(contender: Contender) -> None:
+        # Gossip about the last failure or restart has to end first.
+        time.sleep(plan.event_quiet)
+        agent = killed(contender)[-1]
+        waiting = [observer.caller() for observer in contender.observers()]
+
+        def all_list_it() -> bool:
+            while waiting and lists_as_alive(waiting[-1], agent):
+                waiting.pop().close()
+            return not waiting
+
+        start = time.perf_counter()
+        agent.launch()
+        if wait_until(all_list_it, plan.notice, 0.02):
+            contender.add("restart", time.perf_counter() - start)
+        contender.add("restart_unseen", sum(not lists_as_alive(caller, agent) for caller in waiting))
+        for caller in waiting:
+            caller.close()
+
+    if not killed(contenders[0]):
+        kill(contenders, plan)
+    turns(contenders, plan.kills, step)
+
+
+def lists_as_alive(caller: Caller, agent: Agent) -> bool:
+    return bool(caller.call("members-filtered", {"Name": agent.name, "Status": "alive"})["Members"])
 
 
 def stop(contenders: Contenders, plan: Plan) -> None:
