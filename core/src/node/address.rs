@@ -22,6 +22,12 @@ impl Node {
         self.swim.address().status(self.address(), self.swim.members())
     }
 
+    /// Returns true while this node has yet to get the first address or port that it can announce.
+    #[doc(hidden)]
+    pub fn awaits_first_address(&self) -> bool {
+        self.swim.is_waiting()
+    }
+
     /// Makes this node notice when members stop reaching its address.
     pub(crate) fn watch_address(&mut self, now: Time) {
         self.swim

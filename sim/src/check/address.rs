@@ -9,7 +9,7 @@ use super::lasting::Lasting;
 use super::members::{find, is_at};
 use super::{Checker, Sight, lacks_gateway};
 use crate::{HostId, Power};
-use fyrd_core::node::{LocalAddress, Reach, Reachability};
+use fyrd_core::node::{LocalAddress, Obstacle, Reach, Reachability};
 use fyrd_core::time::Time;
 
 /// Promises that a host with some working address announces one in time.
@@ -270,6 +270,11 @@ impl Checker for AdmitsFailure {
                         .confirmed
                         .is_none_or(|at| world.host(id).clock(&world.net).since(at) > super::GLANCE)
                 {
+                    // It still gets the acks to its probes (docs/internals/design.md#promises).
+                    if state.obstacle() == Some(Obstacle::NoPort) && world.node(id).awaits_first_address() {
+                        sight.excuse("suspected: while waiting for the first port");
+                        continue;
+                    }
                     report.push(format!(
                         "{} suspects others, although it has {state:?}",
                         sight.name(id)

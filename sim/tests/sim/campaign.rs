@@ -135,6 +135,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("missed: no longer among the last 512", 10),
     ("missed: no running host offers it", 1100),
     ("missed: the host arrived while the sender was out of touch", 240),
+    ("suspected: while waiting for the first port", 2),
 ];
 
 fn has(plan: &Plan, fits: impl Fn(&HostPlan) -> bool) -> bool {
