@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fyrd_core::node::SiteSettings;
 use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, QueryParams, Tags};
+use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::{LeaveIntent, Message, SerfMessage};
 use fyrd_sim::check::{Gossips, KeepsWord, Watch};
 use fyrd_sim::fault::Fault;
@@ -496,4 +497,44 @@ fn a_replay_just_after_a_long_burst_is_in_order() {
             _ => None,
         });
     assert_eq!(Vec::from_iter(ltimes), Vec::from_iter(1..=600));
+}
+
+/// The last outage ends just as the host tests its addresses, so the test seems to contradict the members. That costs the
+/// shortest hold, because no test has misled the host before.
+#[test]
+#[ignore = "slow"]
+fn a_host_returns_to_its_address_within_a_minute_after_several_outages() {
+    for last in (8000..20_000).step_by(250).map(millis) {
+        let mut config = WorldConfig::new(last.as_millis() as u64);
+        config.profile = Profile::builtin("local").unwrap();
+        let (mut world, hosts) = cluster(config, 1);
+        let mover = hosts[0];
+        // Serf members declare the host failed twice in one outage, which makes it doubt its tests.
+        for name in ["serf1", "serf2"] {
+            let text = "base = 'local'\nas_serf = true";
+            let serf = world.add_with(name, |config| {
+                config.profile = Profile::parse("serf", text).expect("a valid profile")
+            });
+            world.join(serf, mover);
+        }
+        let main = world.host(mover).addr();
+        world.add_fallback(mover, Fallback::Floating);
+        world.run_for(secs(10));
+        for outage in [secs(30), secs(30), last] {
+            world.net.links.close_main_address(mover, true);
+            world.run_for(outage);
+            world.net.links.close_main_address(mover, false);
+            world.run_for(secs(5));
+            let has_returned = world.run_until(secs(55), |world| {
+                let state = world.node(mover).reachability();
+                state.address == main && state.obstacle().is_none()
+            });
+            assert!(
+                has_returned,
+                "after {outage:?}: {:?}",
+                world.node(mover).reachability()
+            );
+            world.run_for(secs(1));
+        }
+    }
 }

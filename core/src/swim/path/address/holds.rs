@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::check::Evidence;
 use crate::time::Time;
 
-/// The first hold lasts this long, and each further one four times as long as the one before. A firewall may open just
+/// The first hold lasts this long, and each further one on the same evidence four times as long. A firewall may open just
 /// as an address fails, so the first hold and the next test must fit into the 60 s of docs/addresses.md.
 const FIRST: Duration = Duration::from_secs(40);
 const LONGEST: Duration = Duration::from_secs(3600);
@@ -40,7 +40,7 @@ impl Holds {
 
     fn insert(&mut self, now: Time, addr: SocketAddr, evidence: Evidence, growth: u32) {
         self.0.retain(|_, hold| now < hold.until + LONGEST);
-        let last = self.0.get(&addr);
+        let last = self.0.get(&addr).filter(|hold| hold.evidence == evidence);
         let lasts = last.map_or(FIRST, |hold| (hold.lasts * growth).min(LONGEST));
         let hold = Hold {
             evidence,
@@ -79,6 +79,16 @@ mod tests {
         holds.renew(at(50), addr, Evidence::Reached);
         assert!(!holds.weigh(at(89), addr, Evidence::Reached));
         assert!(holds.weigh(at(90), addr, Evidence::Reached));
+    }
+
+    #[test]
+    fn a_failure_that_the_test_has_confirmed_does_not_extend_the_next_hold() {
+        let (mut holds, addr) = (Holds::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
+        let at = |secs| Time::ZERO + Duration::from_secs(secs);
+        holds.renew(at(0), addr, Evidence::None);
+        holds.place(at(20), addr, Evidence::Echoed);
+        assert!(!holds.weigh(at(59), addr, Evidence::Echoed));
+        assert!(holds.weigh(at(60), addr, Evidence::Echoed));
     }
 
     #[test]
