@@ -331,3 +331,32 @@ fn every_change_of_a_status_is_an_event_or_is_counted() {
         "two leaves, one of them refuted"
     );
 }
+
+#[test]
+fn a_failed_host_that_restarts_on_wan_is_listed_within_a_second_and_a_half() {
+    for count in [3, 30] {
+        let mut world = World::new(WorldConfig {
+            profile: Profile::builtin("wan").unwrap(),
+            ..WorldConfig::new(1)
+        });
+        let hosts = world.cluster(count);
+        let (failed, peers) = (hosts[0], &hosts[1..]);
+        world.crash(failed);
+        assert!(world.run_until(secs(120), |world| world.all_see(
+            peers,
+            failed,
+            MemberStatus::Failed
+        )));
+        world.run_for(secs(10));
+        world.start(failed);
+        world.join(failed, peers[0]);
+        world.run_for(Duration::from_millis(1500));
+        for &peer in peers {
+            let members = world.node(peer).members();
+            assert!(
+                members.iter().all(|member| member.status == MemberStatus::Alive),
+                "{count} hosts"
+            );
+        }
+    }
+}

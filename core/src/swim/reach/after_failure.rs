@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use rand::RngExt;
 
@@ -24,11 +25,11 @@ use crate::wire::message::Alive;
 /// an answer.
 const PINGS: u32 = 3;
 
-/// The average number of members that ping a returned member in the first probe interval. The number doubles
-/// in each further interval, until a ping is answered.
+/// The average number of members that ping a returned member in the first turn. The number doubles in each further
+/// turn, until a ping is answered.
 const ASKERS: u32 = 5;
 
-/// The largest average number of members that ping in one interval. More pings would harm a host that was
+/// The largest average number of members that ping in one turn. More pings would harm a host that was
 /// overloaded, or a cluster to which many hosts return at once.
 const ASKERS_MAX: u32 = 200;
 
@@ -38,7 +39,7 @@ struct Return {
     since: Time,
     seq_no: u32,
     pings: u32,
-    /// The average number of members that ping in the next interval.
+    /// The average number of members that ping in the next turn.
     askers: u32,
 }
 
@@ -56,7 +57,9 @@ impl Returns {
             askers: ASKERS,
         };
         self.0.insert(id, returned);
-        self.await_turn(cx, members, id);
+        // The first ping is not sent at once. The returned member would fill its ack with the news of its return, and
+        // waste a send on a node that knows of it already.
+        self.await_turn(cx, members, id, cx.config.profile.gossip_interval);
     }
 
     /// Pings all returned members again. Call this after a move, because their answers went to the old address.
@@ -67,21 +70,20 @@ impl Returns {
         }
     }
 
-    /// Sets the timer for this node's next ping to the end of a random probe interval. The first ping is
-    /// never sent at once. The returned member would fill its ack with the news of its return, and waste a
-    /// send on a node that knows of it already.
-    fn await_turn(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
+    /// Sets the timer for this node's next ping to a random turn. The next one is after `delay`, and the others follow
+    /// one probe interval apart.
+    fn await_turn(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId, delay: Duration) {
         let Some(returned) = self.0.get_mut(&id) else {
             return;
         };
-        let mut turn = cx.now;
+        let mut turn = cx.now + delay;
         loop {
             let chance = f64::from(returned.askers) / members.len() as f64;
             returned.askers = (returned.askers * 2).min(ASKERS_MAX);
-            turn += cx.config.profile.probe_interval;
             if cx.rng.random::<f64>() < chance {
                 return cx.timers.set(turn, Timer::Return(id));
             }
+            turn += cx.config.profile.probe_interval;
         }
     }
 
@@ -96,7 +98,7 @@ impl Returns {
         if returned.pings < PINGS {
             returned.pings += 1;
             let seq_no = returned.seq_no;
-            self.await_turn(cx, members, id);
+            self.await_turn(cx, members, id, cx.config.profile.probe_interval);
             // The ping carries no gossip. The news of the return would waste one of its sends on the member
             // that it is about.
             return cx.ping(&record.facts, seq_no);
@@ -168,8 +170,6 @@ impl Returns {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::swim::Swim;
     use crate::swim::testing::{Lab, alive, start};
@@ -298,9 +298,9 @@ mod tests {
             .collect();
         let asks = |second| first_asks.iter().filter(|at| **at == second).count();
         // 5 of 100 in the first second, then 10, 20, 40 and 80 of those that have not asked yet.
-        assert!((3..=20).contains(&asks(1)), "{first_asks:?}");
-        assert!(asks(1) < asks(3), "{first_asks:?}");
-        assert!(first_asks.iter().all(|at| (1..=6).contains(at)), "{first_asks:?}");
+        assert!((3..=20).contains(&asks(0)), "{first_asks:?}");
+        assert!(asks(0) < asks(2), "{first_asks:?}");
+        assert!(first_asks.iter().all(|at| (0..=5).contains(at)), "{first_asks:?}");
     }
 
     #[test]
