@@ -415,12 +415,6 @@ fn interfaces() {
 
 #[test]
 #[ignore = "root"]
-fn page() {
-    run("page.md");
-}
-
-#[test]
-#[ignore = "root"]
 fn dns() {
     run("dns.md");
 }

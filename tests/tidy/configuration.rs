@@ -72,7 +72,7 @@ A start, a reload and `fyrd validate` share their checks. `systemctl reload` run
 | invalid file, handler definition, profile or limit | fails | error | error | error |
 | unusable key, keyring file, address or log directory | fails | error | error | warning |
 | two listeners on one port or socket | fails | warning | warning | warning |
-| missing address or interface that the agent [waits for](address-rules.md) | waits | warning | warning, but an error if `interface` has changed | warning |
+| missing address or interface that the agent [waits for](addresses.md#starting-without-an-address) | waits | warning | warning, but an error if `interface` has changed | warning |
 | missing program or template | runs | error | warning | applied |
 
 Do not restart an agent after the warning `the next start will fail`. On Windows, a missing program is a warning, and

@@ -26,6 +26,37 @@ const PLACES: [&str; 15] = [
 /// The endings of files in which pointers to documents are looked for.
 const SOURCES: [&str; 6] = ["rs", "toml", "py", "sh", "md", "txt"];
 
+/// The pages and headings in docs/ that released binaries, packages and manifests name.
+const RELEASED: [&str; 15] = [
+    "README.md",
+    "compatibility.md",
+    "configuration.md",
+    "handlers.md",
+    "keys.md#encrypt-an-existing-cluster",
+    "keys.md#the-stored-keyring",
+    "library.md",
+    "monitoring.md",
+    "moving-from-serf.md#check-your-handlers",
+    "operations.md#handler-permissions",
+    "security.md",
+    "systems.md#freebsd",
+    "systems.md#macos",
+    "tuning.md#sizing",
+    "windows.md#permissions",
+];
+
+#[test]
+fn pages_and_headings_that_releases_name_still_exist() {
+    let mut documents = Documents::default();
+    for target in RELEASED {
+        assert_eq!(
+            documents.missing(Path::new("docs/README.md"), target),
+            None,
+            "{target}"
+        );
+    }
+}
+
 #[test]
 fn links_in_documents_lead_somewhere() {
     let mut documents = Documents::default();
@@ -93,7 +124,7 @@ fn what_leads_nowhere_is_noticed() {
             .missing(Path::new("docs/internals/design.md"), target)
             .is_some()
     };
-    assert!(!missing("#turns"));
+    assert!(!missing("#probe-scheduling"));
     assert!(missing("#no-such-heading"));
     assert!(!missing("protocol.md#a17-state-machine"));
     assert!(!missing("../../core/src/bounds.rs"));
@@ -101,16 +132,16 @@ fn what_leads_nowhere_is_noticed() {
     assert!(missing("no-such-file.md"));
     assert!(missing("../../../fyrd-outside/README.md"));
     assert_eq!(
-        pointers_of("as in docs/internals/design.md#turns, (protocol.md A5)."),
-        ["docs/internals/design.md#turns", "protocol.md"]
+        pointers_of("as in docs/internals/design.md#probe-scheduling, (protocol.md A5)."),
+        ["docs/internals/design.md#probe-scheduling", "protocol.md"]
     );
     assert_eq!(
         pointers_of("`core/src/bounds.rs`, runtime/src/driver, src/*.rs and tests/interop_*.rs"),
         ["core/src/bounds.rs"]
     );
     assert_eq!(
-        Vec::from_iter(headings("<a id=\"old\"></a>\n\n## New name\n```\n# code\n```")),
-        ["new-name", "old"]
+        Vec::from_iter(headings("## New name\n```\n# code\n```")),
+        ["new-name"]
     );
     assert_eq!(quoted("as `a` and `b c` do"), ["a", "b c"]);
     assert_eq!(labels_of("the table (A15, B7) of SHA256"), ["A15", "B7"]);
@@ -157,15 +188,13 @@ impl Documents {
     }
 }
 
-/// The anchors of a document: those that forges give to its headings, and `<a id="..."></a>`, which keeps the old
-/// anchor of a renamed heading.
+/// The anchors that forges give to the headings of a document.
 fn headings(text: &str) -> BTreeSet<String> {
     let text = without_code(text);
     let headings = text.lines().filter_map(|line| line.strip_prefix('#'));
-    let generated = headings.map(|line| slug(line.trim_start_matches('#').trim()));
-    let explicit = text.split("<a id=\"").skip(1);
-    let explicit = explicit.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned()));
-    generated.chain(explicit).collect()
+    headings
+        .map(|line| slug(line.trim_start_matches('#').trim()))
+        .collect()
 }
 
 fn slug(heading: &str) -> String {

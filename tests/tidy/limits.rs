@@ -1,12 +1,10 @@
-//! The table of limits in the manual shows the values of the code.
+//! The tables of limits in the manual and the design show the values of the code.
 
 use std::collections::BTreeMap;
 
 use syn::{BinOp, Expr, Item, Lit};
 
 use super::files::{files, read};
-
-const PAGE: &str = include_str!("../../docs/limits.md");
 
 /// The constants of the crates. A name that two modules use is listed only as `module::NAME`.
 fn constants() -> BTreeMap<String, Expr> {
@@ -80,8 +78,21 @@ fn meaning(text: &str) -> Option<u128> {
 
 #[test]
 fn the_manual_shows_the_limits_of_the_code() {
+    check(&read("docs/limits.md".as_ref()));
+}
+
+#[test]
+fn the_design_shows_the_internal_limits_of_the_code() {
+    let design = read("docs/internals/design.md".as_ref());
+    let section = design
+        .split("\n## ")
+        .find(|section| section.starts_with("Internal limits"));
+    check(section.expect("the section"));
+}
+
+fn check(table: &str) {
     let constants = constants();
-    let rows = PAGE
+    let rows = table
         .lines()
         .filter(|line| line.starts_with("| ") && line.contains('`'));
     let mut count = 0;

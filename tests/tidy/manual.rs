@@ -93,6 +93,18 @@ fn the_macos_job_runs_the_installation_and_no_more_of_the_manual() {
 }
 
 #[test]
+fn the_package_and_the_manual_show_the_same_polkit_rule() {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let page = read("docs/load-balancers.md");
+    let (_, rule) = page.split_once("```js\n").expect("the rule");
+    let (rule, _) = rule.split_once("```").expect("the end of the rule");
+    assert!(
+        words(&read("dist/README.package")).contains(&words(rule)),
+        "{rule}"
+    );
+}
+
+#[test]
 fn the_index_and_the_book_list_every_page() {
     for list in ["docs/README.md", "docs/SUMMARY.md"] {
         let text = read(list);

@@ -49,8 +49,8 @@ print(*sorted(row[4] for row in rows if len(row) > 5 and row[5] == "2"))
 
 const WEB: [usize; 4] = [1, 2, 3, 4];
 
-const BY_TEMPLATE: &str = include_str!("../../../docs/load-balancers.md");
-const BY_DNS: &str = include_str!("../../../docs/service-discovery.md");
+const BALANCERS: &str = include_str!("../../../docs/load-balancers.md");
+const DNS: &str = include_str!("../../../docs/dns.md");
 
 /// The blocks of a page, between two strings, that run on these hosts.
 fn recipes(page: &str, from: &str, to: &str, on: &str) -> String {
@@ -66,7 +66,7 @@ fn recipes(page: &str, from: &str, to: &str, on: &str) -> String {
 
 /// The rule that lets the agent reload the balancers.
 fn rule() -> &'static str {
-    let (_, rule) = BY_TEMPLATE.split_once("```js\n").expect("the rule");
+    let (_, rule) = BALANCERS.split_once("```js\n").expect("the rule");
     rule.split_once("\n```").expect("the end of the rule").0
 }
 
@@ -197,7 +197,7 @@ fn ask_through(hosts: &Hosts, ports: &[&str], troubles: &[Trouble]) {
 fn balancers_that_follow_the_cluster_lose_no_request() {
     let hosts = web_hosts();
     std::fs::write(hosts.root(0).join("etc/polkit-1/rules.d/50-fyrd.rules"), rule()).expect("a rule");
-    hosts.succeed(0, &recipes(BY_TEMPLATE, "## nginx", "When `gamma` leaves", "1"));
+    hosts.succeed(0, &recipes(BALANCERS, "## nginx", "When `gamma` leaves", "1"));
     let follows = r#"test "$(grep -c ':8080' /var/lib/fyrd/nginx.conf)$(grep -c ':8080' /var/lib/fyrd/haproxy.cfg)" = 44"#;
     until("both balancers have all web hosts", || {
         hosts.run(0, follows).status.success()
@@ -209,8 +209,8 @@ fn balancers_that_follow_the_cluster_lose_no_request() {
 #[ignore = "root"]
 fn haproxy_that_asks_for_names_loses_no_request() {
     let hosts = web_hosts();
-    hosts.succeed(0, &recipes(BY_DNS, "## Enable DNS", "### HAProxy", "all"));
-    hosts.succeed(0, &recipes(BY_DNS, "### HAProxy", "### Caddy", "1"));
+    hosts.succeed(0, &recipes(DNS, "## Serve other hosts", "## Resolvers", "all"));
+    hosts.succeed(0, &recipes(BALANCERS, "## HAProxy with DNS", "## Caddy", "1"));
     std::fs::write(hosts.root(0).join("root/serving.py"), SERVING).expect("a script");
     let follows = |wanted: &str| hosts.succeed(0, "python3 /root/serving.py").trim() == wanted;
     until("all web hosts serve", || {
@@ -239,9 +239,9 @@ fn dead_and_drained_servers_get_no_requests_while_their_agents_live() {
     }
     std::fs::write(hosts.root(0).join("etc/polkit-1/rules.d/50-fyrd.rules"), rule()).expect("a rule");
     std::fs::write(hosts.root(0).join("root/serving.py"), SERVING).expect("a script");
-    hosts.succeed(0, &recipes(BY_TEMPLATE, "## nginx", "## HAProxy", "1"));
-    hosts.succeed(0, &recipes(BY_DNS, "## Enable DNS", "### HAProxy", "all"));
-    hosts.succeed(0, &recipes(BY_DNS, "### HAProxy", "### Caddy", "1"));
+    hosts.succeed(0, &recipes(BALANCERS, "## nginx", "## HAProxy", "1"));
+    hosts.succeed(0, &recipes(DNS, "## Serve other hosts", "## Resolvers", "all"));
+    hosts.succeed(0, &recipes(BALANCERS, "## HAProxy with DNS", "## Caddy", "1"));
     follow(&hosts, &[2, 3, 4, 5]);
     ask_through(&hosts, &["8000", "8003"], &UNFIT);
 }
