@@ -14,6 +14,7 @@ mod offline;
 mod progress;
 mod recipients;
 mod rejoin;
+mod request;
 mod restart;
 mod rotate;
 mod survey;
@@ -35,6 +36,7 @@ use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::{KeyResponse, Member};
 use action::{Action, Verb};
 use fyrd_runtime::problem::Problem;
+use request::{perform, perform_or_show};
 use survey::Survey;
 
 pub(super) fn define() -> Command {
@@ -248,7 +250,7 @@ async fn run_flag(
         return Ok(());
     }
     terminal.line(format!("==> {}", wording.start));
-    let operation = with_key(client, operation).await.map_err(|problem| {
+    let operation = with_key(terminal, client, operation).await.map_err(|problem| {
         terminal.line("");
         Failure::Error(problem.about(wording.failure))
     })?;
@@ -259,13 +261,19 @@ async fn run_flag(
         check_removal(terminal, client, &key).await?;
     }
     let cuts_off = operation.cuts_off();
-    let response = perform(terminal, client, operation, wording).await?;
+    let response = perform_or_show(terminal, client, operation, wording, print_keys).await?;
     terminal.line(format!("==> {}", wording.success));
     if cuts_off {
         missed::tell(terminal, client, &response).await;
         restart::warn(terminal, client).await;
     }
-    if let Some(keys) = response.keys {
+    print_keys(terminal, &response);
+    Ok(())
+}
+
+/// Prints the keys themselves, as Serf does, if the response is a listing.
+fn print_keys(terminal: &mut Terminal<'_>, response: &KeyResponse) {
+    if let Some(keys) = &response.keys {
         let nodes = response.num_nodes;
         let rows: Vec<Zeroizing<String>> = keys
             .iter()
@@ -273,56 +281,27 @@ async fn run_flag(
             .collect();
         print_table(terminal, &rows);
     }
-    Ok(())
 }
 
 /// Replaces a fingerprint in an operation by its key. Without this, members would take the fingerprint for a key: it is
 /// valid base64 but too short, and members accept the removal of such a text without an error.
-async fn with_key(client: &mut Client, operation: KeyOperation) -> Result<KeyOperation, Problem> {
+async fn with_key(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    operation: KeyOperation,
+) -> Result<KeyOperation, Problem> {
     let (KeyOperation::Use(text) | KeyOperation::Remove(text)) = &operation else {
         return Ok(operation);
     };
     if !matches!(Key::parse(text), Err(KeyError::AesSize)) {
         return Ok(operation);
     }
-    let survey = Survey::take(client, KeyOperation::List).await?;
+    let survey = request::survey(terminal, client).await?;
     let key = survey.find(text)?.to_text();
     Ok(match operation {
         KeyOperation::Use(_) => KeyOperation::Use(key),
         _ => KeyOperation::Remove(key),
     })
-}
-
-/// Performs the operation on all members, and prints the errors of those that refused.
-async fn perform(
-    terminal: &mut Terminal<'_>,
-    client: &mut Client,
-    operation: KeyOperation,
-    wording: &Wording,
-) -> Result<KeyResponse, Failure> {
-    let cuts_off = operation.cuts_off();
-    let (mut response, error) = client.keys(operation).await.map_err(|error| {
-        terminal.line("");
-        rpc::failed(wording.failure)(error)
-    })?;
-    if error.is_empty() {
-        return Ok(response);
-    }
-    held::show(terminal, &held::take_from(&mut response.messages));
-    let failures: Vec<String> = response
-        .messages
-        .iter()
-        .map(|(node, text)| format!("failed: |{node}|{text}"))
-        .collect();
-    if !failures.is_empty() {
-        terminal.line(table::columns(&failures));
-    }
-    terminal.line("");
-    // The members that answered have changed their keys, so the other ones are cut off.
-    if cuts_off && response.num_resp > response.num_err && response.num_resp < response.num_nodes {
-        missed::tell(terminal, client, &response).await;
-    }
-    Err(rpc::failed(wording.failure)(ClientError::Refused(error)))
 }
 
 /// Runs `install`, `use` or `remove`.
@@ -355,7 +334,7 @@ async fn change(
                 let waited = missed::await_restarts(terminal, client, progress::timeout(flags)).await;
                 waited.map_err(rpc::failed(wording.failure))?;
             }
-            let survey = Survey::take(client, KeyOperation::List)
+            let survey = request::survey(terminal, client)
                 .await
                 .map_err(rpc::failed(wording.failure))?;
             let key = survey.find(word).map_err(rpc::failed(wording.failure))?;
@@ -389,9 +368,15 @@ async fn change(
 
 async fn list_as_text(terminal: &mut Terminal<'_>, client: &mut Client, print: bool) -> Result<(), Failure> {
     terminal.line(format!("==> {}", LIST.start));
-    let response = perform(terminal, client, KeyOperation::List, &LIST).await?;
+    let show =
+        |terminal: &mut Terminal<'_>, response: &KeyResponse| print_fingerprints(terminal, response, print);
+    let mut response = perform_or_show(terminal, client, KeyOperation::List, &LIST, show).await?;
     terminal.line(format!("==> {}", LIST.success));
-    list(terminal, response, print);
+    show(terminal, &response);
+    held::show(terminal, &held::take_from(&mut response.messages));
+    for (node, text) in &response.messages {
+        terminal.line(format!("{}: {}", word(node), word(text)));
+    }
     let told = tell_absent(terminal, client).await;
     told.map_err(rpc::failed(LIST.failure))
 }
@@ -430,7 +415,9 @@ struct JsonKey<'a> {
 
 async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: bool) -> Result<(), Failure> {
     let failed = rpc::failed(LIST.failure);
-    let (mut response, error) = client.keys(KeyOperation::List).await.map_err(&failed)?;
+    let (mut response, error) = request::send(terminal, client, KeyOperation::List)
+        .await
+        .map_err(&failed)?;
     let held_back = held::take_from(&mut response.messages);
     let members = client.members().await.map_err(&failed)?;
     let keys = response.keys.iter().flatten().map(|(text, count)| {
@@ -464,6 +451,7 @@ async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: b
     let written = serde_json::to_writer_pretty(&mut *json, &all);
     written.map_err(|error| Failure::error(format!("Encoding error: {error}")))?;
     terminal.raw(json.as_slice());
+    missed::tell_unanswered(terminal, client, &response).await;
     match error.is_empty() {
         true => Ok(()),
         false => Err(Failure::Exit(FAILED)),
@@ -486,7 +474,7 @@ fn users(response: &KeyResponse, key: &str) -> Option<i64> {
 }
 
 /// Prints the keys by fingerprint. The primary key is marked only on a terminal, because scripts read the columns.
-fn list(terminal: &mut Terminal<'_>, mut response: KeyResponse, print: bool) {
+fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, print: bool) {
     let nodes = response.num_nodes;
     let rows: Vec<Zeroizing<String>> = response
         .keys
@@ -497,7 +485,7 @@ fn list(terminal: &mut Terminal<'_>, mut response: KeyResponse, print: bool) {
                 Ok(key) => format!("{}|{}|[{count}/{nodes}]", key.fingerprint(), key.cipher()),
                 Err(_) => format!("?|unknown|[{count}/{nodes}]"),
             });
-            let mark = match users(&response, text).filter(|_| terminal.is_screen()) {
+            let mark = match users(response, text).filter(|_| terminal.is_screen()) {
                 None | Some(0) => String::new(),
                 Some(users) if users == nodes => "|primary".to_owned(),
                 Some(users) => format!("|primary on {users} of {nodes}"),
@@ -513,10 +501,6 @@ fn list(terminal: &mut Terminal<'_>, mut response: KeyResponse, print: bool) {
         })
         .collect();
     print_table(terminal, &rows);
-    held::show(terminal, &held::take_from(&mut response.messages));
-    for (node, text) in &response.messages {
-        terminal.line(format!("{}: {}", word(node), word(text)));
-    }
 }
 
 fn print_table(terminal: &mut Terminal<'_>, rows: &[Zeroizing<String>]) {
@@ -542,7 +526,7 @@ async fn tell_absent(terminal: &mut Terminal<'_>, client: &mut Client) -> Result
 }
 
 async fn check_removal(terminal: &mut Terminal<'_>, client: &mut Client, key: &Key) -> Result<(), Failure> {
-    let survey = match Survey::take(client, KeyOperation::List).await {
+    let survey = match request::survey(terminal, client).await {
         Ok(survey) => survey,
         Err(error) => {
             terminal.line("");
@@ -560,7 +544,7 @@ async fn object(
     key: &Key,
     survey: &Survey,
 ) -> Result<(), Failure> {
-    let silent = survey.silent(client).await;
+    let silent = missed::find_silent(terminal, client, survey).await;
     let (objections, advice, failure) = match verb {
         Verb::Use => (
             guard::objections_to_use(key, survey, &silent),
@@ -578,6 +562,10 @@ async fn object(
         return used.map_or(Ok(()), |why| Err(Failure::error(format!("\n{failure}: {why}"))));
     }
     terminal.line(table::columns(&objections));
+    // On a terminal, the table has just named them.
+    if !terminal.is_screen() && survey.answered < survey.asked {
+        missed::tell_missing(terminal, survey, &silent);
+    }
     // If all members have answered, the only objection is that some of them lack a key.
     if survey.is_unanimous() {
         terminal.help("A host may have joined after the new key was installed: repeat 'keys install'.\n");

@@ -1,6 +1,9 @@
 //! `keys` does only what its command line says, and names the next step when it refuses.
 
-use crate::support::{KEY_16, KEY_32, Kind, Plan, all_alive};
+use std::process::Command;
+
+use super::interrupted_rotations::fingerprint;
+use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, side_by_side};
 
 fn plan(name: &str) -> Plan {
     Plan::new(Kind::Fyrd, name)
@@ -33,4 +36,78 @@ fn the_advice_for_a_host_that_joined_after_the_install_works() {
     assert!(refused.stderr.contains("repeat 'keys install'"), "{refused:?}");
     a.cli(&["keys", "install", KEY_16]).success();
     a.cli(&["keys", "use", KEY_16]).success();
+}
+
+/// Three agents, of which `c` is frozen. Probes are off, so it stays listed as alive.
+fn with_a_silent_member() -> [Agent; 3] {
+    let plan = |name| {
+        Plan::new(Kind::Fyrd, name)
+            .key(Some(KEY_32))
+            .with_file("quiet.toml", "base = \"lan\"\nprobe_interval = \"0s\"\n")
+            .arg("-profile=quiet.toml")
+    };
+    let a = plan("a").start();
+    let [b, c] = ["b", "c"].map(|name| plan(name).join(&a).start());
+    all_alive(&[&a, &b, &c]);
+    a.cli(&["keys", "install", KEY_16]).success();
+    c.signal("STOP");
+    [a, b, c]
+}
+
+#[test]
+fn a_silent_member_is_named_on_stderr_and_piped_output_has_no_partial_list() {
+    let [a, _b, _c] = with_a_silent_member();
+    let install =
+        "==> Installing key on all members...\n\nError installing key: 2/3 nodes reported success\n";
+    let list = "==> Asking all members for installed keys...\n\nFailed to gather member keys: 2/3 nodes reported success\n";
+    let cases: [(&[&str], &str); 7] = [
+        (&["keys", "install", KEY_16], install),
+        (&["keys", "-install", KEY_16], install),
+        (&["keys", "list"], list),
+        (&["keys", "-list"], list),
+        (&["keys", "list", "-format=json"], "2/3 nodes reported success"),
+        (&["keys", "use", KEY_16], "in doubt:  c  no answer"),
+        (&["keys", "remove", KEY_16], "in doubt:  c  no answer"),
+    ];
+    side_by_side(&cases, |(line, stdout)| {
+        let failed = a.cli(line);
+        assert!(
+            failed.code == Some(1) && failed.stdout.contains(stdout),
+            "{failed:?}"
+        );
+        assert_eq!(failed.stderr, "These members did not answer: c.\n");
+    });
+}
+
+#[test]
+fn a_terminal_shows_the_wait_for_a_silent_member_and_the_keys_of_the_others() {
+    let [a, _b, _c] = with_a_silent_member();
+    let cases = [
+        (
+            format!("install {KEY_16}"),
+            "confirm the change",
+            "did not answer: c.".to_owned(),
+        ),
+        (
+            format!("use {KEY_16}"),
+            "list their keys",
+            "c  no answer".to_owned(),
+        ),
+        ("list".to_owned(), "list their keys", fingerprint(KEY_32)),
+        ("-list".to_owned(), "list their keys", format!("{KEY_32}  [2/3]")),
+    ];
+    side_by_side(&cases, |(arguments, wait, result)| {
+        let (program, port) = (Kind::Fyrd.program(), a.rpc_port());
+        let line = format!("{program} keys -rpc-addr=127.0.0.1:{port} {arguments}");
+        let output = Command::new("script").args(["-qec", &line, "/dev/null"]).output();
+        let output = output.expect("util-linux's script");
+        let shown = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(1), "{shown}");
+        assert!(
+            shown.contains(&format!("Waiting for all members to {wait}")),
+            "{shown}"
+        );
+        assert!(shown.contains(result), "{shown}");
+        assert_eq!(shown.contains(KEY_32), arguments == "-list", "{shown}");
+    });
 }

@@ -8,6 +8,7 @@ use super::super::Terminal;
 pub(super) use super::names::some;
 use super::progress::{has_host_keys, stat};
 use super::survey::{Survey, counted};
+use crate::cli::progress::Progress;
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::stats;
@@ -68,17 +69,54 @@ async fn advice(client: &mut Client) -> &'static str {
 pub(super) async fn tell(terminal: &mut Terminal<'_>, client: &mut Client, response: &KeyResponse) {
     // The keys are changed already, so an error of this request is ignored.
     let members = counted(client).await.unwrap_or_default();
-    let alive = members.iter().filter(|member| member.status == "alive");
-    let survey = Survey {
-        asked: response.num_nodes,
-        answered: response.num_resp,
-        alive: alive.map(|member| member.name.clone()).collect(),
-        ..Survey::default()
-    };
-    let silent = survey.silent(client).await;
+    let silent = find_silent(terminal, client, &Survey::of_counts(response, &members)).await;
     if let Some(text) = missed(&members, &silent) {
         terminal.help(&format!("{text} {}\n", advice(client).await));
     }
+}
+
+/// Names the missing members on stderr, if answers are missing after an operation that locks nobody out.
+pub(super) async fn tell_unanswered(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    response: &KeyResponse,
+) {
+    if response.num_resp >= response.num_nodes {
+        return;
+    }
+    // The command fails with the operation's error, so an error of this request is ignored.
+    let members = counted(client).await.unwrap_or_default();
+    let survey = Survey::of_counts(response, &members);
+    let silent = find_silent(terminal, client, &survey).await;
+    tell_missing(terminal, &survey, &silent);
+}
+
+/// Names the silent and the absent members on stderr. An absent one may have failed while the command waited for it.
+pub(super) fn tell_missing(terminal: &mut Terminal<'_>, survey: &Survey, silent: &BTreeSet<String>) {
+    let silent = silent.iter().map(|name| word(name).into_owned());
+    let absent = survey
+        .absent
+        .iter()
+        .map(|(name, status)| format!("{} ({status})", word(name)));
+    let names: Vec<String> = silent.chain(absent).collect();
+    if !names.is_empty() {
+        terminal.help(&format!(
+            "These members did not answer: {}.\n",
+            some(&names, ", ")
+        ));
+    }
+}
+
+/// [`Survey::silent`] with a progress line.
+pub(super) async fn find_silent(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    survey: &Survey,
+) -> BTreeSet<String> {
+    let text = "Checking which members do not answer";
+    Progress::start()
+        .wait(terminal, text, survey.silent(client))
+        .await
 }
 
 /// The message about members that missed the change; `None` if there are none. `silent` are the members that count as

@@ -4,8 +4,10 @@
 //! answer. So the survey also lists the members. Those that are neither alive nor left are unconfirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use fyrd_keys::{Key, KeyError};
+use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::held::{self, HeldKey, is_fingerprint};
@@ -14,6 +16,9 @@ use crate::rpc::types::QueryRecordKind;
 use crate::rpc::types::{KeyResponse, Member, QueryRequest};
 use fyrd_core::serf::PING_QUERY;
 use fyrd_runtime::problem::Advice;
+
+/// How long a ping waits for another ack, once it has as many acks as the key operation had answers.
+const LATE_ACK: Duration = Duration::from_secs(1);
 
 /// The result of a key operation, and the members that it may not have reached.
 #[derive(Default)]
@@ -136,6 +141,18 @@ impl Survey {
         }
     }
 
+    /// A survey with only the members and the number of answers.
+    pub fn of_counts(response: &KeyResponse, members: &[Member]) -> Survey {
+        let Presence { alive, absent } = Presence::new(members);
+        Survey {
+            asked: response.num_nodes,
+            answered: response.num_resp,
+            alive,
+            absent,
+            ..Survey::default()
+        }
+    }
+
     /// True if the agent's member list has not changed since the survey. This asks only the agent.
     pub async fn still_holds(&self, client: &mut Client) -> Result<bool, ClientError> {
         let now = Presence::new(&counted(client).await?);
@@ -227,10 +244,25 @@ impl Survey {
             ..QueryRequest::default()
         };
         let mut silent = self.alive.clone();
-        if client.query(ping).await.is_err() {
+        let Ok(query) = client.query(ping).await else {
             return BTreeSet::new();
-        }
-        while let Ok((_, Record::Query(answer))) = client.next_record().await {
+        };
+        let answered = usize::try_from(self.answered).unwrap_or_default();
+        while !silent.is_empty() {
+            // A silent member makes the query run until its timeout, which the operation has already waited for once.
+            let acknowledged = self.alive.len() - silent.len();
+            let wait = if acknowledged < answered {
+                Duration::MAX
+            } else {
+                LATE_ACK
+            };
+            let Ok(Ok((seq, Record::Query(answer)))) = timeout(wait, client.next_record()).await else {
+                break;
+            };
+            // An earlier ping may still be running.
+            if seq != query {
+                continue;
+            }
             if answer.r#type == QueryRecordKind::Done {
                 break;
             }
