@@ -5,6 +5,7 @@ mod commands;
 mod encryption;
 pub mod host_keys;
 pub mod interrupted_rotations;
+mod missed_switch;
 mod offline;
 pub mod recovery_tokens;
 mod rotation;

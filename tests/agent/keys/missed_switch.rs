@@ -1,0 +1,107 @@
+//! `keys use` on a host that has met a member with only the new key. It skips its guard only in a minority.
+
+use super::interrupted_rotations::fingerprint;
+use crate::support::{Agent, KEY_16 as NEW, KEY_32 as OLD, Kind, Plan, all_alive, side_by_side, until};
+
+/// Agents with the names `n0`, `n1` and so on, which have only the old key.
+fn cluster(size: usize) -> Vec<Agent> {
+    let plan = |number| {
+        Plan::new(Kind::Fyrd, &format!("n{number}"))
+            .with_file("ring", OLD)
+            .with_file("agent.json", r#"{"reconnect_interval":"1s"}"#)
+            .args([
+                "-keyring-file=ring",
+                "-config-file=agent.json",
+                "-snapshot=snapshot",
+                "-profile=local",
+            ])
+    };
+    let agents: Vec<Agent> = (0..size).map(|number| plan(number).start()).collect();
+    for agent in &agents[1..] {
+        agent.cli(&["join", &agents[0].address()]).success();
+    }
+    all_alive(&Vec::from_iter(&agents));
+    agents
+}
+
+/// Kills all agents but the first `live` ones.
+fn kill_the_rest(agents: &mut [Agent], live: usize) {
+    agents[live..].iter_mut().for_each(Agent::kill);
+    until("only the killed agents have failed", || {
+        let statuses = agents[0].statuses().expect("members").into_values();
+        statuses
+            .enumerate()
+            .all(|(number, status)| (status == "failed") == (number >= live))
+    });
+}
+
+/// `live` hosts with both keys, then `down` hosts that have missed the installation, and one with only the new key.
+fn with_one_host_ahead(live: usize, down: usize) -> Vec<Agent> {
+    let mut agents = cluster(live + down + 1);
+    kill_the_rest(&mut agents, live);
+    agents[0].cli(&["keys", "install", NEW]).success();
+    agents[live + down].write("ring", NEW);
+    agents[live + down].restart();
+    agents[0].says(&advice());
+    agents
+}
+
+fn advice() -> String {
+    format!("run 'fyrd keys use {}'", fingerprint(NEW))
+}
+
+fn uses(agent: &Agent, key: &str) -> bool {
+    agent.info()["encryption"]["primary_key"] == fingerprint(key)
+}
+
+#[test]
+fn half_of_the_hosts_or_more_do_not_lock_out_one_that_is_down() {
+    side_by_side(&[3, 2], |&live| {
+        let agents = with_one_host_ahead(live, 1);
+        let refused = agents[0].cli(&["keys", "use", NEW]);
+        assert_eq!(refused.code, Some(1), "{refused:?}");
+        assert!(
+            refused.stdout.contains(&format!("n{live}  failed")),
+            "{refused:?}"
+        );
+        assert!(agents[..live].iter().all(|agent| uses(agent, OLD)));
+
+        agents[0].cli(&["keys", "use", "-force", NEW]).success();
+        until("the host with only the new key is back", || {
+            agents[0].statuses().expect("members")[agents[live + 1].name()] == "alive"
+        });
+    });
+}
+
+/// They cannot tell this from having missed a rotation.
+#[test]
+fn two_of_five_hosts_switch_and_name_those_that_are_down() {
+    let agents = with_one_host_ahead(2, 2);
+    let used = agents[0].cli(&["keys", "use", NEW]);
+    assert!(
+        used.stderr.contains("n2 (failed), n3 (failed)") && used.stderr.contains("locked out"),
+        "{used:?}"
+    );
+    used.success();
+    assert!(uses(&agents[0], NEW) && uses(&agents[1], NEW));
+}
+
+#[test]
+fn two_hosts_that_missed_a_rotation_together_return_with_one_command() {
+    let mut agents = cluster(5);
+    agents[0].cli(&["keys", "install", NEW]).success();
+    kill_the_rest(&mut agents, 3);
+    agents[0].cli(&["keys", "use", "-force", NEW]).success();
+    agents[0].cli(&["keys", "remove", "-force", OLD]).success();
+    until("the changes are no longer gossiped", || {
+        agents[..3]
+            .iter()
+            .all(|agent| agent.info()["serf"]["query_queue"] == "0")
+    });
+    agents[3..].iter_mut().for_each(Agent::restart);
+    agents[3].cli(&["join", &agents[4].address()]).success();
+    agents[3].says(&advice());
+    agents[3].cli(&["keys", "use", &fingerprint(NEW)]).success();
+    all_alive(&Vec::from_iter(&agents));
+    assert!(agents.iter().all(|agent| uses(agent, NEW)));
+}
