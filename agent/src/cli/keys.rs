@@ -53,11 +53,15 @@ pub(super) fn define() -> Command {
              All keys in a keyring decrypt; the primary key encrypts. Keys are shown by fingerprint, and \
              you can refer to an installed key by its fingerprint. A command fails unless every live \
              member confirms it. It is safe to run a failed command again.\n\n\
+             Run 'rotate' on one host only: rotations that start at the same time can stop each other. \
              A rotation waits for all members to confirm each step. If a member is down, the rotation stops \
              safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to 30s for \
              a member that has just left, in case it is restarting.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
+             Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' has \
+             succeeded. An agent that restarts with it earlier has only that key, and is isolated until the \
+             others use it too.\n\n\
              Each host also has its own key pair, the host key. Fyrd uses host keys to lock out a stolen \
              host (-without) and to deliver a new key to hosts that were offline (-offline). Host keys \
              require an agent with -keyring-file. These subcommands manage them:\n\n\

@@ -111,3 +111,43 @@ fn a_terminal_shows_the_wait_for_a_silent_member_and_the_keys_of_the_others() {
         assert_eq!(shown.contains(KEY_32), arguments == "-list", "{shown}");
     });
 }
+
+#[test]
+fn a_rotation_that_all_hosts_start_at_once_can_be_repeated_on_one() {
+    let a = plan("a").start();
+    let [b, c] = ["b", "c"].map(|name| plan(name).join(&a).start());
+    all_alive(&[&a, &b, &c]);
+    side_by_side(&[&a, &b, &c], |agent| {
+        let said = agent.cli(&["keys", "rotate", KEY_16]).stdout;
+        let has_advice = said.contains("both may have stopped") && said.contains("on one host only");
+        assert_eq!(said.contains("is in progress"), has_advice, "{said}");
+    });
+    b.cli(&["keys", "rotate", KEY_16]).success();
+    let listed = c.cli(&["keys", "-list"]).success();
+    assert!(
+        listed.contains(&format!("{KEY_16}  [3/3]")) && !listed.contains(KEY_32),
+        "{listed}"
+    );
+}
+
+#[test]
+fn a_key_that_is_configured_when_the_help_says_keeps_the_host_in_the_cluster() {
+    let help = Kind::Fyrd.run(&["keys", "-help"]);
+    let help = Vec::from_iter((help.stdout + &help.stderr).split_whitespace()).join(" ");
+    assert!(
+        help.contains("(-encrypt or encrypt_key) only after 'use'"),
+        "{help}"
+    );
+    let a = plan("a").start();
+    let mut b = plan("b").arg("-snapshot=snapshot").join(&a).start();
+    all_alive(&[&a, &b]);
+    a.cli(&["keys", "install", KEY_16]).success();
+    a.cli(&["keys", "use", KEY_16]).success();
+    b.kill();
+    b.set_args(vec![
+        format!("-encrypt={KEY_16}"),
+        "-snapshot=snapshot".to_owned(),
+    ]);
+    b.restart();
+    all_alive(&[&a, &b]);
+}

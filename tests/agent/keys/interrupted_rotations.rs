@@ -167,7 +167,8 @@ fn a_rotation_belongs_to_its_connection_and_stops_with_it() {
         }
         let refused = rotate(&n2, &["-without=lost"]);
         assert!(
-            refused.stdout.contains("another rotation, led by lead"),
+            refused.stdout.contains("another rotation, led by lead")
+                && refused.stdout.contains("both may have stopped"),
             "{refused:?}"
         );
     });

@@ -17,6 +17,10 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Follows the reason why a rotation was superseded. Its key may be known to a host that has been locked out since.
 pub(super) const ABANDONED: &str = "This rotation is abandoned: do not use its key again. When the other change has finished, check 'fyrd keys list'.";
 
+/// Follows [`rival`]. A leader does not learn whether its rival goes on.
+pub(super) const AFTER_RIVAL: &str = "If the two started at the same time, both may have stopped. Check 'fyrd keys \
+    list', and if the keys have not changed as intended, repeat the command on one host only.";
+
 /// The time for which each stage waits for missing members.
 pub(super) fn timeout(flags: &Flags) -> Duration {
     let nanos = flags

@@ -189,7 +189,7 @@ fn expect(
         StopCause::Timeout => format!("{what} (waited for {} s)", options.timeout.as_secs_f64()),
         StopCause::Refused => what.to_owned(),
         StopCause::Rival => {
-            let advice = "When it has finished, check 'fyrd keys list'.";
+            let advice = progress::AFTER_RIVAL;
             return Err(Stop::Error(
                 format!("{}.\n{state}\n{advice}", progress::rival(&response)).into(),
             ));

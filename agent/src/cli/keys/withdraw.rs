@@ -52,7 +52,7 @@ pub(super) async fn withdraw(
             "some members refused. Finish the rotation instead or, if the key was installed with -here, run \
              'fyrd keys remove -here {fingerprint}' on each host"
         ),
-        StopCause::Rival => progress::rival(&response),
+        StopCause::Rival => format!("{}.\n{}", progress::rival(&response), progress::AFTER_RIVAL),
         StopCause::Error => response.reason,
     };
     Err(Failure::error(format!("\n{FAILED}: {why}")))

@@ -195,7 +195,7 @@ impl Steps<'_, '_> {
                 return Err(Failure::error(format!("\n{FAILED}: {why}.\n{advice}")));
             }
             StopCause::Timeout | StopCause::Refused => return Err(self.unconfirmed(step, &response.doubts)),
-            StopCause::Rival => progress::rival(&response),
+            StopCause::Rival => format!("{}; both may have stopped", progress::rival(&response)),
             StopCause::Error => response.reason,
         };
         Err(Failure::error(format!(
