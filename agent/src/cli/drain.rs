@@ -1,18 +1,18 @@
 //! `drain`: takes a host out of service, and puts it back.
 
-use std::collections::{BTreeMap, HashSet};
+mod announce;
+
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Command;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 
-use super::flags::Flags;
-use super::{Failure, Terminal, flags, members, rpc};
+use super::plural::counted;
+use super::{Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
-use crate::rpc::client::Client;
 use crate::rpc::stats::{self, Stats};
+use announce::{Reach, announce};
 use fyrd_runtime::members::ready::{DRAIN, MAINTENANCE, UNREADY, drain_for};
 
 /// The time that a server gets to pass its checks after a restart.
@@ -21,12 +21,6 @@ const START: Duration = Duration::from_secs(60);
 /// The time in which balancers stop sending requests, and servers finish the requests that are running.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// The number of members that are tried at most, until one of them has the change.
-const MEMBERS_TRIED: usize = 16;
-
-/// The time after which another member is tried as well. A member may be down without being listed as failed yet.
-const NEXT_TRY: Duration = Duration::from_millis(500);
-
 pub(super) fn define() -> Command {
     Command::new("drain")
         .about("Take this host out of service, or put it back")
@@ -34,7 +28,8 @@ pub(super) fn define() -> Command {
             "Take this host out of service for maintenance. Load balancers and DNS names that Fyrd manages \
              stop using the host, but the agent remains a member. The command returns once the change has \
              reached the cluster and -wait has elapsed, so that requests in flight can finish. If there \
-             are other live members and none can be told, the change stays, and the command fails.\n\n\
+             are other live members and none can be told, the change stays, and the command fails. If UDP is \
+             blocked, it tells up to 16 members over TCP, and warns if others remain.\n\n\
              With -off, the agent runs the host's health checks and puts the host back in service when they \
              pass. If they do not pass within -timeout, the command lists the failing checks and fails. The \
              drain still ends, but the host stays out of service until the checks pass.\n\n\
@@ -105,7 +100,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         };
         changed.map_err(rpc::failed(failure))?;
         let stats = rpc::stats(&mut client).await?;
-        if !tell_a_member(&flags, &mut client, &stats).await? {
+        let reach = announce(&flags, &mut client, &stats).await?;
+        if reach == Reach::Nobody {
             warn_if_unsaved(terminal, &stats);
             let state = if is_off { "no longer drained" } else { "drained" };
             return Err(Failure::error(format!(
@@ -115,6 +111,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         if is_off {
             terminal.line(back(&stats));
+            warn_of_untold(terminal, reach);
             warn_if_unsaved(terminal, &stats);
             if stats::STARTS_DRAINED.get(&stats).is_some() {
                 terminal.help(
@@ -124,7 +121,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             }
             return Ok(());
         }
-        terminal.line("The cluster knows that this host is drained");
+        terminal.line(match reach {
+            Reach::Cluster => "The cluster knows that this host is drained",
+            _ => "This host is drained",
+        });
+        warn_of_untold(terminal, reach);
         if !warn_if_unsaved(terminal, &stats)
             && let Some(warning) = forgets(&stats)
         {
@@ -135,41 +136,14 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     })
 }
 
-/// Has the agent exchange its state with a live member, because gossip is not acknowledged, and a firewall may drop all
-/// of it. Returns false if there are live members, and none has answered.
-///
-/// A join is the push/pull that Serf agents and all versions of Fyrd offer. With `replay`, it skips no events.
-async fn tell_a_member(flags: &Flags, client: &mut Client, stats: &Stats) -> Result<bool, Failure> {
-    let all = client
-        .members()
-        .await
-        .map_err(rpc::failed("Error retrieving members"))?;
-    let is_other = |name: &str| Some(name) != stats::NAME.get(stats);
-    let live = all
-        .iter()
-        .filter(|member| member.status == "alive" && is_other(&member.name));
-    // The order of a hash set is random, so the members that are tried are not all in one rack.
-    let addresses: HashSet<String> = live.map(members::address).collect();
-    let mut chosen = Vec::from_iter(addresses.into_iter().take(MEMBERS_TRIED));
-    let is_alone = chosen.is_empty();
-    let mut joins = JoinSet::new();
-    while !(chosen.is_empty() && joins.is_empty()) {
-        if let Some(address) = chosen.pop() {
-            let mut client = rpc::connect(flags)
-                .await
-                .map_err(rpc::failed("Error connecting to Serf agent"))?;
-            joins.spawn(async move {
-                client
-                    .join(vec![address], true)
-                    .await
-                    .is_ok_and(|joined| joined.num > 0)
-            });
-        }
-        if let Ok(Some(Ok(true))) = timeout(NEXT_TRY, joins.join_next()).await {
-            return Ok(true);
-        }
+fn warn_of_untold(terminal: &mut Terminal<'_>, reach: Reach) {
+    if let Reach::AllBut(untold) = reach {
+        terminal.help(&format!(
+            "Warning: gossip over UDP does not seem to work, and {} may not know of this change yet. It can \
+             take minutes to reach all load balancers. Check the network with 'fyrd ping -all'\n",
+            counted(untold, "member")
+        ));
     }
-    Ok(is_alone)
 }
 
 /// Warns if the agent could not save the last change of the drain. Returns true if it has warned.

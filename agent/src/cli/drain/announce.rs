@@ -1,0 +1,142 @@
+//! Makes sure that a change of the drain reaches other members: gossip is not acknowledged, and a firewall may drop all
+//! of it. Uses only requests that Serf agents and all versions of Fyrd offer.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use fyrd_core::serf::PING_QUERY;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::cli::flags::Flags;
+use crate::cli::{Failure, members, rpc};
+use crate::rpc::client::{Client, Record};
+use crate::rpc::stats::{self, Stats};
+use crate::rpc::types::{QueryRecordKind, QueryRequest};
+
+/// How far a change has spread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// All live members have it, or one that can gossip it.
+    Cluster,
+    /// Gossip does not work, and this number of live members were not told.
+    AllBut(usize),
+    /// There are other live members, and none has answered.
+    Nobody,
+}
+
+/// Tells one live member over TCP. If UDP to that member does not work, tells others as well.
+pub(super) async fn announce(flags: &Flags, client: &mut Client, stats: &Stats) -> Result<Reach, Failure> {
+    let all = client
+        .members()
+        .await
+        .map_err(rpc::failed("Error retrieving members"))?;
+    let is_other = |name: &str| Some(name) != stats::NAME.get(stats);
+    let live = all
+        .iter()
+        .filter(|member| member.status == "alive" && is_other(&member.name));
+    // The order of a hash map is random, so the members that are tried are not all in one rack.
+    let peers: HashMap<String, String> = live
+        .map(|member| (member.name.clone(), members::address(member)))
+        .collect();
+    let count = peers.len();
+    if count == 0 {
+        return Ok(Reach::Cluster);
+    }
+    let mut exchanges = Exchanges {
+        flags,
+        untried: peers.into_iter().take(MEMBERS_TRIED).collect(),
+        running: JoinSet::new(),
+    };
+    let Some(first) = exchanges.tell_one().await? else {
+        return Ok(Reach::Nobody);
+    };
+    if count == 1 || answers_over_udp(client, first).await {
+        return Ok(Reach::Cluster);
+    }
+    Ok(match count - 1 - exchanges.tell_the_rest().await {
+        0 => Reach::Cluster,
+        untold => Reach::AllBut(untold),
+    })
+}
+
+/// Push/pulls with the chosen members. Each has an RPC connection of its own, so that they run in parallel.
+struct Exchanges<'a> {
+    flags: &'a Flags,
+    /// Names and addresses.
+    untried: Vec<(String, String)>,
+    /// Each returns the member's name if it has answered.
+    running: JoinSet<Option<String>>,
+}
+
+impl Exchanges<'_> {
+    /// Tries members until one has answered, and returns its name.
+    async fn tell_one(&mut self) -> Result<Option<String>, Failure> {
+        while !(self.untried.is_empty() && self.running.is_empty()) {
+            self.start_next().await?;
+            if let Ok(Some(Ok(Some(name)))) = timeout(NEXT_TRY, self.running.join_next()).await {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Tries all remaining members at once, and returns how many have answered.
+    async fn tell_the_rest(mut self) -> usize {
+        while !self.untried.is_empty() {
+            if self.start_next().await.is_err() {
+                // One member has the change, so the command succeeds, and reports the others as untold.
+                break;
+            }
+        }
+        let deadline = Instant::now() + REST_TIMEOUT;
+        let mut told = 0;
+        while let Ok(Some(result)) = timeout_at(deadline, self.running.join_next()).await {
+            told += usize::from(matches!(result, Ok(Some(_))));
+        }
+        told
+    }
+
+    async fn start_next(&mut self) -> Result<(), Failure> {
+        let Some((name, address)) = self.untried.pop() else {
+            return Ok(());
+        };
+        let mut client = rpc::connect(self.flags)
+            .await
+            .map_err(rpc::failed("Error connecting to Serf agent"))?;
+        self.running.spawn(async move {
+            // A join is a push/pull. With `replay`, it skips no events.
+            let joined = client.join(vec![address], true).await;
+            joined.is_ok_and(|joined| joined.num > 0).then_some(name)
+        });
+        Ok(())
+    }
+}
+
+/// True if the member acknowledges a query. Both the query and the ack are datagrams.
+async fn answers_over_udp(client: &mut Client, member: String) -> bool {
+    let ping = QueryRequest {
+        name: PING_QUERY.to_owned(),
+        filter_nodes: vec![member],
+        request_ack: true,
+        timeout: ACK_TIMEOUT.as_nanos() as i64,
+        ..QueryRequest::default()
+    };
+    if client.query(ping).await.is_err() {
+        return false;
+    }
+    let first = client.next_record().await;
+    matches!(first, Ok((_, Record::Query(record))) if record.r#type == QueryRecordKind::Ack)
+}
+
+/// The maximum number of members that are tried. Each push/pull carries the whole member list.
+const MEMBERS_TRIED: usize = 16;
+
+/// The time after which another member is tried as well. A member may be down without being listed as failed yet.
+const NEXT_TRY: Duration = Duration::from_millis(500);
+
+/// Allows for several retries of the query, or for six gossip rounds of a Serf agent on `wan`.
+const ACK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Keeps a member that is down from delaying the command for a whole TCP timeout.
+const REST_TIMEOUT: Duration = Duration::from_secs(5);
