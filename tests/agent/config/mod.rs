@@ -3,6 +3,7 @@
 mod against_serf;
 mod environment;
 mod reload;
+mod removed_seeds;
 mod saved_files;
 mod tags_file;
 mod validate;

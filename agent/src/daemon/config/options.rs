@@ -261,8 +261,8 @@ options! {
         them answers. Use exec=COMMAND to join the addresses that a command prints."
         { flag: "join", value: "<address>" }
     List retry_join: "Like -join, but keep retrying until a member answers. Each attempt resolves names and
-        runs exec=COMMAND again. Can be repeated. A reload applies changes only while the agent has no other
-        live member."
+        runs exec=COMMAND again. Can be repeated. A reload applies removals, unless it replaces every seed. It
+        applies new seeds only while the agent has no other live member."
         { flag: "retry-join", value: "<address>", reloads: true }
     Time reconnect_interval: "Interval between attempts to reconnect to a failed member."
         { default: Profile("30s") }

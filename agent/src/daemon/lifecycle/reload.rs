@@ -156,9 +156,8 @@ impl Reload {
             .await
             .map_err(|e| e.to_string())?;
         let mut others = self.in_force().only_at_a_start(&options);
-        // New seeds may belong to another cluster, which would merge with that of the live members.
-        if stats.members > 1 + stats.failed + stats.left && options.retry_join != self.in_force().retry_join {
-            options.retry_join.clone_from(&self.in_force().retry_join);
+        let is_alone = stats.members <= 1 + stats.failed + stats.left;
+        if !is_alone && defer_new_seeds(&mut options.retry_join, &self.in_force().retry_join) {
             others.push("retry_join");
         }
         for key in others.into_iter().chain(secrets) {
@@ -182,7 +181,7 @@ impl Reload {
         self.sources.replace(sources);
         agent.note_configuration(&self.in_force());
         if before.retry_join != self.in_force().retry_join {
-            self.replace_seeds(agent, &self.in_force());
+            self.replace_seeds(agent, &self.in_force(), is_alone);
         }
         let mut taken = before.changed_by_reload(&self.in_force());
         taken.extend((!tags.edited.is_empty()).then_some("tags_file"));
@@ -208,24 +207,42 @@ impl Reload {
         room.map_err(|problem| problem.about("Failed to update tags"))
     }
 
-    /// Makes the node join the seeds of these options instead of its old ones. The node never gives up on them, because
-    /// a reload must not end the agent.
-    fn replace_seeds(&self, agent: &Agent, options: &Options) {
+    /// Gives the node the seeds of these options instead of its old ones. Only a node that is alone joins them at once.
+    /// It never gives up on them, because a reload must not end the agent.
+    fn replace_seeds(&self, agent: &Agent, options: &Options, is_alone: bool) {
         // While a node retries, it contacts no other seeds.
         let names = [&options.retry_join[..], &options.start_join].concat();
         if names.is_empty() {
             agent.0.driver.search().forget_seeds();
         }
-        let retry = Some(RetryJoin {
-            names,
-            every: options.retry_interval,
-            max: None,
-        });
-        self.seeds.send_replace(Seeds {
-            joined: Vec::new(),
-            retry,
-        });
+        let seeds = match is_alone {
+            true => Seeds {
+                joined: Vec::new(),
+                retry: Some(RetryJoin {
+                    names,
+                    every: options.retry_interval,
+                    max: None,
+                }),
+            },
+            false => Seeds {
+                joined: names,
+                retry: None,
+            },
+        };
+        self.seeds.send_replace(seeds);
     }
+}
+
+/// Reduces `wanted` to the seeds that are in force already, and returns true if it had others. New seeds may belong to
+/// another cluster, which would merge with that of the live members. If all seeds are new, the old ones stay, because
+/// the operator does not want a node without seeds.
+fn defer_new_seeds(wanted: &mut Vec<String>, in_force: &[String]) -> bool {
+    let has_new = wanted.iter().any(|seed| !in_force.contains(seed));
+    wanted.retain(|seed| in_force.contains(seed));
+    if has_new && wanted.is_empty() {
+        wanted.extend_from_slice(in_force);
+    }
+    has_new
 }
 
 /// Returns the warnings about the next start. Another thread looks for them, because it may wait for a name server.

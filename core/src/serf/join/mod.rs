@@ -5,7 +5,7 @@
 //! | members of the last run | after a restart, until one has answered and a few more have been asked |
 //! | failed members | until they are forgotten |
 //! | a few reaped members | while this node has lost at least half of its cluster |
-//! | seeds: nodes that the user named to join through | until the process ends |
+//! | seeds: nodes that the user named to join through | until the user removes them |
 //! | nodes that discovery finds | when it finds them |
 //! | the first member to return from a long partition | once |
 //! | a node that pings this one | while this node sees no other |
@@ -184,6 +184,10 @@ impl Dialer {
     /// Takes the seeds that the user has named.
     pub fn handle_seeds(&mut self, cx: &mut Context, members: &MemberList, seeds: Seeds) {
         self.seeds.begin(cx.now, seeds);
+        // The next look-up drops the addresses of removed seeds, but without names there is none.
+        if self.seeds.names().is_empty() {
+            self.targets.keep_seeds(&[]);
+        }
         self.dial(cx, members);
     }
 
