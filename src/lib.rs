@@ -1,6 +1,6 @@
-//! Fyrd makes a program a member of a cluster: it knows which other members are there, notices when one fails, and
-//! sends and receives events and queries. The other members can be programs like this one, Fyrd's agents, and agents
-//! of HashiCorp Serf.
+//! Fyrd makes a program a member of a cluster: it tracks the other members, detects their failures, and sends and
+//! receives events and queries. The other members can be programs that use this library, Fyrd agents, or HashiCorp Serf
+//! agents.
 //!
 //! ```
 //! use fyrd::{Agent, Event};
@@ -35,13 +35,13 @@
 //!
 //! | task | start with |
 //! | --- | --- |
-//! | start, encrypt, join, keep state over a restart | [`Agent::builder`] |
-//! | the members, by role or tag | [`Agent::members`] |
-//! | changes, user events, queries | [`Agent::events`] |
-//! | send an event, ask the members | [`Agent::user_event`], [`Agent::query`] |
-//! | do a job on one host of many | [`Agent::owner`] |
-//! | remove a member that has failed for good | [`Agent::force_leave`] |
-//! | replace the key of the cluster | [`Agent::keys`] |
+//! | start, encrypt, join, keep state across restarts | [`Agent::builder`] |
+//! | list members by role or tag | [`Agent::members`] |
+//! | receive membership changes, user events and queries | [`Agent::events`] |
+//! | send an event or a query | [`Agent::user_event`], [`Agent::query`] |
+//! | run a job on only one host | [`Agent::owner`] |
+//! | remove a member that has failed permanently | [`Agent::force_leave`] |
+//! | rotate the encryption key | [`Agent::keys`] |
 //!
 //! The agent has a thread of its own, so it works with any async runtime, or without one, and several agents can run in
 //! one process. It prints nothing; its log goes to [`tracing`](https://docs.rs/tracing). `docs/library.md` in the
@@ -49,7 +49,7 @@
 //!
 //! # Features
 //!
-//! The default features build the `fyrd` binary. A program that only needs this library leaves them out:
+//! The default features build the `fyrd` binary. Disable them if you only need the library:
 //!
 //! ```toml
 //! fyrd = { git = "https://git.example.com/fyrd.git", rev = "COMMIT", default-features = false }

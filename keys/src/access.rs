@@ -17,19 +17,19 @@ pub struct UserAccess {
 }
 
 /// Restricts a file to the user of this process, SYSTEM and the administrators, whatever the directory grants.
-/// Administrators could take the file over anyway, and need to read what a service has written.
+/// Administrators could take ownership of the file anyway, and need to read what a service has written.
 pub fn owner_only(file: &Path) -> io::Result<()> {
     let user = utilities::current_process_sid()?;
     apply(file, &format!("D:P(A;;FA;;;SY)(A;;FA;;;BA)(A;;FA;;;{user})"))
 }
 
-/// Lets only administrators and the system write to or read a directory. Use it for the configuration of a
-/// service, which can hold keys and names the programs that the service runs.
+/// Restricts a directory to SYSTEM and the administrators. Use it for the configuration of a service, which can hold
+/// keys and names the programs that the service runs.
 pub fn administrators_only(directory: &Path) -> io::Result<()> {
     apply(directory, "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)")
 }
 
-/// Whether a file or directory belongs to administrators, the system, or the user of this process.
+/// Whether a file or directory is owned by the administrators, SYSTEM, or the user of this process.
 pub fn is_trusted(path: &Path) -> io::Result<bool> {
     let user = utilities::current_process_sid()?.to_string();
     let owner = describe(path)?.owner().map(ToString::to_string);

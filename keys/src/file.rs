@@ -1,6 +1,6 @@
 //! The keyring file: a JSON array of key strings, as Serf writes it. The first key is the primary.
 //!
-//! Saving is atomic; see [`replace`]. Only the owner can read the file, and root or, on Windows, the system.
+//! Saving is atomic; see [`replace`]. Only the owner and privileged accounts can read the file.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -29,7 +29,7 @@ pub fn load(path: &Path) -> Result<Keyring, KeyringFileError> {
     parse(&read(path)?, path)
 }
 
-/// Reads the content of a keyring file. Errors name `path` as its source.
+/// Parses the content of a keyring file. `path` is used only in errors.
 ///
 /// Besides the JSON list that [`save`] writes, a file can hold one key on each line, as `keygen` prints them.
 /// Lines that begin with `#` are comments.
@@ -126,9 +126,8 @@ pub fn save(path: &Path, ring: &Keyring) -> Result<(), KeyringFileError> {
 
 /// Cleans up after a crash.
 ///
-/// New keyring files that did not replace the keyring are removed, because they contain keys. If the crash
-/// came while the keyring was written in place, and the keyring can no longer be read, the new file replaces
-/// it and the result is `true`.
+/// Temporary files that never replaced the keyring are removed, because they contain keys. If the crash interrupted an
+/// in-place write and left the keyring unreadable, it is restored from the temporary file, and the result is `true`.
 pub fn tidy(path: &Path) -> Result<bool, KeyringFileError> {
     let files = leftovers(path);
     if files.is_empty() {
@@ -149,7 +148,7 @@ pub fn tidy(path: &Path) -> Result<bool, KeyringFileError> {
     Ok(whole.is_some())
 }
 
-/// Why a keyring file is not loaded or saved. The errors never quote the content of the file.
+/// An error loading or saving a keyring file. The errors never quote the content of the file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringFileError {
     /// An I/O operation failed.
@@ -162,13 +161,13 @@ pub enum KeyringFileError {
         /// The I/O error.
         source: io::Error,
     },
-    /// The file is longer than any keyring.
+    /// The file is larger than [`MAX_FILE_LEN`].
     #[error("read {}: a keyring file must not be longer than {MAX_FILE_LEN} bytes", path.display())]
     TooLong {
         /// The path of the file.
         path: PathBuf,
     },
-    /// The file is text in UTF-16. No function returns this error, because files in UTF-16 are read.
+    /// The file is encoded in UTF-16. No function returns this error, because UTF-16 is supported.
     #[error("Failed to decode keyring file: {} is UTF-16, it must be UTF-8", path.display())]
     Utf16 {
         /// The path of the file.
@@ -199,7 +198,7 @@ pub enum KeyringFileError {
         path: PathBuf,
         /// The number of the entry, counted from 1.
         number: usize,
-        /// The error of the key.
+        /// Why the key is invalid.
         source: KeyError,
     },
     /// An entry is a key of the wrong size.
@@ -209,7 +208,7 @@ pub enum KeyringFileError {
         path: PathBuf,
         /// The number of the entry, counted from 1.
         number: usize,
-        /// The error of the key.
+        /// Why the key is invalid.
         source: KeyError,
     },
     /// The keys do not form a keyring.
@@ -217,7 +216,7 @@ pub enum KeyringFileError {
     Ring {
         /// The path of the file.
         path: PathBuf,
-        /// The error of the keyring.
+        /// Why the keys were rejected.
         source: RingError,
     },
 }
@@ -290,7 +289,7 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringFileError> {
     Ok(text)
 }
 
-/// The content of a keyring file.
+/// Serializes a keyring in the format of the keyring file.
 ///
 /// The JSON is written by hand into a buffer of the right size, so that no copy of the keys stays in memory.
 /// No key has a character to escape.

@@ -93,7 +93,7 @@ impl FromStr for HostId {
 #[error("invalid public host key: expected {PUBLIC} followed by {HALF_LEN} bytes in base64")]
 pub struct NoHostId;
 
-/// The key pair of this host. The private key is overwritten when dropped, and `Debug` does not show it.
+/// The key pair of this host. The private key is zeroized on drop, and `Debug` does not show it.
 pub struct HostKey {
     secret: Box<Zeroizing<[u8; HALF_LEN]>>,
     id: HostId,
@@ -102,8 +102,8 @@ pub struct HostKey {
 }
 
 impl HostKey {
-    /// Reads the key pair of this host from the file beside its keyring. If there is no such file, this makes a
-    /// new key pair and its file, which only the owner can read.
+    /// Loads this host's key pair from the file next to its keyring. If that file does not exist, generates a key pair
+    /// and saves it there, readable only by the owner.
     pub fn open(keyring: &Path) -> Result<HostKey, HostFileError> {
         let path = beside(keyring, ".host-key");
         sweep(&path);
@@ -119,19 +119,19 @@ impl HostKey {
         }
     }
 
-    /// Replaces the file beside the keyring by a new key pair. Nothing of the old one is kept.
+    /// Generates a new key pair and saves it next to the keyring. The old one is discarded.
     pub fn replace(keyring: &Path) -> Result<HostKey, HostFileError> {
         HostKey::create(&beside(keyring, ".host-key"), [])
     }
 
-    /// Replaces the file beside the keyring by a new key pair, and keeps this one among its [previous](HostKey::previous)
-    /// ones.
+    /// Generates a new key pair and saves it next to the keyring. This one is kept among its
+    /// [previous](HostKey::previous) key pairs.
     pub fn renew(&self, keyring: &Path) -> Result<HostKey, HostFileError> {
         let previous = std::iter::once(self).chain(&self.previous).take(MAX_PREVIOUS);
         HostKey::create(&beside(keyring, ".host-key"), previous)
     }
 
-    /// The key pairs that this one has renewed, the newest first. They prove the renewal to hosts that were offline.
+    /// This host's earlier key pairs, the newest first. They prove the renewal to hosts that were offline.
     pub fn previous(&self) -> &[HostKey] {
         &self.previous
     }
@@ -141,8 +141,8 @@ impl HostKey {
         self.id
     }
 
-    /// Seals a message for the host with this public key. Only that host can open it, and it sees that the message is
-    /// from this one. `context` says what the message is for; it is not secret, and the receiver needs the same.
+    /// Seals a message for the host with the public key `to`. Only that host can open it, and it can verify the sender.
+    /// `context` says what the message is for; it is not secret, and the receiver must pass the same value.
     ///
     /// # Errors
     /// When the operating system provides no random numbers, or when `to` is not a valid public key.

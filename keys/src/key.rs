@@ -15,8 +15,8 @@ use crate::cipher::{Cipher, MAX_KEY_LEN, Prepared};
 
 /// A secret key and its cipher.
 ///
-/// The bytes stay in one place on the heap and are overwritten when the key is dropped. Comparisons run in constant
-/// time. `Debug` shows only the cipher and the fingerprint.
+/// The bytes stay in one place on the heap and are zeroized on drop. Comparisons run in constant time. `Debug` shows
+/// only the cipher and the fingerprint.
 #[derive(Clone)]
 pub struct Key {
     cipher: Cipher,
@@ -72,7 +72,7 @@ impl Key {
         }
     }
 
-    /// Creates a key of these bytes. Their number must be the key length of the cipher.
+    /// Creates a key from raw bytes, whose length must be the cipher's key length.
     pub fn from_bytes(cipher: Cipher, bytes: &[u8]) -> Result<Self, KeyError> {
         let mut key = Box::new(Zeroizing::new([0; MAX_KEY_LEN]));
         match key.get_mut(..cipher.key_len()) {
@@ -86,7 +86,7 @@ impl Key {
         })
     }
 
-    /// Creates a random key for AES-256-GCM, the cipher that all members can read.
+    /// Generates a random key for AES-256-GCM, which both Fyrd and Serf support.
     ///
     /// # Errors
     /// When the operating system provides no random numbers.
@@ -114,8 +114,8 @@ impl Key {
         })
     }
 
-    /// Reads a key from a key query: the bare 16, 24 or 32 bytes of an AES key, as Serf sends them, or the
-    /// text of a ChaCha20-Poly1305 key.
+    /// Decodes the key in a key query: the raw 16, 24 or 32 bytes of an AES key, as Serf sends them, or the string form
+    /// of a ChaCha20-Poly1305 key.
     pub fn from_wire(wire: &[u8]) -> Result<Self, KeyError> {
         if let Some(cipher) = Cipher::aes_of_len(wire.len()) {
             return Self::from_bytes(cipher, wire);
@@ -136,8 +136,8 @@ impl Key {
 
     /// The key as key queries carry it; see [`Key::from_wire`].
     ///
-    /// A ChaCha20-Poly1305 key is sent as text, because peers would take its bare 32 bytes for an AES-256
-    /// key. A Serf peer refuses the text for its length, and so never installs the key with the wrong cipher.
+    /// A ChaCha20-Poly1305 key is sent as a string, because peers would mistake its raw 32 bytes for an AES-256 key. A
+    /// Serf peer rejects the string because of its length, so it never installs the key with the wrong cipher.
     pub fn to_wire(&self) -> Zeroizing<Vec<u8>> {
         match self.cipher {
             Cipher::ChaCha20Poly1305 => Zeroizing::new(std::mem::take(&mut *self.to_text()).into_bytes()),
@@ -248,13 +248,13 @@ pub enum KeyError {
         /// The offset of the invalid byte, counted as in Go so that the error matches Serf's.
         at: usize,
     },
-    /// No AES cipher takes keys of this length.
+    /// The key is not 16, 24 or 32 bytes long, as AES requires.
     #[error("key size must be 16, 24 or 32 bytes")]
     AesSize,
-    /// The cipher takes keys of another length.
+    /// The key has the wrong length for its cipher.
     #[error("key size must be {} bytes for {cipher}", cipher.key_len())]
     CipherSize {
-        /// The cipher asked for.
+        /// The requested cipher.
         cipher: Cipher,
     },
     /// The string has a colon, but its prefix is not `chacha20poly1305`.

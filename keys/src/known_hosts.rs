@@ -47,17 +47,17 @@ pub struct KnownHosts {
 pub struct KnownHost {
     /// The host's public key.
     pub id: HostId,
-    /// The day on which it was learned, such as `2026-03-01`.
+    /// The date on which the key was first seen, such as `2026-03-01`.
     pub day: String,
 }
 
 impl KnownHosts {
-    /// The path of the list that belongs to a keyring.
+    /// The path of the known-hosts file that belongs to a keyring file.
     pub fn path(keyring: &Path) -> PathBuf {
         beside(keyring, ".known-hosts")
     }
 
-    /// Reads a list. A missing file is an empty list.
+    /// Loads the list. A missing file yields an empty list.
     pub fn load(path: &Path) -> Result<KnownHosts, HostFileError> {
         match fs::metadata(path) {
             Ok(file) if file.len() > MAX_FILE_LEN => {
@@ -124,7 +124,7 @@ impl KnownHosts {
         listed.map_or_else(|| name.into(), |(name, _)| Arc::clone(name))
     }
 
-    /// Returns true if a line can hold this name.
+    /// Returns true if the file format can represent this host name.
     pub fn can_list(name: &str) -> bool {
         can_be_listed(name)
     }
@@ -139,7 +139,8 @@ impl KnownHosts {
         self.hosts.iter().map(|(name, host)| (&**name, host))
     }
 
-    /// Adds a host that was learned on this day, or replaces its key. Returns false if a line cannot hold the name.
+    /// Adds a host that was first seen on `day`, or replaces its key. Returns false if the file format cannot represent
+    /// the name.
     pub fn insert(&mut self, name: &str, id: HostId, day: &str) -> bool {
         let fits = can_be_listed(name);
         if fits {
@@ -149,7 +150,7 @@ impl KnownHosts {
         fits
     }
 
-    /// The lines that are neither hosts nor comments, each with its number in the file.
+    /// The lines that are neither hosts nor comments, each with its line number.
     pub fn records(&self) -> impl Iterator<Item = (usize, &str)> {
         self.records.iter().map(|(number, line)| (*number, line.as_str()))
     }
@@ -167,13 +168,13 @@ impl KnownHosts {
             .collect();
     }
 
-    /// Removes hosts until at most [`MAX_HOSTS`] are left: first those that are not `here`, the newest first. So a flood
-    /// of new names displaces no host that has been known for long.
+    /// Evicts hosts until at most [`MAX_HOSTS`] remain. Hosts for which `is_here` returns false go first, starting with
+    /// the newest, so a flood of new names cannot displace long-known hosts.
     pub fn make_room(&mut self, is_here: impl Fn(&str) -> bool) {
         self.make_room_by(|name, _| is_here(name));
     }
 
-    /// Removes hosts until at most [`MAX_HOSTS`] are left: first those of the lowest rank, and of these the newest.
+    /// Evicts hosts until at most [`MAX_HOSTS`] remain: the lowest rank first, and the newest first within a rank.
     pub fn make_room_by<R: Ord>(&mut self, rank: impl Fn(&str, &KnownHost) -> R) {
         let surplus = self.hosts.len().saturating_sub(MAX_HOSTS);
         if surplus == 0 {

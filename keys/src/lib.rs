@@ -10,12 +10,12 @@
 //! - [`PeerKeys`] remembers which key last decrypted a packet of a peer, so that this key is tried first.
 //! - [`mod@file`] loads and saves the keyring file.
 //! - [`HostKey`] is the key pair of this host, and [`KnownHosts`] are the public keys of others.
-//! - [`text`] decodes text files as editors save them.
+//! - [`text`] decodes text files in the encodings that editors use.
 //! - [`replace`] replaces a file so that a crash leaves either the old content or the new.
 //!
 //! The wire format is described in [`packet`].
 //!
-//! Key bytes are kept on the heap and overwritten when dropped, as is the expanded state of the ciphers.
+//! Key bytes are kept on the heap and zeroized on drop, as are the key schedules.
 //! `Debug`, errors and logs name a key by its [`Fingerprint`], never by its bytes.
 //!
 //! # Example

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! block    = version u8 | nonce[12] | ciphertext | tag[16]
-//! datagram = block                                    authenticated with it: the label
-//! stream   = 0a | length of block, u32 BE | block     authenticated with it: those 5 bytes, the label
+//! datagram = block                                    associated data: the label
+//! stream   = 0a | length of block, u32 BE | block     associated data: those 5 bytes, the label
 //! ```
 //!
 //! | version | cipher | plaintext | sent |
@@ -15,8 +15,8 @@
 //! The label is the cluster's label, which is empty in most clusters. Encryption authenticates the label but does not
 //! write it: the caller sends it in a header of its own (docs/internals/protocol.md#a9-label).
 //!
-//! Decryption works in the buffer of the caller. The ciphers check the tag before they decrypt a byte, so the buffer is
-//! unchanged after a wrong key, and the next key can be tried.
+//! Decryption works in place. The ciphers verify the tag first, so a wrong key leaves the buffer unchanged, and the
+//! next key can be tried.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -116,8 +116,7 @@ impl RingKey {
 
 /// The length of the block that follows a stream header. A length above the limit is an error.
 ///
-/// Any host can announce any length. So do not allocate the whole length at once: let the buffer grow while
-/// bytes arrive.
+/// The header is not authenticated yet, so do not allocate this length up front: grow the buffer as bytes arrive.
 pub fn stream_block_len(header: &[u8; STREAM_HEADER_LEN]) -> Result<usize, OpenError> {
     let &[kind, a, b, c, d] = header;
     if kind != ENCRYPTED {
@@ -151,10 +150,10 @@ pub enum OpenError {
     TooShort {
         /// The length of the block.
         len: usize,
-        /// The shortest block of its version.
+        /// The minimum length for its encryption version.
         min: usize,
     },
-    /// The first byte of the block names no version.
+    /// The first byte of the block is not a known encryption version.
     #[error("unknown encryption version {version}, it must be 0, 1 or 2")]
     UnknownVersion {
         /// The version found.

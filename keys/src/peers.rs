@@ -9,11 +9,10 @@ use std::net::SocketAddr;
 
 use crate::{Fingerprint, Keyring};
 
-/// The number of remembered peers. It is more than any cluster has during a rotation, and takes about 160 KiB
-/// at most.
+/// The number of slots in a [`PeerKeys`] table, which takes at most about 160 KiB.
 pub const MAX_PEERS: usize = 4096;
 
-/// The last keys of those peers that encrypt with a key other than the primary.
+/// A cache of the key that each peer last used, for peers that do not encrypt with this host's primary key.
 ///
 /// The hash of a peer's address selects one slot of a fixed table, and the newest peer takes the slot. If two peers
 /// share a slot, their packets cost an extra attempt but are still decrypted. The table is allocated when the first
@@ -43,7 +42,7 @@ impl PeerKeys {
 
     /// Records that `key` has decrypted a packet from `peer`.
     ///
-    /// Call this only for packets that were decrypted. Then a host without a key cannot push out entries.
+    /// Call this only after a successful decryption, so that a host without a key cannot evict entries.
     pub fn remember(&mut self, ring: &Keyring, peer: SocketAddr, key: Fingerprint) {
         let is_primary = ring.primary().fingerprint() == key;
         if self.slots.is_empty() {

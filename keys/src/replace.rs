@@ -96,8 +96,8 @@ impl Staged {
         &self.file
     }
 
-    /// Replaces the old file by the new one. If the old file is a mount point, the new content is written
-    /// into it. Blocks the thread.
+    /// Replaces the old file with the new one. If the old file is a mount point, it is overwritten in place. Blocks the
+    /// thread.
     ///
     /// If the process crashes while a file is written in place, the file holds the old or the new content. If
     /// the power fails in that moment, the file may hold neither. Then [`leftovers`] finds the new content,
@@ -140,8 +140,8 @@ fn rename(file: TempPath, target: &Path) -> Result<(), (ReplaceError, Option<Tem
     sync_directory(dir).map_err(|error| (ReplaceError::new("sync", dir)(error), None))
 }
 
-/// Writes the new file beside the old one. If `path` is a symbolic link, the old file is the file that the
-/// link leads to, even if that does not exist yet. Blocks the thread.
+/// Writes the new file next to the old one. If `path` is a symbolic link, the old file is its target, even if that does
+/// not exist yet. Blocks the thread.
 pub fn stage(
     path: &Path,
     access: Access,
@@ -152,8 +152,8 @@ pub fn stage(
     stage_in(&dir, target, access, write)
 }
 
-/// Like [`stage`], but if no file can be made beside the old one, the new file is made in the system's
-/// directory for temporary files, or in shared memory. In many containers only shared memory can be written.
+/// Like [`stage`], but if no file can be created next to the old one, falls back to the system's temporary directory or
+/// to shared memory. In many containers only shared memory is writable.
 pub fn stage_anywhere(
     path: &Path,
     access: Access,
@@ -240,7 +240,7 @@ pub fn destination(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("too many symbolic links"))
 }
 
-/// Gives a new file the owner and group of its directory, as far as this process may.
+/// Gives a new file the owner and group of its directory, if this process has permission to.
 pub fn give_to_owner_of_directory(file: &File, path: &Path) {
     if let Ok(directory) = fs::metadata(parent(path)) {
         give(file, &directory);
@@ -270,8 +270,7 @@ fn give(file: &File, model: &fs::Metadata) {
 #[cfg(not(unix))]
 fn give(_: &File, _: &fs::Metadata) {}
 
-/// Replaces a file by the bytes that `write` writes. If `path` is a symbolic link, the file that it leads to
-/// is replaced. Blocks the thread.
+/// Replaces a file with the output of `write`. If `path` is a symbolic link, its target is replaced. Blocks the thread.
 pub fn replace(
     path: &Path,
     access: Access,
@@ -281,8 +280,8 @@ pub fn replace(
     rename(staged.file, &staged.target).map_err(|(error, _)| error)
 }
 
-/// Replaces a file by these bytes. The file is written in place if it cannot be renamed over, or if no file
-/// can be made in its directory. Blocks the thread. See [`Staged::commit`] for the state after a crash.
+/// Replaces a file with these bytes. The file is written in place if it cannot be renamed over, or if no file can be
+/// created in its directory. Blocks the thread. See [`Staged::commit`] for the state after a crash.
 pub fn replace_bytes(path: &Path, access: Access, bytes: &[u8]) -> Result<(), ReplaceError> {
     let error = match stage(path, access, |file| file.write_all(bytes)) {
         Err(error) if error.allows_in_place() => error,
@@ -339,8 +338,7 @@ fn close_to_others(_: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// New files beside `path` that did not replace it because of a crash. They hold part of the new content, or
-/// all of it.
+/// The temporary files that a crash has left next to `path`. Their content may be incomplete.
 pub fn leftovers(path: &Path) -> Vec<PathBuf> {
     let target = destination(path).unwrap_or_else(|_| path.to_owned());
     let entries = fs::read_dir(parent(&target)).into_iter().flatten().flatten();
@@ -358,14 +356,14 @@ pub fn leftovers(path: &Path) -> Vec<PathBuf> {
     files.map(|entry| entry.path()).collect()
 }
 
-/// Removes the files that [`leftovers`] finds. A file that cannot be removed stays.
+/// Removes the files that [`leftovers`] finds, ignoring errors.
 pub fn sweep(path: &Path) {
     for leftover in leftovers(path) {
         let _ = fs::remove_file(leftover);
     }
 }
 
-/// Whether a file with this name may be a new file that did not replace `path` because of a crash.
+/// Whether `name` has the form of a temporary file for `path`.
 pub fn is_leftover(name: &OsStr, path: &Path) -> bool {
     name.as_encoded_bytes()
         .starts_with(prefix(path).as_encoded_bytes())

@@ -23,7 +23,7 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Creates a keyring of one key.
+    /// Creates a keyring with a single key.
     pub fn new(primary: Key) -> Self {
         Self {
             primary: RingKey::new(primary),
@@ -31,7 +31,7 @@ impl Keyring {
         }
     }
 
-    /// Creates a keyring of several keys, of which the first is the primary. A key that is listed twice counts once.
+    /// Creates a keyring from a list of keys, the primary first. Duplicates are ignored.
     pub fn from_keys(keys: Vec<Key>) -> Result<Self, RingError> {
         let mut keys = keys.into_iter();
         let mut ring = Self::new(keys.next().ok_or(RingError::Empty)?);
@@ -53,7 +53,7 @@ impl Keyring {
         Ok(true)
     }
 
-    /// Creates a key of the keyring the primary. The other keys keep their order behind it.
+    /// Makes an installed key the primary key. The other keys keep their order.
     pub fn use_key(&mut self, key: &Key) -> Result<(), RingError> {
         if self.primary.key == *key {
             return Ok(());
@@ -112,8 +112,8 @@ impl Keyring {
         Ok(())
     }
 
-    /// Makes the key that is held back the primary. Keys that were installed manually take precedence. If several are
-    /// left, the fingerprint selects one.
+    /// Makes a held-back key the primary key. Keys that were installed manually take precedence. If several candidates
+    /// remain, `fingerprint` selects one.
     pub fn use_held(&mut self, fingerprint: &str) -> Result<(), HoldError> {
         let is_meant = |key: &Key| fingerprint.is_empty() || key.fingerprint().to_string() == fingerprint;
         if self.is_replaced_by_hand() && is_meant(&self.primary.key) {
@@ -131,7 +131,7 @@ impl Keyring {
         }
     }
 
-    /// Removes all keys but the primary, which is an ordinary key from then on.
+    /// Removes all keys except the primary key, which is then no longer held back.
     pub fn remove_others(&mut self) -> Result<(), HoldError> {
         if self.holds_back() && !self.primary.is_held || self.is_locked() && !self.primary.locks() {
             return Err(HoldError::NotUsed);
@@ -141,7 +141,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Returns to the previous primary, if this key is held back and is the primary.
+    /// Reverts to the previous primary key if `key` is both held back and the primary key.
     pub fn stop_using(&mut self, key: &Key) {
         if self.is_held(key)
             && self.primary.key == *key
@@ -151,7 +151,7 @@ impl Keyring {
         }
     }
 
-    /// Removes a key that is held back. Any other key stays.
+    /// Removes `key` if it is held back, and otherwise does nothing.
     pub fn withdraw(&mut self, key: &Key) {
         if self.is_held(key) {
             self.stop_using(key);
@@ -179,7 +179,7 @@ impl Keyring {
         held.map(|entry| &entry.key)
     }
 
-    /// The keys that lock the keyring.
+    /// The held-back keys that were installed manually. They [lock](Keyring::is_locked) the keyring.
     pub fn held_by_hand(&self) -> impl Iterator<Item = &Key> {
         let held = self
             .entries()
@@ -249,7 +249,7 @@ impl Keyring {
 
     /// Encrypts the datagram in `buf`: the block replaces the plaintext.
     ///
-    /// The plaintext is moved to make room in front of it; [`Keyring::seal_datagram_in`] moves nothing.
+    /// The plaintext is moved to make room for the header; [`Keyring::seal_datagram_in`] avoids that copy.
     pub fn seal_datagram(&self, nonce: &[u8; NONCE_LEN], label: &[u8], buf: &mut Vec<u8>) {
         buf.reserve(OVERHEAD);
         buf.splice(..0, [0; HEADROOM]);
@@ -338,7 +338,7 @@ pub enum RingError {
     /// The keyring would have no keys.
     #[error("Keyring contains no keys")]
     Empty,
-    /// The keyring does not have the key that is to become the primary.
+    /// The requested primary key is not installed.
     #[error("Requested key is not in the keyring")]
     NotInRing,
     /// The key to be removed is the primary.
@@ -349,7 +349,7 @@ pub enum RingError {
     Full,
 }
 
-/// Why a change of the keys of one host is refused. The keyring is unchanged.
+/// Why an operation on held-back keys is refused. The keyring is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HoldError {
@@ -364,10 +364,10 @@ pub enum HoldError {
     /// No key is held back, or no held key has this fingerprint.
     #[error("no such key is held back on this host: install one first with 'fyrd keys install -here'")]
     NoneHeld,
-    /// The key is an ordinary one, or is not in the keyring.
+    /// The key is not held back, or is not in the keyring.
     #[error("key {0} is not held back on this host")]
     NotHeld(Fingerprint),
-    /// Several keys are held back, and no fingerprint says which of them is meant.
+    /// Several keys are held back, and no fingerprint selects one.
     #[error(
         "several keys are held back on this host: specify one by its fingerprint; see 'fyrd keys list -here'"
     )]
@@ -375,7 +375,7 @@ pub enum HoldError {
     /// The old key is still the primary, so the key that is held back would be removed.
     #[error("this agent still encrypts with the old key: run 'fyrd keys use -here' on all hosts first")]
     NotUsed,
-    /// The keyring has changed since the change was asked for.
+    /// The keyring has changed since the operation was requested.
     #[error("this agent's keys changed during the operation")]
     Changed,
 }

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// The text of a file. The file may hold a secret, so the text is wiped from memory when dropped.
+/// The decoded content of a file. It may hold a secret, so it is zeroized on drop.
 #[derive(Default, PartialEq, Eq)]
 pub struct Text {
     text: Zeroizing<String>,
@@ -23,7 +23,7 @@ pub struct Text {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8; save the file as UTF-8")]
 pub struct Damage {
-    /// The first damaged line, counted from 1.
+    /// The first line with invalid bytes, counted from 1.
     pub line: usize,
 }
 
@@ -34,7 +34,7 @@ impl fmt::Debug for Text {
 }
 
 impl Text {
-    /// Decodes the content of a file. Bytes that are not text become U+FFFD; [`Text::damage`] tells where.
+    /// Decodes the content of a file. Invalid bytes become U+FFFD, and [`Text::damage`] reports their position.
     pub fn decode(content: &[u8]) -> Text {
         // The buffer has room for the longest result from the start. If it grew, the old buffer would stay in
         // memory with the text.
@@ -53,7 +53,7 @@ impl Text {
         text
     }
 
-    /// The text, with U+FFFD in the place of damaged bytes.
+    /// The text, with U+FFFD in place of invalid bytes.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -69,8 +69,8 @@ impl Text {
         self.damage.map_or(Ok(self.text), Err)
     }
 
-    /// The lines with content, without the quotes around them. Lines that begin with `#` are comments; if
-    /// there are no other lines, these lines are the content.
+    /// The non-empty lines, without surrounding quotes. Lines that begin with `#` are skipped as comments, unless the
+    /// file has no other lines.
     pub fn entries(&self) -> Vec<&str> {
         let lines = self.text.lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty());

@@ -22,24 +22,24 @@ impl Builder {
         })
     }
 
-    /// Listens at this address: `IP`, `IP:PORT` or `[IPv6]:PORT`. The default is port 7946 of all addresses. Port 0
+    /// Listens on this address: `IP`, `IP:PORT` or `[IPv6]:PORT`. The default is port 7946 on all interfaces. Port 0
     /// chooses a free port.
     pub fn bind(mut self, address: impl ToString) -> Builder {
         self.0.bind = address.to_string();
         self
     }
 
-    /// Announces this address to other members. The default is the bound address or, if the agent is bound to all
-    /// addresses, a private address of this host. If the address has no port, the bound port is announced.
+    /// Advertises this address to other members. The default is the bind address or, if that is a wildcard, a private
+    /// address of this host. If the address has no port, the bound port is advertised.
     pub fn advertise(mut self, address: impl ToString) -> Builder {
         self.0.advertise = Some(address.to_string());
         self
     }
 
     /// Keeps a working address when the host's network changes, as `fyrd agent` does. The agent then moves to another
-    /// address of the host, or becomes the guest of a gateway while it is behind NAT, and [`Agent::address`] follows.
-    /// If the host has no address yet, the agent waits for one, provided that it has members to join. While no member
-    /// reaches it, it counts as isolated and owns no job.
+    /// address of the host, or uses a gateway as a relay while it is behind NAT, and [`Agent::address`] follows. If the
+    /// host has no address yet, the agent waits for one, provided that it has members to join. While no member reaches
+    /// it, it counts as isolated and owns no job.
     ///
     /// An address from [`bind`](Builder::bind) or [`advertise`](Builder::advertise) is never replaced by another one
     /// of the host.
@@ -107,11 +107,11 @@ impl Builder {
     ///
     /// If there are members to join, this method waits until one of them has answered or all have failed, but at most
     /// 10 s. After the first answer, the remaining members get one more second. If none answers, the agent starts
-    /// nevertheless and tries again every 5 s, so the members of a cluster can start in any order. If the future is
-    /// dropped, the agent stops.
+    /// anyway and retries every 5 s, so the members of a cluster can start in any order. If the future is dropped, the
+    /// agent stops.
     ///
     /// # Errors
-    /// If a setting cannot work, a file cannot be read, or the port is taken. Also if each member that answers refuses
+    /// If a setting is invalid, a file cannot be read, or the port is in use. Also if every member that answers rejects
     /// the agent, because its name is taken ([`Error::NameTaken`]) or its keys differ ([`Error::Encryption`]).
     pub async fn start(self) -> Result<Agent, Error> {
         thread::start(self.0).await

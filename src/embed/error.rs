@@ -14,12 +14,12 @@ use fyrd_runtime::snapshot::OpenError as SnapshotError;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting cannot work.
+    /// A setting is invalid.
     #[error("{setting}: {reason}")]
     Setting {
         /// The method of [`Builder`](super::Builder) that sets the value.
         setting: &'static str,
-        /// The reason why the value cannot work.
+        /// Why the value is invalid.
         reason: String,
     },
     /// The keyring file cannot be read.
@@ -37,14 +37,13 @@ pub enum Error {
     /// No member answered. The list has an error for each address.
     #[error("no member answered: {}", .0.join("; "))]
     Unreachable(Vec<String>),
-    /// No member admits the agent, because the members encrypt with other keys or not at all. The text names one of
-    /// these members.
+    /// The members reject the agent, because they use other keys or no encryption. The string names one of them.
     #[error("the cluster refused this agent: {0}")]
     Encryption(String),
     /// The agent has refused the request for this reason.
     #[error("{0}")]
     Refused(String),
-    /// Some members did not confirm a request about keys.
+    /// Some members did not confirm a key operation.
     #[error(
         "only {confirmed} of {members} members confirmed the request{}",
         listed(reasons)
@@ -54,20 +53,19 @@ pub enum Error {
         confirmed: usize,
         /// The number of members that were asked.
         members: usize,
-        /// The reasons of the members that have refused the request, by the member's name. The remaining members have
-        /// not answered.
+        /// The errors of the members that refused, by member name. The other unconfirmed members did not answer.
         reasons: BTreeMap<String, String>,
     },
-    /// This host seems to be isolated from most members. It may still hear a few of them.
+    /// This host seems to be isolated from most members. It may still reach a few of them.
     #[error("this host appears to be isolated from the cluster")]
     CutOff,
-    /// There are members to join, and none of them has answered yet.
+    /// Seeds are configured, but none has answered yet.
     #[error("no other member has answered yet")]
     Alone,
     /// No member owns the job.
     #[error("there is no owner: {0}")]
     NoOwner(#[from] NoOwner),
-    /// Another member has this agent's name. Therefore the agent has stopped or did not start.
+    /// The agent has stopped or did not start, because another member has its name.
     #[error("the agent has stopped, because another member is also named '{0}'")]
     NameTaken(String),
     /// The agent has stopped.

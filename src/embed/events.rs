@@ -15,26 +15,26 @@ use super::{Error, Member};
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::queue::{self, Next};
 
-/// An event of the cluster.
+/// A cluster event.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Event {
-    /// Members have come, gone or changed. [`Agent::members`](super::Agent::members) already returns the new list.
+    /// Members have joined, left, failed or changed. [`Agent::members`](super::Agent::members) already returns the new
+    /// list.
     Members(Vec<Change>),
     /// A member has sent a user event. Each member gets the event once.
     User(UserEvent),
-    /// A member asks a question, which this program can answer.
+    /// A member has sent a query, which this program can answer.
     Query(Query),
-    /// True if this host seems to be isolated from the cluster. False once it hears the other members again.
+    /// True if this host seems to be isolated from the cluster. False once it reaches the other members again.
     CutOff(bool),
-    /// At least this number of events is lost. There are two possible reasons. The program may read events
-    /// too slowly. Then the events that follow are older than the lost events. Or this host did not hear the
-    /// other members for a while.
+    /// At least this many events were lost. Either this host was out of contact with the cluster for a while, or the
+    /// program reads events too slowly. In the second case, the events that follow are older than the lost ones.
     Lost(u64),
 }
 
-/// A change of one member.
+/// A change to one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Change {
@@ -46,7 +46,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Creates a change for the tests of your program.
+    /// Creates a change for use in your tests.
     pub fn new(kind: ChangeKind, member: Member) -> Change {
         Change { kind, member }
     }
@@ -63,8 +63,7 @@ pub struct UserEvent {
 }
 
 impl UserEvent {
-    /// Creates an event for the tests of your program. To send an event, use
-    /// [`Agent::user_event`](super::Agent::user_event).
+    /// Creates an event for use in your tests. To send an event, use [`Agent::user_event`](super::Agent::user_event).
     pub fn new(name: impl Into<String>, payload: impl AsRef<[u8]>) -> UserEvent {
         UserEvent {
             name: name.into(),
@@ -73,15 +72,15 @@ impl UserEvent {
     }
 }
 
-/// A question from another member, or from this member itself. A program need not answer it.
+/// A query from another member, or from this one. Answering is optional.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Query {
-    /// The name of the question.
+    /// The name of the query.
     pub name: String,
-    /// The payload of the question.
+    /// The payload of the query.
     pub payload: Vec<u8>,
-    /// The name of the member that asks.
+    /// The name of the member that sent the query.
     pub from: String,
     #[serde(skip)]
     asker: Asker,
@@ -106,7 +105,7 @@ impl fmt::Debug for Asker {
 }
 
 impl Query {
-    /// Creates a question for the tests of your program. `answered` is called with each answer.
+    /// Creates a query for use in your tests. `answered` is called with each answer.
     pub fn new(
         name: impl Into<String>,
         payload: impl AsRef<[u8]>,
@@ -120,8 +119,8 @@ impl Query {
         }
     }
 
-    /// Answers the question. Each member can answer only once. If the time for answers is over, the answer is dropped
-    /// without an error, so a program that was slow for a moment simply goes on.
+    /// Answers the query. Each member can answer only once. After the query's timeout, the answer is dropped without an
+    /// error, so a brief delay does not fail the program.
     ///
     /// # Errors
     /// If this member has already answered, or if the answer is too long. An encoded answer has at most 1 MiB if a Fyrd
@@ -152,7 +151,7 @@ pub(super) fn to_vec(payload: impl AsRef<[u8]>) -> Vec<u8> {
     payload.as_ref().to_vec()
 }
 
-/// The events of the cluster, in their order. This value does not keep the agent alive.
+/// An ordered stream of cluster events. It does not keep the agent alive.
 #[derive(Debug)]
 pub struct Events {
     queue: queue::Receiver<Arc<serf::Event>>,
@@ -170,10 +169,10 @@ impl Events {
         }
     }
 
-    /// Waits for the next event. `None` once the agent has stopped. If several changes of members are waiting, they are
-    /// returned as one event.
+    /// Waits for the next event. Returns `None` once the agent has stopped. Consecutive membership changes in the queue
+    /// are returned as one event.
     ///
-    /// Dropping the future loses no event, so this method works in `tokio::select!`.
+    /// This method is cancel safe, so it can be used in `tokio::select!`.
     pub async fn next(&mut self) -> Option<Event> {
         poll_fn(|cx| self.poll(cx)).await
     }

@@ -5,8 +5,7 @@ use fyrd_core::serf::Tags;
 use super::{Member, Members};
 use fyrd_runtime::members::owner::{Candidate, NoOwner, Quorum, owner};
 
-/// A job that only one of many members should do. A string can be used as a job: it is the job's key, and every member
-/// can do the job.
+/// A job that only one member should run. A string converts to a job with that key, which any member may own.
 #[derive(Clone, Debug)]
 pub struct Job {
     key: String,
@@ -24,7 +23,7 @@ impl Job {
         }
     }
 
-    /// Lets only members with this tag own the job. After several calls, the owner must have all the tags.
+    /// Restricts the candidates to members with this tag. If called repeatedly, the owner must have all the tags.
     pub fn tag(mut self, key: impl Into<String>, value: impl Into<String>) -> Job {
         self.tags.insert(key.into(), value.into());
         self

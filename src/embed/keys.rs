@@ -20,9 +20,9 @@ const RETURN_POLL: Duration = Duration::from_millis(200);
 /// To replace a key, install the new key, use it, and then remove the old key. A step fails if a live member has not
 /// confirmed it, and can be repeated.
 ///
-/// A member that has left in the last two minutes may be restarting. A step waits up to 30 s for it, and if it stays away,
-/// this step and later ones go on without it. [`Agent::force_leave`] ends the wait, and removes a member that has failed
-/// for good.
+/// A member that has left in the last two minutes may be restarting. A step waits up to 30 s for it; if it does not
+/// return, this step and later ones proceed without it. [`Agent::force_leave`] ends the wait, and removes a member that
+/// has failed permanently.
 ///
 /// Members that are down are not asked, so **a rotation locks them out**. The check below catches only the failures
 /// that this agent has seen before the first step. Prefer `fyrd keys rotate`, which stops for any failed member.
@@ -76,7 +76,7 @@ impl<'a> Keys<'a> {
         self.change(KeyOp::Use, key).await
     }
 
-    /// Removes a key from all live members. Members must not encrypt with it any more.
+    /// Removes a key from all live members. It must no longer be their primary key.
     ///
     /// # Errors
     /// Like [`install`](Keys::install). Also [`Error::Refused`] if some members, but not all, still encrypt with the

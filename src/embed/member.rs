@@ -10,12 +10,12 @@ use serde::ser::{Serialize, SerializeStruct, Serializer};
 
 use fyrd_runtime::members::owner::Candidate;
 
-/// A member of the cluster, with its state at one moment. Cloning is cheap.
+/// A point-in-time view of a cluster member. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Member(Arc<serf::Member>);
 
 impl Member {
-    /// Creates a member for the tests of your program.
+    /// Creates a member for use in your tests.
     pub fn new(name: impl Into<String>, address: SocketAddr, status: MemberStatus, tags: Tags) -> Member {
         Member(Arc::new(serf::Member {
             name: name.into().into(),
@@ -33,7 +33,7 @@ impl Member {
         &self.0.name
     }
 
-    /// The address of the member's agent. For the port of a service, members can have a tag.
+    /// The member's gossip address. Use a tag to publish the port of a service.
     pub fn address(&self) -> SocketAddr {
         self.0.addr.socket(self.0.port)
     }

@@ -9,10 +9,9 @@ use super::Member;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
 use fyrd_runtime::members::ready::keep_fittest;
 
-/// A list of members with their state at one moment, sorted by name. The list is also a slice, so it has `len`, `iter`
-/// and `first`.
+/// A point-in-time list of members, sorted by name. It dereferences to a slice, so it has `len`, `iter` and `first`.
 ///
-/// In the tests of your program, you can create a list from your own members:
+/// In your tests, you can collect a list from your own members:
 ///
 /// ```
 /// use fyrd::{Member, MemberStatus, Members, Tags};
@@ -36,7 +35,7 @@ impl Members {
         self.only(|member| member.status() == MemberStatus::Alive)
     }
 
-    /// The members that are alive and have this value in their tag `role`.
+    /// The live members whose `role` tag has this value.
     pub fn role(&self, role: &str) -> Members {
         self.tag("role", role)
     }
@@ -63,9 +62,8 @@ impl Members {
         Members(members.into())
     }
 
-    /// The member of this list that owns the job or object with this key. The owner is alive. It is also ready for
-    /// work, unless no live member is. Different keys are spread over the members, and when a member goes, only its own
-    /// keys move.
+    /// The member of this list that owns the job or object with this key. The owner is alive. It is also ready, unless
+    /// no live member is. Keys are spread over the members, and when a member leaves or fails, only its own keys move.
     ///
     /// [`Agent::owner`](super::Agent::owner) also fails while this host may not know all members.
     pub fn owner(&self, key: &str) -> Option<&Member> {

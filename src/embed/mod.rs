@@ -42,9 +42,9 @@ pub use question::{Answer, Answers, Question};
 
 /// A running agent, which makes this program a member of a cluster.
 ///
-/// Clones belong to the same agent. The agent stops with [`leave`](Agent::leave) or [`stop`](Agent::stop), or when the
-/// last clone is dropped. After a drop, the other members treat the agent as failed, because it has not announced a
-/// leave. The process may end at any time without calling a method first.
+/// Clones are handles to the same agent. The agent stops with [`leave`](Agent::leave) or [`stop`](Agent::stop), or when
+/// the last clone is dropped. After a drop, the other members treat the agent as failed, because it has not announced a
+/// leave. It is safe to exit the process without stopping the agent first.
 #[derive(Clone)]
 pub struct Agent(Arc<Inner>);
 
@@ -66,7 +66,7 @@ struct Inner {
 type Join = (Vec<String>, oneshot::Sender<Result<usize, JoinError>>);
 
 impl Agent {
-    /// Creates the settings for an agent with this name. The name must be unique in the cluster.
+    /// Returns a builder for an agent with this name. The name must be unique in the cluster.
     pub fn builder(name: impl Into<String>) -> Builder {
         Builder::new(name.into())
     }
@@ -100,17 +100,17 @@ impl Agent {
         self.0.view.members()
     }
 
-    /// The events of the cluster. The first call returns all events since the start, even if it comes late.
-    /// Further calls return only later events. Up to 4 MiB of events wait for each reader.
+    /// Subscribes to cluster events. The first subscriber gets all events since the start, however late it subscribes.
+    /// Others get only later events. Up to 4 MiB of events are buffered for each subscriber.
     pub fn events(&self) -> Events {
         Events::new(self.0.view.listen(), self.0.driver.clone())
     }
 
-    /// Sends a user event to all members, including this member. In a burst of thousands of events, this
-    /// method waits until the members can take the event.
+    /// Sends a user event to all members, including this one. In a burst of thousands of events, this method applies
+    /// backpressure: it waits until the members can accept the event.
     ///
     /// # Errors
-    /// If the event is too long. Name and payload together, encoded, have at most 512 bytes.
+    /// If the encoded name and payload together exceed 512 bytes.
     pub async fn user_event(&self, name: impl Into<String>, payload: impl AsRef<[u8]>) -> Result<(), Error> {
         let event = Command::UserEvent {
             name: name.into(),
@@ -120,8 +120,8 @@ impl Agent {
         self.command(event).await.map(drop)
     }
 
-    /// Asks the members a question. The answers arrive one by one. They end when all members have answered or the time
-    /// is over.
+    /// Sends a query to the members. The answers arrive as a stream, which ends when all members have answered or the
+    /// query times out.
     ///
     /// ```no_run
     /// # async fn run(agent: fyrd::Agent) -> Result<(), fyrd::Error> {
@@ -134,7 +134,7 @@ impl Agent {
     /// ```
     ///
     /// # Errors
-    /// If a pattern is malformed, or the question is too long. An encoded question has at most 1,024 bytes.
+    /// If a pattern is malformed, or the encoded query exceeds 1,024 bytes.
     pub async fn query(&self, question: impl Into<Question>) -> Result<Answers, Error> {
         let (params, asked) = question.into().into_params(&self.members())?;
         let started = self.0.driver.query(params).await;
@@ -161,7 +161,7 @@ impl Agent {
     /// The tags `fyrd-gateway`, `fyrd-guest` and `fyrd-inside` are ignored, because only the agent sets them.
     ///
     /// # Errors
-    /// If the tags are too long. All tags together, encoded, have at most 512 bytes.
+    /// If the encoded tags together exceed 512 bytes.
     pub async fn set_tags<K, V>(&self, tags: impl IntoIterator<Item = (K, V)>) -> Result<(), Error>
     where
         K: Into<String>,
@@ -177,8 +177,8 @@ impl Agent {
         self.explain(seen).await
     }
 
-    /// The member that owns a job, so that only one of many hosts does the job. Hosts that know the same members find
-    /// the same owner, and so does the command `fyrd owner`.
+    /// The member that owns a job, so that only one host runs it. Hosts with the same member list choose the same
+    /// owner, and so does the command `fyrd owner`.
     ///
     /// ```no_run
     /// # async fn run(agent: fyrd::Agent) -> Result<(), fyrd::Error> {
@@ -189,9 +189,9 @@ impl Agent {
     /// # }
     /// ```
     ///
-    /// The owner changes only when a member comes, goes or changes its tags, or when this host is isolated. So call
-    /// this method again during a long job, at each [`Event::Members`], [`Event::CutOff`] and [`Event::Lost`]. After a
-    /// failure or during a network partition, there can be two owners or none for a moment.
+    /// The owner changes only when a member joins, leaves, fails or changes its tags, or when this host is isolated.
+    /// During a long job, call this method again at each [`Event::Members`], [`Event::CutOff`] and [`Event::Lost`].
+    /// After a failure or during a network partition, there can briefly be two owners or none.
     ///
     /// # Errors
     /// If this agent may not know all members, because it is isolated or has not reached another member yet. Also if no
@@ -242,14 +242,13 @@ impl Agent {
         self.explain(self.0.view.refresh(&self.0.driver).await).await
     }
 
-    /// Announces to the other members that this member leaves, and ends the agent. This takes a second or
-    /// two. Afterwards, the agent's port and snapshot are free. Further calls have the same result, even
-    /// during the first call.
+    /// Leaves the cluster gracefully, and stops the agent. This takes a second or two, and releases the agent's port
+    /// and snapshot. Repeated or concurrent calls return the same result.
     ///
     /// Afterwards, read [`Events`] until `None`. The next start does not repeat the events that are still queued there.
     ///
     /// # Errors
-    /// If the agent has already ended without a leave.
+    /// If the agent has already stopped without leaving.
     pub async fn leave(&self) -> Result<(), Error> {
         let left = self.command(Command::Leave).await;
         if left.is_ok() {
@@ -262,8 +261,8 @@ impl Agent {
         }
     }
 
-    /// Ends the agent without announcing a leave, so the other members treat it as failed. Afterwards, the agent's port
-    /// and snapshot are free. With a snapshot, the next start continues from the current state.
+    /// Stops the agent without announcing a leave, so the other members treat it as failed. This releases the agent's
+    /// port and snapshot. With a snapshot, the next start continues from the current state.
     pub async fn stop(&self) {
         self.0.driver.stop().await;
         self.0.joins.closed().await;

@@ -15,13 +15,12 @@ use serde::Serialize;
 use super::{Error, Members};
 use fyrd_runtime::driver::{QueryAnswers, QueryReply};
 
-/// A query to the members of the cluster. A string can be used as a question: it is the query's name, and all members
-/// are asked, without a payload.
+/// An outgoing query. A string converts to a query with that name, without a payload, to all members.
 #[derive(Clone, Debug)]
 pub struct Question(QueryParams);
 
 impl Question {
-    /// Creates a question with this name to all members.
+    /// Creates a query with this name, addressed to all members.
     pub fn new(name: impl Into<String>) -> Question {
         Question(QueryParams {
             name: name.into(),
@@ -29,13 +28,13 @@ impl Question {
         })
     }
 
-    /// Adds a payload, with details for the members that answer.
+    /// Sets the payload.
     pub fn payload(mut self, payload: impl AsRef<[u8]>) -> Question {
         self.0.payload = payload.as_ref().to_vec();
         self
     }
 
-    /// Asks only this member. After several calls, all named members are asked.
+    /// Asks only this member. Call it repeatedly to ask several.
     pub fn member(mut self, name: impl Into<String>) -> Question {
         self.0.filter_nodes.push(name.into());
         self
@@ -48,7 +47,7 @@ impl Question {
         self
     }
 
-    /// Sets the time to collect answers. The default is some seconds, and grows with the cluster.
+    /// Sets how long to collect answers. The default is a few seconds, and grows with the cluster size.
     pub fn timeout(mut self, timeout: Duration) -> Question {
         self.0.timeout = Some(timeout);
         self
@@ -82,17 +81,18 @@ impl<S: Into<String>> From<S> for Question {
     }
 }
 
-/// An answer to a question.
+/// An answer to a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Answer {
-    /// The name of the member that answers.
+    /// The name of the member that answered.
     pub from: String,
-    /// The answer.
+    /// The payload of the answer.
     pub payload: Vec<u8>,
 }
 
-/// The answers to a question. They end when all live members that were asked have answered, or when the time is over.
+/// The stream of answers to a query. It ends when all live members that were asked have answered, or the query times
+/// out.
 #[derive(Debug)]
 pub struct Answers {
     updates: QueryAnswers,
@@ -115,14 +115,14 @@ impl Answers {
         }
     }
 
-    /// Waits for the next answer. `None` once all members have answered or the time is over.
+    /// Waits for the next answer. Returns `None` once all members have answered or the query has timed out.
     ///
-    /// Dropping the future loses no answer.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Answer> {
         poll_fn(|cx| self.poll(cx)).await
     }
 
-    /// The members that the question has reached so far.
+    /// The members that have acknowledged or answered the query so far.
     pub fn reached(&self) -> impl Iterator<Item = &str> {
         self.reached.iter().map(String::as_str)
     }
@@ -137,8 +137,7 @@ impl Answers {
         self.silent.iter().map(|(name, reason)| (name.as_str(), *reason))
     }
 
-    /// The number of lost answers since the last call. An answer is lost if 4,096 earlier answers are still
-    /// waiting for the program.
+    /// The number of answers that were dropped since the last call, because 4,096 unread answers were already buffered.
     pub fn take_lost(&self) -> u64 {
         self.updates.take_lost()
     }
