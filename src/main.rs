@@ -8,12 +8,12 @@ use fyrd_agent::cli;
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    let is_screen = std::io::stdout().is_terminal();
-    let takes_hints = std::io::stderr().is_terminal();
+    let stdout_is_terminal = std::io::stdout().is_terminal();
+    let stderr_is_terminal = std::io::stderr().is_terminal();
     let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
     let mut terminal = cli::Terminal::new(cli::program_name(&arguments), &mut out, &mut err)
-        .with_screen(is_screen)
+        .with_screen(stdout_is_terminal)
         .with_pipe(cli::has_pipe())
-        .with_hints(takes_hints);
+        .with_hints(stderr_is_terminal);
     ExitCode::from(cli::run(&arguments, &mut terminal))
 }

@@ -153,7 +153,7 @@ impl Node {
             }
             Input::Site(settings) => swim.settle(&mut self.shared.at(now, serf), settings),
             Input::Store(news) => {
-                self.hold.hear(news);
+                self.hold.handle_store(news);
                 if news == StoreNews::WantsEverything {
                     serf.record_everything();
                 }
@@ -217,7 +217,7 @@ impl Node {
         self.swim.spread(&mut self.shared.at(now, &mut self.serf));
         if self.serf.config().records {
             let (marks, announced) = (self.marks(), self.announced());
-            self.hold.look(now, marks, announced, self.serf.live());
+            self.hold.observe(now, marks, announced, self.serf.live());
         }
     }
 

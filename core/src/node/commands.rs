@@ -50,7 +50,7 @@ impl Node {
         match command {
             Command::Join { targets, ignore_old } => self.serf.join(id, targets, ignore_old),
             Command::Leave => self.begin_leave(now, id),
-            Command::Settle => self.hold.give_word(id),
+            Command::Settle => self.hold.settle(id),
             Command::ForceLeave { name, prune } => {
                 let token = self.token();
                 let heard = self.serf.force_leave(now, &name, prune, token);

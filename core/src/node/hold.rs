@@ -26,7 +26,7 @@ use crate::serf::memory::{Commit, Marks, Record};
 use crate::time::Time;
 
 /// The longest time for which output waits for the disk. This is well below a probe's timeout, so that a slow
-/// disk does not make this node look failed.
+/// disk does not make this node observe failed.
 const HOLD_MAX: Duration = Duration::from_millis(250);
 
 /// The number of datagrams and stream messages that may wait for the disk. If there are more, all are sent at
@@ -40,7 +40,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Hold {
     /// True if the node has a store. Without a store no output waits, and there are no commits.
-    keeps: bool,
+    has_store: bool,
     now: Time,
     /// The number of the last commit.
     commit: u64,
@@ -71,7 +71,7 @@ pub(super) struct Hold {
     datagrams: VecDeque<Held<Effect>>,
     streams: VecDeque<Held<Effect>>,
     /// The commands that are answered once the store has everything.
-    words: VecDeque<Held<CommandId>>,
+    commands: VecDeque<Held<CommandId>>,
     /// Output that no longer waits, for the driver to carry out.
     free: Outbox<Effect>,
     last_warning: Option<Time>,
@@ -97,9 +97,9 @@ struct Held<T> {
 
 impl Hold {
     /// Starts with the clocks `stored`, which the store has.
-    pub fn new(keeps: bool, stored: Marks, now: Time) -> Self {
+    pub fn new(has_store: bool, stored: Marks, now: Time) -> Self {
         Hold {
-            keeps,
+            has_store,
             now,
             commit: 0,
             marks: stored,
@@ -118,7 +118,7 @@ impl Hold {
             disk: Disk::KeepsUp,
             datagrams: VecDeque::new(),
             streams: VecDeque::new(),
-            words: VecDeque::new(),
+            commands: VecDeque::new(),
             free: Outbox::default(),
             last_warning: None,
         }
@@ -126,7 +126,7 @@ impl Hold {
 
     /// Notes the time, the clocks and the number of live members after an input. Call this before the effects of the
     /// input go through [`Hold::pass`].
-    pub fn look(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
+    pub fn observe(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
         (self.now, self.live) = (now, live);
         if marks != self.marks {
             self.deferred.note_marks(now, self.marks, marks);
@@ -150,7 +150,7 @@ impl Hold {
             Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.marks_in),
             _ => return Some(effect),
         };
-        if !self.keeps || needs <= self.stored {
+        if !self.has_store || needs <= self.stored {
             return Some(effect);
         }
         if self.disk != Disk::KeepsUp {
@@ -186,7 +186,7 @@ impl Hold {
     /// A commit closes the records since the last commit. Without new records, a commit only asks the store
     /// to hurry, because output has begun to wait for an earlier commit.
     pub fn poll_commit(&mut self) -> Option<Effect> {
-        if !self.keeps || self.disk == Disk::Fails {
+        if !self.has_store || self.disk == Disk::Fails {
             return None;
         }
         let hurry = self.awaited() > self.hurried || self.leaves != self.leave_told;
@@ -215,7 +215,7 @@ impl Hold {
 
     /// Handles an update from the store. On [`StoreNews::WantsEverything`], the caller must record the node's whole
     /// state.
-    pub fn hear(&mut self, news: StoreNews) {
+    pub fn handle_store(&mut self, news: StoreNews) {
         match news {
             StoreNews::Stored(commit) => {
                 self.stored = self.stored.max(commit);
@@ -228,8 +228,8 @@ impl Hold {
                         self.free.push_back(held.what);
                     }
                 }
-                while let Some(held) = self.words.pop_front_if(|held| held.needs <= stored) {
-                    self.free.push_back(word(held.what));
+                while let Some(held) = self.commands.pop_front_if(|held| held.needs <= stored) {
+                    self.free.push_back(done(held.what));
                 }
             }
             StoreNews::Fails => {
@@ -248,13 +248,13 @@ impl Hold {
 
     /// Answers this command once the store has everything that the node knows at this time. If output does
     /// not have to wait, the command is answered at once.
-    pub fn give_word(&mut self, command: CommandId) {
+    pub fn settle(&mut self, command: CommandId) {
         let needs = self.next_commit();
         self.deferred.note_urgent(self.now);
-        if !self.keeps || self.disk != Disk::KeepsUp || needs <= self.stored {
-            return self.free.push_back(word(command));
+        if !self.has_store || self.disk != Disk::KeepsUp || needs <= self.stored {
+            return self.free.push_back(done(command));
         }
-        self.words.push_back(Held {
+        self.commands.push_back(Held {
             needs,
             since: self.now,
             what: command,
@@ -288,15 +288,15 @@ impl Hold {
     /// Returns true if output waits for the store. Then everything that was sent is in the store, and so
     /// holds after a restart.
     pub fn vouches(&self) -> bool {
-        self.keeps && self.disk == Disk::KeepsUp && self.shown_in <= self.stored
+        self.has_store && self.disk == Disk::KeepsUp && self.shown_in <= self.stored
     }
 
-    /// The time when [`Hold::look`] must be called again.
+    /// The time when [`Hold::observe`] must be called again.
     pub fn deadline(&self) -> Option<Time> {
         let commit = self
             .deferred
             .due()
-            .filter(|_| self.keeps && self.disk != Disk::Fails);
+            .filter(|_| self.has_store && self.disk != Disk::Fails);
         commit.into_iter().chain(self.hold_deadline()).min()
     }
 
@@ -305,14 +305,14 @@ impl Hold {
         let firsts = [
             self.datagrams.front().map(|held| held.since),
             self.streams.front().map(|held| held.since),
-            self.words.front().map(|held| held.since),
+            self.commands.front().map(|held| held.since),
         ];
         firsts.into_iter().flatten().min().map(|since| since + HOLD_MAX)
     }
 
     /// The number of entries that wait.
     pub fn waiting(&self) -> usize {
-        self.datagrams.len() + self.streams.len() + self.words.len()
+        self.datagrams.len() + self.streams.len() + self.commands.len()
     }
 
     /// The number of the commit that will store everything that the node knows at this time.
@@ -326,7 +326,7 @@ impl Hold {
         let lasts = [
             self.datagrams.back().map(|held| held.needs),
             self.streams.back().map(|held| held.needs),
-            self.words.back().map(|held| held.needs),
+            self.commands.back().map(|held| held.needs),
         ];
         lasts.into_iter().flatten().max().unwrap_or(0)
     }
@@ -361,11 +361,12 @@ impl Hold {
     fn release_all(&mut self) {
         let effects = self.datagrams.drain(..).chain(self.streams.drain(..));
         self.free.extend(effects.map(|held| held.what));
-        self.free.extend(self.words.drain(..).map(|held| word(held.what)));
+        self.free
+            .extend(self.commands.drain(..).map(|held| done(held.what)));
     }
 }
 
-fn word(id: CommandId) -> Effect {
+fn done(id: CommandId) -> Effect {
     Effect::Answer {
         id,
         answer: Answer::Done,
@@ -415,7 +416,8 @@ mod tests {
                 member: self.member_clock,
                 ..event(self.clock)
             };
-            self.hold.look(self.now, marks, event(self.announced), self.live);
+            self.hold
+                .observe(self.now, marks, event(self.announced), self.live);
             let mut out = Vec::new();
             for effect in effects {
                 out.extend(self.hold.pass(effect));
@@ -429,7 +431,7 @@ mod tests {
                     Effect::Send { plain, .. } => shown.push(String::from_utf8(plain).unwrap()),
                     Effect::Reply { id, .. } => shown.push(format!("reply {}", id.0)),
                     Effect::Exchange { id, .. } => shown.push(format!("dial {}", id.0)),
-                    Effect::Answer { id, .. } => shown.push(format!("word {}", id.0)),
+                    Effect::Answer { id, .. } => shown.push(format!("done {}", id.0)),
                     Effect::Record(_) => shown.push("record".to_owned()),
                     other => panic!("{other:?}"),
                 }
@@ -443,18 +445,18 @@ mod tests {
             self.step(vec![send(text)])
         }
 
-        fn hear_and_pass_on(&mut self) -> Vec<String> {
+        fn receive_and_forward(&mut self) -> Vec<String> {
             self.clock += 1;
             self.step(vec![send("heard")])
         }
 
-        fn hear(&mut self, news: StoreNews) -> Vec<String> {
-            self.hold.hear(news);
+        fn handle_store(&mut self, news: StoreNews) -> Vec<String> {
+            self.hold.handle_store(news);
             self.step(Vec::new())
         }
 
-        fn ask_word(&mut self, id: u64) -> Vec<String> {
-            self.hold.give_word(CommandId(id));
+        fn settle(&mut self, id: u64) -> Vec<String> {
+            self.hold.settle(CommandId(id));
             self.step(Vec::new())
         }
 
@@ -500,7 +502,7 @@ mod tests {
         let mut scene = Scene::new();
         scene.live = 400;
         assert_eq!(scene.step(vec![forget("first")]), ["record"]);
-        scene.hear(StoreNews::Stored(1));
+        scene.handle_store(StoreNews::Stored(1));
         scene
     }
 
@@ -522,8 +524,8 @@ mod tests {
     fn deferred_members_go_with_any_commit_that_cannot_wait() {
         let causes: [fn(&mut Scene) -> Vec<String>; 6] = [
             |scene| scene.say("own"),
-            Scene::hear_and_pass_on,
-            |scene| scene.ask_word(1),
+            Scene::receive_and_forward,
+            |scene| scene.settle(1),
             |scene| scene.step(vec![reply(1)]),
             |scene| scene.step(vec![Effect::Record(Record::Query((1, 1)))]),
             |scene| {
@@ -548,9 +550,9 @@ mod tests {
         scene.member_clock += 1;
         assert_eq!(scene.step(vec![reply(1)]), ["reply 1"]);
         assert_eq!((scene.commit.number, scene.commit.marks.member), (3, 1));
-        scene.hear(StoreNews::Stored(2));
+        scene.handle_store(StoreNews::Stored(2));
         assert!(!scene.hold.vouches());
-        scene.hear(StoreNews::Stored(3));
+        scene.handle_store(StoreNews::Stored(3));
         assert!(scene.hold.vouches());
     }
 
@@ -576,9 +578,9 @@ mod tests {
     fn a_new_store_gets_no_record_from_before_the_failure() {
         let mut scene = joined();
         scene.step(vec![forget("outdated")]);
-        scene.hear(StoreNews::Fails);
+        scene.handle_store(StoreNews::Fails);
         assert_eq!(scene.hold.deadline(), None);
-        scene.hold.hear(StoreNews::WantsEverything);
+        scene.hold.handle_store(StoreNews::WantsEverything);
         assert_eq!(scene.step(vec![forget("current")]), ["record"]);
         assert_eq!(scene.commit.number, 2);
     }
@@ -591,9 +593,9 @@ mod tests {
             assert!(scene.commit.hurry, "somebody waits, and the store is told");
             assert_eq!((scene.commit.number, scene.commit.marks.event), (number, number));
         }
-        assert_eq!(scene.hear(StoreNews::Stored(1)), ["one"]);
-        assert_eq!(scene.hear(StoreNews::Stored(3)), ["two", "three"]);
-        assert_eq!(scene.hear_and_pass_on(), ["heard"], "others have said it");
+        assert_eq!(scene.handle_store(StoreNews::Stored(1)), ["one"]);
+        assert_eq!(scene.handle_store(StoreNews::Stored(3)), ["two", "three"]);
+        assert_eq!(scene.receive_and_forward(), ["heard"], "others have said it");
         assert!(!scene.commit.hurry, "nobody waits");
         assert!(scene.hold.vouches());
     }
@@ -601,39 +603,39 @@ mod tests {
     #[test]
     fn replies_and_dialled_streams_wait_for_what_was_heard_as_well() {
         let mut scene = Scene::new();
-        assert_eq!(scene.hear_and_pass_on(), ["heard"]);
+        assert_eq!(scene.receive_and_forward(), ["heard"]);
         let told = scene.commit;
         assert_eq!((told.number, told.hurry), (1, false));
         assert_eq!(scene.step(vec![reply(7), dial(8), send("more")]), ["more"]);
         assert!(scene.hold.holds_reply(StreamId(7)) && !scene.hold.holds_reply(StreamId(8)));
         let hurry = true;
         assert_eq!(scene.commit, Commit { hurry, ..told }, "it was not urgent before");
-        assert_eq!(scene.hear(StoreNews::Stored(1)), ["reply 7", "dial 8"]);
+        assert_eq!(scene.handle_store(StoreNews::Stored(1)), ["reply 7", "dial 8"]);
         assert!(!scene.hold.holds_reply(StreamId(7)));
         assert_eq!(scene.step(vec![reply(9)]), ["reply 9"]);
     }
 
     /// A member that failed was on the disk only after the next flush, though `info` had been answered.
     #[test]
-    fn the_word_that_all_is_stored_counts_records_that_move_no_clock() {
+    fn settling_waits_for_records_that_move_no_clock() {
         let mut scene = Scene::new();
         assert_eq!(scene.step(vec![forget("somebody")]), ["record"]);
-        assert_eq!(scene.ask_word(1), NOTHING);
+        assert_eq!(scene.settle(1), NOTHING);
         assert!(scene.commit.hurry);
-        assert_eq!(scene.hear(StoreNews::Stored(1)), ["word 1"]);
-        assert_eq!(scene.ask_word(2), ["word 2"], "nothing is new");
+        assert_eq!(scene.handle_store(StoreNews::Stored(1)), ["done 1"]);
+        assert_eq!(scene.settle(2), ["done 2"], "nothing is new");
     }
 
     /// A disk that hangs says nothing, so there is nothing but the time to tell.
     #[test]
-    fn the_word_is_given_in_the_end_though_nothing_else_happens() {
+    fn settling_times_out_even_if_nothing_else_happens() {
         let mut scene = Scene::new();
         scene.step(vec![forget("somebody")]);
-        assert_eq!(scene.ask_word(1), NOTHING);
+        assert_eq!(scene.settle(1), NOTHING);
         assert_eq!(scene.hold.deadline(), Some(Time::ZERO + HOLD_MAX));
         assert_eq!(scene.pass_time(249), NOTHING);
-        assert_eq!(scene.pass_time(1), ["word 1"]);
-        assert_eq!(scene.ask_word(2), ["word 2"], "and once only");
+        assert_eq!(scene.pass_time(1), ["done 1"]);
+        assert_eq!(scene.settle(2), ["done 2"], "and once only");
     }
 
     #[test]
@@ -645,14 +647,14 @@ mod tests {
         // It is still behind; even these would otherwise wait.
         assert_eq!(scene.say("two"), ["two"]);
         assert_eq!(scene.step(vec![reply(1)]), ["reply 1"]);
-        assert_eq!(scene.ask_word(1), ["word 1"]);
-        scene.hear(StoreNews::Stored(1));
+        assert_eq!(scene.settle(1), ["done 1"]);
+        scene.handle_store(StoreNews::Stored(1));
         assert_eq!(
             scene.step(vec![reply(2)]),
             NOTHING,
             "it has caught up, and counts again"
         );
-        assert_eq!(scene.hear(StoreNews::Stored(2)), ["reply 2"]);
+        assert_eq!(scene.handle_store(StoreNews::Stored(2)), ["reply 2"]);
         assert_eq!(scene.say("three"), NOTHING);
         let told = scene.hold.last_warning;
         assert_eq!(scene.pass_time(250), ["three"]);
@@ -664,7 +666,7 @@ mod tests {
         let mut scene = Scene::new();
         scene.say("one");
         assert_eq!(scene.step(vec![reply(1)]), NOTHING);
-        assert_eq!(scene.hear(StoreNews::Fails), ["one", "reply 1"]);
+        assert_eq!(scene.handle_store(StoreNews::Fails), ["one", "reply 1"]);
         let last = scene.commit;
         assert_eq!(scene.say("two"), ["two"]);
         assert_eq!(
@@ -672,17 +674,17 @@ mod tests {
             NOTHING,
             "nobody would keep it"
         );
-        assert_eq!(scene.ask_word(1), ["word 1"]);
+        assert_eq!(scene.settle(1), ["done 1"]);
         assert_eq!(scene.commit, last);
         // It works again, but what was sent meanwhile is not stored yet.
-        scene.hear(StoreNews::WantsEverything);
+        scene.handle_store(StoreNews::WantsEverything);
         assert_eq!(scene.commit.number, 2);
         assert_eq!(scene.say("three"), ["three"]);
         assert!(!scene.hold.vouches());
-        assert_eq!(scene.hear(StoreNews::Stored(2)), NOTHING);
+        assert_eq!(scene.handle_store(StoreNews::Stored(2)), NOTHING);
         assert!(!scene.hold.vouches(), "the clock of the third is not stored yet");
         assert_eq!(scene.say("four"), NOTHING);
-        assert_eq!(scene.hear(StoreNews::Stored(4)), ["four"]);
+        assert_eq!(scene.handle_store(StoreNews::Stored(4)), ["four"]);
         assert!(scene.hold.vouches());
     }
 
@@ -690,8 +692,8 @@ mod tests {
     fn a_store_that_starts_again_is_told_everything_with_one_commit() {
         let mut scene = Scene::new();
         scene.say("one");
-        scene.hear(StoreNews::Stored(1));
-        scene.hold.hear(StoreNews::WantsEverything);
+        scene.handle_store(StoreNews::Stored(1));
+        scene.hold.handle_store(StoreNews::WantsEverything);
         assert_eq!(scene.step(vec![forget("everybody")]), ["record"]);
         assert_eq!((scene.commit.number, scene.commit.marks.event), (2, 1));
         assert_eq!(scene.step(Vec::new()), NOTHING);
@@ -712,7 +714,7 @@ mod tests {
         assert_eq!(scene.step(vec![query, forget("c")]), ["record"]);
         assert!(scene.commit.number == 2 && scene.commit.left);
         // A store that starts again must hold the members, for the node may want to rejoin after a restart.
-        scene.hold.hear(StoreNews::WantsEverything);
+        scene.hold.handle_store(StoreNews::WantsEverything);
         assert_eq!(scene.step(vec![forget("c")]), ["record"]);
         assert!(scene.commit.left);
     }
@@ -725,7 +727,7 @@ mod tests {
         scene.say("one");
         scene.pass_time(200);
         scene.say("two");
-        scene.hear(StoreNews::Stored(1));
+        scene.handle_store(StoreNews::Stored(1));
         assert_eq!(scene.pass_time(100), NOTHING);
         assert_eq!(
             scene.hold.deadline(),
@@ -756,7 +758,7 @@ mod tests {
         let mut scene = Scene::new();
         scene.hold = Hold::new(false, Marks::default(), Time::ZERO);
         assert_eq!(scene.say("one"), ["one"]);
-        assert_eq!(scene.ask_word(1), ["word 1"]);
+        assert_eq!(scene.settle(1), ["done 1"]);
         assert_eq!(scene.commit, Commit::default());
     }
 }

@@ -33,8 +33,7 @@ impl ProfileError {
     }
 }
 
-/// Makes one line of a text for an error. The keys and values of a file can contain line ends and control
-/// characters.
+/// Keeps an error message on one line. The keys and values of a file can contain line breaks and control characters.
 fn one_line(text: &str) -> String {
     let mut line = String::new();
     for letter in text.chars() {
@@ -47,7 +46,7 @@ fn one_line(text: &str) -> String {
     line
 }
 
-/// Makes the structs, the table of their keys, and a profile of zeros from a list of `KEY: KIND(BOUNDS)`.
+/// Generates the structs, the table of their keys, and a zeroed profile from a list of `KEY: KIND(BOUNDS)`.
 macro_rules! profile {
     (swim { $($(#[$doc:meta])* $key:ident: $kind:ident($($bound:expr),*),)* }
      serf { $($(#[$serf_doc:meta])* $serf_key:ident: $serf_kind:ident($($serf_bound:expr),*),)* }) => {
@@ -57,7 +56,7 @@ macro_rules! profile {
             /// The profile's name, as shown in the banner.
             pub name: String,
             $($(#[$doc])* pub $key: value!($kind),)*
-            /// The refinements of failure detection that are on. No profile file can turn them off.
+            /// The enabled refinements of failure detection. A profile file cannot disable them.
             pub refinements: Refinements,
             /// The settings of the Serf layer.
             pub serf: SerfProfile,
@@ -79,7 +78,7 @@ macro_rules! profile {
         ];
 
         impl Profile {
-            /// A profile of zeros. The values of `lan` replace them.
+            /// A zeroed profile, to be filled with the values of `lan`.
             fn blank() -> Profile {
                 Profile {
                     name: String::new(),
@@ -112,8 +111,7 @@ const ZERO: Duration = Duration::ZERO;
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The least value of `udp_buffer_size`: a datagram of this size can hold an alive message with the longest
-/// name and tags.
+/// The minimum `udp_buffer_size`: it fits an alive message with the longest name and tags.
 const SMALLEST_UDP_BUFFER: usize = 1024;
 
 /// The largest payload of a UDP datagram over IPv4.
@@ -121,27 +119,27 @@ const LARGEST_UDP_BUFFER: usize = 65_507;
 
 profile! {
     swim {
-        /// The timeout for one exchange over a stream.
+        /// The timeout for one exchange over TCP.
         tcp_timeout: Time(MILLISECOND),
         /// The number of members that are asked for an indirect ping.
         indirect_checks: Count(0, 1000),
-        /// The factor in the number of times that a broadcast is sent.
+        /// The multiplier for the number of retransmissions of a broadcast.
         retransmit_mult: Factor(),
-        /// The factor in the shortest time that a suspect has to refute.
+        /// The multiplier for the minimum suspicion timeout.
         suspicion_mult: Factor(),
-        /// The longest time that a suspect has to refute, as a multiple of the shortest.
+        /// The maximum suspicion timeout, as a multiple of the minimum.
         suspicion_max_timeout_mult: Factor(),
         /// The interval between push/pulls in a small cluster; zero turns them off.
         push_pull_interval: Time(ZERO),
-        /// The least pause between two push/pulls with members whose digest differs; zero turns them off.
+        /// The minimum interval between push/pulls with members whose digest differs; zero turns them off.
         repair_interval: Time(ZERO),
-        /// While the digests of all probed members agree, one of this number of push/pulls takes place.
+        /// While the digests of all probed members agree, only one in this many periodic push/pulls takes place.
         push_pull_thinning: Count(1, 1000),
         /// The interval between probes; zero turns them off.
         probe_interval: Time(ZERO),
-        /// True if all nodes agree which member probes which.
+        /// True if all nodes follow a shared schedule of which member probes which.
         probe_turns: Switch(),
-        /// The time that a direct ping may take.
+        /// The timeout for a direct ping.
         probe_timeout: Time(MILLISECOND),
         /// The local health score stays below this number (Lifeguard).
         awareness_max_multiplier: Factor(),
@@ -149,23 +147,23 @@ profile! {
         gossip_interval: Time(MILLISECOND),
         /// The number of nodes to which a gossip round is sent.
         gossip_nodes: Count(1, 1000),
-        /// The number of neighbours on the ring. One target of each round is one of them in turn; zero makes
-        /// all targets random.
+        /// The number of ring neighbours, which take turns as one target of each gossip round; zero makes all targets
+        /// random.
         gossip_ring: Count(0, 100),
-        /// The least number of times that an update about a member is sent, even if other members have passed it on;
-        /// zero means that copies from other members do not matter.
+        /// The minimum number of transmissions of a member update, even if other members have already forwarded it;
+        /// zero means that their copies are not counted.
         gossip_least: Count(0, 1000),
         /// The time for which updates are batched before they are first sent.
         eager_delay: Time(ZERO),
-        /// The least pause between two waves of eager gossip.
+        /// The minimum interval between two rounds of eager gossip.
         eager_pause: Time(MILLISECOND),
-        /// The least pause between two waves that send the same update.
+        /// The minimum interval between two eager rounds that send the same update.
         eager_repeat: Time(ZERO),
-        /// The fraction of a message's sends that go out in waves, in percent; zero turns eager gossip off.
+        /// The percentage of a message's transmissions that are eager; zero turns eager gossip off.
         eager_share: Count(0, 100),
-        /// The number of packets a second that go out in waves in the long run.
+        /// The sustained rate limit of eager gossip, in packets per second.
         eager_rate: Count(1, 1_000_000),
-        /// The number of packets that may go out in waves at once after a quiet time.
+        /// The burst limit of eager gossip, in packets.
         eager_burst: Count(1, 1_000_000),
         /// The time for which a dead node still gets gossip. After that, the node is removed from the list.
         gossip_to_the_dead_time: Time(ZERO),
@@ -174,17 +172,16 @@ profile! {
         /// The time for which a node must be dead before its name may appear at another address; zero means
         /// never.
         dead_node_reclaim_time: Time(ZERO),
-        /// True if no ping over a stream follows a direct ping without an answer.
+        /// True if an unanswered direct ping is not retried over TCP.
         disable_tcp_pings: Switch(),
-        /// The ack of a member is late after this multiple of the member's usual round trip.
+        /// An ack counts as late after this multiple of the member's usual round-trip time.
         late_ack_mult: Factor(),
-        /// No ack is late before this time.
+        /// The lower bound of the time after which an ack counts as late.
         late_ack_min: Time(ZERO),
-        /// Every ack is late after this time; zero means that an ack is late only when the time for the
-        /// direct ping is over.
+        /// The upper bound of that time; zero means that an ack is late only when the direct ping times out.
         late_ack_max: Time(ZERO),
-        /// The least time between two refusals of the same suspect that count; zero means that refusals do
-        /// not count.
+        /// The minimum interval between two refused connections to a suspect for both to count as evidence of its
+        /// failure; zero means that refusals do not count.
         evidence_pause: Time(ZERO),
         /// The average number of members that check a suspect themselves.
         evidence_looks: Count(0, 1000),
@@ -192,23 +189,23 @@ profile! {
         evidence_confirmations: Count(0, 3),
     }
     serf {
-        /// The longest time for which member events are held back to be merged.
+        /// The maximum time for which member events are coalesced.
         coalesce_period: Time(ZERO),
-        /// The quiet time after which member events are merged early.
+        /// The idle time after which coalesced member events are delivered early.
         quiescent_period: Time(ZERO),
-        /// The longest time for which user events are held back to be merged.
+        /// The maximum time for which user events are coalesced.
         user_coalesce_period: Time(ZERO),
-        /// The quiet time after which user events are merged early.
+        /// The idle time after which coalesced user events are delivered early.
         user_quiescent_period: Time(ZERO),
-        /// The longest time that a leave or force-leave waits for its broadcast.
+        /// The timeout for the broadcast of a leave or force-leave.
         broadcast_timeout: Time(SECOND),
-        /// The pause between the broadcast of a leave and its end, in which the broadcast propagates.
+        /// How long a leaving node stays up after its broadcast, so that the broadcast can propagate.
         leave_propagate_delay: Time(ZERO),
         /// The number of Lamport times whose events are remembered.
         event_buffer: Count(1, 65_536),
         /// The number of Lamport times whose queries are remembered.
         query_buffer: Count(1, 65_536),
-        /// The factor in the default timeout of a query.
+        /// The multiplier for the default query timeout.
         query_timeout_mult: Factor(),
         /// The interval at which old members and intents are removed.
         reap_interval: Time(MILLISECOND),
@@ -222,12 +219,11 @@ profile! {
         recent_intent_timeout: Time(ZERO),
         /// The interval at which the lengths of the broadcast queues are checked.
         queue_check_interval: Time(MILLISECOND),
-        /// The length of a queue that causes a warning.
+        /// The queue length that triggers a warning.
         queue_depth_warning: Count(0, usize::MAX),
-        /// The longest length of a queue. Above it, the messages that were sent most often are dropped.
+        /// The maximum queue length. Above it, the messages that were sent most often are dropped.
         max_queue_depth: Count(1, 10_000_000),
-        /// If this is not zero, the longest length of a queue is the larger of this number and twice the
-        /// number of members.
+        /// If this is not zero, the maximum queue length is the larger of this number and twice the number of members.
         min_queue_depth: Count(0, 10_000_000),
     }
 }
@@ -235,8 +231,8 @@ profile! {
 /// The key that turns off the mechanisms that Serf does not have.
 const AS_SERF: &str = "as_serf";
 
-/// The keys of mechanisms that need no tuning. Files may set them, but the commented profiles and the manual
-/// leave them out. Each default stands beside its mechanism.
+/// The keys of mechanisms that need no tuning. Files may set them, but the commented profiles and the manual omit them.
+/// Each default is defined next to its mechanism.
 const INTERNAL: [&str; 16] = [
     "repair_interval",
     "push_pull_thinning",
@@ -279,7 +275,7 @@ impl Profile {
         pause.saturating_mul(3).saturating_add(self.tcp_timeout)
     }
 
-    /// The longest time that a suspect has to refute, if `members` are listed.
+    /// The maximum suspicion timeout in a cluster of this size.
     pub fn longest_suspicion(&self, members: usize) -> Duration {
         let (mult, max_mult) = (self.suspicion_mult, self.suspicion_max_timeout_mult);
         suspicion_bounds(mult, max_mult, members, self.probe_interval).1
@@ -296,8 +292,8 @@ impl Profile {
         text::builtin(name)
     }
 
-    /// Reads a profile. Errors and the banner show `label`, usually the file's name. Keys that the text lacks
-    /// get the values of the profile that the text names as `base`, or of `lan`.
+    /// Parses a profile. Errors and the banner show `label`, usually the file name. Missing keys are inherited from the
+    /// profile named by `base`, or from `lan`.
     pub fn parse(label: &str, text: &str) -> Result<Profile, ProfileError> {
         text::parse(label, text).map(|(profile, _)| profile)
     }
@@ -396,10 +392,10 @@ pub struct Refinements {
     pub nacks: bool,
     /// True if the ping of a suspect also carries the suspicion (Lifeguard, buddy system).
     pub buddy: bool,
-    /// True if a pause of this process extends the present probe by the whole pause, and suspicions by a part
-    /// of it. Neither Lifeguard nor Serf does this.
+    /// True if a stall of this process extends the current probe by the whole stall, and suspicions by a part of it.
+    /// Neither Lifeguard nor Serf does this.
     pub notices_pauses: bool,
-    /// True if a node that hears nothing waits before it declares members failed, because it may itself be isolated.
+    /// True if a node that receives nothing waits before it declares members failed, because it may itself be isolated.
     /// Neither Lifeguard nor Serf does this.
     pub minds_silence: bool,
 }
