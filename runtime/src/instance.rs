@@ -35,7 +35,7 @@ impl Instance {
         let identity = Identity {
             name: &config.node.name,
             label: &config.label,
-            has_foreign_snapshot: config.past.is_foreign,
+            has_foreign_snapshot: config.restored.is_foreign,
         };
         Ok(Instance {
             hosts: keyring_file.and_then(|file| Hosts::open(&file, identity, &handle)),

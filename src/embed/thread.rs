@@ -28,7 +28,7 @@ use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{Next, Receiver};
 use fyrd_runtime::seeds::{self, JoinError, Seeker, resolve_name};
-use fyrd_runtime::snapshot::Past;
+use fyrd_runtime::snapshot::Restored;
 
 /// The maximum time that the start waits for the first join. Then the program continues without an answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,14 +131,14 @@ impl Running {
             rejoin_after_leave: true,
             ..NodeConfig::new(&settings.name, bind, profile, seed)
         };
-        let past = Past::open(settings.snapshot.as_deref(), &node)?;
-        let seeks = !settings.join.is_empty() || past.remembers_living();
+        let restored = Restored::open(settings.snapshot.as_deref(), &node)?;
+        let seeks = !settings.join.is_empty() || restored.remembers_living();
         let mut config = DriverConfig {
             home: HomeLink::of(std::iter::once(bind).chain(advertise)),
             keyring,
             keyring_file: settings.keyring_file,
             label: settings.label,
-            past,
+            restored,
             has_seeds: !settings.join.is_empty(),
             ..DriverConfig::new(node)
         };

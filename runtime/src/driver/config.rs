@@ -12,7 +12,7 @@ use crate::clock;
 use crate::go;
 use crate::members::outlook::Search;
 use crate::problem::Problem;
-use crate::snapshot::{Past, Recorder};
+use crate::snapshot::{Recorder, Restored};
 use fyrd_core::addr::{RawAddr, is_private};
 use fyrd_core::endpoint::{Addresses, Config, Endpoint, NatMode};
 use fyrd_core::envelope::EncryptionStep;
@@ -49,7 +49,7 @@ pub struct DriverConfig {
     /// The address of this host inside its site, and the tag that names sites.
     pub inside: Option<(SocketAddr, String)>,
     /// The state of the last run, from which the node continues.
-    pub past: Past,
+    pub restored: Restored,
     /// True if the configuration names members to join.
     pub has_seeds: bool,
     /// True if members are discovered with mDNS.
@@ -84,7 +84,7 @@ impl DriverConfig {
             is_draining: false,
             site: None,
             inside: None,
-            past: Past::default(),
+            restored: Restored::default(),
             has_seeds: false,
             discovers: false,
         }
@@ -163,9 +163,9 @@ impl DriverConfig {
             started: clock::now(),
             has_seeds: self.has_seeds.into(),
             discovers: self.discovers,
-            remembers: self.past.remembers_living(),
-            has_left: self.past.left,
-            stays_away: self.past.stays_away,
+            remembers: self.restored.remembers_living(),
+            has_left: self.restored.left,
+            stays_away: self.restored.stays_away,
             met: false.into(),
         }
     }
@@ -173,20 +173,20 @@ impl DriverConfig {
     /// Creates the endpoint, which takes the keys and continues from the last run.
     pub(super) fn create_endpoint(&mut self) -> Result<Endpoint, Problem> {
         let node = NodeConfig {
-            memory: std::mem::take(&mut self.past.memory),
-            left: self.past.left,
-            records: self.past.recorder.is_some(),
+            memory: std::mem::take(&mut self.restored.memory),
+            left: self.restored.left,
+            records: self.restored.recorder.is_some(),
             ..self.node.clone()
         };
         // A node that accepts plaintext is still in the cluster of a last run without a key.
-        let was_plain = !self.is_encrypted() && !self.past.had_other_key(None);
-        let has_other_key = self.past.had_other_key(self.keyring.as_ref());
+        let was_plain = !self.is_encrypted() && !self.restored.had_other_key(None);
+        let has_other_key = self.restored.had_other_key(self.keyring.as_ref());
         let mut config = Config::new(node)
             // A clone disowns its events at once, because its next run takes the snapshot for its own.
-            .with_other_key((has_other_key && !was_plain) || self.past.is_foreign)
-            .with_same_key(self.is_encrypted() && self.past.key.is_some() && !has_other_key)
+            .with_other_key((has_other_key && !was_plain) || self.restored.is_foreign)
+            .with_same_key(self.is_encrypted() && self.restored.key.is_some() && !has_other_key)
             .with_encryption_step(self.step)
-            .with_former_members(self.past.recorder.iter().flat_map(Recorder::parked).collect())
+            .with_former_members(self.restored.recorder.iter().flat_map(Recorder::parked).collect())
             .with_keyring(self.keyring.take())
             .with_key_management()
             .with_label(self.label.as_str())

@@ -67,7 +67,7 @@ pub(super) struct Keys {
 impl Keys {
     /// Opens the key store. A stored keyring replaces the configured key in `config`.
     pub(super) fn open(config: &mut DriverConfig) -> Result<Keys, Problem> {
-        let snapshot = config.past.watch.as_ref().map(|watch| watch.status().path);
+        let snapshot = config.restored.watch.as_ref().map(|watch| watch.status().path);
         Ok(Keys {
             store: KeyStore::open(
                 &mut config.keyring,

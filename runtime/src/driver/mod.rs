@@ -222,7 +222,7 @@ impl Driver {
             look_ups: None,
             key_subscriber: KeySubscriber::default(),
             ledger,
-            recorder: config.past.recorder.take(),
+            recorder: config.restored.recorder.take(),
             ended: None,
         };
         Ok((driver, handle))

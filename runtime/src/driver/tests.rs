@@ -15,7 +15,7 @@ use super::datagrams::{RECEIVE_ERRORS_IN_ROW, RECEIVE_RESETS_IN_ROW};
 use super::streams::STREAM_FIRST_BYTES;
 use super::*;
 use crate::logged::Lines;
-use crate::snapshot::Past;
+use crate::snapshot::Restored;
 use fyrd_core::addr::RawAddr;
 use fyrd_core::endpoint::NatMode;
 use fyrd_core::envelope::Envelope;
@@ -131,9 +131,9 @@ async fn assembled(setup: Setup) -> (Driver, Handle, String, SocketAddr) {
         keyring: setup.key.map(|key| Keyring::new(key.parse().unwrap())),
         label: setup.label.to_owned(),
         nat_mode: setup.nat_mode,
-        past: Past {
+        restored: Restored {
             recorder: setup.recorder,
-            ..Past::default()
+            ..Restored::default()
         },
         ..DriverConfig::new(node)
     };

@@ -2,7 +2,7 @@
 
 use super::batch::Batch;
 use super::directory::SnapshotDirectory;
-use super::error::{Trouble, guarded};
+use super::error::{StorageError, guarded};
 use super::image::{Image, Owner};
 use super::log::{self, Log};
 use super::store::Store;
@@ -31,7 +31,7 @@ impl Disk {
         owner: &Owner,
         batch: &Batch,
         now: Time,
-    ) -> Result<Disk, Trouble> {
+    ) -> Result<Disk, StorageError> {
         guarded(|| {
             let old = log::read(&directory.path)?.image;
             let serial = old.map_or(0, |old| old.checkpoint.serial) + 1;
@@ -41,7 +41,7 @@ impl Disk {
 
     /// Replaces both copies. The log comes first, because it is replaced in one step: if the disk has no room for the
     /// new log, the old log and the old store stay.
-    fn replace(directory: &SnapshotDirectory, image: &Image) -> Result<Disk, Trouble> {
+    fn replace(directory: &SnapshotDirectory, image: &Image) -> Result<Disk, StorageError> {
         let log = Log::create(&directory.path, image)?;
         Ok(Disk::new(directory, Store::create(&directory.store, image)?, log))
     }
@@ -53,7 +53,7 @@ impl Disk {
         mut store: Store,
         batch: &Batch,
         now: Time,
-    ) -> Result<Disk, Trouble> {
+    ) -> Result<Disk, StorageError> {
         guarded(|| {
             store.drop_outdated_runs()?;
             let changes = store.changes(batch)?;
@@ -72,7 +72,12 @@ impl Disk {
     }
 
     /// Writes a batch completely or not at all. Returns once it is on the disk in both copies.
-    pub fn write(&mut self, directory: &SnapshotDirectory, batch: &Batch, now: Time) -> Result<(), Trouble> {
+    pub fn write(
+        &mut self,
+        directory: &SnapshotDirectory,
+        batch: &Batch,
+        now: Time,
+    ) -> Result<(), StorageError> {
         guarded(|| {
             // If a file was truncated, writing to it would hide that.
             self.look(directory)?;
@@ -89,14 +94,14 @@ impl Disk {
     }
 
     /// Fails if a file has changed since this process wrote it.
-    pub fn look(&self, directory: &SnapshotDirectory) -> Result<(), Trouble> {
+    pub fn look(&self, directory: &SnapshotDirectory) -> Result<(), StorageError> {
         let files = [
             (directory.is_there(), directory.path.to_owned()),
             (self.store.is_there(), directory.store.to_owned()),
             (self.log.is_there(), directory.path.join(log::NAME)),
         ];
         match files.into_iter().find(|(is_there, _)| !is_there) {
-            Some((_, path)) => Err(Trouble::Gone(path)),
+            Some((_, path)) => Err(StorageError::Gone(path)),
             None => Ok(()),
         }
     }
@@ -109,7 +114,7 @@ impl Disk {
     }
 
     /// Rewrites both copies from the entries of the store.
-    pub fn rewrite(mut self, directory: &SnapshotDirectory) -> Result<Disk, Trouble> {
+    pub fn rewrite(mut self, directory: &SnapshotDirectory) -> Result<Disk, StorageError> {
         guarded(|| {
             let image = self.store.read_whole()?;
             drop(self);

@@ -111,7 +111,7 @@ pub(super) fn os_text(error: &io::Error) -> String {
 
 /// The reason why the store or the log does not work.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Trouble {
+pub(super) enum StorageError {
     #[error("{}", os_text(.0))]
     Io(#[from] io::Error),
     /// An error of sled, in its own words.
@@ -143,24 +143,24 @@ pub(super) enum Trouble {
     Open(#[from] OpenError),
 }
 
-impl From<sled::Error> for Trouble {
+impl From<sled::Error> for StorageError {
     fn from(error: sled::Error) -> Self {
         match error {
-            sled::Error::Io(error) => Trouble::Io(error),
-            sled::Error::Corruption { .. } => Trouble::Sled("checksum mismatch".to_owned()),
-            other => Trouble::Sled(other.to_string()),
+            sled::Error::Io(error) => StorageError::Io(error),
+            sled::Error::Corruption { .. } => StorageError::Sled("checksum mismatch".to_owned()),
+            other => StorageError::Sled(other.to_string()),
         }
     }
 }
 
 /// Runs code that uses sled. At some kinds of damage sled panics, and this function turns the panic into an error.
 /// Dropping a store can panic as well, so drop it in here.
-pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Trouble>) -> Result<T, Trouble> {
+pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
     panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         let line = text.and_then(|text| text.lines().next());
-        Err(Trouble::Sled(
+        Err(StorageError::Sled(
             line.unwrap_or("the storage engine (sled) failed").to_owned(),
         ))
     })

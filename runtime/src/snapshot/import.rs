@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use super::SnapshotConfig;
 use super::batch::Batch;
 use super::directory::SnapshotDirectory;
-use super::error::{OpenError, Trouble};
+use super::error::{OpenError, StorageError};
 use super::files::{self, is_missing};
 use super::image::{Image, Owner};
 use super::log::{self, Log};
@@ -23,7 +23,7 @@ use fyrd_keys::replace::{Access, replace};
 /// The result of preparing a snapshot's path.
 pub(super) struct Prepared {
     /// The locked directory, or the reason why there is none yet.
-    pub directory: Result<SnapshotDirectory, Trouble>,
+    pub directory: Result<SnapshotDirectory, StorageError>,
     /// The content of Serf's text snapshot, if one was at this path.
     pub text: Option<Imported>,
     /// The path to which that text was moved.
@@ -35,7 +35,7 @@ pub(super) struct Prepared {
 pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenError> {
     let path = &config.path;
     let mut prepared = Prepared {
-        directory: Err(Trouble::NoSnapshot),
+        directory: Err(StorageError::NoSnapshot),
         text: None,
         kept: None,
     };
@@ -60,9 +60,13 @@ pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenE
             prepared.text = Some(imported);
             match swapped {
                 Ok(kept) => prepared.kept = Some(kept),
-                Err(trouble) => {
-                    let is_mounted = matches!(&trouble, Trouble::Io(error) if is_mount_point(path, error));
-                    prepared.directory = Err(if is_mounted { Trouble::MountedFile } else { trouble });
+                Err(error) => {
+                    let is_mounted = matches!(&error, StorageError::Io(cause) if is_mount_point(path, cause));
+                    prepared.directory = Err(if is_mounted {
+                        StorageError::MountedFile
+                    } else {
+                        error
+                    });
                     return Ok(prepared);
                 }
             }
@@ -117,7 +121,7 @@ fn read(config: &SnapshotConfig, now: Time) -> Result<Option<Imported>, OpenErro
 }
 
 /// Replaces the text by a snapshot with the same content. Returns the path to which the text was moved.
-fn swap(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<PathBuf, Trouble> {
+fn swap(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<PathBuf, StorageError> {
     let path = &config.path;
     let beside = named(path, "importing");
     if !is_missing(&beside) {
@@ -140,7 +144,7 @@ fn swap(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<PathB
 
 /// Replaces the snapshot at the path by a text for Serf. Returns the path to which the snapshot was moved. The text is
 /// on the disk before the snapshot moves.
-pub(super) fn give_way(path: &Path, text: &str) -> io::Result<PathBuf> {
+pub(super) fn replace_with_text(path: &Path, text: &str) -> io::Result<PathBuf> {
     let beside = named(path, "exporting");
     replace(&beside, Access::Usual, |file| file.write_all(text.as_bytes())).map_err(|error| error.source)?;
     let kept = kept_name(path, "fyrd-exported");

@@ -17,7 +17,7 @@ use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, log, open};
 
 /// The state of the last run, and the recorder for this run. Without a snapshot, it is empty.
 #[derive(Debug, Default)]
-pub struct Past {
+pub struct Restored {
     /// The state from which the node starts.
     pub memory: Memory,
     /// True if the last run ended with a leave.
@@ -34,15 +34,15 @@ pub struct Past {
     pub watch: Option<Watch>,
 }
 
-impl Past {
+impl Restored {
     /// Opens the snapshot of this node, if it has one, and logs the warnings. Call this before any socket
     /// opens, so that a node never communicates without its clocks.
     ///
     /// # Errors
     /// Like [`open`].
-    pub fn open(path: Option<&Path>, node: &NodeConfig) -> Result<Past, OpenError> {
+    pub fn open(path: Option<&Path>, node: &NodeConfig) -> Result<Restored, OpenError> {
         let Some(path) = path else {
-            return Ok(Past::default());
+            return Ok(Restored::default());
         };
         let config = SnapshotConfig {
             path: path.to_owned(),
@@ -67,7 +67,7 @@ impl Past {
         for warning in &loaded.warnings {
             warn!(target: "serf", "{warning}");
         }
-        Ok(Past {
+        Ok(Restored {
             memory: loaded.memory,
             left: loaded.left,
             stays_away: loaded.not_rejoined > 0,
@@ -83,7 +83,7 @@ impl Past {
         has_living(&self.memory)
     }
 
-    /// Predicts [`Past::remembers_living`] without locking or changing the snapshot, which an agent may be using.
+    /// Predicts [`Restored::remembers_living`] without locking or changing the snapshot, which an agent may be using.
     pub fn would_remember_living(path: &Path, node: &NodeConfig) -> bool {
         let (now, rejoin_after_leave) = (clock::to_unix(clock::now()), node.rejoin_after_leave);
         if path.is_file() {

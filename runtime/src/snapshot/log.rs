@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
 use super::codec::{self, Change, Checkpoint, Cursor, RUNS};
-use super::error::Trouble;
+use super::error::StorageError;
 use super::files;
 use super::image::{Entries, Image, Owner};
 use fyrd_keys::replace::{Access, replace};
@@ -102,7 +102,7 @@ pub(super) struct Log {
 
 impl Log {
     /// Replaces the log in this directory by a new log with all entries.
-    pub fn create(dir: &Path, image: &Image) -> Result<Log, Trouble> {
+    pub fn create(dir: &Path, image: &Image) -> Result<Log, StorageError> {
         let path = dir.join(NAME);
         let entries = image.entries.iter();
         let entries = entries.map(|((tree, key), value)| (*tree, &**key, Some(&**value)));
@@ -122,11 +122,16 @@ impl Log {
     }
 
     /// Appends the changes of a batch. Returns once they are on the disk. The store must already have them on the disk.
-    pub fn append(&mut self, changes: &[Change], checkpoint: &Checkpoint, left: bool) -> Result<(), Trouble> {
+    pub fn append(
+        &mut self,
+        changes: &[Change],
+        checkpoint: &Checkpoint,
+        left: bool,
+    ) -> Result<(), StorageError> {
         let changes = changes.iter();
         let changes = changes.map(|(tree, key, value)| (*tree, &**key, value.as_deref()));
         let Some(file) = &mut self.file else {
-            return Err(Trouble::Gone(self.path.clone()));
+            return Err(StorageError::Gone(self.path.clone()));
         };
         file.seek(SeekFrom::Start(self.len))?;
         let len = write(file, &self.owner, checkpoint, left, Some(self.serial), changes)?;
@@ -209,7 +214,7 @@ pub(super) struct Found {
 }
 
 /// Reads the log in this directory without changing it.
-pub(super) fn read(dir: &Path) -> Result<Found, Trouble> {
+pub(super) fn read(dir: &Path) -> Result<Found, StorageError> {
     let mut found = Found::default();
     for name in [NAME, OTHER_NAME] {
         let mut bytes = Vec::new();
@@ -230,7 +235,7 @@ pub(super) fn read(dir: &Path) -> Result<Found, Trouble> {
 }
 
 /// Reads the bytes of a log. Returns its entries, and whether the log ends with an incomplete frame or flush.
-pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), Trouble> {
+pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), StorageError> {
     let (mut frames, end) = read_frames(bytes);
     // A flush only counts if all its frames are complete.
     let complete = frames
@@ -243,7 +248,7 @@ pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), Trouble> {
         return Ok((None, is_truncated));
     };
     if last.version > VERSION {
-        return Err(Trouble::Newer(last.version.into()));
+        return Err(StorageError::Newer(last.version.into()));
     }
     let mut entries = Entries::new();
     for changes in frames
@@ -383,7 +388,7 @@ mod tests {
         frame.version += 1;
         let body = rmp_serde::to_vec_named(&frame).unwrap();
         let later = [&bytes[..HEAD - 4], &crc32fast::hash(&body).to_be_bytes(), &body].concat();
-        assert!(matches!(replay(&later), Err(Trouble::Newer(2))));
+        assert!(matches!(replay(&later), Err(StorageError::Newer(2))));
     }
 
     #[test]

@@ -37,18 +37,18 @@ use std::time::{Duration, SystemTime};
 use fyrd_core::node::memory::Memory;
 use fyrd_core::time::Time;
 
-use error::Trouble;
+use error::StorageError;
 
 pub use backlog::Edit;
 pub use directory::SNAPSHOT_ASIDE;
 pub use drain::{keep_drain, kept_drain};
 pub use error::{Found, OpenError};
-pub use last_run::Past;
+pub use last_run::Restored;
 pub use mailbox::Backlog;
 pub use recorder::{Recorder, State, Status, Watch};
 pub use runs::{HandlerFacts, HandlerId, Payload, Process, Run, RunId, Stage};
 
-/// The schema of the store that this program writes.
+/// The schema of the store that this version writes.
 pub const SCHEMA: u32 = 1;
 
 /// The path of a snapshot, and the options for opening it.
@@ -109,14 +109,14 @@ pub struct Contents {
 /// Opens or creates a snapshot, and locks it for this process. Call it before any socket opens, because it blocks while
 /// it reads. `now` counts from the Unix epoch.
 ///
-/// A damaged snapshot is no error: the node starts with the entries that can be read. If the disk is full or cannot be
-/// written, that is no error either, and the recording begins once the disk works.
+/// A damaged snapshot is not an error: the node starts with the entries that can be read. If the disk is full or cannot be
+/// written, that is not an error either, and recording begins once the disk works.
 ///
 /// # Errors
 /// If the path is not usable, another process has the snapshot open, or a later version wrote it.
 pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
-    // The snapshot is opened on a separate thread, because on Linux that thread may get different rights on
-    // files.
+    // The snapshot is opened on a separate thread, because on Linux that thread may take on the file system
+    // permissions of the snapshot's owner.
     let path = config.path.clone();
     let opening = std::thread::Builder::new().spawn(move || {
         #[cfg(target_os = "linux")]
@@ -147,7 +147,7 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
         return Err(nothing(Found::Empty));
     }
     let _lock = directory::lock_to_read(path)?;
-    let log = log::read(path).map_err(|trouble| start::unopened(path, trouble))?;
+    let log = log::read(path).map_err(|error| start::open_error(path, error))?;
     let image = match log.image.filter(|image| image.is_whole) {
         Some(image) => Ok(image),
         // Snapshots of older versions have no log.
@@ -158,12 +158,12 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
             bytes: files::bytes_below(path),
             ..contents(image, worker::now())
         }),
-        Err(Trouble::Empty) if !log.exists => Err(nothing(Found::NothingYet)),
-        Err(trouble) => Err(start::unopened(path, trouble)),
+        Err(StorageError::Empty) if !log.exists => Err(nothing(Found::NothingYet)),
+        Err(error) => Err(start::open_error(path, error)),
     }
 }
 
-/// Reads the bytes of a log, for fuzzers. Times after `now` become `now`.
+/// Decodes a log, for fuzzers. Times after `now` become `now`.
 pub fn read_log(bytes: &[u8], now: Time) -> Option<Contents> {
     let (image, _) = log::replay(bytes).ok()?;
     image.map(|image| contents(image, now))
@@ -183,12 +183,12 @@ fn contents(image: image::Image, now: Time) -> Contents {
     }
 }
 
-/// Replaces a snapshot by a text snapshot for Serf. Returns the path to which the old snapshot was moved. No process
+/// Replaces a snapshot with one in Serf's text format. Returns the path to which the old snapshot was moved. No process
 /// may have it open.
 ///
 /// # Errors
 /// If there is no snapshot at the path, or the disk cannot be written.
-pub fn give_way(path: &Path, text: &str) -> Result<PathBuf, OpenError> {
+pub fn replace_with_text(path: &Path, text: &str) -> Result<PathBuf, OpenError> {
     read(path)?;
-    import::give_way(path, text).map_err(OpenError::io("write", path))
+    import::replace_with_text(path, text).map_err(OpenError::io("write", path))
 }

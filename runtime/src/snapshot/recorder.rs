@@ -85,7 +85,7 @@ impl Watch {
             .busy
             .filter(|since| clock::now().since(*since) > SNAPSHOT_STALL)
             .map(|since| (since, "the disk is not responding".to_owned()));
-        let state = match progress.trouble.clone().or(stalled) {
+        let state = match progress.failure.clone().or(stalled) {
             None => State::Recording,
             Some((since, reason)) => State::Degraded { since, reason },
         };
@@ -405,7 +405,7 @@ mod tests {
         bench.recorder.commit(commit(2));
         let whole = bench.parcel().unwrap();
         assert!(whole.is_whole && whole.beginning == 2 && whole.batch.len() == 0);
-        bench.progress.send_modify(|progress| progress.trouble = None);
+        bench.progress.send_modify(|progress| progress.failure = None);
         assert_eq!(status(&bench), State::Recording);
         let long_ago = clock::now() - SNAPSHOT_STALL * 2;
         bench

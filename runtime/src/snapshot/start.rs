@@ -18,7 +18,7 @@ use super::backlog::Runs;
 use super::batch::Batch;
 use super::directory::SnapshotDirectory;
 use super::disk::Disk;
-use super::error::{OpenError, Trouble, close};
+use super::error::{OpenError, StorageError, close};
 use super::files::is_missing;
 use super::image::{Image, Owner};
 use super::mailbox::Mailbox;
@@ -46,14 +46,14 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
     }
     let directory = match place.directory {
         Ok(directory) => directory,
-        Err(trouble) => {
+        Err(error) => {
             let text = place.text.unwrap_or_default();
             (loaded.memory, loaded.left) = (text.memory, text.left);
             let owner = Owner {
                 node: config.node.clone(),
                 identity: new_identity()?,
             };
-            return begin(config, loaded, None, owner, Err(trouble), Runs::default());
+            return begin(config, loaded, None, owner, Err(error), Runs::default());
         }
     };
     loaded.warnings.extend(directory.warning.clone());
@@ -109,7 +109,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
             runs.record_all(&mut batch);
             Disk::create(&directory, &owner, &batch, time)
         }
-        Err(trouble) => Err(trouble),
+        Err(error) => Err(error),
     };
     let parked = match stays_away {
         true => std::mem::take(&mut loaded.memory.members),
@@ -158,12 +158,12 @@ fn begin(
     loaded: Loaded,
     directory: Option<SnapshotDirectory>,
     owner: Owner,
-    disk: Result<Disk, Trouble>,
+    disk: Result<Disk, StorageError>,
     runs: Runs,
 ) -> Result<(Loaded, Recorder), OpenError> {
     let mut begun = Progress::new(loaded.memory.marks);
-    if let Err(trouble) = &disk {
-        begun.fail(trouble.to_string());
+    if let Err(error) = &disk {
+        begun.fail(error.to_string());
     }
     let (progress, view) = watch::channel(begun);
     let (path, mailbox) = (config.path.clone(), Arc::new(Mailbox::new(runs)));
@@ -190,13 +190,13 @@ fn new_identity() -> Result<u128, OpenError> {
 struct Choice {
     image: Image,
     /// The store, if it counts. `None` if a new store must be written. An error if no store can be written for now.
-    store: Result<Option<Store>, Trouble>,
+    store: Result<Option<Store>, StorageError>,
 }
 
 /// Reads both copies and decides which copy counts. A store that does not count is set aside.
 fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, OpenError> {
     let path = &directory.path;
-    let read_log = || log::read(path).map_err(|trouble| unopened(path, trouble));
+    let read_log = || log::read(path).map_err(|error| open_error(path, error));
     let mut log = read_log()?;
     if let Some(image) = &mut log.image {
         // The entries take as much memory as those of the store, which nearly always counts.
@@ -204,8 +204,8 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
     }
     let log_is_whole = log.image.as_ref().is_some_and(|log| log.is_whole);
     let (read, reason) = match Store::open(&directory.store) {
-        Err(Trouble::Newer(found)) => return Err(unopened(path, Trouble::Newer(found))),
-        Err(trouble) => (None, trouble),
+        Err(StorageError::Newer(found)) => return Err(open_error(path, StorageError::Newer(found))),
+        Err(error) => (None, error),
         Ok((store, image)) => {
             let newest = match &log.image {
                 Some(log) if [0, log.owner.identity].contains(&image.owner.identity) => log.checkpoint.serial,
@@ -225,8 +225,8 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
             }
             close(store);
             let reason = match image.is_whole {
-                true => Trouble::Behind(behind),
-                false => Trouble::Damaged,
+                true => StorageError::Behind(behind),
+                false => StorageError::Damaged,
             };
             (Some(image), reason)
         }
@@ -243,13 +243,15 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
     // A log without a store comes from a first start that was killed, or from an import.
     let has_begun = log.image.as_ref().is_some_and(|log| log.entries.is_empty());
     let is_new = !log.exists || has_begun || loaded.imported.is_some();
-    let is_new = is_new && matches!(reason, Trouble::Empty);
+    let is_new = is_new && matches!(reason, StorageError::Empty);
     let image = match (log.image, read) {
         (Some(log), Some(read)) if read.is_whole && read.checkpoint.serial >= log.checkpoint.serial => read,
         (Some(log), Some(read)) if !log.is_whole => log.merge(read),
         (Some(image), _) | (None, Some(image)) => image,
         // The store may be undamaged and complete, so no new store may take its place.
-        (None, None) if is_refused(&reason) && log.exists => return Err(unopened(&directory.store, reason)),
+        (None, None) if is_refused(&reason) && log.exists => {
+            return Err(open_error(&directory.store, reason));
+        }
         (None, None) => Image::default(),
     };
     if is_refused(&reason) {
@@ -260,7 +262,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
         let aside = (!is_missing(&directory.store)).then(|| directory.set_aside());
         let aside = match aside {
             None => String::new(),
-            Some(Err(error)) => format!(", and could not be moved aside: {}", Trouble::Io(error)),
+            Some(Err(error)) => format!(", and could not be moved aside: {}", StorageError::Io(error)),
             Some(Ok(to)) => {
                 let text = format!(", and has been moved to {}", to.display());
                 loaded.set_aside = Some(to);
@@ -281,15 +283,15 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
     Ok(Choice { image, store })
 }
 
-/// Turns the trouble with a snapshot's copies into the error for the user.
-pub(super) fn unopened(path: &Path, trouble: Trouble) -> OpenError {
-    match trouble {
-        Trouble::Newer(found) => OpenError::Newer {
+/// Converts an error of the store or the log into the error for the user.
+pub(super) fn open_error(path: &Path, error: StorageError) -> OpenError {
+    match error {
+        StorageError::Newer(found) => OpenError::Newer {
             path: path.to_owned(),
             found,
             known: SCHEMA,
         },
-        Trouble::Io(source) => OpenError::io("open", path)(source),
+        StorageError::Io(source) => OpenError::io("open", path)(source),
         _ => OpenError::Damaged {
             path: path.to_owned(),
         },

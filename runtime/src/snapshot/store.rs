@@ -3,7 +3,7 @@
 //! A batch is one transaction over all trees, so after a crash the store has the state of some batch, never a mixture.
 //! The checkpoint in `clocks` is part of the transaction, and a reader compares the trees with its sums.
 //!
-//! At some kinds of damage sled panics, even when it is dropped. So all code that uses a store runs in
+//! Some kinds of corruption make sled panic, even on drop, so all code that uses a store runs in
 //! [`guarded`](super::error::guarded).
 
 use std::cell::Cell;
@@ -20,25 +20,25 @@ use sled::{Transactional, Tree};
 use super::SCHEMA;
 use super::batch::Batch;
 use super::codec::{self, Change, Checkpoint, MEMBERS, RUNS, SEEN};
-use super::error::{Trouble, close, guarded};
+use super::error::{StorageError, close, guarded};
 use super::files;
 use super::image::{Entries, Image, Owner};
 use super::sled_threads::{self, Watchdog};
 use fyrd_core::time::Time;
 use fyrd_keys::replace::sync_directory;
 
-/// The time limit for reading the store. After that, the store counts as unreadable. Reading 100,000 members takes a
+/// The timeout for reading the store. After that, the store counts as unreadable. Reading 100,000 members takes a
 /// few seconds.
-const SNAPSHOT_READ: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The size of the pages that sled may keep in memory. The store never reaches it, because sled cannot read back a page
+/// The capacity of sled's page cache. The store never reaches it, because sled cannot read back a page
 /// that it dropped in the middle of a transaction.
-const SNAPSHOT_CACHE: u64 = 1 << 30;
+const CACHE_CAPACITY: u64 = 1 << 30;
 
 /// An open store.
 #[derive(Debug)]
 pub(super) struct Store {
-    // The trees stand before `db` and are dropped first, because dropping sled writes to the disk.
+    // The trees are declared before `db` and are dropped first, because dropping sled writes to the disk.
     members: Tree,
     seen: Tree,
     runs: Tree,
@@ -63,18 +63,18 @@ const CHECKPOINT: &[u8] = b"now";
 /// The length of the segments in sled's file.
 const SEGMENT: u64 = 512 * 1024;
 
-/// While sled's file keeps its length, its smaller files are measured once in this number of batches.
+/// While sled's file keeps its length, its smaller files are measured only once in this many batches.
 const LIST_EVERY: u64 = 16;
 
 /// The number of entries that are added to a new store at a time. sled holds them in memory twice meanwhile.
 const CHUNK: usize = 512;
 
 impl Store {
-    /// Opens the store in a directory and reads all its entries. There is a time limit, because sled can wait for ever
-    /// for one of its own threads that has failed at a damaged place.
-    pub fn open(dir: &Path) -> Result<(Store, Image), Trouble> {
+    /// Opens the store in a directory and reads all its entries. This has a timeout, because sled can wait forever
+    /// for one of its own threads that has panicked on corrupt data.
+    pub fn open(dir: &Path) -> Result<(Store, Image), StorageError> {
         if files::is_missing(dir) {
-            return Err(Trouble::Empty);
+            return Err(StorageError::Empty);
         }
         // A kill can leave an incomplete file of sled's own snapshots, which sled treats as damage. The file is not
         // needed, because `db` has the same content.
@@ -83,22 +83,24 @@ impl Store {
                 fs::remove_file(dir.join(name))?;
             }
         }
-        let (tell, hear) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let dir = dir.to_owned();
         let read = move || {
             let mut store = Store::at(&dir)?;
             let image = store.read()?;
             Ok((store, image))
         };
-        let run = move || drop(tell.send(guarded(read)));
+        let run = move || drop(sender.send(guarded(read)));
         thread::Builder::new()
             .name("snapshot-read".to_owned())
             .spawn(run)?;
-        hear.recv_timeout(SNAPSHOT_READ).unwrap_or(Err(Trouble::Hangs))
+        receiver
+            .recv_timeout(READ_TIMEOUT)
+            .unwrap_or(Err(StorageError::Hangs))
     }
 
-    /// Replaces the store in this directory by a new store. Returns once the new store is on the disk.
-    pub fn create(dir: &Path, image: &Image) -> Result<Store, Trouble> {
+    /// Replaces the store in this directory with a new one. Returns once the new store is on the disk.
+    pub fn create(dir: &Path, image: &Image) -> Result<Store, StorageError> {
         if !files::is_missing(dir) {
             files::once_closed(|| fs::remove_dir_all(dir))?;
         }
@@ -130,7 +132,7 @@ impl Store {
         Ok(store)
     }
 
-    fn at(dir: &Path) -> Result<Store, Trouble> {
+    fn at(dir: &Path) -> Result<Store, StorageError> {
         let db = open_sled(dir)?;
         // sled creates its files so that all users can read them.
         files::make_private(dir);
@@ -154,21 +156,21 @@ impl Store {
         })
     }
 
-    pub fn set_owner(&mut self, owner: &Owner) -> Result<(), Trouble> {
+    pub fn set_owner(&mut self, owner: &Owner) -> Result<(), StorageError> {
         self.meta.insert("node", owner.node.as_str())?;
         self.meta.insert("identity", &owner.identity.to_be_bytes())?;
         self.meta.insert("schema", &SCHEMA.to_be_bytes())?;
         Ok(())
     }
 
-    /// Reads all entries up to the first damage.
-    pub fn read(&mut self) -> Result<Image, Trouble> {
+    /// Reads all entries up to the first corrupt one.
+    pub fn read(&mut self) -> Result<Image, StorageError> {
         let meta = |key: &str| Ok::<_, sled::Error>(self.meta.get(key)?.unwrap_or_default());
         match codec::Cursor(&meta("schema")?).u32() {
             Some(SCHEMA) => {}
-            Some(schema) if schema > SCHEMA => return Err(Trouble::Newer(schema)),
-            _ if self.members.is_empty() && self.seen.is_empty() => return Err(Trouble::Empty),
-            _ => return Err(Trouble::Damaged),
+            Some(schema) if schema > SCHEMA => return Err(StorageError::Newer(schema)),
+            _ if self.members.is_empty() && self.seen.is_empty() => return Err(StorageError::Empty),
+            _ => return Err(StorageError::Damaged),
         }
         let mut entries = Entries::new();
         for (kind, tree) in [(MEMBERS, &self.members), (SEEN, &self.seen), (RUNS, &self.runs)] {
@@ -197,8 +199,8 @@ impl Store {
         self.checkpoint.runs.count == 0 && !self.runs.is_empty()
     }
 
-    /// Removes such runs.
-    pub fn drop_outdated_runs(&mut self) -> Result<(), Trouble> {
+    /// Removes the runs that the checkpoint does not cover.
+    pub fn drop_outdated_runs(&mut self) -> Result<(), StorageError> {
         if self.has_outdated_runs() {
             self.runs.clear()?;
         }
@@ -206,17 +208,17 @@ impl Store {
     }
 
     /// Reads all entries. Fails if any of them is missing.
-    pub fn read_whole(&mut self) -> Result<Image, Trouble> {
+    pub fn read_whole(&mut self) -> Result<Image, StorageError> {
         let image = self.read()?;
         match image.is_whole {
             true => Ok(image),
-            false => Err(Trouble::Damaged),
+            false => Err(StorageError::Damaged),
         }
     }
 
     /// The changes that a batch makes to the entries. The keys to remove are looked up here, because the batch only
     /// knows their prefixes.
-    pub fn changes(&self, batch: &Batch) -> Result<Vec<Change>, Trouble> {
+    pub fn changes(&self, batch: &Batch) -> Result<Vec<Change>, StorageError> {
         let mut changes = Vec::new();
         for prefix in codec::removed(batch) {
             for key in self.seen.scan_prefix(prefix).keys() {
@@ -233,7 +235,7 @@ impl Store {
     }
 
     /// Applies the changes of a batch, either all or none. They are on the disk after the next flush.
-    pub fn apply(&mut self, changes: &[Change], batch: &Batch, now: Time) -> Result<(), Trouble> {
+    pub fn apply(&mut self, changes: &[Change], batch: &Batch, now: Time) -> Result<(), StorageError> {
         let after = Cell::new(self.checkpoint);
         let applied = (&self.members, &self.seen, &self.runs, &self.clocks, &self.meta).transaction(
             |(members, seen, runs, clocks, meta)| {
@@ -268,8 +270,8 @@ impl Store {
                 Ok(())
             },
         );
-        applied.map_err(|error: TransactionError<Trouble>| match error {
-            TransactionError::Abort(trouble) => trouble,
+        applied.map_err(|error: TransactionError<StorageError>| match error {
+            TransactionError::Abort(error) => error,
             TransactionError::Storage(error) => error.into(),
         })?;
         self.checkpoint = after.get();
@@ -278,7 +280,7 @@ impl Store {
 
     /// Writes all changes to the disk, and returns when that is done. On Linux, sled's own flush syncs
     /// neither the file's size nor the disk's cache.
-    pub fn flush(&mut self) -> Result<(), Trouble> {
+    pub fn flush(&mut self) -> Result<(), StorageError> {
         self.watchdog.flush(&self.db)?;
         if let Some(file) = &self.file {
             file.sync_data()?;
@@ -291,7 +293,7 @@ impl Store {
     }
 
     /// True if the file is still the one that this process wrote. It may be shorter by whole segments, because sled
-    /// itself cuts these off.
+    /// itself truncates it.
     pub fn is_there(&self) -> bool {
         let len = files::length_if_same(self.file.as_ref(), &self.dir.join(DATABASE));
         len.is_some_and(|len| len >= self.len || (len > 0 && len % SEGMENT == 0))
@@ -305,7 +307,7 @@ impl Store {
 
 /// Reads a store through a temporary copy, for a store that cannot or must not be written: sled writes to each store
 /// that it opens. Fails if any entry is missing.
-pub(super) fn read_copy(dir: &Path) -> Result<Image, Trouble> {
+pub(super) fn read_copy(dir: &Path) -> Result<Image, StorageError> {
     let copy = files::scratch_directory()?;
     for name in files::names(dir) {
         let file = dir.join(&name);
@@ -317,20 +319,20 @@ pub(super) fn read_copy(dir: &Path) -> Result<Image, Trouble> {
     close(store);
     match image.is_whole {
         true => Ok(image),
-        false => Err(Trouble::Damaged),
+        false => Err(StorageError::Damaged),
     }
 }
 
 /// The time for which sled's threads may still hold the files, and so sled's lock, after a store was closed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn open_sled(dir: &Path) -> Result<sled::Db, Trouble> {
+fn open_sled(dir: &Path) -> Result<sled::Db, StorageError> {
     sled_threads::start_pool();
     let until = Instant::now() + LOCK_TIMEOUT;
     loop {
         let config = sled::Config::new()
             .path(dir)
-            .cache_capacity(SNAPSHOT_CACHE)
+            .cache_capacity(CACHE_CAPACITY)
             .mode(sled::Mode::LowSpace)
             .segment_size(SEGMENT as usize)
             .flush_every_ms(None);
@@ -352,7 +354,7 @@ fn lock_error(error: &io::Error) -> (bool, bool) {
 }
 
 /// True if the system refuses to open the store. The store itself may then be undamaged.
-pub(super) fn is_refused(trouble: &Trouble) -> bool {
+pub(super) fn is_refused(error: &StorageError) -> bool {
     use ErrorKind::*;
     const REFUSALS: [ErrorKind; 6] = [
         PermissionDenied,
@@ -362,7 +364,7 @@ pub(super) fn is_refused(trouble: &Trouble) -> bool {
         OutOfMemory,
         TimedOut,
     ];
-    matches!(trouble, Trouble::Io(error) if REFUSALS.contains(&error.kind()) || lock_error(error).0)
+    matches!(error, StorageError::Io(cause) if REFUSALS.contains(&cause.kind()) || lock_error(cause).0)
 }
 
 #[cfg(test)]
@@ -382,7 +384,7 @@ mod tests {
         // A socket cannot be synced.
         let (socket, _other) = UnixStream::pair().unwrap();
         let database = store.file.replace(File::from(OwnedFd::from(socket)));
-        assert!(matches!(store.flush(), Err(Trouble::Io(_))));
+        assert!(matches!(store.flush(), Err(StorageError::Io(_))));
         store.file = database;
         store.flush().unwrap();
     }
@@ -392,11 +394,11 @@ mod tests {
     fn a_store_without_a_schema_is_damaged_only_if_it_has_entries() {
         let directory = tempfile::tempdir().unwrap();
         let mut store = Store::at(directory.path()).unwrap();
-        assert!(matches!(store.read(), Err(Trouble::Empty)));
+        assert!(matches!(store.read(), Err(StorageError::Empty)));
         store.seen.insert("key", "value").unwrap();
-        assert!(matches!(store.read(), Err(Trouble::Damaged)));
+        assert!(matches!(store.read(), Err(StorageError::Damaged)));
         store.meta.insert("schema", &0_u32.to_be_bytes()).unwrap();
-        assert!(matches!(store.read(), Err(Trouble::Damaged)));
+        assert!(matches!(store.read(), Err(StorageError::Damaged)));
     }
 
     /// Otherwise an intact store would be set aside as damaged.
@@ -406,13 +408,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let holder = open_sled(directory.path()).unwrap();
         assert!(is_refused(&sled::open(directory.path()).unwrap_err().into()));
-        assert!(!is_refused(&Trouble::Io(ErrorKind::UnexpectedEof.into())));
-        let (tell, hear) = mpsc::channel();
+        assert!(!is_refused(&StorageError::Io(ErrorKind::UnexpectedEof.into())));
+        let (sender, receiver) = mpsc::channel();
         let dir = directory.path().to_owned();
-        thread::spawn(move || tell.send(open_sled(&dir).is_ok()));
-        assert!(hear.recv_timeout(Duration::from_millis(300)).is_err());
+        thread::spawn(move || sender.send(open_sled(&dir).is_ok()));
+        assert!(receiver.recv_timeout(Duration::from_millis(300)).is_err());
         drop(holder);
-        assert_eq!(hear.recv(), Ok(true));
+        assert_eq!(receiver.recv(), Ok(true));
     }
 
     /// The log would hide a loss until it is damaged itself.

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use super::SnapshotConfig;
 use super::directory::SnapshotDirectory;
 use super::disk::Disk;
-use super::error::{Trouble, close};
+use super::error::{StorageError, close};
 use super::image::Owner;
 use super::import::{self, Prepared};
 use super::mailbox::{Mailbox, Next, Parcel};
@@ -29,7 +29,7 @@ const SNAPSHOT_FLUSH: Duration = Duration::from_millis(100);
 /// The first and the longest pause before the thread tries a failed disk again.
 const SNAPSHOT_RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// The minimum time between two log lines about the same trouble.
+/// The minimum time between two log lines about the same failure.
 const SNAPSHOT_LOG: Duration = Duration::from_secs(60);
 
 /// The interval at which the files are checked while nothing is written, so that the operator soon learns if they were
@@ -48,7 +48,7 @@ pub(super) struct Progress {
     /// Parcels that belong to this beginning or to an earlier beginning are dropped.
     pub lost: u64,
     /// The time since which nothing is recorded, and the reason.
-    pub trouble: Option<(Time, String)>,
+    pub failure: Option<(Time, String)>,
     /// The time since which the thread has been waiting for the disk.
     pub busy: Option<Time>,
     pub bytes: u64,
@@ -69,9 +69,9 @@ impl Progress {
 
     /// Notes that nothing is recorded from now on.
     pub fn fail(&mut self, reason: String) {
-        let since = self.trouble.take().map(|(since, _)| since);
+        let since = self.failure.take().map(|(since, _)| since);
         self.failures += u64::from(since.is_none());
-        self.trouble = Some((since.unwrap_or_else(clock::now), reason));
+        self.failure = Some((since.unwrap_or_else(clock::now), reason));
         self.lost = self.beginning;
         self.busy = None;
     }
@@ -105,7 +105,7 @@ impl Worker {
         config: SnapshotConfig,
         owner: Owner,
         directory: Option<SnapshotDirectory>,
-        disk: Result<Disk, Trouble>,
+        disk: Result<Disk, StorageError>,
         mailbox: Arc<Mailbox>,
         progress: watch::Sender<Progress>,
     ) -> Self {
@@ -129,7 +129,7 @@ impl Worker {
                 worker.disk = Some(disk);
                 worker.show(|_| {});
             }
-            Err(trouble) => worker.fail(&trouble),
+            Err(error) => worker.fail(&error),
         }
         worker
     }
@@ -160,13 +160,13 @@ impl Worker {
             self.settle(parcel);
             self.shrink()
         });
-        if let Err(trouble) = written {
-            self.fail(&trouble);
+        if let Err(error) = written {
+            self.fail(&error);
         }
     }
 
-    fn try_write(&mut self, parcel: &Parcel) -> Result<(), Trouble> {
-        let gone = || Trouble::Gone(self.config.path.clone());
+    fn try_write(&mut self, parcel: &Parcel) -> Result<(), StorageError> {
+        let gone = || StorageError::Gone(self.config.path.clone());
         let directory = self.directory.as_ref().ok_or_else(gone)?;
         if parcel.is_whole {
             close(self.disk.take());
@@ -178,7 +178,7 @@ impl Worker {
     }
 
     /// Rewrites the store if sled's file has grown too much, because the file does not shrink by itself.
-    fn shrink(&mut self) -> Result<(), Trouble> {
+    fn shrink(&mut self) -> Result<(), StorageError> {
         if let Some(directory) = &self.directory
             && let Some(disk) = self.disk.take_if(|disk| disk.is_large())
         {
@@ -202,15 +202,15 @@ impl Worker {
         let now = Instant::now();
         (self.due, self.next_look) = (now + SNAPSHOT_FLUSH, now + SNAPSHOT_LOOK);
         (self.retry.1, self.asked) = (SNAPSHOT_RETRY.0 / 2, false);
-        let trouble = self.progress.borrow().trouble.clone();
+        let failure = self.progress.borrow().failure.clone();
         self.show(|progress| {
             progress.durable = parcel.batch.marks;
             progress.stored = parcel.number;
-            progress.trouble = None;
+            progress.failure = None;
             progress.flushes += 1;
             progress.last_flush = Some(clock::now());
         });
-        if let Some((since, _)) = trouble {
+        if let Some((since, _)) = failure {
             let lasted = clock::now().since(since).as_secs();
             info!(target: "serf", "snapshot: recording again after {lasted}s");
             self.trouble_told.reset();
@@ -231,21 +231,21 @@ impl Worker {
     fn look(&mut self) {
         self.next_look = Instant::now() + SNAPSHOT_LOOK;
         if let (Some(disk), Some(directory)) = (&self.disk, &self.directory)
-            && let Err(trouble) = disk.look(directory)
+            && let Err(error) = disk.look(directory)
         {
-            self.fail(&trouble);
+            self.fail(&error);
         }
     }
 
     /// Closes the store, and sets the time at which the disk is tried again.
-    fn fail(&mut self, trouble: &Trouble) {
+    fn fail(&mut self, error: &StorageError) {
         let pause = (self.retry.1 * 2).min(SNAPSHOT_RETRY.1);
         // If only a file was removed, the disk may be fine, so the next attempt follows at once.
-        let is_gone = matches!(trouble, Trouble::Gone(_)) && self.disk.is_some();
+        let is_gone = matches!(error, StorageError::Gone(_)) && self.disk.is_some();
         let wait = if is_gone { Duration::ZERO } else { pause };
         (self.retry, self.asked) = ((Instant::now() + wait, pause), false);
         close(self.disk.take());
-        let reason = trouble.to_string();
+        let reason = error.to_string();
         let path = self.config.path.display();
         if self.trouble_told.allows(Instant::now()) {
             warn!(
@@ -263,7 +263,7 @@ impl Worker {
         }
         match self.take_directory() {
             Ok(()) => self.ask(),
-            Err(trouble) => self.fail(&trouble),
+            Err(error) => self.fail(&error),
         }
     }
 
@@ -282,7 +282,7 @@ impl Worker {
     }
 
     /// Makes sure that the directory exists and is locked, even if it was missing at the start or was removed since.
-    fn take_directory(&mut self) -> Result<(), Trouble> {
+    fn take_directory(&mut self) -> Result<(), StorageError> {
         if self.directory.as_ref().is_some_and(SnapshotDirectory::is_there) {
             return Ok(());
         }
@@ -313,8 +313,8 @@ mod tests {
     use super::*;
     use crate::snapshot::batch::Batch;
 
-    fn full() -> Trouble {
-        Trouble::Sled("full".to_owned())
+    fn full() -> StorageError {
+        StorageError::Sled("full".to_owned())
     }
 
     /// A worker over a new snapshot.
@@ -382,13 +382,13 @@ mod tests {
         bench.worker.fail(&full());
         bench.worker.write(&parcel(1, 1));
         let seen = bench.progress();
-        assert!(seen.trouble.is_some());
+        assert!(seen.failure.is_some());
         assert_eq!((seen.stored, seen.durable), (0, marks(0)));
         bench.retry();
         assert_eq!(bench.progress().beginning, 2);
         bench.worker.write(&parcel(2, 2));
         let seen = bench.progress();
-        assert!(seen.trouble.is_none());
+        assert!(seen.failure.is_none());
         assert_eq!((seen.stored, seen.durable, seen.failures), (2, marks(2), 1));
     }
 
@@ -430,8 +430,8 @@ mod tests {
             .open(bench.directory.path().join(crate::snapshot::log::NAME));
         log.unwrap().set_len(10).unwrap();
         bench.worker.look();
-        let trouble = bench.progress().trouble.map(|(_, reason)| reason);
-        assert!(trouble.is_some_and(|reason| reason.contains(crate::snapshot::log::NAME)));
+        let failure = bench.progress().failure.map(|(_, reason)| reason);
+        assert!(failure.is_some_and(|reason| reason.contains(crate::snapshot::log::NAME)));
     }
 
     /// The recorder takes a disk that stays busy for one that hangs.

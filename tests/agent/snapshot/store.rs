@@ -18,7 +18,7 @@ use fyrd_core::swim::members::Facts;
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{
-    self, Loaded, Past, Recorder, Run, SNAPSHOT_ASIDE, SnapshotConfig, Stage, State,
+    self, Loaded, Recorder, Restored, Run, SNAPSHOT_ASIDE, SnapshotConfig, Stage, State,
 };
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -445,14 +445,14 @@ fn a_start_and_its_prediction_agree_on_whether_there_are_members_to_rejoin() {
         let (address, profile) = (([127, 0, 0, 1], 7946).into(), Profile::builtin("lan").unwrap());
         let mut node = NodeConfig::new(name, address, profile, 1);
         node.rejoin_after_leave = rejoin_after_leave;
-        let predicted = Past::would_remember_living(&path, &node);
-        let past = Past::open(Some(&path), &node).unwrap();
+        let predicted = Restored::would_remember_living(&path, &node);
+        let restored = Restored::open(Some(&path), &node).unwrap();
         assert_eq!(
-            (predicted, past.remembers_living(), past.stays_away),
+            (predicted, restored.remembers_living(), restored.stays_away),
             (rejoins, rejoins, stays_away),
             "{name}, {status:?}, left: {has_left}, rejoin: {rejoin_after_leave}"
         );
-        run(past.recorder.unwrap().finish(TIMEOUT));
+        run(restored.recorder.unwrap().finish(TIMEOUT));
     }
 }
 

@@ -52,7 +52,7 @@ use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Resolve;
-use fyrd_runtime::snapshot::Past;
+use fyrd_runtime::snapshot::Restored;
 
 /// The interval at which the name of the gateway is looked up.
 const GATEWAY_LOOK_UP: Duration = Duration::from_secs(60);
@@ -180,7 +180,7 @@ async fn open(
     signals: &mut Signals,
     console: &Console,
 ) -> Result<Option<Parts>, Problem> {
-    setup.driver.past = Past::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
+    setup.driver.restored = Restored::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
         format!(
             "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot: failed to open \
              snapshot: {error}"
@@ -334,7 +334,7 @@ async fn summarise_log(console: Console) {
 /// Opens the gossip sockets and creates the node.
 async fn create(setup: &mut Setup) -> Result<Instance, Problem> {
     // The address to announce is chosen first, so that no socket is opened if there is none.
-    let bind = own_address::choose(setup, setup.driver.past.remembers_living())?;
+    let bind = own_address::choose(setup, setup.driver.restored.remembers_living())?;
     let config = &mut setup.driver;
     let sockets = Sockets::open(bind)
         .await
@@ -431,7 +431,7 @@ fn make_agent(
     console: &Console,
 ) -> Result<Agent, Problem> {
     let (options, driver) = (&setup.options, &instance.handle);
-    let watch = setup.driver.past.watch.clone();
+    let watch = setup.driver.restored.watch.clone();
     let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let token = admin_socket::socket(options).map(|_| admin_socket::make_token());
     let token = token.transpose()?;

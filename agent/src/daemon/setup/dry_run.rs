@@ -20,7 +20,7 @@ use crate::secret::Secret;
 use fyrd_core::endpoint::Addresses;
 use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot::Past;
+use fyrd_runtime::snapshot::Restored;
 
 /// Performs a start up to the first socket, and probes the ports and directories that the rest of it needs. This
 /// blocks.
@@ -72,7 +72,7 @@ fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
     // The snapshot may be large, and matters only on a host without an address.
     if own_address::choose(&mut setup, false).is_err() {
         let snapshot = setup.snapshot.as_deref();
-        let remembers = snapshot.is_some_and(|path| Past::would_remember_living(path, setup.node()));
+        let remembers = snapshot.is_some_and(|path| Restored::would_remember_living(path, setup.node()));
         own_address::choose(&mut setup, remembers)?;
     }
     let has_any = matches!(&setup.driver.addresses, Addresses::Local(list) if !list.is_empty());
