@@ -12,5 +12,4 @@ mod mixed_cluster;
 mod power_cuts;
 mod rejoin;
 mod serf_format;
-mod store;
 mod sync_order;

@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -44,16 +43,17 @@ fn open(path: &Path) -> (Loaded, Recorder) {
     snapshot::open(settings(path), NOW).unwrap()
 }
 
-/// Opens a store. sled's threads may hold its lock for a moment after the recorder has ended.
-fn open_sled(path: &Path) -> sled::Db {
+/// Stops a recorder, and waits until sled's threads have released the store. On Windows, its file cannot be read or
+/// moved before that.
+async fn finish(recorder: Recorder) {
+    let path = recorder.watch().status().path;
+    recorder.finish(TIMEOUT).await;
     let until = Instant::now() + TIMEOUT;
-    loop {
-        match sled::open(path) {
-            Err(sled::Error::Io(error)) if Instant::now() < until => {
-                assert!(error.to_string().contains("could not acquire lock"), "{error}");
-                std::thread::sleep(Duration::from_millis(5));
-            }
-            result => return result.unwrap(),
+    for entry in fs::read_dir(path).unwrap() {
+        let database = entry.unwrap().path().join("db");
+        while fs::File::open(&database).is_ok_and(|file| file.try_lock().is_err()) {
+            assert!(Instant::now() < until, "{} stays locked", database.display());
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 }
@@ -171,7 +171,7 @@ fn a_start_finds_what_the_last_run_recorded() {
         close(&mut recorder, marks(20), false);
         let watch = recorder.watch();
         let flushes = watch.status().flushes;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         assert_eq!(watch.status().flushes, flushes + 1, "an end flushes once");
 
         let (loaded, recorder) = open(&path);
@@ -185,7 +185,7 @@ fn a_start_finds_what_the_last_run_recorded() {
         assert_eq!(sorted(loaded.memory), expected);
         assert!(!loaded.left);
         assert_eq!(recorder.watch().status().durable, marks(20));
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
     });
 }
 
@@ -204,11 +204,11 @@ fn a_second_opener_is_told_who_has_the_snapshot() {
             expected
         );
         assert_eq!(snapshot::read(&path).unwrap_err().to_string(), expected);
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         let contents = snapshot::read(&path).unwrap();
         assert_eq!((contents.node.as_str(), contents.schema), ("a", snapshot::SCHEMA));
         assert!(contents.written.is_some() && contents.bytes > 0);
-        open(&path).1.finish(TIMEOUT).await;
+        finish(open(&path).1).await;
     });
 }
 
@@ -216,13 +216,15 @@ fn a_second_opener_is_told_who_has_the_snapshot() {
 #[test]
 fn a_start_waits_for_the_lock_of_a_process_that_is_about_to_end() {
     let (_keep, path) = scratch();
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     let lock = fs::File::open(path.join("lock")).unwrap();
     lock.lock().unwrap();
-    let mut child = Command::new("sleep").arg("0.3").stdin(lock).spawn().unwrap();
-    run(open(&path).1.finish(TIMEOUT));
-    let ended = child.wait();
-    assert!(ended.unwrap().success());
+    let holder = std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_millis(300));
+        drop(lock);
+    });
+    run(finish(open(&path).1));
+    holder.join().unwrap();
 }
 
 #[test]
@@ -250,7 +252,7 @@ fn paths_that_cannot_work_are_refused_with_the_reason() {
     assert!(empty.ends_with("this directory is empty"), "{empty}");
     assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "reading writes nothing");
     // An agent takes an empty directory.
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
 }
 
 /// Serf starts there as well. The file stays as it is, and the recording begins once it is gone.
@@ -271,7 +273,7 @@ fn a_file_that_is_no_snapshot_delays_only_the_recording() {
         assert_eq!(fs::read_to_string(&path).unwrap(), "some text\n");
         fs::remove_file(&path).unwrap();
         heal(&mut recorder, marks(5)).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
     });
     assert_eq!(snapshot::read(&path).unwrap().memory.marks, marks(5));
 }
@@ -333,7 +335,7 @@ fn files_removed_replaced_or_cut_under_a_running_agent_are_written_again() {
             close(&mut recorder, marks(11), false);
             heal(&mut recorder, marks(12)).await;
             assert_eq!(watch.status().failures, 1, "{what}");
-            recorder.finish(TIMEOUT).await;
+            finish(recorder).await;
         });
         let contents = snapshot::read(&path).unwrap();
         assert_eq!(contents.memory.marks, marks(12), "{what}");
@@ -343,7 +345,7 @@ fn files_removed_replaced_or_cut_under_a_running_agent_are_written_again() {
             (marks(12), vec![]),
             "{what}"
         );
-        run(recorder.finish(TIMEOUT));
+        run(finish(recorder));
     }
 }
 
@@ -357,7 +359,7 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
         store(&mut recorder, marks(10)).await;
         recorder.note(Record::Query((4, 4)));
         close(&mut recorder, marks(11), true);
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
 
         let rejoining = SnapshotConfig {
             forget_left_members: false,
@@ -377,22 +379,27 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
         assert_eq!(loaded.memory, contents.memory);
         assert_eq!(loaded.memory.queries, [(4, 4)]);
         close(&mut recorder, marks(11), true);
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
 
         let (loaded, recorder) = open(&path);
         assert!(loaded.left);
         assert_eq!(loaded.memory.members, []);
         assert_eq!(loaded.memory.events, [event(5, 0, 1)]);
         assert_eq!(loaded.memory.marks, marks(11));
-        // A kill would leave the files as they are.
+        // A kill would leave the files as they are. Windows cannot copy them while they are locked.
         let killed = keep.path().join("killed");
-        copy(&path, &killed);
-        recorder.finish(TIMEOUT).await;
+        if cfg!(windows) {
+            finish(recorder).await;
+            copy(&path, &killed);
+        } else {
+            copy(&path, &killed);
+            finish(recorder).await;
+        }
 
         let (loaded, mut recorder) = open(&killed);
         assert!(loaded.left && loaded.memory.members.is_empty() && loaded.not_rejoined == 1);
         store(&mut recorder, marks(12)).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         let contents = snapshot::read(&killed).unwrap();
         assert!(contents.left && contents.memory.members == [member("b", 3)]);
 
@@ -406,7 +413,7 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
             payload: snapshot::Payload::Own(Vec::new()),
         };
         recorder.watch().backlog().edit(|edit| edit.add(queued)).unwrap();
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         assert!(snapshot::read(&killed).unwrap().left);
 
         let (_, mut recorder) = open(&killed);
@@ -417,7 +424,7 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
             3,
             "a member, an event and a query"
         );
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         let contents = snapshot::read(&killed).unwrap();
         assert!(!contents.left && contents.memory.members == [member("c", 4)]);
     });
@@ -440,7 +447,7 @@ fn a_start_and_its_prediction_agree_on_whether_there_are_members_to_rejoin() {
             ..member("b", 3)
         }));
         close(&mut recorder, marks(10), has_left);
-        run(recorder.finish(TIMEOUT));
+        run(finish(recorder));
 
         let (address, profile) = (([127, 0, 0, 1], 7946).into(), Profile::builtin("lan").unwrap());
         let mut node = NodeConfig::new(name, address, profile, 1);
@@ -452,7 +459,7 @@ fn a_start_and_its_prediction_agree_on_whether_there_are_members_to_rejoin() {
             (rejoins, rejoins, stays_away),
             "{name}, {status:?}, left: {has_left}, rejoin: {rejoin_after_leave}"
         );
-        run(restored.recorder.unwrap().finish(TIMEOUT));
+        run(finish(restored.recorder.unwrap()));
     }
 }
 
@@ -478,7 +485,7 @@ fn clocks_far_ahead_are_read() {
         recorder.note(Record::Event(seen.clone()));
         recorder.note(Record::Query((far, 1)));
         store(&mut recorder, marks).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
     });
     let (loaded, recorder) = open(&path);
     assert_eq!(loaded.warnings, [] as [&str; 0]);
@@ -489,7 +496,7 @@ fn clocks_far_ahead_are_read() {
         queries: vec![(far, 1)],
     };
     assert_eq!(loaded.memory, expected);
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
 }
 
 const SERF: &str = "alive: a 10.0.0.1:7946\nalive: b 10.0.0.2:7946\nalive: c 10.0.0.3:7946\n\
@@ -501,17 +508,17 @@ fn an_import_reports_each_skipped_line_and_no_damage() {
     fs::write(&path, format!("{SERF}{}", "clock: x\n".repeat(23))).unwrap();
     let (loaded, recorder) = open(&path);
     assert_eq!(loaded.warnings[20..], ["more snapshot lines were skipped: 3"]);
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
 }
 
 #[test]
 fn a_first_start_that_was_killed_before_it_had_a_store_is_no_damage() {
     let (_keep, path) = scratch();
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     fs::rename(path.join(STORE), path.with_extension("removed")).unwrap();
     let (loaded, recorder) = open(&path);
     assert_eq!(loaded.warnings, [""; 0]);
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
 }
 
 #[test]
@@ -528,11 +535,11 @@ fn a_text_snapshot_of_serf_is_imported_once_and_kept() {
         assert_eq!(fs::read_to_string(&put).unwrap(), SERF);
         assert_eq!(loaded.memory.marks.member, 78);
         assert_eq!(loaded.memory.members.len(), 1);
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         let (again, recorder) = open(&path);
         assert_eq!(again.imported, None);
         assert_eq!(again.memory, loaded.memory);
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
     });
 }
 
@@ -544,12 +551,12 @@ fn an_import_that_was_interrupted_is_completed_at_the_next_start() {
     let members_of = |loaded: &Loaded| loaded.memory.members.len();
     // Between the renames: the text has moved, and the snapshot is complete.
     fs::write(&path, SERF).unwrap();
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     fs::rename(&path, &beside).unwrap();
     let (loaded, recorder) = open(&path);
     assert_eq!(members_of(&loaded), 1);
     assert!(!beside.exists());
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
     // Before the first rename: both are there; the text counts.
     fs::rename(&path, &beside).unwrap();
     fs::remove_file(&kept).unwrap();
@@ -557,21 +564,21 @@ fn an_import_that_was_interrupted_is_completed_at_the_next_start() {
     let (loaded, recorder) = open(&path);
     assert_eq!(members_of(&loaded), 2);
     assert!(!beside.exists() && kept.exists());
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
     // Before the snapshot was complete.
     fs::rename(&path, &beside).unwrap();
     fs::remove_file(beside.join(LOG)).unwrap();
     fs::write(&path, SERF).unwrap();
     let (loaded, recorder) = open(&path);
     assert_eq!(members_of(&loaded), 1);
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
     // The same, and the text was removed: there is nothing to import.
     fs::rename(&path, &beside).unwrap();
     fs::remove_file(beside.join(LOG)).unwrap();
     let (loaded, recorder) = open(&path);
     assert_eq!(members_of(&loaded), 0);
     assert!(!beside.exists());
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
 }
 
 /// Copies a snapshot that no process has open.
@@ -628,7 +635,7 @@ fn with_history(path: &Path) -> Vec<Memory> {
             store(&mut recorder, marks(step)).await;
             states.push(sorted(keeper.memory()));
         }
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
     });
     states
 }
@@ -709,7 +716,7 @@ fn check_start(path: &Path, states: &[Memory], what: &str) -> bool {
     run(async {
         recorder.note(Record::Member(member("later", 1)));
         store(&mut recorder, marks(1_000)).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
     });
     let (again, recorder) = open(path);
     assert_eq!(again.set_aside, None, "{what}");
@@ -718,7 +725,7 @@ fn check_start(path: &Path, states: &[Memory], what: &str) -> bool {
         let held = memory.members.iter();
         held.filter(|member| &*member.facts.name != "later").count() + 1
     });
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
     loaded.set_aside.is_some()
 }
 
@@ -773,14 +780,14 @@ fn a_loss_is_logged_where_store_and_log_are_damaged() {
             let said = loaded.warnings.iter().any(|line| line.contains("were recovered"));
             assert!(said, "case {case}: {:?}", loaded.warnings);
         }
-        run(recorder.finish(TIMEOUT));
+        run(finish(recorder));
         let (again, recorder) = open(&spoilt);
         assert_eq!(
             (again.warnings.len(), sorted(again.memory)),
             (0, memory),
             "case {case}"
         );
-        run(recorder.finish(TIMEOUT));
+        run(finish(recorder));
         fs::remove_dir_all(&spoilt).unwrap();
     }
     assert!(lost > 0, "the damage was none");
@@ -801,7 +808,7 @@ fn a_store_that_sled_was_opening_when_it_was_killed_is_whole() {
         let (loaded, recorder) = open(&left);
         assert_eq!(loaded.warnings, [] as [&str; 0]);
         assert_eq!(Some(&sorted(loaded.memory)), states.last());
-        run(recorder.finish(TIMEOUT));
+        run(finish(recorder));
         fs::remove_dir_all(&left).unwrap();
     }
 }
@@ -816,13 +823,13 @@ fn a_store_that_is_older_than_its_log_does_not_count() {
         let (_, mut recorder) = open(&path);
         recorder.note(Record::Member(member("b", 3)));
         store(&mut recorder, marks(10)).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         copy(&current, &before);
         let (_, mut recorder) = open(&path);
         recorder.note(Record::Member(member("c", 11)));
         recorder.note(Record::Event(event(12, 0, 10)));
         store(&mut recorder, marks(20)).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
     });
     fs::remove_dir_all(&current).unwrap();
     copy(&before, &current);
@@ -836,7 +843,7 @@ fn a_store_that_is_older_than_its_log_does_not_count() {
         loaded.warnings
     );
     assert!(loaded.set_aside.is_some());
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
 }
 
 #[test]
@@ -848,14 +855,14 @@ fn the_log_of_another_snapshot_does_not_displace_the_store() {
             for step in 1..=flushes {
                 store(&mut recorder, marks(step)).await;
             }
-            recorder.finish(TIMEOUT).await;
+            finish(recorder).await;
         });
         (keep, path)
     });
     fs::copy(other.join(LOG), path.join(LOG)).unwrap();
     let (loaded, recorder) = open(&path);
     assert_eq!((loaded.memory.marks, loaded.set_aside), (marks(1), None));
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
 }
 
 /// Hosts that are cloned from an image with a snapshot in it have other names, and must not join the old
@@ -872,7 +879,7 @@ fn a_snapshot_of_another_node_gives_its_clocks_and_not_its_members() {
         recorder.note(Record::Member(member("b", 3)));
         recorder.note(Record::Event(event(5, 0, 1)));
         store(&mut recorder, marks(10)).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         let first = snapshot::read(&path).unwrap().identity;
         assert_ne!(first, 0);
         let (loaded, recorder) = snapshot::open(other("clone"), NOW).unwrap();
@@ -889,7 +896,7 @@ fn a_snapshot_of_another_node_gives_its_clocks_and_not_its_members() {
                 && warning.contains("its members (1)"),
             "{warning}"
         );
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         let contents = snapshot::read(&path).unwrap();
         assert_eq!(
             (contents.node.as_str(), contents.memory.members),
@@ -899,7 +906,7 @@ fn a_snapshot_of_another_node_gives_its_clocks_and_not_its_members() {
         // The next start with this name finds its own snapshot.
         let (loaded, recorder) = snapshot::open(other("clone"), NOW).unwrap();
         assert_eq!(loaded.warnings, [] as [&str; 0]);
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         assert_eq!(snapshot::read(&path).unwrap().identity, contents.identity);
     });
 }
@@ -942,14 +949,14 @@ fn only_the_owner_has_access() {
         }
         files
     };
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     for file in check() {
         fs::set_permissions(file, fs::Permissions::from_mode(0o644)).unwrap();
     }
     for directory in [&path, &path.join(STORE)] {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     check();
 }
 
@@ -958,10 +965,9 @@ fn only_the_owner_has_access() {
 #[test]
 fn a_process_that_has_ended_is_not_named_as_the_holder_of_the_lock() {
     let (_keep, path) = scratch();
-    run(open(&path).1.finish(TIMEOUT));
-    let mut child = Command::new("true").spawn().unwrap();
-    child.wait().unwrap();
-    fs::write(path.join("owner"), format!("{}\na\n", child.id())).unwrap();
+    run(finish(open(&path).1));
+    // No process has this ID. A real child would briefly inherit the locks of the tests that run in parallel.
+    fs::write(path.join("owner"), format!("{}\na\n", i32::MAX)).unwrap();
     let lock = fs::File::open(path.join("lock")).unwrap();
     lock.lock().unwrap();
     let expected = format!("snapshot {} is in use by another process", path.display());
@@ -973,11 +979,11 @@ fn files_of_others_in_a_snapshot_are_left_alone() {
     let (_keep, path) = scratch();
     fs::create_dir(&path).unwrap();
     fs::write(path.join(".nfs000000000001"), "x").unwrap();
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     fs::write(path.join("core.4711"), "x").unwrap();
     let (loaded, recorder) = open(&path);
     assert_eq!(loaded.warnings, [] as [&str; 0]);
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
     assert!(path.join("core.4711").exists() && path.join(".nfs000000000001").exists());
 }
 
@@ -997,7 +1003,7 @@ fn only_the_newest_damaged_stores_are_kept() {
         fs::write(path.join(DATABASE), "x").unwrap();
         let (loaded, recorder) = open(&path);
         assert!(loaded.set_aside.unwrap().starts_with(&path));
-        run(recorder.finish(TIMEOUT));
+        run(finish(recorder));
         assert_eq!(aside(), (round + 1).min(SNAPSHOT_ASIDE));
     }
 }
@@ -1030,7 +1036,7 @@ fn a_store_with_one_older_tree_does_not_count() {
         for has_log in [true, false] {
             let (_keep, path) = scratch();
             let states = with_history(&path);
-            let database = open_sled(&path.join(STORE));
+            let database = sled::open(path.join(STORE)).unwrap();
             let behind = database.open_tree(tree).unwrap();
             let (key, _) = behind.first().unwrap().unwrap();
             behind.remove(key).unwrap();
@@ -1056,7 +1062,7 @@ fn a_store_with_one_older_tree_does_not_count() {
                     "{tree}: {marks:?}"
                 );
             }
-            run(recorder.finish(TIMEOUT));
+            run(finish(recorder));
         }
     }
 }
@@ -1067,7 +1073,7 @@ fn a_switch_of_stores_that_a_released_program_was_killed_in_loses_nothing() {
     let (keep, path) = scratch();
     let states = with_history(&path);
     let other = keep.path().join("other");
-    run(open(&other).1.finish(TIMEOUT));
+    run(finish(open(&other).1));
     // The current store, another one, and what `current` says.
     let cases = [
         (
@@ -1115,7 +1121,7 @@ fn a_switch_of_stores_that_a_released_program_was_killed_in_loses_nothing() {
         let (loaded, recorder) = open(&killed);
         assert_eq!(loaded.warnings, [] as [&str; 0], "{what}");
         assert_eq!(Some(&sorted(loaded.memory)), states.last(), "{what}");
-        run(recorder.finish(TIMEOUT));
+        run(finish(recorder));
         let stores = fs::read_dir(&killed)
             .unwrap()
             .map(|entry| entry.unwrap().file_name());
@@ -1132,7 +1138,7 @@ fn a_switch_of_stores_that_a_released_program_was_killed_in_loses_nothing() {
 fn the_newer_of_two_logs_counts() {
     let (keep, path) = scratch();
     let before = keep.path().join("before");
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     fs::copy(path.join(LOG), &before).unwrap();
     let states = with_history(&path);
     fs::rename(path.join(LOG), path.join("essence-2")).unwrap();
@@ -1144,17 +1150,17 @@ fn the_newer_of_two_logs_counts() {
     );
     let (loaded, recorder) = open(&path);
     assert_eq!(Some(&sorted(loaded.memory)), states.last());
-    run(recorder.finish(TIMEOUT));
+    run(finish(recorder));
     assert!(!path.join("essence-2").exists());
 }
 
 #[test]
 fn a_store_of_a_later_schema_is_refused_untouched() {
     let (_keep, path) = scratch();
-    run(open(&path).1.finish(TIMEOUT));
+    run(finish(open(&path).1));
     let store = path.join(STORE);
     let newest = snapshot::SCHEMA;
-    let db = open_sled(&store);
+    let db = sled::open(&store).unwrap();
     let meta = db.open_tree("meta").unwrap();
     meta.insert("schema", &(newest + 1).to_be_bytes()).unwrap();
     db.flush().unwrap();
@@ -1196,7 +1202,7 @@ fn a_store_that_has_grown_is_written_again() {
         }
         recorder.note(Record::Query((3, 3)));
         store(&mut recorder, marks(step)).await;
-        recorder.finish(TIMEOUT).await;
+        finish(recorder).await;
         let contents = snapshot::read(&path).unwrap();
         assert!(contents.bytes <= 8 << 20);
         assert_eq!(contents.memory.members.len(), 10);
