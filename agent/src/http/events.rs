@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hyper::body::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
@@ -11,7 +12,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use super::body::Body;
 use super::feed::{Entry, Feed, HTTP_FEED_EVENTS, Position, SILENT};
 use super::params::Params;
-use super::places::Place;
 use crate::events::filter::EventFilter;
 use fyrd_runtime::problem::Problem;
 
@@ -68,14 +68,14 @@ fn is_known(filter: &EventFilter) -> bool {
     filter.is_valid() || filter.event == LOST
 }
 
-/// The stream of events after `from`. Without `from`, the stream begins with the last `past` events. It occupies one of
-/// the places for waiting clients until it ends.
+/// The stream of events after `from`. Without `from`, the stream begins with the last `past` events. It holds
+/// `permit` until it ends.
 pub(super) fn stream(
     feed: &Rc<Feed>,
     from: Option<Position>,
     past: usize,
     wanted: Wanted,
-    held: Place,
+    permit: OwnedSemaphorePermit,
 ) -> Body {
     let (pieces, body) = Body::pieces();
     let end = feed.end();
@@ -89,7 +89,7 @@ pub(super) fn stream(
         pieces,
         wanted,
         keepalive: HTTP_KEEPALIVE,
-        _held: held,
+        _permit: permit,
     };
     spawn_local(async move {
         // An error means that the client is gone.
@@ -103,7 +103,7 @@ struct Client {
     pieces: mpsc::Sender<Bytes>,
     wanted: Wanted,
     keepalive: Duration,
-    _held: Place,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// The client has closed the connection or does not read.
@@ -165,8 +165,9 @@ fn lost(position: Position, events: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::places::Places;
     use fyrd_core::serf::Event;
+    use std::sync::Arc;
+    use tokio::sync::Semaphore;
 
     fn deploy(feed: &Feed) {
         feed.take(&Event::User {
@@ -185,7 +186,7 @@ mod tests {
             pieces,
             wanted: Wanted::read([wanted].into_iter()),
             keepalive,
-            _held: Places::new(1).take().unwrap(),
+            _permit: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
         };
         (client, stream)
     }

@@ -14,7 +14,6 @@ mod members;
 mod metrics;
 mod page;
 mod params;
-mod places;
 mod route;
 mod server;
 mod states;

@@ -10,6 +10,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::json;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
@@ -19,7 +20,6 @@ use super::feed::{Feed, Position};
 use super::gate::{Gate, Refusal};
 use super::members::{self, Filter, ScrapePort};
 use super::params::Params;
-use super::places::Places;
 use super::statistics::Statistics;
 use super::{Backend, metrics, page, states, text_format};
 use crate::events::source::View;
@@ -43,9 +43,18 @@ pub(super) struct Shared<B> {
     pub(super) gate: Gate,
     pub(super) feed: Rc<Feed>,
     /// Limits the number of event streams and of requests that wait for a change.
-    pub(super) places: Places,
+    pub(super) waiting: Arc<Semaphore>,
     /// Limits the log's warnings about members that cannot be scrape targets.
     pub(super) warnings: Pace,
+}
+
+impl<B> Shared<B> {
+    /// Admits one more waiting client, until the permit is dropped.
+    fn admit_waiting(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        Arc::clone(&self.waiting)
+            .try_acquire_owned()
+            .map_err(|_| too_many())
+    }
 }
 
 /// The list of paths, for people who open `/`.
@@ -222,9 +231,9 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
             let from = last.map(position).transpose()?;
             let wanted = Wanted::read(params.all("type"));
             let past = events::past(&params).map_err(Failure::bad)?;
-            let held = shared.places.take().ok_or_else(too_many)?;
+            let permit = shared.admit_waiting()?;
             let view = view(shared).await?;
-            let mut response = Response::new(events::stream(&shared.feed, from, past, wanted, held));
+            let mut response = Response::new(events::stream(&shared.feed, from, past, wanted, permit));
             set_type(&mut response, "text/event-stream");
             // Without this header, nginx would hold events back until its buffer is full.
             let header = HeaderName::from_static("x-accel-buffering");
@@ -343,7 +352,7 @@ async fn wait_for_change<B: Backend>(
     if shared.feed.members_end() != known {
         return Ok(());
     }
-    let _held = shared.places.take().ok_or_else(too_many)?;
+    let _permit = shared.admit_waiting()?;
     let deadline = Instant::now() + wait;
     while shared.feed.members_end() == known {
         match timeout_at(deadline, news.changed()).await {

@@ -1,12 +1,14 @@
 //! The HTTP server: accepts a limited number of connections and sets their deadlines.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 use tokio_io_timeout::TimeoutStream;
@@ -16,7 +18,6 @@ use super::Backend;
 use super::events::HTTP_WRITE;
 use super::feed::Feed;
 use super::gate::Gate;
-use super::places::Places;
 use super::route::{self, Shared};
 use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::ACCEPT_PAUSE;
@@ -57,7 +58,7 @@ pub async fn serve<B: Backend>(listener: Listener, backend: B, gate: Gate) {
         backend,
         gate,
         feed,
-        places: Places::new(HTTP_WAITING_MAX),
+        waiting: Arc::new(Semaphore::new(HTTP_WAITING_MAX)),
         warnings: Pace::new(WARNINGS),
     });
     let log = |line: &str| warn!(target: "agent.http", "{line}");

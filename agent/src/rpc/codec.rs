@@ -338,34 +338,14 @@ impl<'de> MapAccess<'de> for Items<'_, 'de> {
 
 /// A field with bytes, encoded as bin, or as nil if empty: `#[serde(with = "payload")]`.
 pub(super) mod payload {
-    use std::fmt;
-
-    use serde::de::{Deserializer, Visitor};
     use serde::ser::Serializer;
+    pub(in super::super) use serde_bytes::deserialize;
 
     pub(in super::super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
         if bytes.is_empty() {
             serializer.serialize_none()
         } else {
             serializer.serialize_bytes(bytes)
-        }
-    }
-
-    pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        from.deserialize_bytes(Bytes)
-    }
-
-    struct Bytes;
-
-    impl Visitor<'_> for Bytes {
-        type Value = Vec<u8>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("bytes")
-        }
-
-        fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
-            Ok(bytes.to_vec())
         }
     }
 }
