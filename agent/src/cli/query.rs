@@ -36,7 +36,7 @@ pub(super) fn define() -> Command {
         )
         .after_help(
             "# Run the handler for query:uptime on all web servers\n\
-             fyrd query -tag role=web -wait=all uptime\n\n\
+             fyrd query -tag 'role=^web$' -wait=all uptime\n\n\
              # Fail unless the handler for query:version succeeds on every member\n\
              fyrd query -require=all version 1.4.2",
         )
@@ -47,7 +47,8 @@ pub(super) fn define() -> Command {
             flags::list(
                 "tag",
                 "<key>=<regexp>",
-                "Query only nodes whose tag matches. Can be repeated.",
+                "Query only nodes whose tag matches. As in Serf, the pattern is not anchored: role=web also \
+                 matches role=webdb. Can be repeated.",
             ),
             flags::duration(
                 "timeout",

@@ -359,11 +359,13 @@ options! {
         the other node." {}
     Text statsite_addr: "Address of a statsite server to send metrics to (TCP)." {}
     Text statsd_addr: "Address of a StatsD server to send metrics to (UDP)." {}
-    Bytes user_event_size_limit: "Maximum encoded size of a user event."
+    Bytes user_event_size_limit: "Maximum encoded size of a user event, up to 9216. An event that does not
+        fit into one gossip packet spreads only by push/pull, which takes seconds."
         { default: Limit(limits::USER_EVENT_SIZE), check: |o| {
             Ok(limits::check_user_event_size(bytes(o.user_event_size_limit))?)
         } }
-    Bytes query_size_limit: "Maximum encoded size of a query."
+    Bytes query_size_limit: "Maximum encoded size of a query. A query must also fit into one gossip packet, so
+        values above 1361 (with encryption and the default packet size) have no further effect."
         { default: Limit(limits::QUERY_SIZE) }
     Bytes query_response_size_limit: "Maximum encoded size of a query response."
         { default: Limit(limits::QUERY_RESPONSE_SIZE) }
