@@ -1,19 +1,25 @@
-//! Everything on the wire that only Fyrd knows. Serf ignores or skips all of it.
+//! Everything on the wire that only Fyrd knows. Serf ignores or skips all that this table lists.
 //!
 //! | extension | travels as | handled by |
 //! | --- | --- | --- |
 //! | [`GuestMessage`]: allocation, relayed stream, connectivity check | user message with a type byte from 240 | the path layer |
 //! | relayed datagram ([`put_source`]), tunnel ([`CARRIER`]) | header before an encrypted packet | the endpoint |
-//! | [`Request`]: member report, steps of a key rotation | payload of the query `_serf_ping` | the agent's `hosts::answer`, [`rotation`](crate::rotation) |
+//! | [`Request`]: member report, steps of a key rotation, statements about host keys | payload of the query `_serf_ping` | the agent's `hosts::answer`, [`rotation`](crate::rotation) |
 //! | the identity of a key rotation | fields of a key request | [`rotation`](crate::rotation) |
 //! | exchange of host keys | flag and payload of the query `_serf_ping` | the Serf layer |
 //! | request for a recovery token | stream that is encrypted with a ticket | the endpoint |
 //! | digest and turn | fields of an ack | the failure detector |
 //! | `Reached` of an alive message, `Refused` of a suspicion | fields | the failure detector |
-//! | wish for older events | field of a push/pull | the Serf layer |
+//! | `OlderEvents`, `EventsAge`, `Behind`, and the failed members | fields of Serf's state in a push/pull | the Serf layer |
+//! | `P`: the sender's previous event | field of a user event | the Serf layer |
+//! | `fyrd-gateway`, `fyrd-guest`, `fyrd-inside` | tags | the path layer |
+//! | `unready`, `drain` | tags | the runtime |
 //! | range digests | payload of a stream ping's ack, field of a push/pull | the failure detector |
 //! | answers over a stream | flag of a query | the Serf layer |
 //! | retry of a query, status of its handler | field and flag of a query, flags of a response | the Serf layer |
+//!
+//! Two options change the encryption itself, and exclude Serf members: ChaCha20-Poly1305, and the timestamps of the
+//! replay window (docs/internals/protocol.md#a8-encryption).
 //!
 //! A peer counts as Fyrd if its ack has a digest or a turn. docs/internals/protocol.md#a25-gateways has the gateways' messages.
 
