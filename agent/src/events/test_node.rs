@@ -43,7 +43,7 @@ impl TestNode {
             status_ltime: 1,
             since: clock::now(),
         });
-        config.past.memory.members.extend(failed);
+        config.restored.memory.members.extend(failed);
         let (driver, handle) = Driver::new(sockets, &mut config).unwrap();
         TestNode {
             handle,

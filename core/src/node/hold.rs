@@ -26,7 +26,7 @@ use crate::serf::memory::{Commit, Marks, Record};
 use crate::time::Time;
 
 /// The longest time for which output waits for the disk. This is well below a probe's timeout, so that a slow
-/// disk does not make this node observe failed.
+/// disk does not make this node look failed.
 const HOLD_MAX: Duration = Duration::from_millis(250);
 
 /// The number of datagrams and stream messages that may wait for the disk. If there are more, all are sent at

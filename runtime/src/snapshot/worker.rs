@@ -93,7 +93,7 @@ pub(super) struct Worker {
     next_look: Instant,
     /// The difference between the time of day and the agent's clock when the entries were written.
     offset: i64,
-    trouble_told: Pace,
+    failure_logged: Pace,
     // Declared before `progress`, so that the lock is released before the recorder hears that the thread has ended.
     directory: Option<SnapshotDirectory>,
     progress: watch::Sender<Progress>,
@@ -120,7 +120,7 @@ impl Worker {
             due: now,
             next_look: now + SNAPSHOT_LOOK,
             offset: clock::offset(),
-            trouble_told: Pace::new(SNAPSHOT_LOG),
+            failure_logged: Pace::new(SNAPSHOT_LOG),
             directory,
             progress,
         };
@@ -213,7 +213,7 @@ impl Worker {
         if let Some((since, _)) = failure {
             let lasted = clock::now().since(since).as_secs();
             info!(target: "serf", "snapshot: recording again after {lasted}s");
-            self.trouble_told.reset();
+            self.failure_logged.reset();
         }
     }
 
@@ -247,7 +247,7 @@ impl Worker {
         close(self.disk.take());
         let reason = error.to_string();
         let path = self.config.path.display();
-        if self.trouble_told.allows(Instant::now()) {
+        if self.failure_logged.allows(Instant::now()) {
             warn!(
                 target: "serf",
                 "snapshot: {path} cannot be written: {reason}; the node keeps running and will retry"
@@ -401,7 +401,7 @@ mod tests {
         let store = bench.directory.path().join("gen-000001");
         fs::remove_dir_all(&store).unwrap();
         fs::write(store, "").unwrap();
-        let told = bench.worker.trouble_told.clone();
+        let told = bench.worker.failure_logged.clone();
         let mut pause = SNAPSHOT_RETRY.0;
         for beginning in 2..10 {
             assert_eq!(bench.worker.retry.1, pause);
@@ -417,7 +417,7 @@ mod tests {
             pause = (pause * 2).min(SNAPSHOT_RETRY.1);
         }
         assert_eq!(pause, SNAPSHOT_RETRY.1);
-        assert_eq!(bench.worker.trouble_told, told);
+        assert_eq!(bench.worker.failure_logged, told);
         assert_eq!(bench.progress().failures, 1);
     }
 

@@ -16,7 +16,7 @@ use crate::events::test_node::TestNode;
 use crate::scripts::environment::WayIn;
 use crate::scripts::shell::{Shell, quoted};
 use fyrd_core::serf::{Event, MemberEventKind};
-use fyrd_runtime::snapshot::{Past, Run, RunId, Stage, Watch};
+use fyrd_runtime::snapshot::{Restored, Run, RunId, Stage, Watch};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -46,9 +46,9 @@ impl TestHost {
             _ => &[],
         };
         let node = TestNode::start(name, failed, |config| {
-            config.past = Past::open(Some(&directory.path().join("snapshot")), &config.node).unwrap();
+            config.restored = Restored::open(Some(&directory.path().join("snapshot")), &config.node).unwrap();
             config.has_seeds = cluster == Cluster::Unreachable;
-            snapshot = config.past.watch.clone();
+            snapshot = config.restored.watch.clone();
         });
         let node = node.await;
         let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), WayIn::default());
