@@ -57,7 +57,9 @@ error, nothing is applied.
 A reload updates only the tags that changed in the files, so tags set with `fyrd tags` are kept. It also applies edits
 to the [tags file](members.md#set-tags), and reopens the log file.
 
-`retry_join` is applied only while the agent has no other live member, because new seeds could merge two clusters.
+A reload applies removals from `retry_join`, including that of the last seed. While the agent has other live members, it starts
+no join, and new seeds wait for a restart, because they could merge two clusters. If every seed is replaced, the old ones stay
+in use until then.
 `retry_max_attempts` does not apply to the new seeds.
 
 A key that is removed from the files stays in use until the restart, and its

@@ -27,7 +27,7 @@ const PLACES: [&str; 15] = [
 const SOURCES: [&str; 6] = ["rs", "toml", "py", "sh", "md", "txt"];
 
 /// The pages and headings in docs/ that released binaries, packages and manifests name.
-const RELEASED: [&str; 15] = [
+const RELEASED: [&str; 17] = [
     "README.md",
     "compatibility.md",
     "configuration.md",
@@ -37,6 +37,8 @@ const RELEASED: [&str; 15] = [
     "library.md",
     "monitoring.md",
     "moving-from-serf.md#check-your-handlers",
+    "moving-from-serf.md#dependent-units",
+    "moving-from-serf.md#without-systemd",
     "operations.md#handler-permissions",
     "security.md",
     "systems.md#freebsd",
