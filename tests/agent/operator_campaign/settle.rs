@@ -107,7 +107,11 @@ impl Cluster {
         let can_issue = |(issuer, ring): &&(usize, Ring)| *ring == [number] && knows_host_keys(*issuer);
         let issuer = rings.iter().find(can_issue).filter(|_| knows_host_keys(host));
         if self.hosts[host].log_since_start().contains(&advice(number)) {
-            self.cli(host, &["keys", "use", &fingerprint]);
+            let is_refused = self.cli(host, &["keys", "use", &fingerprint]).code != Some(0);
+            let behind = rings.iter().filter(|(_, ring)| ring[0] != number).count();
+            if is_refused && 2 * behind >= rings.len() {
+                self.cli(host, &["keys", "use", "-force", &fingerprint]);
+            }
         } else if let Some(&(issuer, _)) = issuer {
             let name = self.hosts[host].agent.name().to_owned();
             let token = self.cli(issuer, &["keys", "token", &name]).stdout;
