@@ -106,15 +106,15 @@ spec:
           volumeMounts:
             - name: state
               mountPath: /var/lib/fyrd
-            - name: tmp
+            # For the temporary files of handlers, because the root file system is read-only. Handlers must delete them:
+            # they outlive the pod, and share the snapshot's space. An emptyDir would make `kubectl drain` refuse the pod.
+            - name: state
               mountPath: /tmp
+              subPath: tmp
             - name: secrets
               mountPath: /run/secrets/fyrd
               readOnly: true
       volumes:
-        # For the temporary files of handlers, because the root file system is read-only.
-        - name: tmp
-          emptyDir: {}
         - name: secrets
           secret:
             secretName: fyrd

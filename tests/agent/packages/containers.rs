@@ -273,7 +273,8 @@ fn the_stateful_set_forms_a_cluster_that_survives_a_rotation() {
 #[ignore = "tools"]
 fn pods_request_resources_and_can_write_temporary_files() {
     for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
-        let pod = &read(file)[1]["spec"]["template"]["spec"];
+        let set = &read(file)[1];
+        let pod = &set["spec"]["template"]["spec"];
         let container = &pod["containers"][0];
         for resource in ["cpu", "memory", "ephemeral-storage"] {
             assert!(
@@ -287,11 +288,19 @@ fn pods_request_resources_and_can_write_temporary_files() {
             found.unwrap_or_else(|| panic!("{file} has no {key} {value}"))
         };
         let mount = find(&container["volumeMounts"], "mountPath", &"/tmp".into());
-        let volume = find(&pod["volumes"], "name", &mount["name"]);
-        assert!(
-            volume["emptyDir"].is_object() && mount["readOnly"] != true,
-            "{file}"
-        );
+        assert_ne!(mount["readOnly"], true, "{file}");
+        if set["kind"] == "DaemonSet" {
+            assert!(find(&pod["volumes"], "name", &mount["name"])["emptyDir"].is_object());
+        } else {
+            // `kubectl drain` refuses any other pod that has an emptyDir.
+            let volumes = pod["volumes"].as_array().expect("a list");
+            assert!(volumes.iter().all(|volume| volume["emptyDir"].is_null()));
+            assert_eq!(
+                mount["name"],
+                set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]
+            );
+            assert!(mount["subPath"].is_string());
+        }
     }
 }
 
