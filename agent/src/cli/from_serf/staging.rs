@@ -16,7 +16,7 @@ const BACKUPS: &str = "before-from-serf";
 
 /// The changes to one directory. Dropping it discards them.
 pub struct Staging {
-    destination: &'static Path,
+    destination: PathBuf,
     staged: TempDir,
     /// The files to move from the staging directory to the destination.
     pub new: Vec<String>,
@@ -25,13 +25,14 @@ pub struct Staging {
 }
 
 impl Staging {
-    pub fn new(destination: &'static str) -> Result<Staging, Problem> {
+    pub fn new(destination: impl AsRef<Path>) -> Result<Staging, Problem> {
+        let destination = destination.as_ref();
         let mut builder = tempfile::Builder::new();
         builder
             .prefix(".from-serf.")
             .permissions(Permissions::from_mode(0o700));
         Ok(Staging {
-            destination: Path::new(destination),
+            destination: destination.to_owned(),
             staged: builder.tempdir_in(destination).map_err(failed(destination))?,
             new: Vec::new(),
             obsolete: Vec::new(),
@@ -77,8 +78,8 @@ impl Staging {
     }
 
     fn sync(&self) -> Result<(), Problem> {
-        let synced = File::open(self.destination).and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
-        synced.map_err(failed(self.destination))
+        let synced = File::open(&self.destination).and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
+        synced.map_err(failed(&self.destination))
     }
 }
 
@@ -91,11 +92,20 @@ pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
     );
     let (mut renames, mut lines, mut directories) = (Vec::new(), Vec::new(), Vec::new());
     for staging in stagings {
-        let (destination, displaced) = (staging.destination, staging.displaced());
+        let (destination, displaced) = (&staging.destination, staging.displaced());
         let backups = destination.join(BACKUPS).join(&run);
         let to_backups = |name: &&str| (destination.join(name), backups.join(name));
         let into_place = |name: &String| (staging.path(name).into(), destination.join(name));
         renames.extend(displaced.iter().map(to_backups));
+        // A file with the same content needs no backup, but must come back if a later rename fails.
+        let is_same = |name: &&String| !displaced.contains(&name.as_str()) && destination.join(name).exists();
+        let aside = |name: &String| {
+            (
+                destination.join(name),
+                staging.path(&format!("{name}.old")).into(),
+            )
+        };
+        renames.extend(staging.new.iter().filter(is_same).map(aside));
         renames.extend(staging.new.iter().map(into_place));
         if !displaced.is_empty() {
             lines.push(format!("Moved {} to {}", displaced.join(", "), backups.display()));
@@ -149,4 +159,114 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<(), Problem> {
 /// Turns an I/O error into one that names this path.
 pub fn failed(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Problem {
     move |error| format!("{}: {}", path.as_ref().display(), go::os_error(&error)).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// Every path below a directory, with the content of the files.
+    fn tree(directory: &Path) -> BTreeMap<PathBuf, Option<String>> {
+        let mut found = BTreeMap::new();
+        for entry in fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                found.extend(tree(&path));
+            }
+            let content = fs::read_to_string(&path).ok();
+            found.insert(path, content);
+        }
+        found
+    }
+
+    /// Two destinations, `a` and `b`, with the same files.
+    fn destinations() -> TempDir {
+        let top = tempfile::tempdir().unwrap();
+        for destination in ["a", "b"].map(|name| top.path().join(name)) {
+            fs::create_dir_all(destination.join("obsolete")).unwrap();
+            for name in ["same", "changed", "obsolete/file"] {
+                fs::write(destination.join(name), "old").unwrap();
+            }
+        }
+        top
+    }
+
+    fn stage(top: &Path) -> [Staging; 2] {
+        ["a", "b"].map(|name| {
+            let mut staging = Staging::new(top.join(name)).unwrap();
+            staging.write("same", b"old").unwrap();
+            staging.write("changed", b"new").unwrap();
+            staging.write("added", b"new").unwrap();
+            staging.obsolete = vec!["obsolete".to_owned(), "absent".to_owned()];
+            staging
+        })
+    }
+
+    #[test]
+    fn a_commit_backs_up_only_what_it_changes_or_removes() {
+        let top = destinations();
+        let lines = commit(&stage(top.path())).unwrap();
+        assert_eq!(lines.len(), 2);
+        let backups = Path::new(lines[0].strip_prefix("Moved changed, obsolete to ").unwrap());
+        let destination = top.path().join("a");
+        let expected = [
+            (destination.join("same"), "old"),
+            (destination.join("changed"), "new"),
+            (destination.join("added"), "new"),
+            (backups.join("changed"), "old"),
+            (backups.join("obsolete/file"), "old"),
+        ];
+        let mut files = tree(&destination);
+        files.retain(|_, content| content.is_some());
+        assert_eq!(
+            files,
+            BTreeMap::from(expected.map(|(path, text)| (path, Some(text.to_owned()))))
+        );
+    }
+
+    #[test]
+    fn a_failed_rename_restores_every_destination() {
+        for index in 0..2 {
+            for name in ["same", "changed", "added"] {
+                let top = destinations();
+                let before = tree(top.path());
+                let stagings = stage(top.path());
+                fs::remove_file(stagings[index].path(name)).unwrap();
+                let problem = commit(&stagings).unwrap_err();
+                assert!(
+                    problem.to_string().contains(&stagings[index].path(name)),
+                    "{problem}"
+                );
+                drop(stagings);
+                assert_eq!(tree(top.path()), before, "{name} of destination {index}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_failure_to_create_the_backups_changes_nothing_and_spares_earlier_ones() {
+        let top = destinations();
+        fs::create_dir_all(top.path().join("a").join(BACKUPS).join("earlier")).unwrap();
+        fs::write(top.path().join("b").join(BACKUPS), "not a directory").unwrap();
+        let before = tree(top.path());
+        commit(&stage(top.path())).unwrap_err();
+        assert_eq!(tree(top.path()), before);
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_restored_is_named_and_the_others_are_restored() {
+        let top = destinations();
+        let path = |name: &str| top.path().join(name);
+        // The third rename overwrites the result of the second.
+        let renames = [("b", "c"), ("a/same", "x"), ("a/changed", "x"), ("absent", "y")];
+        let problem = rename_all(&renames.map(|(from, to)| (path(from), path(to)))).unwrap_err();
+        let expected = format!(
+            "Not restored: {}: no such file or directory",
+            path("a/same").display()
+        );
+        assert_eq!(problem.causes(), [expected]);
+        assert!(path("b").exists() && path("a/changed").exists());
+    }
 }
