@@ -108,6 +108,65 @@ settings_of_one_host_join_its_own_file() {
     fyrd members | grep '10.0.0.1.*rack=7'
 }
 
+tags_and_the_role_stay_out_of_the_shared_files() {
+    echo '{"Tags": {"dc": "east", "role": "overridden"}}' >/etc/serf/tags.json
+    serf_has '"tags": {"dc": "west"}' '-role=lb -tag rack=7'
+    migrate
+    says 'in its own host.json: dc, rack, role'
+    fyrd members -tag=role=lb -tag=dc=east -tag=rack=7 | grep alive
+    [ "$(grep -ilE 'tags|role' /etc/fyrd/*.json)" = /etc/fyrd/host.json ]
+}
+
+units_that_would_start_serf_are_named() {
+    serf_has '' '' '[Install]' WantedBy=multi-user.target RequiredBy=multi-user.target
+    for directive in After Requires Requisite Wants BindsTo Upholds; do
+        printf '%s\n' '[Unit]' "$directive=serf.service" '[Service]' ExecStart=/bin/true \
+            '[Install]' WantedBy=multi-user.target >"/etc/systemd/system/serf-$directive.service"
+    done
+    printf '%s\n' '[Timer]' OnBootSec=1 '[Install]' WantedBy=timers.target >/etc/systemd/system/serf.timer
+    systemctl enable serf serf-After
+    from_serf 0 -check
+    lacks 'start or require'
+    systemctl enable serf.timer serf-{Requires,Requisite,Wants,BindsTo,Upholds}
+    for flag in -check -unit=serf; do
+        from_serf 0 "$flag"
+        says "disabled: $(printf 'serf-%s.service, ' BindsTo Requires Requisite Upholds Wants)serf.timer. "
+    done
+    rm /etc/systemd/system/*.{wants,requires}/serf*
+}
+
+the_unconfigured_package_is_migrated() {
+    is_refused 'no .json file' /var/lib/serf
+    migrate
+    says 'with the defaults, unencrypted'
+    fyrd info | grep 'encrypted = false'
+}
+
+a_template_needs_its_instance() {
+    serf_has '' -node=%i
+    mv /etc/systemd/system/serf{,@}.service
+    systemctl daemon-reload
+    is_refused -unit=serf@INSTANCE.service
+    is_refused -unit=serf@INSTANCE.service -unit=serf@
+    systemctl start serf@lan
+    is_refused -unit=serf@lan.service
+    systemctl stop serf@lan
+    migrate -unit=serf@lan.service
+    fyrd members | grep '^lan '
+}
+
+other_supervisors_are_sent_to_the_manual() {
+    systemd-run --quiet --collect --unit=supervisor --service-type=notify -p NotifyAccess=all sh -c 'serf agent & wait'
+    is_refused '#without-systemd'
+    lacks -unit=supervisor
+    is_refused '#without-systemd' -unit=supervisor
+    systemctl stop supervisor
+    DBUS_SYSTEM_BUS_ADDRESS=unix:path=/missing is_refused '#without-systemd'
+    systemctl mask serf
+    is_refused '#without-systemd'
+    is_refused '#without-systemd' -unit=serf
+}
+
 a_key_file_of_root_is_kept() {
     (umask 077; echo "$KEY" >/etc/serf/key)
     serf_has '"encrypt_key_file": "/etc/serf/key"'
@@ -255,6 +314,9 @@ the_files_of_version_0_1_6_are_replaced() {
 
 a_failed_rename_is_undone() {
     serf_has '' "-encrypt=$KEY"
+    # A keyring with the same content gets no backup, and must survive too.
+    from_serf 0
+    cp /usr/share/fyrd/00-rpc.json /etc/fyrd
     mount --bind /etc/fyrd/00-rpc.json /etc/fyrd/00-rpc.json
     from_serf 1
     umount /etc/fyrd/00-rpc.json

@@ -33,6 +33,8 @@ pub(super) fn define() -> Command {
              /etc/fyrd and /var/lib/fyrd, and list what changes under fyrd.service. The unit may run Serf or \
              Fyrd. Its own files stay unchanged, and nothing is replaced until all copies are validated. \
              Requires Linux and root.\n\n\
+             This command only copies files. The script in moving-from-serf.md also switches the services, and \
+             checks that the host has rejoined its cluster.\n\n\
              DIR holds Serf's configuration, if that is not where the unit's flags say, or if the unit no \
              longer exists.\n\n\
              Errors are printed to stderr. The exit code is 1 after an error, and 2 after a usage error.",

@@ -19,6 +19,7 @@ use super::unit::Unit;
 use crate::daemon::config::encode::encode;
 use crate::daemon::config::options::{KEY_OPTIONS, Options};
 use crate::events::spec::HandlerSpec;
+use crate::go::printable::word;
 use crate::scripts::{program, shell::Shell};
 use fyrd_runtime::problem::Problem;
 
@@ -60,8 +61,12 @@ pub fn report(migration: &Migration<'_>) -> Result<String, Problem> {
         .unit
         .iter()
         .flat_map(|unit| directives(unit, migration.service));
-    let lines = source.unread.iter().cloned().chain(of_unit);
-    let lines = lines
+    let lines = source
+        .unit
+        .iter()
+        .filter_map(dependents)
+        .chain(source.unread.iter().cloned())
+        .chain(of_unit)
         .chain(settings(migration))
         .chain(files(migration))
         .chain(programs(migration));
@@ -76,6 +81,18 @@ pub fn report(migration: &Migration<'_>) -> Result<String, Problem> {
 /// The options as JSON, without their secrets.
 pub fn text_of(options: &Options) -> String {
     Value::from(encode(&options.clone().without_secrets())).to_string()
+}
+
+/// The warning about units that would bring Serf back, which then takes Fyrd's ports.
+fn dependents(unit: &Unit) -> Option<String> {
+    let names = Vec::from_iter(unit.dependents()).join(", ");
+    (!names.is_empty()).then(|| {
+        format!(
+            "units that start or require {}, even when it is disabled: {names}. Change them to fyrd.service, or \
+             Serf can take Fyrd's ports at the next boot: see moving-from-serf.md#dependent-units",
+            unit.name
+        )
+    })
 }
 
 /// The directives of the old unit that `fyrd.service` does not have.
@@ -155,10 +172,18 @@ fn files(migration: &Migration<'_>) -> Vec<String> {
     let renamed = renamed
         .iter()
         .map(|(path, name)| format!("{path} becomes /etc/fyrd/{name}"));
+    let old = &migration.source.options;
+    let role = (!old.role.is_empty()).then_some("role");
+    let tags = old.tags.keys().map(String::as_str).chain(role);
+    let tags: BTreeSet<String> = tags.map(|name| word(name).to_string()).collect();
     let lists = [
         (
             format!("settings that move to /etc/fyrd/{HOST_FILE}, which other hosts must not copy"),
             host_keys.join(", "),
+        ),
+        (
+            format!("tags that a new host gets only if you repeat them in its own {HOST_FILE}"),
+            Vec::from_iter(tags).join(", "),
         ),
         (
             "files in /etc/fyrd that stay, and still apply".to_owned(),

@@ -101,11 +101,11 @@ fn names(files: &[String], is_encrypted: bool) -> Vec<String> {
     files.iter().enumerate().map(numbered).collect()
 }
 
-/// True if this setting would be wrong on any other host.
+/// True if this setting may be wrong on another host.
 fn is_of_host(key: &str, value: &Value) -> bool {
     let address = value.as_str().and_then(|text| text.parse::<SocketAddr>().ok());
     match key {
-        "node_name" | "bind" | "advertise" | "advertise_site" => true,
+        "node_name" | "bind" | "advertise" | "advertise_site" | "tags" | "role" => true,
         "rpc_addr" | "http_addr" | "dns_addr" => {
             address.is_some_and(|address| !address.ip().is_loopback() && !address.ip().is_unspecified())
         }

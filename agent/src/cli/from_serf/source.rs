@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::unit::{self, Unit};
+use super::unit::{self, OTHER_SUPERVISORS, Unit};
 use crate::cli::agent;
 use crate::cli::flags::{self, FlagError};
 use crate::daemon::config::files;
@@ -68,8 +68,13 @@ impl Source {
         }
         let (options, files) = line.resolve(&BTreeMap::new())?;
         if files.is_empty() && line.flags == Options::default() {
-            let paths = line.paths.join(", ");
-            return Err(format!("found no flags, and no .json file in '{paths}'; {ASK_FOR_UNIT}").into());
+            if let Some(directory) = &other {
+                let advice = format!("correct DIR, or {ASK_FOR_UNIT} and omit DIR");
+                return Err(format!("found no .json file in '{}'; {advice}", directory.display()).into());
+            }
+            unread.push(format!(
+                "the unit has no settings, so the agent runs with the defaults, unencrypted. {OTHER_SUPERVISORS}"
+            ));
         }
         if let Some(reason) = unread.last().filter(|_| other.is_some() && !options.has_key()) {
             return Err(format!(
@@ -120,18 +125,29 @@ impl CommandLine {
 /// The unit with this name. Without a name it is `serf.service`, but only if no other unit could be meant.
 fn find_unit(name: Option<&str>, has_directory: bool) -> Result<Option<Unit>, Problem> {
     let unit = Unit::load(name.unwrap_or(DEFAULT_UNIT))?;
-    let mut others = unit::running_serf().into_iter();
-    if let Some(other) = others.find(|other| name.is_none() && other != DEFAULT_UNIT) {
+    let others = unit::running_serf()
+        .into_iter()
+        .filter(|other| name.is_none() && other != DEFAULT_UNIT);
+    // A running instance is better advice than its template.
+    if let Some(other) = others.min_by_key(|other| unit::is_template(other)) {
+        if Unit::load(&other)?.is_some_and(|other| other.has_wrapper()) {
+            return Err(format!(
+                "{other} runs Serf through a wrapper or a supervisor, but only a unit that runs 'serf agent' \
+                 directly can be migrated with -unit. {OTHER_SUPERVISORS}"
+            )
+            .into());
+        }
         return Err(format!("{other} runs Serf; {ASK_FOR_UNIT}, such as -unit={other}").into());
     }
     match name {
         _ if unit.is_some() => Ok(unit),
         None if has_directory => Ok(None),
         None => Err(format!(
-            "there is no {DEFAULT_UNIT}; {ASK_FOR_UNIT}, or give Serf's config directory if the unit is gone"
+            "there is no {DEFAULT_UNIT}; {ASK_FOR_UNIT}, or give Serf's config directory if the unit is gone. \
+             {OTHER_SUPERVISORS}"
         )
         .into()),
-        Some(name) => Err(format!("-unit={name}: systemd cannot load such a service").into()),
+        Some(name) => Err(format!("-unit={name}: systemd cannot load such a service. {OTHER_SUPERVISORS}").into()),
     }
 }
 

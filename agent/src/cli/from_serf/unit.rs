@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::unistd::User;
@@ -14,6 +14,10 @@ use zeroize::Zeroizing;
 
 use crate::go;
 use fyrd_runtime::problem::Problem;
+
+/// The advice for a host on which no systemd unit runs Serf directly.
+pub const OTHER_SUPERVISORS: &str =
+    "If Serf runs under SysV init, supervisord or in a container, see moving-from-serf.md#without-systemd";
 
 /// A service, as systemd has loaded it.
 pub struct Unit {
@@ -25,6 +29,12 @@ impl Unit {
     /// `None` if there is no such unit, or if it is masked.
     pub fn load(name: &str) -> Result<Option<Unit>, Problem> {
         let name = format!("{}.service", name.trim_end_matches(".service"));
+        if is_template(&name) {
+            let instance = name.replace('@', "@INSTANCE");
+            return Err(
+                format!("{name} is a template; name the instance to migrate with -unit={instance}").into(),
+            );
+        }
         let manager = "org.freedesktop.systemd1.Manager";
         let path = call("/org/freedesktop/systemd1", manager, "LoadUnit", &name)?;
         let path = path.as_str().unwrap_or_default();
@@ -49,16 +59,36 @@ impl Unit {
         self.property("ExecStart")[0][0].as_str().unwrap_or_default()
     }
 
+    /// True if the unit starts a script or a supervisor, which hides the agent's flags.
+    pub fn has_wrapper(&self) -> bool {
+        let mut start = [0; 2];
+        let read = fs::File::open(self.program()).and_then(|mut file| file.read_exact(&mut start));
+        self.property("ExecStart")[0][1][1] != "agent" || read.is_ok() && start == *b"#!"
+    }
+
+    /// The loaded units that start or require this one, even after `systemctl disable` has removed its links.
+    pub fn dependents(&self) -> BTreeSet<&str> {
+        let is_linked = |other: &str| {
+            let link = |kind| format!("/etc/systemd/system/{other}.{kind}/{}", self.text("Id"));
+            ["wants", "requires"]
+                .map(link)
+                .iter()
+                .any(|link| Path::new(link).is_symlink())
+        };
+        let all = REVERSE_DEPENDENCIES
+            .iter()
+            .flat_map(|name| strings(self.property(name)));
+        all.filter(|other| !is_linked(other)).collect()
+    }
+
     /// The arguments after `agent`. Any of them may be a key, so errors quote none.
     pub fn agent_arguments(&self) -> Result<Vec<OsString>, Problem> {
         let name = &self.name;
         let words: Vec<&str> = strings(&self.property("ExecStart")[0][1]).collect();
-        let mut start = [0; 2];
-        let read = fs::File::open(self.program()).and_then(|mut file| file.read_exact(&mut start));
-        if words.get(1) != Some(&"agent") || read.is_ok() && start == *b"#!" {
+        if self.has_wrapper() {
             return Err(format!(
                 "cannot convert the wrapper command of {name}: move its settings to a config file, make \
-                 ExecStart= run 'serf agent' directly, and run this again"
+                 ExecStart= run 'serf agent' directly, and run this again. {OTHER_SUPERVISORS}"
             )
             .into());
         }
@@ -133,10 +163,15 @@ pub fn running_serf() -> BTreeSet<String> {
         .collect()
 }
 
+pub fn is_template(name: &str) -> bool {
+    name.ends_with("@.service")
+}
+
 /// Calls a method of systemd that takes a string and returns one value.
 fn call(path: &str, interface: &str, method: &str, argument: &str) -> Result<Value, Problem> {
-    let failed =
-        |reason: &str| format!("cannot query systemd over D-Bus, which this command requires: {reason}");
+    let failed = |reason: &str| {
+        format!("cannot query systemd over D-Bus, which this command requires: {reason}. {OTHER_SUPERVISORS}")
+    };
     let output = Command::new("busctl")
         .args(["--json=short", "--", "call", "org.freedesktop.systemd1"])
         .args([path, interface, method, "s", argument])
@@ -151,7 +186,7 @@ fn strings(list: &Value) -> impl Iterator<Item = &str> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
-fn read_text(path: impl AsRef<std::path::Path>) -> Option<Zeroizing<String>> {
+fn read_text(path: impl AsRef<Path>) -> Option<Zeroizing<String>> {
     let content = Zeroizing::new(fs::read(path).ok()?);
     Some(Zeroizing::new(String::from_utf8_lossy(&content).into_owned()))
 }
@@ -180,6 +215,15 @@ fn directives(text: &str) -> Vec<(String, Zeroizing<String>)> {
     }
     found
 }
+
+const REVERSE_DEPENDENCIES: [&str; 6] = [
+    "RequiredBy",
+    "RequisiteOf",
+    "WantedBy",
+    "BoundBy",
+    "UpheldBy",
+    "TriggeredBy",
+];
 
 const UNIT_DIRECTORIES: [&str; 4] = [
     "/etc/systemd/system",
