@@ -8,11 +8,12 @@ use std::path::{Component, Path, PathBuf};
 use regex::{Captures, Regex};
 
 /// What is installed, by its path in the sources and in the documentation directory.
-const INSTALLED: [(&str, &str); 12] = [
+const INSTALLED: [(&str, &str); 13] = [
     ("README.md", "README.md"),
     ("docs", "docs"),
     ("profiles", "profiles"),
     ("examples/processes.sh", "examples/processes.sh"),
+    ("examples/migrate-serf", "examples/migrate-serf"),
     ("examples/autoscaler", "examples/autoscaler"),
     ("examples/handlers", "examples/handlers"),
     ("examples/load-balancer", "examples/load-balancer"),

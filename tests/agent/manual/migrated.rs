@@ -74,8 +74,10 @@ WantedBy=multi-user.target
 UNIT
         systemctl enable --now serf"#,
     );
-    let replace = recipe("moving-from-serf.md", "Option 1", "cat >replace-binary");
-    on(&hosts, &[ALPHA, GAMMA], &replace);
+    let replace = recipe("moving-from-serf.md", "Option 1", "migrate-serf replace-binary");
+    on(&hosts, &[ALPHA], &replace);
+    on(&hosts, &[GAMMA], &replace);
+    reboot(&hosts, ALPHA, "fyrd", 2);
     until(&hosts, ALPHA, "fyrd keys list | grep -F '[2/2]'");
     on(
         &hosts,
@@ -92,15 +94,62 @@ UNIT
     on(
         &hosts,
         &[ALPHA],
-        &recipe("moving-from-serf.md", "Option 2", "cat >restore-service"),
+        &recipe("moving-from-serf.md", "Option 2", "migrate-serf restore-service"),
     );
     until(&hosts, ALPHA, "fyrd keys list | grep -F '[3/3]'");
     on(
         &hosts,
         &[ALPHA],
-        &recipe("moving-from-serf.md", "Option 1", "cat >restore-binary"),
+        &recipe("moving-from-serf.md", "Option 1", "restore-binary"),
     );
     is_serf_again(&hosts);
+}
+
+/// `alpha` has neither join addresses nor a snapshot, so only the script can bring it back.
+#[test]
+#[ignore = "root"]
+fn from_a_seed_with_a_dependent_unit() {
+    let hosts = serf_hosts(
+        r#"[ "$(hostname)" = gamma ] || rm /etc/serf/join.json
+        echo "{\"encrypt_key\": \"$KEY\", \"tags\": {\"role\": \"lb\"}}" >/etc/serf/serf.json
+        systemctl enable --now serf"#,
+    );
+    case(&hosts, "a_seed_keeps_its_cluster_and_its_dependent_units");
+    reboot(&hosts, ALPHA, "fyrd", 2);
+    on(
+        &hosts,
+        &[ALPHA],
+        "systemctl is-active app; ! systemctl is-active serf",
+    );
+
+    let own = r#"echo '{"tags": {"role": "web"}, "retry_join": ["10.0.0.1"]}' >/etc/fyrd/host.json"#;
+    on(&hosts, &[BETA], own);
+    let add = recipe("production.md", "Add a host", "for host");
+    on(&hosts, &[ALPHA], &add.replace(" 10.0.0.3", ""));
+    until(
+        &hosts,
+        GAMMA,
+        "serf members -tag role=web | grep beta; serf members -tag role=lb | grep alpha",
+    );
+
+    case(&hosts, "a_rollback_waits_for_the_dependent_units");
+    is_serf_again(&hosts);
+}
+
+#[test]
+#[ignore = "root"]
+fn the_script_succeeds_only_when_the_host_is_back() {
+    let hosts = serf_hosts("systemctl enable --now serf");
+    case(&hosts, "failures_and_rollbacks");
+}
+
+/// Runs a function of `migrate_serf.sh` on `alpha`.
+fn case(hosts: &Hosts, name: &str) {
+    on(
+        hosts,
+        &[ALPHA],
+        &format!("{}\n{name}", read("../tests/agent/manual/migrate_serf.sh")),
+    );
 }
 
 /// Up to version 0.1.6, `from-serf` left the key in the configuration, and removed the package's file.
@@ -125,6 +174,7 @@ fn a_host_with_a_configured_key_is_restored() {
 /// Starts hosts, and runs this script on `alpha` and `gamma`, which must then form a cluster.
 fn serf_hosts(script: &str) -> Hosts {
     let hosts = start();
+    on(&hosts, &[ALPHA, GAMMA], &install_script());
     let seeds = r#"{"retry_join": ["10.0.0.1", "10.0.0.3"], "retry_interval": "1s"}"#;
     let common = format!("KEY={KEY_32}; mkdir -p /var/lib/serf; echo '{seeds}' >/etc/serf/join.json");
     on(&hosts, &[ALPHA, GAMMA], &format!("{common}\n{script}"));
@@ -133,7 +183,7 @@ fn serf_hosts(script: &str) -> Hosts {
 }
 
 fn migrate(hosts: &Hosts, unit: &str) {
-    let switch = recipe("moving-from-serf.md", "Option 2", "cat >switch-service");
+    let switch = recipe("moving-from-serf.md", "Option 2", "migrate-serf switch-service");
     for host in [ALPHA, GAMMA] {
         on(
             hosts,
@@ -142,6 +192,25 @@ fn migrate(hosts: &Hosts, unit: &str) {
         );
         until(hosts, host, "fyrd keys list | grep -F '[2/2]'");
     }
+    reboot(hosts, ALPHA, "fyrd", 2);
+    on(
+        hosts,
+        &[ALPHA],
+        &format!("systemctl is-active fyrd; ! systemctl is-active {unit}"),
+    );
+}
+
+fn install_script() -> String {
+    let block = recipe("moving-from-serf.md", "Before you start", "migrate-serf");
+    block.lines().next().expect("a command").to_owned()
+}
+
+/// Reboots a host, whose agent must then have this runtime, and reach this many members.
+fn reboot(hosts: &Hosts, host: usize, runtime: &str, members: usize) {
+    hosts.reboot(host);
+    let check =
+        format!("fyrd info | grep 'version = {runtime}'; fyrd keys -list | grep -F '[{members}/{members}]'");
+    until(hosts, host, &check);
 }
 
 /// Adds `beta`, rotates the key, restores `gamma` from its backup, and rotates again.
@@ -178,7 +247,7 @@ fn restore_gamma(hosts: &Hosts) {
 }
 
 fn roll_back(hosts: &Hosts, unit: &str) {
-    let restore = recipe("moving-from-serf.md", "Option 2", "cat >restore-service");
+    let restore = recipe("moving-from-serf.md", "Option 2", "migrate-serf restore-service");
     on(
         hosts,
         &[ALPHA],
@@ -192,6 +261,12 @@ fn is_serf_again(hosts: &Hosts) {
         hosts,
         ALPHA,
         "serf info | grep 'version = go'; serf keys -list | grep -F '[3/3]'",
+    );
+    hosts.reboot(ALPHA);
+    until(
+        hosts,
+        ALPHA,
+        "serf info | grep 'version = go'; systemctl show fyrd | grep -x ActiveState=inactive",
     );
 }
 

@@ -1,0 +1,129 @@
+# shellcheck shell=bash
+# The cases of migrated.rs for examples/migrate-serf. They run on alpha, which begins in a Serf cluster with gamma.
+set -x
+NOTED=/var/lib/fyrd-migration.members
+
+runs() { fyrd info | grep "version = $1"; }
+eventually() { timeout 60 sh -c "until $1; do sleep 0.2; done"; }
+
+# rejoins SUBCOMMAND RUNTIME
+rejoins() {
+    migrate-serf "$1" | grep 'has rejoined'
+    runs "$2"
+    fyrd members -status=alive | grep gamma
+    eventually 'ssh gamma serf members -status=alive | grep alpha'
+}
+
+# fails_with TEXT ARGUMENT...
+fails_with() {
+    if migrate-serf "${@:2}" 2>errors; then exit 1; fi
+    cat errors
+    grep -qF -e "$1" errors
+}
+
+# The same, but the agent must keep running, with the same files.
+is_refused() {
+    state() { systemctl show -p MainPID,UnitFileState serf fyrd && ls -l /etc/fyrd /usr/bin/serf; }
+    before=$(state)
+    fails_with "$@"
+    [ "$(state)" = "$before" ]
+}
+
+# unit NAME DIRECTIVE
+unit() {
+    printf '%s\n' '[Unit]' "$2" '[Service]' 'ExecStart=/bin/sleep infinity' '[Install]' WantedBy=multi-user.target \
+        >"/etc/systemd/system/$1.service"
+    systemctl enable "$1"
+}
+
+a_seed_keeps_its_cluster_and_its_dependent_units() {
+    unit app Requires=serf.service
+    unit front Requires=app.service
+    unit part PartOf=serf.service
+    systemctl start front part
+    rejoins replace-binary fyrd
+    rejoins restore-binary go
+    is_refused 'disabled: app.service' switch-service
+    unit app Requires=fyrd.service
+    rejoins switch-service fyrd
+    for name in app front part; do
+        eventually "systemctl is-active $name"
+    done
+}
+
+a_rollback_waits_for_the_dependent_units() {
+    is_refused 'disabled: app.service' restore-service
+    unit app Requires=serf.service
+    rejoins restore-service go
+    systemctl is-active app
+}
+
+failures_and_rollbacks() {
+    mkdir /etc/systemd/system/serf.service.d
+    printf '[Service]\nUser=nobody\nExecStartPre=\n' >/etc/systemd/system/serf.service.d/user.conf
+    chown nobody /var/lib/serf
+    echo '{"tags_file": "/var/lib/serf/tags", "snapshot_path": "/var/lib/serf/snap"}' >/etc/serf/agent.json
+    systemctl daemon-reload
+    systemctl restart serf
+    eventually 'serf members -status=alive | grep gamma'
+
+    bad_input_changes_nothing
+    serf_returns_if_the_copy_fails
+    the_user_of_the_unit_can_read_what_a_stopped_agent_left
+    lost_members_fail_every_run
+    a_host_that_was_alone_needs_no_member
+}
+
+bad_input_changes_nothing() {
+    is_refused Usage: nosuch
+    is_refused "Serf's own unit" switch-service fyrd
+    is_refused from-serf.env restore-service
+    MIGRATE_TIMEOUT=1m is_refused seconds switch-service
+    for subcommand in replace-binary switch-service; do
+        is_refused '#without-systemd' $subcommand nosuch
+        is_refused '#without-systemd' $subcommand ssh
+        SERF_RPC_ADDR=unix:/root/missing is_refused SERF_RPC_ADDR $subcommand
+    done
+}
+
+serf_returns_if_the_copy_fails() {
+    mount --bind /etc/fyrd/00-rpc.json /etc/fyrd/00-rpc.json
+    fails_with 'was not migrated' switch-service
+    umount /etc/fyrd/00-rpc.json
+    runs go
+    systemctl is-enabled serf
+}
+
+the_user_of_the_unit_can_read_what_a_stopped_agent_left() {
+    rejoins switch-service fyrd
+    is_refused 'restore-service first' restore-binary
+    fyrd tags -set role=db -set name=other
+    systemctl stop fyrd
+    migrate-serf restore-service | grep 'sees other members'
+    runs go
+    serf members -tag role=db | grep alpha
+}
+
+lost_members_fail_every_run() {
+    # The other member is lost between the note and the start of Fyrd, whose snapshot still lists it.
+    printf '[Service]\nKillSignal=SIGKILL\nExecStopPost=+ip route replace blackhole 10.0.0.3\n' \
+        >/etc/systemd/system/serf.service.d/outage.conf
+    systemctl daemon-reload
+    for subcommand in switch-service switch-service restore-service; do
+        MIGRATE_TIMEOUT=3 fails_with 'none of its former members' $subcommand
+    done
+    rm /etc/systemd/system/serf.service.d/outage.conf
+    systemctl daemon-reload
+    ip route del blackhole 10.0.0.3
+    rejoins restore-service go
+    [ ! -e $NOTED ]
+}
+
+a_host_that_was_alone_needs_no_member() {
+    ssh gamma systemctl stop serf
+    eventually '! serf members -status=alive | grep gamma'
+    for subcommand in replace-binary restore-binary switch-service restore-service; do
+        migrate-serf $subcommand | grep 'no other members'
+    done
+    runs go
+}
