@@ -47,7 +47,9 @@ $rotated = @(Get-Content -Raw "$directory\keyring" | ConvertFrom-Json)[0]
 if ($rotated -ceq $key) { throw 'the keyring file has the old key' }
 Invoke-Checked { net stop fyrd }
 
-$findings = Invoke-Checked { & $fyrd validate "-config-dir=$directory" }
+Set-Location $directory
+# PowerShell splits this flag.
+$findings = Invoke-Checked { & $fyrd validate -config-dir=..\Fyrd }
 if ($findings -match 'can be changed by|every user') { throw "$findings" }
 $stray = (Copy-Item $Binary $env:USERPROFILE -PassThru).FullName
 $findings = Invoke-Checked { & $stray validate "-config-dir=$directory" }

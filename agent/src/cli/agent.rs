@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 
 use super::flags::{self, Flags};
+use super::stray::Stray;
 use super::{Failure, Terminal, correct_flag, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
@@ -75,15 +76,15 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return Err(Failure::Exit(1));
         }
     };
-    if let Some(word) = flags.words().first() {
-        let word = word.to_string_lossy();
-        terminal.help(&format!(
-            "Warning: '{word}' is not a flag; ignoring it and all later arguments\n"
-        ));
+    let refuse = |problem: Problem| Failure::error(with_level(Level::Err, &format!("==> Error: {problem}")));
+    if let Some(stray) = Stray::find(words, &flags) {
+        if let Some(reason) = stray.refusal() {
+            return Err(refuse(reason.into()));
+        }
+        terminal.help(&format!("Warning: {}\n", stray.warning()));
     }
     let paths = paths(&flags, daemon::config::files::variable);
-    let options = options(&flags)
-        .map_err(|line| Failure::error(with_level(Level::Err, &format!("==> Error: {line}"))))?;
+    let options = options(&flags).map_err(refuse)?;
     // An agent runs for long and no longer needs the flags.
     drop(flags);
     match daemon::run(&paths, options) {

@@ -161,13 +161,16 @@ pub fn parse(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
     Ok(flags)
 }
 
-/// The words after the first ordinary word that look like flags of the command.
+/// The flag of the command that this word names, with or without a value.
+pub(super) fn find<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Arg> {
+    let text = flag_text(word)?;
+    let (name, _) = split_flag(&text)?;
+    command.get_arguments().find(|arg| arg.get_long() == Some(name))
+}
+
+/// The words after the first ordinary word that look like flags of the command. Only boolean flags keep their value,
+/// because any other could be a key or a token.
 fn late_flags(command: &Command, words: &[OsString]) -> Vec<String> {
-    let is_flag = |word: &OsString| {
-        let text = flag_text(word)?;
-        let (name, _) = split_flag(&text)?;
-        command.get_arguments().find(|arg| arg.get_long() == Some(name))
-    };
     let mut rest = words.iter();
     while let Some(word) = rest.next() {
         match flag_text(word) {
@@ -175,16 +178,21 @@ fn late_flags(command: &Command, words: &[OsString]) -> Vec<String> {
             Some(text) if text.is_empty() => return Vec::new(),
             // The next word is the value of this flag.
             Some(text) if !text.contains('=') => {
-                if is_flag(word).is_some_and(|arg| !is_boolean(arg)) {
+                if find(command, word).is_some_and(|arg| !is_boolean(arg)) {
                     rest.next();
                 }
             }
             Some(_) => {}
         }
     }
-    rest.filter(|word| is_flag(word).is_some())
-        .map(|word| word.to_string_lossy().into_owned())
-        .collect()
+    let shown = |word: &OsString| {
+        let (arg, word) = (find(command, word)?, word.to_string_lossy());
+        Some(match word.split_once('=') {
+            Some((name, _)) if !is_boolean(arg) => name.to_owned(),
+            _ => word.into_owned(),
+        })
+    };
+    rest.filter_map(shown).collect()
 }
 
 /// Like [`parse`], but without the warning.
@@ -296,7 +304,7 @@ fn bad(text: String) -> FlagError {
     FlagError::Bad(text)
 }
 
-fn is_boolean(arg: &Arg) -> bool {
+pub(super) fn is_boolean(arg: &Arg) -> bool {
     arg.get_value_parser().type_id() == TypeId::of::<bool>()
 }
 

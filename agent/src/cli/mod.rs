@@ -24,6 +24,7 @@ mod monitor;
 mod owner;
 mod ping;
 mod plural;
+mod powershell;
 mod progress;
 mod query;
 mod reachability;
@@ -35,6 +36,7 @@ mod service;
 mod service_directory;
 mod simulate;
 mod snapshot;
+mod stray;
 mod table;
 mod tags;
 mod terminal;
@@ -298,7 +300,8 @@ fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
         ));
         return FAILED;
     }
-    let result = (subcommand.run)(terminal, line.rest);
+    let repaired = cfg!(windows).then(|| powershell::rejoin(define, line.rest));
+    let result = (subcommand.run)(terminal, repaired.as_deref().unwrap_or(line.rest));
     // As in Serf, errors go to stdout, where scripts read them. A user of `fyrd members -format=json | jq` only sees
     // stderr, so the error goes there as well.
     if let Err(Failure::Error(problem)) = &result

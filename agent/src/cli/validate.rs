@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
+use super::stray::Stray;
 use super::{Failure, Terminal, agent, flags, rpc};
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, with_level};
@@ -59,9 +60,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         terminal.line(text);
         return Ok(());
     }
-    if let Some(word) = flags.words().first() {
-        let word = word.to_string_lossy();
-        let text = format!("'{word}' is not a flag; an agent would ignore it and all later arguments");
+    if let Some(stray) = Stray::find(&words, &flags) {
+        if let Some(reason) = stray.refusal() {
+            return Err(Failure::error(format!("error: {reason}")));
+        }
+        let text = format!("{stray} is not a flag; an agent would ignore it and all later arguments");
         if running.is_none() {
             return Err(Failure::error(format!("error: {text}")));
         }
@@ -101,7 +104,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
 /// The command that checks the configuration of the packaged service.
 const CHECK_SERVICE: &str = if cfg!(windows) {
-    r#"fyrd validate "-config-dir=C:\ProgramData\Fyrd""#
+    // The service resolves relative paths against this directory.
+    r"cd C:\ProgramData\Fyrd; fyrd validate -config-dir=C:\ProgramData\Fyrd"
 } else if cfg!(target_os = "linux") {
     "runuser -u fyrd -- fyrd validate -config-dir=/etc/fyrd"
 } else {

@@ -8,3 +8,4 @@ mod join_hints;
 mod many_hosts;
 mod output;
 mod simulate;
+mod stray_arguments;

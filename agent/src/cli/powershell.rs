@@ -1,0 +1,152 @@
+//! Repairs the flags that PowerShell splits.
+//!
+//! PowerShell ends an unquoted argument that has one leading dash at its first `.` or `[`, so `-bind=10.0.0.3` arrives
+//! as `-bind=10` and `.0.0.3`. The second part would end the flags.
+
+use std::ffi::{OsStr, OsString};
+
+use clap::Command;
+
+use super::flags;
+use crate::go;
+
+/// Rejoins the split flags among the arguments after a command's name. A word that the command can use as a positional
+/// argument stays one, as in `render -node=a .\hosts.j2`.
+pub(super) fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsString> {
+    let command = define();
+    let mut repaired = Vec::new();
+    let mut positionals = 0;
+    let mut rest = words.iter();
+    while let Some(word) = rest.next() {
+        let mut word = word.clone();
+        let mut values = 0;
+        match flags::find(&command, &word) {
+            None if word == "--" => values = rest.len(),
+            None => positionals += 1,
+            Some(flag) if flags::is_boolean(flag) => {}
+            Some(_) if !word.as_encoded_bytes().contains(&b'=') => values = 1,
+            Some(_) => {
+                if let Some(next) = rest.as_slice().first()
+                    && looks_split(&word, next)
+                    && (is_cut_short(&word, next) || !can_be_positional(define, positionals, rest.as_slice()))
+                {
+                    word.push(next);
+                    rest.next();
+                }
+            }
+        }
+        repaired.push(word);
+        repaired.extend(rest.by_ref().take(values).cloned());
+    }
+    repaired
+}
+
+/// True if these words look like the two parts of one flag.
+pub(super) fn looks_split(flag: &OsStr, next: &OsStr) -> bool {
+    let flag = flag.to_string_lossy();
+    flag.starts_with('-')
+        && flag.contains('=')
+        && !flag.contains(SPLITS_AT)
+        && next.to_string_lossy().starts_with(SPLITS_AT)
+}
+
+/// True if the flag's value shows that it continues in `next`: an RPC address without a port, or half a duration.
+fn is_cut_short(flag: &OsStr, next: &OsStr) -> bool {
+    match flag.to_string_lossy().split_once('=') {
+        Some(("-rpc-addr", address)) => !address.contains(':'),
+        Some((_, value)) => format!("{value}{}", next.display())
+            .parse::<go::Duration>()
+            .is_ok(),
+        None => false,
+    }
+}
+
+/// True if the command can use the first word of `rest`, which starts with `.` or `[`, after `before` other positional
+/// arguments.
+fn can_be_positional(define: fn() -> Command, before: usize, rest: &[OsString]) -> bool {
+    let is_last = || flags::parse_between(define, rest).is_ok_and(|(_, words)| words.len() == 1);
+    match define().get_name() {
+        "event" | "query" | "rtt" => rest.len() <= 2,
+        "force-leave" | "from-serf" | "owner" | "ping" | "render" => rest.len() == 1,
+        // An IPv6 address.
+        "join" => rest
+            .first()
+            .is_some_and(|word| word.as_encoded_bytes().starts_with(b"[")),
+        // The path after the subcommand.
+        "snapshot" => before == 1 && is_last(),
+        // The payload after `run NAME`.
+        "handlers" => before == 2 && is_last(),
+        _ => false,
+    }
+}
+
+const SPLITS_AT: [char; 2] = ['.', '['];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks a command line in which `|` marks the splits to repair. All other words must stay apart.
+    #[track_caller]
+    fn check(line: &str) {
+        let (name, line) = line.split_once(' ').unwrap();
+        let define = crate::cli::find(name.as_ref()).unwrap().define;
+        let words: Vec<OsString> = line.split([' ', '|']).map(OsString::from).collect();
+        let typed = line.replace('|', "");
+        assert_eq!(rejoin(define, &words), typed.split(' ').collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn an_agent_gets_its_flags_as_typed() {
+        check("agent -bind=10|.0.0.3:7946 -rejoin -event-handler=h|.cmd -encrypt=a+/b==");
+        check(r"agent -snapshot=|.\dir -bind=|[::1]:7946 -tag v=1.2 -tag=a=b|[0].c");
+        check("validate -config-dir=|.");
+    }
+
+    #[test]
+    fn words_that_powershell_cannot_have_split_stay_apart() {
+        check("agent -node=a b");
+        check("agent -node a .b");
+        check("agent -node=a|.b .c");
+        check("agent -join=[::1]:1 [::2]:1");
+        check("agent -rejoin=true .b");
+    }
+
+    #[test]
+    fn values_and_words_after_two_dashes_are_not_flags() {
+        check("query -node -rpc-addr=a .b");
+        check("event -- -rpc-addr=a .b");
+    }
+
+    #[test]
+    fn other_commands_get_the_flags_that_they_cannot_work_without() {
+        check("members -name=web|.* -rpc-addr=127|.0.0.1:7373");
+        check("tags -set=version=1|.2");
+        check("event -rpc-addr=127|.0.0.1:7373 deploy");
+        check("join -rpc-addr=|[::1]:7373 [::1]:7946");
+        check("join -rpc-auth=a|.b host");
+        check("query -timeout=0|.5s load");
+        check("query -node=web|.example load now");
+        check("keys rotate -without=web|.example");
+        check(r"render -members=m|.json .\hosts.j2");
+        check(r"snapshot export -output=serf|.txt .\state");
+        check(r"snapshot export .\state -output=serf|.txt");
+        check("handlers run -of=web|.example joined");
+        check("handlers list -rpc-auth=a|.b");
+        check("handlers run deploy -of=web|.example v2");
+        check(r"service install -config-dir=|.\config");
+    }
+
+    #[test]
+    fn positional_arguments_that_start_with_a_dot_or_a_bracket_stay() {
+        check("event -rpc-addr=localhost:7373 .hidden [1]");
+        check("query -node=web .hidden");
+        check("join -rpc-addr=localhost:7373 [::1]:7946 [::2]:7946");
+        check("ping -rpc-auth=token [::1]:7946");
+        check("owner -tag=role=web .job");
+        check(r"render -node=a .\hosts.j2");
+        check(r"snapshot inspect -format=json .\state");
+        check(r"snapshot export -output=serf .\state -force");
+        check("handlers run deploy -event=user [1]");
+    }
+}

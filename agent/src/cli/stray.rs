@@ -1,0 +1,69 @@
+//! An argument of `agent` that is not a flag. As in Serf, the agent ignores it and all later arguments.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+
+use super::flags::{self, Flags};
+use super::{agent, powershell};
+use crate::daemon::config::options::{KEY_OPTIONS, TABLE};
+
+/// The first ignored argument. It is displayed by its position if it could be a key.
+pub(super) struct Stray<'a> {
+    word: &'a OsStr,
+    before: &'a [OsString],
+    after: &'a [OsString],
+}
+
+impl<'a> Stray<'a> {
+    /// Finds it among the `words` from which `flags` were parsed.
+    pub fn find(words: &'a [OsString], flags: &Flags) -> Option<Stray<'a>> {
+        let (before, ignored) = words.split_at(words.len() - flags.words().len());
+        let (word, after) = ignored.split_first()?;
+        Some(Stray { word, before, after })
+    }
+
+    /// The reason not to start, if a split flag would make the agent run without its key.
+    pub fn refusal(&self) -> Option<String> {
+        let key_flag = self.ignored_key_flag()?;
+        powershell::looks_split(self.before.last()?, self.word).then(|| {
+            format!(
+                "{self} is not a flag, so -{key_flag} after it would be ignored. PowerShell splits an unquoted \
+                 flag at '.' or '['; put each such flag in quotes, as in \"-bind=10.0.0.1\""
+            )
+        })
+    }
+
+    /// The warning of an agent that starts anyway.
+    pub fn warning(&self) -> String {
+        let including = self.ignored_key_flag().map(|flag| format!(", including -{flag}"));
+        format!(
+            "{self} is not a flag; ignoring it and all later arguments{}. If it is part of the previous flag, put \
+             that whole flag in quotes",
+            including.unwrap_or_default()
+        )
+    }
+
+    fn ignored_key_flag(&self) -> Option<&'static str> {
+        let command = agent::define();
+        self.after.iter().find_map(|word| {
+            let name = flags::find(&command, word)?.get_long()?;
+            let entry = TABLE.iter().find(|entry| entry.flag == name)?;
+            KEY_OPTIONS.contains(&entry.key).then_some(entry.flag)
+        })
+    }
+}
+
+impl fmt::Display for Stray<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let word = self.word.to_string_lossy();
+        // Part of a key can be short, but base64 has many capital letters.
+        if word.len() >= SHORTEST_KEY || word.contains(char::is_uppercase) {
+            write!(f, "argument {}", self.before.len() + 1)
+        } else {
+            write!(f, "'{word}'")
+        }
+    }
+}
+
+/// The length of 16 bytes in base64, without padding.
+const SHORTEST_KEY: usize = 22;
