@@ -315,7 +315,7 @@ const MAX_VOIDS: usize = 64;
 const MAX_NEW_HOSTS: usize = trust::MAX_STATEMENTS_PER_HOST / 4;
 
 /// The start of the log line of a host that has no host key.
-pub const CANNOT_TAKE_PART: &str =
+const CANNOT_TAKE_PART: &str =
     "This host has no host key, so a rotation that excludes a stolen host cannot reach it";
 
 /// The current day in UTC.

@@ -1,9 +1,9 @@
-//! Hints for common errors when joining: the RPC port instead of the gossip port, and another profile.
+//! Hints for common errors when joining: the RPC port instead of the gossip port, another profile, and a seed that is down.
 
 use std::net::TcpListener;
 use std::thread;
 
-use crate::support::{KEY_32, Kind, Plan};
+use crate::support::{KEY_32, Kind, Plan, all_alive};
 
 #[test]
 fn a_join_to_the_default_rpc_port_names_the_gossip_port() {
@@ -48,4 +48,32 @@ fn joining_a_cluster_with_another_profile_is_logged() {
         .start();
     joiner.says("seed uses the wan profile, but this agent uses the lan profile");
     seed.says("joiner uses the lan profile, but this agent uses the wan profile");
+}
+
+#[test]
+fn a_failed_join_recommends_retry_join_if_the_snapshot_has_members() {
+    let advice = "With -retry-join instead of -join";
+    let mut seed = Plan::new(Kind::Fyrd, "seed").start();
+    let other = Plan::new(Kind::Fyrd, "other").join(&seed).start();
+    let plan = Plan::new(Kind::Fyrd, "host").arg("-snapshot=state").join(&seed);
+    let mut host = plan.clone().start();
+    all_alive(&[&seed, &other, &host]);
+    host.signal("TERM");
+    host.ended();
+    seed.kill();
+
+    let ended = host.try_restart().unwrap_err();
+    assert!(
+        ended.code == Some(1) && ended.output.contains(advice),
+        "{ended:?}"
+    );
+    let new_host = plan.try_start().unwrap_err();
+    assert!(!new_host.output.contains(advice), "{new_host:?}");
+
+    host.set_args(vec![
+        "-snapshot=state".to_owned(),
+        format!("-retry-join={}", seed.address()),
+    ]);
+    host.restart();
+    host.says("Re-joined to previously known node");
 }

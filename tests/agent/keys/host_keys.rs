@@ -60,7 +60,9 @@ fn agents_learn_host_keys_and_report_a_changed_one() {
     wait_for(&n1, "n2", &old);
     wait_for(&n2, "n1", &own(&n1));
     wait_for(&n1, "n3", "cannot take part");
-    n3.says("This host has no host key");
+    assert_eq!(n3.times_said("no host key"), 0);
+    let asked = n3.cli(&["keys", "hosts"]);
+    assert!(asked.stdout.contains("it has no keyring_file"), "{asked:?}");
     let has_problems = |count| {
         http::get(&n1, "/metrics")
             .body

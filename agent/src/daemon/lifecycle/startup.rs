@@ -47,7 +47,6 @@ use fyrd_core::serf::{RetryJoin, Seeds};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{Handle, Sockets};
-use fyrd_runtime::hosts::CANNOT_TAKE_PART;
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::problem::Problem;
@@ -62,6 +61,10 @@ const GATEWAY_RETRY: Duration = Duration::from_secs(2);
 
 /// The time that other threads get to finish when the agent ends.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Follows the error of the first join if the snapshot has members.
+const USE_RETRY_JOIN: &str = "With -retry-join instead of -join (retry_join instead of start_join in a config file), \
+    the agent would keep running and rejoin the members in its snapshot.";
 
 /// Runs an agent and returns its exit code. The options come from the files at `paths` and from `flags`.
 pub fn run(paths: &[String], flags: Options) -> u8 {
@@ -159,8 +162,11 @@ async fn begin(
         return Ok(Started::Ended(FAILED));
     };
     let offline = Offline::detect(&mut setup);
+    let advice = parts.remembers_members.then(|| USE_RETRY_JOIN.to_owned());
     let running = launch(parts, &mut setup, reload, signals, console).await?;
-    join(running, &setup, offline, console).await
+    let joined = join(running, &setup, offline, console).await;
+    // Unlike advice, a cause also reaches the log of a host that boots unattended.
+    joined.map_err(|problem| problem.with_causes(advice))
 }
 
 /// The parts of an agent whose files and sockets are open, and which do not run yet.
@@ -171,6 +177,8 @@ struct Parts {
     http: Option<HttpListener>,
     dns: Option<DnsListener>,
     discovery: Option<Discovery>,
+    /// True if the snapshot has members to rejoin.
+    remembers_members: bool,
 }
 
 /// Opens the snapshot and all sockets. Returns `None` if a signal has ended the start.
@@ -190,6 +198,7 @@ async fn open(
         return Ok(None);
     };
     let has_keys = setup.driver.keyring.is_some();
+    let remembers_members = setup.driver.restored.remembers_living();
     let instance = create(setup)
         .await
         .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
@@ -215,6 +224,7 @@ async fn open(
         http,
         dns,
         discovery,
+        remembers_members,
     }))
 }
 
@@ -363,15 +373,11 @@ async fn create(setup: &mut Setup) -> Result<Instance, Problem> {
         (None, NO_GATEWAY) => NatMode::Off,
         (None, _) => NatMode::Guest(None),
     };
-    let lacks_keyring_file = config.keyring.is_some() && config.keyring_file.is_none();
     let expects_join = config.has_seeds || config.discovers;
     let port = sockets.local_addr().port();
     let resolve: Resolve = |seed, port| Box::pin(async move { resolve_seed(&seed, port).await });
     let mut instance = Instance::create(sockets, config, port, resolve)?;
     instance.driver.queue_early_events(expects_join);
-    if lacks_keyring_file {
-        info!(target: "agent", "{CANNOT_TAKE_PART}: it has no keyring_file");
-    }
     if let NatMode::Guest(_) = config.nat_mode {
         spawn_local(find_gateway(instance.handle.clone(), setup.options.via.clone()));
     }
