@@ -2,13 +2,13 @@
 //!
 //! ```sh
 //! cargo run --example cache -- cache-1 127.0.0.1
-//! cargo run --example cache -- cache-2 127.0.0.2 127.0.0.1
+//! cargo run --example cache -- cache-2 127.0.0.1:7947 127.0.0.1:7946
 //! ```
 //!
 //! Any agent of the cluster can use it, also one of Serf:
 //!
 //! ```sh
-//! fyrd agent -node=me -bind=127.0.0.3 -join=127.0.0.1
+//! fyrd agent -node=me -bind=127.0.0.1:7948 -join=127.0.0.1:7946
 //! fyrd event put color=blue
 //! fyrd query get color
 //! fyrd query size

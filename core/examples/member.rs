@@ -6,7 +6,7 @@
 //! ```text
 //! printf '["%s"]' "$(fyrd keygen)" >/tmp/keyring
 //! fyrd agent -bind=127.0.0.1 -keyring-file=/tmp/keyring
-//! cargo run -p fyrd-core --example member -- web-7 127.0.0.2:7946 /tmp/keyring 127.0.0.1:7946
+//! cargo run -p fyrd-core --example member -- web-7 127.0.0.1:7947 /tmp/keyring 127.0.0.1:7946
 //! fyrd event deploy v2
 //! fyrd query version
 //! fyrd event retire
