@@ -433,7 +433,7 @@ fn profiles() -> Vec<Vec<u8>> {
     .map(|text| text.as_bytes().to_vec())
     .into();
     seeds.extend(["lan", "wan", "local"].map(|name| {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("profiles/{name}.toml"));
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("core/profiles/{name}.toml"));
         let text = std::fs::read_to_string(path).expect("a profile");
         // Without its comments it is a tenth as long.
         let lines = text

@@ -59,10 +59,8 @@ all=(--locked --target "$target" -p fyrd -p fyrd-agent -p fyrd-runtime -p fyrd-k
 [ "${1:-}" != build ] || exit 0
 
 [ -d "$prefix" ] || make_prefix
-# Wine needs too long for the thousand sockets of the first. The others only compute, the same as on Linux, and for half a
-# minute each, for little is optimised here.
+# The skipped tests only compute, as on Linux, and take half a minute each in this unoptimised build.
 timeout 400 "${cargo[@]}" test "${all[@]}" --no-fail-fast -- \
-    --skip clients_over_the_cap_are_refused \
     --skip the_longest_stream_is_sealed_and_opened_and_no_longer_one \
     --skip endless_templates_are_stopped \
     --skip encoded_requests_are_decoded_unchanged

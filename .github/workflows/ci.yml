@@ -78,9 +78,7 @@ jobs:
           until target/debug/fyrd members -name=w1 -status=alive | grep w1; do sleep 1; done
           target/debug/fyrd leave
           wait $!
-      - run: cargo test --locked --no-run
-        if: ${{ !cancelled() }}
-      - run: cargo test --locked --lib --no-fail-fast
+      - run: cargo test --locked --no-fail-fast
         if: ${{ !cancelled() }}
 
   # The archive is cross-compiled with MinGW-w64, as in a release. The job above builds with MSVC.
@@ -144,6 +142,8 @@ jobs:
           sudo fyrd keys rotate
           if fyrd keys list || cat /usr/local/etc/fyrd/agent.json; then exit 1; fi
           sudo launchctl bootout system/fyrd
+      - run: cargo test --locked --no-fail-fast
+        if: ${{ !cancelled() }}
 
   # The searchable manual. A dead link fails the build.
   book:

@@ -576,8 +576,10 @@ mod tests {
             Err(io::Error::other("disk full"))
         });
         let error = KeyringFileError::from(error.unwrap_err()).to_string();
+        // The error has the canonical path, which may start differently.
+        let directory = dir.path().file_name().unwrap().to_str().unwrap();
         assert!(
-            error.contains("disk full") && error.contains(dir.path().to_str().unwrap()),
+            error.contains("disk full") && error.contains(directory),
             "{error}"
         );
         assert_eq!(fs::read_to_string(&path).unwrap(), "old");

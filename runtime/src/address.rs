@@ -475,8 +475,11 @@ mod tests {
             interface_addresses("nosuch").unwrap_err().to_string(),
             "Invalid network interface: route ip+net: no such network interface"
         );
+        // Its name is lo, lo0 or "Loopback Pseudo-Interface 1", depending on the system.
+        let all = if_addrs::get_if_addrs().unwrap();
+        let loopback = all.iter().find(|it| it.ip() == Ipv4Addr::LOCALHOST).unwrap();
         assert!(
-            interface_addresses("lo")
+            interface_addresses(&loopback.name)
                 .unwrap()
                 .contains(&Ipv4Addr::LOCALHOST.into())
         );

@@ -489,9 +489,9 @@ mod tests {
     async fn a_renewed_check_passes_by_a_new_run_and_runs_again_soon_while_it_fails() {
         let folder = tempfile::tempdir().unwrap();
         let runs = folder.path().join("runs");
-        // The second and the third run fail.
+        // The second and the third run fail. The arithmetic removes the padding of BSD's wc.
         let shown = runs.display();
-        let command = format!("echo >>{shown}; case $(wc -l <{shown}) in 2 | 3) exit 1 ;; esac");
+        let command = format!("echo >>{shown}; case $(($(wc -l <{shown}))) in 2 | 3) exit 1 ;; esac");
         let checks = check(command).await;
         assert!(checks.failing().is_empty());
         let start = Instant::now();

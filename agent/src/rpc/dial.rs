@@ -294,7 +294,8 @@ mod tests {
             (refused.as_str(), refused_text.as_str()),
         ];
         for (address, expected) in cases {
-            let error = dial_tcp(address, SECOND).await.unwrap_err();
+            // Windows retries for 2 s before it reports a refused connection.
+            let error = dial_tcp(address, 30 * SECOND).await.unwrap_err();
             assert_eq!(error.to_string(), expected);
         }
     }

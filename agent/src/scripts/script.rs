@@ -559,7 +559,6 @@ mod windows_tests;
 
 #[cfg(all(test, unix))]
 mod tests {
-    use std::path::Path;
     use std::time::Instant;
 
     use super::*;
@@ -597,7 +596,7 @@ mod tests {
             ("cat", "in\n", Ok(())),
             ("echo $SERF_EVENT $0 $#", "user /bin/sh 0\n", Ok(())),
             ("echo x; exit 3", "x\n", Err(Failure::Status(3))),
-            ("exec /nonexistent/command 2>/dev/null", "", Err(Failure::Status(127))),
+            ("/nonexistent/command 2>/dev/null", "", Err(Failure::Status(127))),
             ("kill -9 $$", "", Err(Failure::Signal(9))),
             // A background process does not delay the end of its script.
             ("(sleep 5; echo late) & echo early", "early\n", Ok(())),
@@ -741,8 +740,11 @@ mod tests {
     }
 
     fn is_running(pid: &str) -> bool {
-        // A zombie has no command line.
-        std::fs::read(Path::new("/proc").join(pid.trim()).join("cmdline")).is_ok_and(|line| !line.is_empty())
+        let pid = nix::unistd::Pid::from_raw(pid.trim().parse().unwrap());
+        // A Linux container may have no init that reaps orphans.
+        let is_zombie =
+            std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|it| it.contains(") Z "));
+        !is_zombie && nix::sys::signal::kill(pid, None).is_ok()
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -866,7 +868,9 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn the_time_limit_also_applies_if_a_process_left_the_group() {
         let limit = Duration::from_millis(200);
-        let outcome = run_for("setsid sleep 5 & echo $!; wait", b"", Some(limit)).await;
+        // macOS has Perl, but no setsid.
+        let command = "{ setsid sleep 5 || perl -e 'setpgrp; sleep 5'; } & wait";
+        let outcome = run_for(command, b"", Some(limit)).await;
         assert_eq!(outcome.result, Err(Failure::TimeLimit(limit)));
     }
 

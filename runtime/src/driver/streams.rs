@@ -549,10 +549,15 @@ mod tests {
         }
     }
 
+    /// The timeout of an exchange that is meant to time out.
+    const SHORT: Duration = Duration::from_millis(500);
+    /// The timeout of any other. Windows retries for 2 s before it reports a refused connection.
+    const LONG: Duration = Duration::from_secs(30);
+
     /// The cause of a failed exchange with this address.
-    async fn cause(to: SocketAddr) -> Cause {
+    async fn cause(to: SocketAddr, limit: Duration) -> Cause {
         let shared = shared();
-        let deadline = Instant::now() + Duration::from_millis(500);
+        let deadline = Instant::now() + limit;
         let mut pass = shared.gate.dialled();
         let result = converse(to, b"hello", true, deadline, &mut pass, &shared).await;
         let failure = result.map(|_| ()).expect_err("nobody answers as a member does");
@@ -578,17 +583,17 @@ mod tests {
             let silent = listener.accept().await.unwrap();
             (silent, listener)
         });
-        let reset = cause(at).await;
+        let reset = cause(at, LONG).await;
         // wine closes it as if all had been read.
         assert!(
             reset == Cause::Reset || cfg!(windows) && reset == Cause::Closed,
             "{reset:?}"
         );
-        for expected in [Cause::Protocol, Cause::Closed, Cause::Stalled] {
-            assert_eq!(cause(at).await, expected);
-        }
+        assert_eq!(cause(at, LONG).await, Cause::Protocol);
+        assert_eq!(cause(at, LONG).await, Cause::Closed);
+        assert_eq!(cause(at, SHORT).await, Cause::Stalled);
         drop(odd_peer.await.unwrap());
-        assert_eq!(cause(at).await, Cause::Refused);
+        assert_eq!(cause(at, LONG).await, Cause::Refused);
     }
 
     /// When the listener's backlog is full, the system drops further connection requests.
@@ -602,7 +607,7 @@ mod tests {
         full.listen(0).unwrap();
         let at = full.local_addr().unwrap().as_socket().unwrap();
         let _queued = TcpStream::connect(at).await.unwrap();
-        assert_eq!(cause(at).await, Cause::Unanswered);
+        assert_eq!(cause(at, SHORT).await, Cause::Unanswered);
     }
 
     #[test]

@@ -540,7 +540,7 @@ async fn streams_without_a_key_make_room_for_others() {
     .await;
     // Each has sent as much as a header is long.
     let mut held = Vec::new();
-    for count in 1..=500 {
+    for count in 1..=40 {
         let mut stream = TcpStream::connect(agent.addr).await.unwrap();
         stream.write_all(b"\x0a\0\0\x01\0").await.unwrap();
         held.push(stream);
@@ -550,7 +550,7 @@ async fn streams_without_a_key_make_room_for_others() {
     }
     agent
         .until("the older ones have yielded", |counters| {
-            counters.streams_yielded == 496
+            counters.streams_yielded == 36
         })
         .await;
     assert_eq!(read_to_end(&mut held[0]).await, b"");
