@@ -163,9 +163,15 @@ pub fn parse(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
 
 /// The flag of the command that this word names, with or without a value.
 pub(super) fn find<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Arg> {
-    let text = flag_text(word)?;
-    let (name, _) = split_flag(&text)?;
-    command.get_arguments().find(|arg| arg.get_long() == Some(name))
+    let name = name(word)?;
+    command
+        .get_arguments()
+        .find(|arg| arg.get_long() == Some(name.as_str()))
+}
+
+/// The name in a word that has the form of a flag.
+pub(super) fn name(word: &OsStr) -> Option<String> {
+    split_flag(&flag_text(word)?).map(|(name, _)| name.to_owned())
 }
 
 /// The words after the first ordinary word that look like flags of the command. Only boolean flags keep their value,

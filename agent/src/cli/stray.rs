@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 
 use super::flags::{self, Flags};
-use super::{agent, powershell};
+use super::powershell;
 use crate::daemon::config::options::{KEY_OPTIONS, TABLE};
 
 /// The first ignored argument. It is displayed by its position if it could be a key.
@@ -44,9 +44,8 @@ impl<'a> Stray<'a> {
     }
 
     fn ignored_key_flag(&self) -> Option<&'static str> {
-        let command = agent::define();
         self.after.iter().find_map(|word| {
-            let name = flags::find(&command, word)?.get_long()?;
+            let name = flags::name(word)?;
             let entry = TABLE.iter().find(|entry| entry.flag == name)?;
             KEY_OPTIONS.contains(&entry.key).then_some(entry.flag)
         })
