@@ -10,7 +10,7 @@ use fyrd_core::node::CommandId;
 use fyrd_core::serf::{Answer, Command, Event, MemberStatus};
 use fyrd_core::time::Time;
 
-/// The time after a start in which events wait for the join, and the longest wait (docs/guarantees.md#events-at-boot).
+/// The time after a start in which events wait for the join, and the longest wait (docs/events.md#events-at-boot).
 pub(crate) const JOIN_WAIT: Duration = Duration::from_secs(60);
 
 /// What a listener sees of an event: Lamport time, name and payload.

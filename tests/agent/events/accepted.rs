@@ -1,4 +1,4 @@
-//! With the plain set-up, an event that `fyrd event` has accepted is handled (docs/guarantees.md#event-delivery).
+//! With the plain set-up, an event that `fyrd event` has accepted is handled (docs/events.md#event-delivery).
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Command, Stdio};

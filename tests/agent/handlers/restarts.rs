@@ -1,4 +1,4 @@
-//! Running scripts, and user events that wait for a handler, survive a restart (docs/handlers.md#restarts).
+//! Running scripts, and user events that wait for a handler, survive a restart (docs/handlers.md#handlers-and-restarts).
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Agents find their cluster from the snapshot alone (docs/guarantees.md#what-a-restart-preserves).
+//! Agents find their cluster from the snapshot alone (docs/snapshot.md#what-a-restart-preserves).
 
 use crate::support::{Agent, Kind, Plan, all_alive, all_see};
 

@@ -1,4 +1,4 @@
-//! Carries the runs of user events over a restart (docs/handlers.md#restarts).
+//! Carries the runs of user events over a restart (docs/handlers.md#handlers-and-restarts).
 //!
 //! A run is stored from the arrival of its event until its script has exited. The next agent queues the runs that
 //! had not started, and waits for the scripts that are still running. For that, the run of a member event is stored

@@ -1,5 +1,5 @@
-//! Which events each handler must run, may run, and must not run (docs/events.md#delivery-guarantees,
-//! docs/events.md#event-order, docs/handlers.md#restarts).
+//! Which events each handler must run, may run, and must not run (docs/events.md#event-delivery,
+//! docs/events.md#event-order, docs/handlers.md#handlers-and-restarts).
 //!
 //! An event is open until the cluster settles. Then each count of its runs is final, and only a restored snapshot
 //! allows another run.

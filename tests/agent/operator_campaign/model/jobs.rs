@@ -1,4 +1,4 @@
-//! How often the handlers with `once` must run an event (docs/guarantees.md#handlers-with-once).
+//! How often the handlers with `once` must run an event (docs/handlers.md#handlers-with-once).
 //!
 //! That depends on the member lists of all hosts at one moment. So the model judges only the events for which it knows
 //! enough about those lists, and only until the cluster has settled.
