@@ -51,7 +51,7 @@ spec:
         fsGroup: 999
       containers:
         - name: fyrd
-          image: fyrd:0.1.7
+          image: fyrd:0.1.8
           env:
             - name: FYRD_NODE
               valueFrom:
