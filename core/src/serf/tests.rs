@@ -309,7 +309,6 @@ fn the_last_intent_about_a_member_outlives_a_restart() {
     }
 }
 
-/// Only the peers that are met first can tell which members are there, so they have some time.
 #[test]
 fn a_node_knows_that_it_is_one_of_its_seeds() {
     let found = |last: u8| LookedUp {
@@ -326,6 +325,33 @@ fn a_node_knows_that_it_is_one_of_its_seeds() {
     }
 }
 
+#[test]
+fn a_seed_that_is_removed_during_its_look_up_stays_removed() {
+    let all = ["10.0.0.7:7946", "10.0.0.8:7946"];
+    let seeds = |names: &[&str]| Seeds {
+        joined: names.iter().map(ToString::to_string).collect(),
+        retry: None,
+    };
+    let found = |name: &str| LookedUp {
+        name: name.into(),
+        found: Ok(vec![JoinTarget {
+            name: None,
+            addr: name.parse().unwrap(),
+        }]),
+    };
+    for kept in [&all[..0], &all[..1], &all] {
+        let mut serf = new();
+        serf.handle_seeds(NOW, seeds(&all));
+        serf.handle_seeds(NOW, seeds(kept));
+        serf.handle_looked_up(NOW, all.map(found).into());
+        for name in all {
+            let is_seed = serf.dialer.has_seed_at(name.parse().unwrap());
+            assert_eq!(is_seed, kept.contains(&name), "{name} with {kept:?}");
+        }
+    }
+}
+
+/// Only the peers that are met first can tell which members are there, so they have some time.
 #[test]
 fn members_that_are_not_met_after_a_restart_are_listed_as_gone() {
     let gone = [

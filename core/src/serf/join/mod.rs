@@ -219,6 +219,8 @@ impl Dialer {
         if self.seeds.retrying().is_some() {
             self.retry_join(cx, members, looked_up);
         } else {
+            // The user may have removed a seed while the driver was resolving it.
+            looked_up.retain(|seed| self.seeds.names().contains(&seed.name));
             let found = looked_up.iter().filter_map(|seed| seed.found.as_ref().ok());
             let addrs: Vec<SocketAddr> = found.flatten().map(|target| target.addr).collect();
             // While a name cannot be resolved, its old addresses stay seeds.
