@@ -109,8 +109,10 @@ UNIT
 #[test]
 #[ignore = "root"]
 fn from_a_seed_with_a_dependent_unit() {
+    // Serf stops retrying once it has joined itself, so `gamma` must not be its own seed: `alpha` may start later.
     let hosts = serf_hosts(
-        r#"[ "$(hostname)" = gamma ] || rm /etc/serf/join.json
+        r#"echo '{"retry_join": ["10.0.0.1"], "retry_interval": "1s"}' >/etc/serf/join.json
+        [ "$(hostname)" = gamma ] || rm /etc/serf/join.json
         echo "{\"encrypt_key\": \"$KEY\", \"tags\": {\"role\": \"lb\"}}" >/etc/serf/serf.json
         systemctl enable --now serf"#,
     );
