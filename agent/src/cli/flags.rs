@@ -214,6 +214,7 @@ pub fn parse_front(command: Command, words: &[OsString]) -> Result<Flags, FlagEr
         if text.is_empty() {
             break;
         }
+        let word = redact(&word);
         if text.contains(char::REPLACEMENT_CHARACTER) {
             return Err(bad(format!("flag is not valid UTF-8: {word}")));
         }
@@ -221,7 +222,7 @@ pub fn parse_front(command: Command, words: &[OsString]) -> Result<Flags, FlagEr
         let Some(arg) = command.get_arguments().find(|arg| arg.get_long() == Some(name)) else {
             return Err(match name {
                 "h" | "help" => FlagError::Help,
-                _ => FlagError::Unknown(name.to_owned()),
+                _ => FlagError::Unknown(redact(name)),
             });
         };
         let value = match attached {
@@ -234,7 +235,7 @@ pub fn parse_front(command: Command, words: &[OsString]) -> Result<Flags, FlagEr
                 utf8(next).ok_or_else(|| {
                     bad(format!(
                         "invalid value {} for flag -{name}: not valid UTF-8",
-                        lossy_quote(next)
+                        quote_value(name, next)
                     ))
                 })?
             }
@@ -302,8 +303,28 @@ fn utf8(word: &OsStr) -> Option<String> {
     word.to_str().map(str::to_owned)
 }
 
-fn lossy_quote(word: &OsStr) -> String {
-    go::quote(&word.to_string_lossy())
+/// An invalid value of the flag `name`, for an error message.
+fn quote_value(name: &str, value: &OsStr) -> String {
+    if SECRET_FLAGS.contains(&name) {
+        return go::quote("...");
+    }
+    go::quote(&value.to_string_lossy())
+}
+
+/// An invalid flag for an error message, without the secret in a typo such as `-encrypt:KEY`.
+fn redact(word: &str) -> String {
+    let lowercase = word.to_ascii_lowercase();
+    let text = lowercase.trim_start_matches('-');
+    let Some(rest) = SECRET_FLAGS.iter().find_map(|flag| text.strip_prefix(flag)) else {
+        return word.to_owned();
+    };
+    let (flag, rest) = word.split_at(word.len() - rest.len());
+    let is_longer_name = rest.chars().all(|c| matches!(c, 'a'..='z' | '-' | '_'));
+    if is_longer_name {
+        word.to_owned()
+    } else {
+        format!("{flag}...")
+    }
 }
 
 fn bad(text: String) -> FlagError {
@@ -344,6 +365,9 @@ fn check(arg: &Arg, name: &str, value: &str) -> Result<(), FlagError> {
         None => Ok(()),
     }
 }
+
+/// The flags of any command whose value is a key or a token.
+const SECRET_FLAGS: [&str; 6] = ["encrypt", "install", "use", "remove", "old", "rpc-auth"];
 
 #[cfg(test)]
 mod tests {

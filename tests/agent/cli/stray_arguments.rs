@@ -1,5 +1,7 @@
 //! Arguments of an agent that are not flags, such as the second part of a flag that PowerShell has split.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
 use crate::support::{KEY_16, KEY_32, Kind, Plan};
@@ -65,6 +67,48 @@ fn a_stray_key_is_not_printed() {
                 "{shown}"
             );
         }
+    }
+}
+
+#[test]
+fn a_mistyped_flag_is_reported_without_its_secret() {
+    let key = KEY_32.trim_end_matches('=');
+    for (command, before_key, reported) in [
+        ("agent", "-encrypt:", "not defined: -encrypt..."),
+        ("agent", "-Encrypt ", "not defined: -Encrypt..."),
+        ("agent", "-encrypt", "not defined: -encrypt..."),
+        ("agent", "---encrypt=", "bad flag syntax: ---encrypt..."),
+        ("keys", "-install:", "not defined: -install..."),
+        ("keys", "-use-", "not defined: -use..."),
+        ("keys", "-remove:", "not defined: -remove..."),
+        ("keys", "-old:", "not defined: -old..."),
+        ("members", "-rpc-auth:", "not defined: -rpc-auth..."),
+        // A misspelt name stays whole.
+        ("agent", "-encrypt_key=", "not defined: -encrypt_key"),
+        ("agent", "-encrypt-fle=", "not defined: -encrypt-fle"),
+        ("agent", "-Bind:1=", "not defined: -Bind:1"),
+    ] {
+        let flag = format!("{before_key}{KEY_32}");
+        let shown = format!("{:?}", Kind::Fyrd.run(&[command, &flag]));
+        assert!(!shown.contains(key) && shown.contains(reported), "{shown}");
+    }
+}
+
+#[test]
+fn a_key_followed_by_invalid_utf8_is_not_printed() {
+    // A no-break space in Latin-1.
+    let value = [KEY_32.as_bytes(), b"\xa0"].concat();
+    let attached = [b"-encrypt=", &value[..]].concat();
+    for words in [vec![&attached[..]], vec![b"-encrypt", &value[..]]] {
+        let output = Command::new(Kind::Fyrd.program())
+            .arg("validate")
+            .args(words.into_iter().map(OsStr::from_bytes))
+            .output();
+        let shown = format!("{:?}", output.unwrap());
+        assert!(
+            !shown.contains(KEY_32) && shown.contains("not valid UTF-8"),
+            "{shown}"
+        );
     }
 }
 
