@@ -110,16 +110,19 @@ fn works(sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
     let net = &sight.world.net;
     match state.reach {
         Reach::Direct { .. } => net.is_routable(id, state.address.ip()) && !net.links.is_hidden(id),
-        Reach::Relayed { .. } => sight.citizens().any(|gateway| {
-            let mut guests = sight
-                .world
-                .node(gateway)
-                .guests(sight.world.host(gateway).clock(net));
-            net.is_routable(gateway, state.address.ip())
-                && guests.any(|(name, port)| **name == *sight.name(id) && port == state.address.port())
-        }),
+        Reach::Relayed { .. } => sight
+            .citizens()
+            .any(|gateway| relays(sight, gateway, id, state.address)),
         _ => false,
     }
+}
+
+/// Returns true if a running gateway forwards the packets for this address to the guest.
+fn relays(sight: &Sight<'_>, gateway: HostId, guest: HostId, address: SocketAddr) -> bool {
+    let world = sight.world;
+    let mut guests = world.node(gateway).guests(world.host(gateway).clock(&world.net));
+    world.net.is_routable(gateway, address.ip())
+        && guests.any(|(name, port)| **name == *sight.name(guest) && port == address.port())
 }
 
 impl KeepsAddress {
@@ -282,7 +285,13 @@ impl Checker for AdmitsFailure {
                 }
             } else if is_hopeless && links.is_hidden(id) && sight.citizens().any(is_member) {
                 sight.count(1);
-                self.silent.note(id);
+                // A gateway that has left keeps relaying until its process stops.
+                let mut running = world
+                    .hosts()
+                    .filter(|&other| world.host(other).power() == Power::Up);
+                if !running.any(|gateway| relays(sight, gateway, id, state.address)) {
+                    self.silent.note(id);
+                }
             }
         }
         for id in self.silent.end_glance(sight.now, deadlines(sight).1) {

@@ -1,5 +1,6 @@
 //! Each checker of addresses finds a planted bug.
 
+use fyrd_core::serf::{Answer, Command};
 use fyrd_sim::Fallback;
 use fyrd_sim::check::{AdmitsFailure, Checker, KeepsAddress, Returns, StaysPut, Watch};
 use fyrd_sim::fault::Fault;
@@ -44,6 +45,22 @@ fn each_checker_of_addresses_finds_its_planted_bug() {
     );
     let found = bites(|| Box::new(StaysPut::default()), Fault::InventAddress, |_, _| {});
     assert!(found.contains("server has left 10.0.0.6:7946"), "{found}");
+}
+
+#[test]
+fn a_guest_is_reachable_until_its_departed_gateway_stops() {
+    let (mut world, hosts) = cluster(1, 1);
+    let (gateway, guest) = (hosts[0], member(&mut world, &hosts, "guest", true));
+    let mut watch = Watch::with(vec![Box::new(AdmitsFailure::default())]);
+    assert_eq!(world.ask(gateway, Command::Leave), Answer::Done);
+    watch.run_for(&mut world, secs(90));
+    assert!(is_at(&world, &hosts[1..], guest, gateway));
+    assert_eq!(obstacle(&world, guest), None);
+
+    world.crash(gateway);
+    watch.run_for(&mut world, secs(70));
+    assert!(obstacle(&world, guest).is_some());
+    assert_eq!(watch.findings().first().map(ToString::to_string), None);
 }
 
 #[test]
