@@ -10,6 +10,7 @@ use super::members::{find, is_at};
 use super::{Checker, Sight, lacks_gateway};
 use crate::{HostId, Power};
 use fyrd_core::node::{LocalAddress, Obstacle, Reach, Reachability};
+use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
 
 /// Promises that a host with some working address announces one in time.
@@ -123,6 +124,18 @@ fn relays(sight: &Sight<'_>, gateway: HostId, guest: HostId, address: SocketAddr
     let mut guests = world.node(gateway).guests(world.host(gateway).clock(&world.net));
     world.net.is_routable(gateway, address.ip())
         && guests.any(|(name, port)| **name == *sight.name(guest) && port == address.port())
+}
+
+/// Returns true if the host lists a member as alive at an address that the member has lost. A connectivity check that
+/// asks this member fails. Guests are never asked.
+fn lists_lost_address(sight: &Sight<'_>, id: HostId) -> bool {
+    let members = sight.world.node(id).members();
+    let may_be_asked = |other: &HostId| *other != id && sight.world.node(*other).via().is_none();
+    sight.citizens().filter(may_be_asked).any(|other| {
+        find(&members, sight.name(other)).is_some_and(|member| {
+            member.status == MemberStatus::Alive && !sight.world.net.is_routable(other, member.addr.ip())
+        })
+    })
 }
 
 impl KeepsAddress {
@@ -350,7 +363,12 @@ impl Checker for Returns {
             let is_away = state.address.ip() != main && sight.world.node(id).via().is_none();
             if !net.has_main_address(id) {
                 self.lost.insert(id);
-            } else if !is_away || has_stopped || sight.calm_since.is_none() || !net.links.is_healthy() {
+            } else if !is_away
+                || has_stopped
+                || sight.calm_since.is_none()
+                || !net.links.is_healthy()
+                || lists_lost_address(sight, id)
+            {
                 self.lost.remove(&id);
             }
             let is_open = net.is_routable(id, main) && !net.links.is_hidden(id);

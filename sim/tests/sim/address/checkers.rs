@@ -64,6 +64,23 @@ fn a_guest_is_reachable_until_its_departed_gateway_stops() {
 }
 
 #[test]
+fn a_return_has_the_long_deadline_if_a_peer_has_lost_its_listed_address() {
+    let (mut world, hosts) = cluster(1, 0);
+    let host = member(&mut world, &hosts, "server", false);
+    world.add_fallback(host, Fallback::Floating);
+    let mut watch = Watch::with(vec![Box::new(Returns::default())]);
+    watch.run_for(&mut world, secs(10));
+    world.set_online(host, false);
+    watch.run_for(&mut world, secs(20));
+    world.plant(Fault::MissAddresses(host));
+    world.set_online(host, true);
+    world.set_online(hosts[0], false);
+    watch.run_for(&mut world, secs(70));
+    let found = watch.findings()[0].to_string();
+    assert!(found.contains("60s after"), "{found}");
+}
+
+#[test]
 fn a_host_that_stays_on_its_fallback_is_found() {
     let (mut world, hosts) = cluster(1, 0);
     let host = member(&mut world, &hosts, "server", false);
