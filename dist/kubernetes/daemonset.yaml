@@ -51,7 +51,7 @@ spec:
         fsGroup: 999
       containers:
         - name: fyrd
-          image: fyrd:0.1.8
+          image: fyrd:0.1.9
           env:
             - name: FYRD_NODE
               valueFrom:

@@ -50,7 +50,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: fyrd
-          image: fyrd:0.1.8
+          image: fyrd:0.1.9
           env:
             - name: FYRD_ADVERTISE
               valueFrom:
