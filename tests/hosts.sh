@@ -10,6 +10,7 @@
 #   hosts.sh on DIR K COMMAND...   runs a command on host K as root; without a command, a shell
 #   hosts.sh root DIR K            prints the path of host K's file system, to copy files in and out
 #   hosts.sh cable DIR K out|in    pulls the network cable of host K, or plugs it in again
+#   hosts.sh plug DIR K BRIDGE     moves host K to another bridge, also for later boots; at first, all are on `lan`
 #   hosts.sh power DIR K off|on    cuts the power of host K, or boots it again with the files that it had
 #   hosts.sh reboot DIR K          shuts host K down in good order, and boots it again
 #   hosts.sh down DIR              stops all hosts and removes DIR
@@ -94,6 +95,7 @@ make_host() {
     local dir=$1 k=$2 group=$3 root=$1/$2/root unit
     mkdir -p "$dir/$k"/{up,work,root}
     echo "$group/$(cat "$dir/net")-$k" >"$dir/$k/group"
+    echo lan >"$dir/$k/bridge"
     mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/$k/up,workdir=$dir/$k/work" "$root"
     # Services that this machine starts by itself, and those that would touch its hardware.
     rm -rf "$root"/etc/systemd/system/*.wants "$root/usr/sbin/policy-rc.d" "$root/etc/machine-id" "$root/var/log/journal"
@@ -138,7 +140,7 @@ start() {
     echo "$pid" >"$home/pid"
     ip -n "$net" link add "h$k" type veth peer name eth0 netns "$pid" ||
         fail "host $k ended at once: $(tail -5 "$home/console")"
-    ip -n "$net" link set "h$k" master lan up
+    ip -n "$net" link set "h$k" master "$(cat "$home/bridge")" up
     nsenter -t "$pid" -n ip -batch - <<BATCH
 link set lo up
 link set eth0 address $(printf '02:00:0a:4d:%02x:%02x' $((k / 256)) $((k % 256)))
@@ -290,6 +292,13 @@ case ${1-} in
             *) usage ;;
         esac
         ip -n "$(cat "$2/net")" link set "h$3" "$state"
+        ;;
+    plug)
+        [ $# = 4 ] || usage
+        net=$(cat "$2/net")
+        ip -n "$net" link show "$4" >/dev/null 2>&1 || ip -n "$net" link add "$4" up type bridge
+        ip -n "$net" link set "h$3" master "$4"
+        echo "$4" >"$2/$3/bridge"
         ;;
     power)
         case ${4-} in
