@@ -1,5 +1,5 @@
 //! Randomised fault injection: a seed determines a cluster, its features, a network and a series of faults, while
-//! checkers verify all promises (docs/internals/design.md#guarantees).
+//! checkers verify all promises (docs/internals/guarantees.md#guarantees).
 //!
 //! One seed is one world and one run of it ([`run`]). First the cluster forms. Then random faults and load are injected
 //! for a while. Then the faults end, and the cluster has time to heal. Finally, in a network that loses nothing, there

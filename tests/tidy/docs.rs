@@ -123,7 +123,7 @@ fn what_leads_nowhere_is_noticed() {
     let mut documents = Documents::default();
     let mut missing = |target: &str| {
         documents
-            .missing(Path::new("docs/internals/design.md"), target)
+            .missing(Path::new("docs/internals/membership.md"), target)
             .is_some()
     };
     assert!(!missing("#probe-scheduling"));
@@ -134,8 +134,8 @@ fn what_leads_nowhere_is_noticed() {
     assert!(missing("no-such-file.md"));
     assert!(missing("../../../fyrd-outside/README.md"));
     assert_eq!(
-        pointers_of("as in docs/internals/design.md#probe-scheduling, (protocol.md A5)."),
-        ["docs/internals/design.md#probe-scheduling", "protocol.md"]
+        pointers_of("as in docs/internals/membership.md#probe-scheduling, (protocol.md A5)."),
+        ["docs/internals/membership.md#probe-scheduling", "protocol.md"]
     );
     assert_eq!(
         pointers_of("`core/src/bounds.rs`, runtime/src/driver, src/*.rs and tests/interop_*.rs"),

@@ -83,8 +83,8 @@ fn the_manual_shows_the_limits_of_the_code() {
 
 #[test]
 fn the_design_shows_the_internal_limits_of_the_code() {
-    let design = read("docs/internals/design.md".as_ref());
-    let section = design
+    let page = read("docs/internals/scaling.md".as_ref());
+    let section = page
         .split("\n## ")
         .find(|section| section.starts_with("Internal limits"));
     check(section.expect("the section"));

@@ -1,4 +1,4 @@
-//! Changes of the keyring, and key rotations (docs/internals/design.md#key-rotation).
+//! Changes of the keyring, and key rotations (docs/internals/keyring.md#key-rotation).
 //!
 //! An endpoint [with key management](crate::endpoint::Config::with_key_management) decides every change of its keyring.
 //! The caller saves keyrings, uses the host's key pair, and passes on the operator's commands.

@@ -268,7 +268,7 @@ impl Profile {
         self.repair_interval.is_zero()
     }
 
-    /// The longest time for which a user event waits for missing earlier ones (docs/internals/design.md#the-order-of-events). It
+    /// The longest time for which a user event waits for missing earlier ones (docs/internals/user-events.md#the-order-of-events). It
     /// allows three push/pulls at the rate of repair, and the time to complete the last one.
     pub fn gap_timeout(&self, members: usize) -> Duration {
         let pause = super::formulas::push_pull_interval(self.repair_interval, members);

@@ -1,4 +1,4 @@
-//! Decides whether the member list can be trusted (docs/internals/design.md#trust-in-the-member-list).
+//! Decides whether the member list can be trusted (docs/internals/membership.md#trust-in-the-member-list).
 //!
 //! An [`Outlook`] has the states that the node is in. `State::stops` is the table of who does without the list in each.
 

@@ -1,4 +1,4 @@
-//! The snapshot: the state that a node needs after a restart (docs/internals/design.md#the-snapshot).
+//! The snapshot: the state that a node needs after a restart (docs/internals/storage.md#the-snapshot).
 //!
 //! [`open`] locks and reads the snapshot before any socket opens. It returns the [`Memory`] from which the
 //! node starts, and the [`Recorder`] for later changes. The recorder belongs to the driver and never blocks.

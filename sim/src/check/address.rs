@@ -286,7 +286,7 @@ impl Checker for AdmitsFailure {
                         .confirmed
                         .is_none_or(|at| world.host(id).clock(&world.net).since(at) > super::GLANCE)
                 {
-                    // It still gets the acks to its probes (docs/internals/design.md#guarantees).
+                    // It still gets the acks to its probes (docs/internals/guarantees.md#guarantees).
                     if state.obstacle() == Some(Obstacle::NoPort) && world.node(id).awaits_first_address() {
                         sight.excuse("suspected: while waiting for the first port");
                         continue;

@@ -1,4 +1,4 @@
-//! Checks that each host delivers the user events of one sender in order (docs/internals/design.md#the-order-of-events).
+//! Checks that each host delivers the user events of one sender in order (docs/internals/user-events.md#the-order-of-events).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -196,7 +196,7 @@ fn a_host_that_is_silent_has_the_time_that_serf_gives_it() {
     }
 }
 
-/// The figures of docs/internals/design.md#refused-connections-as-evidence.
+/// The figures of docs/internals/membership.md#refused-connections-as-evidence.
 #[test]
 #[ignore = "manual"]
 fn table_of_detection_times() {

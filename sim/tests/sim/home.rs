@@ -1,5 +1,5 @@
 //! A node takes and offers only the user events of its own cluster, and none from before its join
-//! (docs/internals/design.md#events-from-before-a-join).
+//! (docs/internals/user-events.md#events-from-before-a-join).
 
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds, Tags};
 use fyrd_keys::{Cipher, Key};

@@ -1,5 +1,5 @@
 //! Hosts find their cluster without seeds: after a partition that outlasts `reconnect_timeout`, and after they
-//! have swapped addresses (docs/internals/design.md#dialling).
+//! have swapped addresses (docs/internals/membership.md#dialling).
 
 use std::time::Duration;
 

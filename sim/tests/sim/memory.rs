@@ -1,4 +1,4 @@
-//! The memory of a node after a restart, on a simulated network (docs/internals/design.md#the-snapshot).
+//! The memory of a node after a restart, on a simulated network (docs/internals/storage.md#the-snapshot).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One sender's user events are delivered in order (docs/internals/design.md#the-order-of-events).
+//! One sender's user events are delivered in order (docs/internals/user-events.md#the-order-of-events).
 
 use std::time::Duration;
 

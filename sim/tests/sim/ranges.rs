@@ -1,4 +1,4 @@
-//! Push/pulls by range digests, and the traffic of clusters that form and restart (docs/internals/design.md#range-digests).
+//! Push/pulls by range digests, and the traffic of clusters that form and restart (docs/internals/membership.md#range-digests).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

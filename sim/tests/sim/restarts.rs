@@ -1,5 +1,5 @@
 //! Restarts by `systemctl restart`: a graceful leave, and a return a moment later
-//! (docs/internals/design.md#the-snapshot).
+//! (docs/internals/storage.md#the-snapshot).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

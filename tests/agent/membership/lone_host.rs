@@ -1,4 +1,4 @@
-//! What a host does while it has met no member (docs/internals/design.md#trust-in-the-member-list).
+//! What a host does while it has met no member (docs/internals/membership.md#trust-in-the-member-list).
 
 use std::net::UdpSocket;
 

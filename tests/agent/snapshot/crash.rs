@@ -1,4 +1,4 @@
-//! `kill -9` at random points: the snapshot keeps its promises (docs/internals/design.md#the-snapshot) over hundreds of
+//! `kill -9` at random points: the snapshot keeps its promises (docs/internals/storage.md#the-snapshot) over hundreds of
 //! restarts.
 //!
 //! A real, encrypted agent is killed and started again, round after round. Meanwhile it and two peers fire

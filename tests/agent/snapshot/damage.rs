@@ -1,5 +1,5 @@
 //! A real agent whose snapshot is on a full or read-only disk, damaged, in use, or at an impossible path
-//! (docs/internals/design.md#the-snapshot, promise 4).
+//! (docs/internals/storage.md#the-snapshot, promise 4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,5 @@
 //! The snapshot with processes that are killed as they start, disks that are full from any write on, no
-//! locks, power cuts and mounts of every kind: it keeps its promises (docs/internals/design.md#the-snapshot), and the
+//! locks, power cuts and mounts of every kind: it keeps its promises (docs/internals/storage.md#the-snapshot), and the
 //! agent starts.
 //!
 //! Each campaign is a small sample. The variable beside each constant sets its full size.

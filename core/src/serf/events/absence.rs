@@ -1,5 +1,5 @@
 //! Finds the user events that were sent while the cluster took this node for gone, whose jobs other members have run
-//! (docs/internals/design.md#events-from-an-absence).
+//! (docs/internals/user-events.md#events-from-an-absence).
 //!
 //! A node that has left knows that it was gone, but not for how many events. Only a peer that is up to date can tell.
 

@@ -1,4 +1,4 @@
-//! Queues the events that a node is asked to send before it has joined (docs/internals/design.md#events-at-the-start).
+//! Queues the events that a node is asked to send before it has joined (docs/internals/user-events.md#events-at-the-start).
 //!
 //! Until then its clock is behind the cluster's, and members would take an event with that stamp for an old one.
 

@@ -1,4 +1,4 @@
-//! Checks the invariants of the event thresholds (docs/internals/design.md#event-thresholds) in builds with debug
+//! Checks the invariants of the event thresholds (docs/internals/user-events.md#event-thresholds) in builds with debug
 //! assertions, and so in every test and simulation. Each part checks its own state; this module checks what spans parts
 //! or time.
 

@@ -1,4 +1,4 @@
-//! Decides which user events belong to this node (docs/internals/design.md#events-from-before-a-join).
+//! Decides which user events belong to this node (docs/internals/user-events.md#events-from-before-a-join).
 //!
 //! A restarted node has missed events in the cluster of its last run, and may have some that others have missed. With
 //! any other cluster, it exchanges no events from before its join.

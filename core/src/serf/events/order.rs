@@ -1,4 +1,4 @@
-//! Delivers user events in the order of their Lamport times (Lamport, 1978; docs/internals/design.md#the-order-of-events).
+//! Delivers user events in the order of their Lamport times (Lamport, 1978; docs/internals/user-events.md#the-order-of-events).
 //!
 //! The event clock advances only when an event is sent, so every Lamport time has at least one event. An event above
 //! the next expected time therefore proves a gap, and is held until the gap closes or its timeout expires.

@@ -1,4 +1,4 @@
-//! The state that a node keeps over a restart (docs/internals/design.md#the-snapshot).
+//! The state that a node keeps over a restart (docs/internals/storage.md#the-snapshot).
 //!
 //! The node sends each change to its store as a [`Record`]. From the records the store makes the [`Memory`]
 //! with which the same node starts again. Times are those of the node's clock. They keep their meaning after

@@ -1,4 +1,4 @@
-//! Asks peers for missing user events while later ones are held (docs/internals/design.md#the-order-of-events).
+//! Asks peers for missing user events while later ones are held (docs/internals/user-events.md#the-order-of-events).
 //!
 //! Gossip closes most gaps within a gossip interval. For a gap that lasts longer, this node starts push/pulls, within
 //! the rate limit of [`Repair`].

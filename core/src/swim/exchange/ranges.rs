@@ -1,4 +1,4 @@
-//! Push/pulls that carry only the ranges whose digests differ (docs/internals/design.md#range-digests).
+//! Push/pulls that carry only the ranges whose digests differ (docs/internals/membership.md#range-digests).
 //!
 //! 1. The ack of a stream ping shows whether the peer accepts digests. Any other peer gets the full list.
 //! 2. The request has this node's own entry, and the digests of the list that it expects the peer to have.

@@ -1,5 +1,5 @@
 //! Carries events, queries and intents between sites in at most three copies for each site
-//! (docs/internals/design.md#one-cluster-over-many-sites).
+//! (docs/internals/networking.md#one-cluster-over-many-sites).
 //!
 //! Inside a site, a broadcast spreads as in a cluster of its own. The sites form a ring, and each has a [`link`] to
 //! the next site and to the previous one, over which it passes on every broadcast. The host where a broadcast begins

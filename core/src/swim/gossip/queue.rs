@@ -360,7 +360,7 @@ impl GossipQueue {
         first.is_some_and(|(rank, _)| rank.transmits() < pace.sends(limit))
     }
 
-    /// Marks a waiting message as more than routine (docs/internals/design.md#eager-gossip).
+    /// Marks a waiting message as more than routine (docs/internals/membership.md#eager-gossip).
     pub(crate) fn mark_pressing(&mut self, spot: Spot) {
         self.pressing = Some(spot);
     }

@@ -1,5 +1,5 @@
 //! Anti-entropy by digests: each ack has a digest of what its sender knows. Two nodes with different digests exchange
-//! their states at once, and do not wait for the next regular push/pull (docs/internals/design.md#repair-by-state-digests).
+//! their states at once, and do not wait for the next regular push/pull (docs/internals/membership.md#repair-by-state-digests).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Waves: most transmissions of an update go out immediately, without waiting for the gossip round
-//! (docs/internals/design.md#eager-gossip).
+//! (docs/internals/membership.md#eager-gossip).
 //!
 //! Compared with memberlist, only the time of sending differs. A message is sent no more often, a wave goes
 //! to as many members as a round, and a part of the sends is left to the rounds. A token bucket limits the

@@ -2,7 +2,7 @@
 //! trips take.
 //!
 //! This extends Lifeguard's local health awareness. Hosts are often alike. So if this host is slow, its node gives the
-//! other members more time to answer (docs/internals/design.md#cpu-starvation).
+//! other members more time to answer (docs/internals/membership.md#cpu-starvation).
 
 use std::time::Duration;
 

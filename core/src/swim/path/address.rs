@@ -1,4 +1,4 @@
-//! The state machine of this node's own address (docs/internals/design.md#the-path-layer).
+//! The state machine of this node's own address (docs/internals/networking.md#the-path-layer).
 //!
 //! ```text
 //! Waiting ---> Checking ---> Allocating

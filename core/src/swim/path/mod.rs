@@ -1,4 +1,4 @@
-//! The path layer: how a packet reaches a member, and how members reach this node (docs/internals/design.md#the-path-layer).
+//! The path layer: how a packet reaches a member, and how members reach this node (docs/internals/networking.md#the-path-layer).
 //!
 //! | file | what it decides |
 //! | --- | --- |

@@ -1,5 +1,5 @@
 //! Decides which members are in the same site as this node, and which timing their failure detection uses
-//! (docs/internals/design.md#one-cluster-over-many-sites).
+//! (docs/internals/networking.md#one-cluster-over-many-sites).
 //!
 //! A tag names the site of a host. The other members of this node's site are its neighbours. A cluster over many sites
 //! needs long timeouts, because its links fail for a while. But the links inside a site work, so neighbours notice soon

@@ -1,4 +1,4 @@
-//! Evidence that the process of a suspect has ended: its host refuses connections (docs/internals/design.md#refused-connections-as-evidence).
+//! Evidence that the process of a suspect has ended: its host refuses connections (docs/internals/membership.md#refused-connections-as-evidence).
 //!
 //! Silence may have many reasons, so a silent member gets as much time as with Serf. A refused connection has few
 //! reasons: the operating system of the member's host answers, but no process listens there. So when members hear of a

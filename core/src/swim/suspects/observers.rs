@@ -1,4 +1,4 @@
-//! Estimates how many members check suspects themselves (docs/internals/design.md#refused-connections-as-evidence). Members that run Serf do
+//! Estimates how many members check suspects themselves (docs/internals/membership.md#refused-connections-as-evidence). Members that run Serf do
 //! not check them.
 
 use crate::wire::message::Ack;

@@ -1,5 +1,5 @@
 //! The history of a node that is killed again and again, and checks of its snapshot's promises
-//! (docs/internals/design.md#the-snapshot).
+//! (docs/internals/storage.md#the-snapshot).
 //!
 //! The checks use only a recorded [`History`], so the code that drives the node cannot influence them.
 
