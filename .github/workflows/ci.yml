@@ -15,7 +15,7 @@ jobs:
     container:
       image: debian:bookworm
       options: --privileged
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
       - uses: actions/checkout@v5
