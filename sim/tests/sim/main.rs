@@ -1,49 +1,49 @@
 //! Whole clusters in the simulator. A test that takes more than a CPU second has `#[ignore = "slow"]`, and runs with
 //! `tests/run slow`.
 
-mod absence;
 mod address;
+mod address_changes;
 mod bursts;
 mod campaign;
 mod checkers;
 mod churn;
-mod crossing;
-mod cut;
+mod cluster_merging;
+mod cross_site_gossip;
 mod encryption;
-mod evidence;
+mod gossip;
 mod guests;
-mod home;
 mod host_keys;
 mod hostile;
-mod inside;
-mod islands;
-mod lost;
+mod isolation;
+mod known_serf_bugs;
 mod membership;
-mod memory;
 mod minority;
-mod moves;
-mod needs;
-mod neighbours;
+mod nat_detection;
+mod old_events;
+mod once_jobs;
 mod order;
 mod queries;
 mod quorums;
-mod ranges;
+mod range_digests;
+mod reconnection;
+mod refused_connections;
+mod rejoin_without_seeds;
 mod repair;
 mod replay;
 mod restarts;
 mod rotation;
 mod senders;
 mod serf;
-mod silence;
+mod site_addresses;
+mod site_failure_detection;
 mod sites;
+mod snapshot;
 mod soak;
-mod spread;
 mod stalls;
 mod traces;
 mod trouble;
 mod tunnels;
 mod unready;
-mod weaknesses;
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How real processes notice that a member has died. `sim/tests/sim/evidence.rs` and `stalls.rs` check the times, and that
+//! How real processes notice that a member has died. `sim/tests/sim/refused_connections.rs` and `stalls.rs` check the times, and that
 //! members which are slow, cut off, restarted or behind a firewall do not fail.
 
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 //! Hosts behind one name that form separate clusters, because the name's addresses kept them apart.
-//! `sim/tests/sim/islands.rs` checks the times.
+//! `sim/tests/sim/cluster_merging.rs` checks the times.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Agents that come back at another address, and two that claim the same name, beside the real Serf.
-//! `sim/tests/sim/moves.rs` checks the times.
+//! `sim/tests/sim/address_changes.rs` checks the times.
 
 use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
 

@@ -535,7 +535,7 @@ fn two_sides_that_forgot_each_other_meet_again_through_their_seeds() {
         world.net.links.partition(&hosts[..2], &hosts[2..]);
         world.run_for(secs(900));
         assert_eq!(world.node(hosts[0]).known(), 2, "seed {seed}");
-        crate::lost::forget_each_other(&mut world, &hosts[..2], &hosts[2..]);
+        crate::rejoin_without_seeds::forget_each_other(&mut world, &hosts[..2], &hosts[2..]);
         world.net.links.heal();
         // At most 16 reconnect intervals, and a quarter, lie between two dials.
         let met = world.run_until(secs(16 * 30 * 5 / 4 + 60), |world| world.all_alive(&hosts));

@@ -59,17 +59,17 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "mb#311: after mass restarts, stale Dead messages of a high incarnation hide live nodes",
         &[
-            "sim/tests/sim/weaknesses.rs: stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart",
+            "sim/tests/sim/known_serf_bugs.rs: stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart",
         ],
     ),
     (
         "a stale Alive resurrects the dead",
-        &["sim/tests/sim/weaknesses.rs: a_stale_alive_does_not_resurrect_the_dead"],
+        &["sim/tests/sim/known_serf_bugs.rs: a_stale_alive_does_not_resurrect_the_dead"],
     ),
     (
         "mb#370: a forged leave takes another node's address",
         &[
-            "sim/tests/sim/weaknesses.rs: a_forged_leave_moves_no_name_to_another_address",
+            "sim/tests/sim/known_serf_bugs.rs: a_forged_leave_moves_no_name_to_another_address",
             "core/src/swim/liveness/tests.rs: a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner_is_silent",
         ],
     ),
@@ -78,7 +78,7 @@ const TABLE: &[(&str, &[&str])] = &[
         &[
             "sim/tests/sim/membership.rs: a_partition_of_equal_halves_heals_by_the_reconnect_rule",
             "tests/agent/network/faults.rs: a_partition_of_two_minutes_heals_and_leaves_nothing_behind",
-            "sim/tests/sim/memory.rs: two_sides_that_forgot_each_other_meet_again_through_their_seeds",
+            "sim/tests/sim/snapshot.rs: two_sides_that_forgot_each_other_meet_again_through_their_seeds",
         ],
     ),
     (
@@ -115,7 +115,7 @@ const TABLE: &[(&str, &[&str])] = &[
     // Operations and scale.
     (
         "consul#3705, #7960, #14200: storms of intents",
-        &["sim/tests/sim/weaknesses.rs: intents_do_not_storm"],
+        &["sim/tests/sim/known_serf_bugs.rs: intents_do_not_storm"],
     ),
     (
         "mb#299, mb#243: membership traffic starves user events",
@@ -125,7 +125,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "serf#269, consul#916: one half-detached node makes others flap",
         &[
             "sim/tests/sim/membership.rs: a_half_detached_node_makes_no_healthy_one_fail",
-            "sim/tests/sim/silence.rs: hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves",
+            "sim/tests/sim/isolation.rs: hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves",
             "tests/agent/network/faults.rs: cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back",
         ],
     ),
@@ -140,7 +140,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "mb#157, consul#6897: the same name at a new address is blocked",
         &[
             "sim/tests/sim/membership.rs: a_left_name_comes_back_at_another_address",
-            "sim/tests/sim/moves.rs: a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds",
+            "sim/tests/sim/address_changes.rs: a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds",
         ],
     ),
     (

@@ -225,7 +225,7 @@ fn discovered_nodes_are_joined_again_after_all_memory_is_gone() {
         for _ in 0..10 {
             round(&mut world, [left, right]);
         }
-        crate::lost::forget_each_other(&mut world, left, right);
+        crate::rejoin_without_seeds::forget_each_other(&mut world, left, right);
         world.net.links.heal();
         world.run_for(secs(120));
         assert_eq!(world.host(left[0]).status_of(world.host(right[0]).name()), None);
