@@ -363,13 +363,10 @@ impl Checker for Returns {
             let is_away = state.address.ip() != main && sight.world.node(id).via().is_none();
             if !net.has_main_address(id) {
                 self.lost.insert(id);
-            } else if !is_away
-                || has_stopped
-                || sight.calm_since.is_none()
-                || !net.links.is_healthy()
-                || lists_lost_address(sight, id)
-            {
+            } else if !is_away || has_stopped || sight.calm_since.is_none() || !net.links.is_healthy() {
                 self.lost.remove(&id);
+            } else if lists_lost_address(sight, id) && self.lost.remove(&id) {
+                sight.excuse("slow return: a member is listed at a lost address");
             }
             let is_open = net.is_routable(id, main) && !net.links.is_hidden(id);
             let has_witness = sight

@@ -10,7 +10,7 @@ use fyrd_core::serf::{Answer, Event};
 use fyrd_core::time::Time;
 
 /// The number of Lamport times whose events members keep for others.
-const KEPT: u64 = 512;
+pub(super) const KEPT: u64 = 512;
 
 /// Promises that every event reaches every connected node exactly once.
 ///
@@ -52,6 +52,18 @@ struct Receiver {
     joined: Option<Time>,
     /// The number of the operator's joins that have ended.
     joins: usize,
+    history: History,
+}
+
+/// Whether a host has learned of its cluster's earlier events when it joined.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum History {
+    #[default]
+    Known,
+    /// The cluster had events, but the host's seed had none.
+    Unknown,
+    /// It has learned of them later, and has then skipped all events before this Lamport time.
+    SkippedTo(u64),
 }
 
 /// The time since which a host is owed events, if it is by now.
@@ -148,6 +160,18 @@ impl ExactlyOnce {
         if is_changing && host.node().is_some() {
             self.changed = sight.now;
         }
+        if let Some(marks) = host.node().map(|node| node.marks()) {
+            if receiver.joined.is_none() {
+                let is_unaware = marks.event == 1 && !self.events.is_empty() && !host.config.replay;
+                receiver.history = if is_unaware {
+                    History::Unknown
+                } else {
+                    History::Known
+                };
+            } else if receiver.history == History::Unknown && marks.event_floor > 1 {
+                receiver.history = History::SkippedTo(marks.event_floor);
+            }
+        }
         receiver.joined = receiver.joined.or_else(|| joined(sight, id));
     }
 
@@ -172,6 +196,8 @@ impl ExactlyOnce {
             None
         } else if arrivals.any(|at| (behind_since..event.at).contains(&at)) {
             Some("missed: the host arrived while the sender was out of touch")
+        } else if matches!(self.hosts[&id].history, History::SkippedTo(floor) if ltime < floor) {
+            Some("missed: the host's seed knew none of the cluster's events")
         } else if self.newest.range(ltime + KEPT..).next().is_some() {
             Some("missed: no longer among the last 512")
         } else {

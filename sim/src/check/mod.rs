@@ -232,6 +232,11 @@ impl Watch {
         &self.obligations
     }
 
+    /// The number of cases that were excused, by reason.
+    pub fn exemptions(&self) -> &BTreeMap<&'static str, u64> {
+        &self.exemptions
+    }
+
     /// Adds a checker.
     pub fn add(&mut self, checker: impl Checker + 'static) {
         self.checkers.push(Box::new(checker));

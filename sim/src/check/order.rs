@@ -3,16 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Checker, Sight};
+use super::events::KEPT;
+use super::{Checker, GLANCE, Sight};
 use crate::HostId;
 use crate::host::sent::Key;
+use fyrd_core::node::Node;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 
+/// An upper bound for the bytes of a gossip packet beside an event's name and payload.
+const PACKET_OVERHEAD: usize = 100;
+
 /// Promises that a host delivers one sender's events in the order in which they were sent.
 ///
-/// An event may be late only if the host counts it, and if the host either waited the whole timeout for it or saw no
-/// gap: another sender used the same Lamport time, or the host had sent a later event before it restarted. Hosts that
+/// An event may be late only if the host counts it, and only for the reasons in docs/events.md#event-order. Hosts that
 /// behave as Serf promise nothing.
 #[derive(Debug, Default)]
 pub struct InOrder {
@@ -36,8 +40,12 @@ struct Receiver {
     read_sent: usize,
     /// The late events that the host had counted at the last look.
     counted: u64,
-    /// The deliveries of this life, in order.
+    /// The time since which each look has found the host holding events.
+    holds_since: Option<Time>,
+    /// The deliveries of all lives, in order.
     deliveries: Vec<Delivery>,
+    /// The number of those in earlier lives. A node counts late events only against those of its own run.
+    delivered_before: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +53,8 @@ struct Delivery {
     ltime: u64,
     at: Time,
     origin: Origin,
+    /// The longest time for which the host may have held events until then.
+    held_for: Duration,
 }
 
 impl InOrder {
@@ -76,29 +86,96 @@ impl InOrder {
             };
             let origins = self.origins.get(&(*ltime, name.clone(), payload.clone()))?;
             let origin = *origins.iter().min_by_key(|origin| origin.sender != id)?;
-            let ltime = *ltime;
-            Some((id, name.clone(), Delivery { ltime, at, origin }))
+            let holds_since = self.hosts[&id].holds_since.unwrap_or(at);
+            let delivery = Delivery {
+                ltime: *ltime,
+                at,
+                origin,
+                held_for: at.since(holds_since) + GLANCE,
+            };
+            Some((id, name.clone(), delivery))
         };
         new.into_iter().filter_map(delivery).collect()
     }
 
-    /// The reason why the host could not have delivered `late` in order.
-    fn excuse(&self, (id, born): (HostId, Time), late: &Delivery, timeout: Duration) -> Option<&'static str> {
-        let deliveries = &self.hosts[&id].deliveries;
-        let is_later = |delivery: &&Delivery| delivery.ltime > late.ltime && delivery.origin.sender != id;
-        let released = deliveries.iter().find(is_later)?;
-        let later = self.origins.iter().filter(|((ltime, ..), _)| *ltime > late.ltime);
-        let mut later = later.flat_map(|(_, origins)| origins);
-        let first_sent = later.clone().map(|origin| origin.sent).min();
-        let has_restarted_past = later.any(|origin| origin.sender == id && origin.sent < born);
-        let same_time = self.origins.keys().filter(|(ltime, ..)| *ltime == late.ltime);
-        if first_sent.is_some_and(|sent| released.at.since(sent) >= timeout) {
+    /// The documented reason why the host could not have delivered `late` before `overtaker`.
+    fn excuse(
+        &self,
+        sight: &Sight<'_>,
+        id: HostId,
+        late: &Delivery,
+        overtaker: &Delivery,
+    ) -> Option<&'static str> {
+        let host = sight.world.host(id);
+        // A clock that jumps ahead ends the timeout early.
+        let timeout = host
+            .config
+            .profile
+            .gap_timeout(1)
+            .saturating_sub(host.clock_ahead);
+        let is_hidden = self.is_gap_hidden(id, sight.standing(id).born, late.ltime);
+        let has_waited = self.hosts[&id].deliveries.iter().any(|delivery| {
+            let shows_gap = !is_hidden || delivery.origin.sender == late.origin.sender;
+            delivery.ltime > late.ltime && shows_gap && delivery.held_for >= timeout
+        });
+        if has_waited {
             Some("late: after the timeout")
-        } else if has_restarted_past {
-            Some("late: below an own event of an earlier run")
+        } else if is_hidden {
+            self.reason_for_no_name(sight, late, overtaker)
         } else {
-            (same_time.count() > 1).then_some("late: another sender hid the gap")
+            None
         }
+    }
+
+    /// Returns true if Lamport times cannot show the host that it lacks an event at `ltime`: another event has the same
+    /// time, or the host had sent a later one before it was `born` again.
+    fn is_gap_hidden(&self, id: HostId, born: Time, ltime: u64) -> bool {
+        let is_shared = self.origins.keys().filter(|key| key.0 == ltime).count() > 1;
+        let mut later = self.origins_from(ltime + 1);
+        is_shared || later.any(|origin| origin.sender == id && origin.sent < born)
+    }
+
+    /// The reason why no chain of predecessors need lead from `overtaker` back to `late`.
+    fn reason_for_no_name(
+        &self,
+        sight: &Sight<'_>,
+        late: &Delivery,
+        overtaker: &Delivery,
+    ) -> Option<&'static str> {
+        let world = sight.world;
+        let sender = world.host(late.origin.sender);
+        let between = late.origin.sent..=overtaker.origin.sent;
+        let chain = || {
+            let keys = sender.sent.events.iter().map(|event| &event.key);
+            keys.filter(|key| late.ltime < key.0 && key.0 <= overtaker.ltime)
+        };
+        let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
+        let has_restarted = sender.sent.starts.iter().any(|(at, _)| between.contains(at));
+        // A sender that has lost its snapshot uses earlier Lamport times again.
+        if has_restarted || between.is_empty() {
+            Some("late: the sender restarted in between")
+        } else if chain().any(|(_, name, payload)| name.len() + payload.len() > room) {
+            Some("late: too large to name its predecessor")
+        } else if chain().any(|key| self.origins[key].len() > 1) {
+            Some("late: merged with another sender's event")
+        } else if self
+            .origins_from(late.ltime + KEPT)
+            .any(|origin| origin.sent <= overtaker.at)
+        {
+            Some("late: no longer among the last 512")
+        } else if world
+            .hosts()
+            .any(|id| world.host(id).config.profile.behaves_as_serf())
+        {
+            Some("late: through a Serf member")
+        } else {
+            None
+        }
+    }
+
+    fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {
+        let events = self.origins.range((ltime, String::new(), Vec::new())..);
+        events.flat_map(|(_, origins)| origins)
     }
 }
 
@@ -115,16 +192,17 @@ impl Checker for InOrder {
             let sender = delivery.origin.sender;
             let is_later =
                 |earlier: &&Delivery| earlier.origin.sender == sender && earlier.ltime > delivery.ltime;
-            let overtaker = receiver.deliveries.iter().find(is_later);
+            let overtaker = receiver.deliveries[receiver.delivered_before..]
+                .iter()
+                .find(is_later);
             // Deliveries since the last look may belong to either life.
             let node = host.node().filter(|_| receiver.life == sight.standing(id).life);
             let node = node.filter(|_| sender != id && !profile.behaves_as_serf());
             sight.count(usize::from(node.is_some()));
             if let (Some(overtaker), Some(node)) = (overtaker, node) {
-                // A clock that jumps ahead ends the timeout early.
-                let timeout = profile.gap_timeout(1).saturating_sub(host.clock_ahead);
-                let excuse = self.excuse((id, sight.standing(id).born), &delivery, timeout);
-                if let Some(reason) = excuse.filter(|_| node.late_events() > receiver.counted) {
+                if node.late_events() > receiver.counted
+                    && let Some(reason) = self.excuse(sight, id, &delivery, overtaker)
+                {
                     sight.excuse(reason);
                 } else {
                     report.push(format!(
@@ -141,10 +219,20 @@ impl Checker for InOrder {
         for (&id, receiver) in &mut self.hosts {
             let (host, life) = (sight.world.host(id), sight.standing(id).life);
             if std::mem::replace(&mut receiver.life, life) != life {
-                // A node counts late events only against those of its own run.
-                receiver.deliveries.clear();
+                receiver.delivered_before = receiver.deliveries.len();
+                receiver.holds_since = None;
+            }
+            if host.node().is_some_and(holds_events) {
+                receiver.holds_since.get_or_insert(sight.now);
+            } else {
+                receiver.holds_since = None;
             }
             receiver.counted = host.node().map_or(0, |node| node.late_events());
         }
     }
+}
+
+fn holds_events(node: &Node) -> bool {
+    let mut lengths = node.lengths().into_iter();
+    lengths.any(|(name, length)| name == "bytes of held events" && length > 0)
 }

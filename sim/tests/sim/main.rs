@@ -10,6 +10,7 @@ mod churn;
 mod cluster_merging;
 mod cross_site_gossip;
 mod encryption;
+mod event_traffic;
 mod gossip;
 mod guests;
 mod host_keys;
@@ -44,6 +45,7 @@ mod traces;
 mod trouble;
 mod tunnels;
 mod unready;
+mod wan_outages;
 
 use std::time::Duration;
 

@@ -1,0 +1,226 @@
+//! The `wan` scenario of benches/trouble: six hosts in three regions all send events, while hosts or regions have outages.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use fyrd_core::rotation::Plan;
+use fyrd_core::serf::{Answer, Command};
+use fyrd_core::swim::profile::Profile;
+use fyrd_core::time::Time;
+use fyrd_keys::{Cipher, Key};
+use fyrd_sim::check::{ExactlyOnce, InOrder, Watch};
+use fyrd_sim::link::Link;
+use fyrd_sim::{HostId, World, WorldConfig};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::campaign::chosen_seeds;
+use crate::secs;
+
+const REGIONS: usize = 3;
+
+#[derive(Clone, Copy, Debug)]
+enum Outage {
+    Link,
+    Region,
+    Power,
+    Restart,
+}
+
+struct Fleet {
+    seed: u64,
+    world: World,
+    hosts: Vec<HostId>,
+    watch: Watch,
+    rng: Xoshiro256PlusPlus,
+    /// When each host sends its next event.
+    due: Vec<Time>,
+    sent: usize,
+}
+
+impl Fleet {
+    fn new(seed: u64) -> Fleet {
+        let mut world = World::new(WorldConfig {
+            key: Some(key(0)),
+            profile: Profile::builtin("wan").unwrap(),
+            link: Link::steady(Duration::from_millis(60)).losing(0.02),
+            ..WorldConfig::new(seed)
+        });
+        let add = |number| {
+            world.add_with(&format!("n{number}"), |config| {
+                config.records = true;
+                config.rejoin_after_leave = true;
+            })
+        };
+        let hosts: Vec<HostId> = (0..2 * REGIONS).map(add).collect();
+        for region in 0..REGIONS {
+            world
+                .net
+                .links
+                .set(hosts[region], hosts[region + REGIONS], Link::lan());
+        }
+        for &host in &hosts[1..] {
+            world.join(host, hosts[0]);
+        }
+        let mut watch = Watch::with(vec![
+            Box::new(InOrder::default()),
+            Box::new(ExactlyOnce::default()),
+        ]);
+        watch.run_for(&mut world, secs(70));
+        assert!(world.all_alive(&hosts));
+        Fleet {
+            due: vec![world.now(); hosts.len()],
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
+            sent: 0,
+            seed,
+            world,
+            hosts,
+            watch,
+        }
+    }
+
+    /// Lets each running host send an event every 2 to 20 s, for a time in this range of seconds.
+    fn send_for(&mut self, seconds: Range<u64>) {
+        let end = self.world.now() + self.rng.random_range(secs(seconds.start)..secs(seconds.end));
+        loop {
+            let host = *self.hosts.iter().min_by_key(|host| self.due[host.0]).unwrap();
+            let pause = self.due[host.0].min(end).since(self.world.now());
+            self.watch.run_for(&mut self.world, pause);
+            if self.world.now() >= end {
+                return;
+            }
+            self.due[host.0] = self.world.now() + self.rng.random_range(secs(2)..secs(20));
+            if self.world.host(host).node().is_some() {
+                let event = Command::UserEvent {
+                    name: format!("tick {}", self.sent),
+                    payload: Vec::new(),
+                    coalesce: false,
+                };
+                assert_eq!(self.world.ask(host, event), Answer::Done);
+                self.sent += 1;
+            }
+        }
+    }
+
+    fn suffer(&mut self, outage: Outage, seconds: Range<u64>) {
+        let host = *self.hosts.choose(&mut self.rng).unwrap();
+        match outage {
+            Outage::Link => self.isolate(|other| *other == host, seconds),
+            Outage::Region => self.isolate(|other| other.0 % REGIONS == host.0 % REGIONS, seconds),
+            Outage::Power => {
+                self.world.vanish(host);
+                self.send_for(seconds);
+                self.world.start(host);
+            }
+            Outage::Restart => {
+                self.world.ask(host, Command::Leave);
+                self.watch.look(&mut self.world);
+                self.world.crash(host);
+                self.world.start(host);
+            }
+        }
+    }
+
+    fn isolate(&mut self, is_behind: impl Fn(&HostId) -> bool, seconds: Range<u64>) {
+        let (behind, others): (Vec<HostId>, Vec<HostId>) = self.hosts.iter().copied().partition(is_behind);
+        self.world.net.links.partition(&behind, &others);
+        self.send_for(seconds);
+        self.world.net.links.heal();
+    }
+
+    /// Sends nothing more. Returns the time until all hosts have all events.
+    fn settle(&mut self) -> Duration {
+        let began = self.world.now();
+        let has_all =
+            |world: &World, host| BTreeSet::from_iter(world.host(host).user_events()).len() == self.sent;
+        while !self.hosts.iter().all(|&host| has_all(&self.world, host)) {
+            assert!(
+                self.world.now() < began + secs(300),
+                "seed {}: an event is lost",
+                self.seed
+            );
+            self.watch.run_for(&mut self.world, Duration::from_millis(500));
+        }
+        self.world.now().since(began)
+    }
+
+    fn assert_order(&self) {
+        let seed = self.seed;
+        assert_eq!(self.watch.findings(), [], "seed {seed}");
+        let mut excuses = self.watch.exemptions().keys();
+        assert_eq!(
+            excuses.find(|reason| reason.starts_with("late")),
+            None,
+            "seed {seed}"
+        );
+    }
+}
+
+fn key(number: u8) -> Key {
+    Key::from_bytes(Cipher::Aes256Gcm, &[number; 32]).unwrap()
+}
+
+fn assert_order_despite(outages: &[Outage]) {
+    for seed in chosen_seeds(0).unwrap_or(0..6) {
+        let mut fleet = Fleet::new(seed);
+        for round in 1..=10 {
+            fleet.send_for(20..40);
+            if round % 3 == 0 && fleet.world.all_alive(&fleet.hosts) {
+                let plan = Plan::Ordinary {
+                    skip: BTreeSet::new(),
+                };
+                fleet.world.rotate(fleet.hosts[0], plan, key(round), |_| {});
+                fleet.send_for(20..30);
+            }
+            let outage = *outages.choose(&mut fleet.rng).unwrap();
+            fleet.suffer(outage, 5..80);
+        }
+        fleet.settle();
+        fleet.assert_order();
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn events_keep_their_order_while_hosts_lose_their_link_or_power() {
+    assert_order_despite(&[Outage::Link, Outage::Power, Outage::Restart]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn events_keep_their_order_while_regions_are_cut_off() {
+    assert_order_despite(&[Outage::Region]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn events_arrive_within_20_s_of_the_end_of_an_outage_although_nobody_sends_more() {
+    let mut longest = Vec::new();
+    for (outage, seconds) in [
+        (Outage::Link, 5..12),
+        (Outage::Link, 12..80),
+        (Outage::Power, 5..80),
+        (Outage::Region, 5..80),
+        (Outage::Link, 300..600),
+    ] {
+        let delay = |seed| {
+            let mut fleet = Fleet::new(seed);
+            fleet.send_for(20..40);
+            fleet.suffer(outage, seconds.clone());
+            let delay = fleet.settle();
+            fleet.assert_order();
+            (delay, seed)
+        };
+        let mut delays: Vec<_> = chosen_seeds(0).unwrap_or(0..30).map(delay).collect();
+        delays.sort();
+        println!(
+            "{outage:?} {seconds:?}: {:?} {:?}",
+            delays[delays.len() / 2],
+            &delays[delays.len().saturating_sub(5)..]
+        );
+        longest.extend(delays.pop());
+    }
+    assert!(longest.iter().all(|(delay, _)| *delay <= secs(20)), "{longest:?}");
+}
