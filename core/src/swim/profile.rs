@@ -233,7 +233,7 @@ const AS_SERF: &str = "as_serf";
 
 /// The keys of mechanisms that need no tuning. Files may set them, but the commented profiles and the manual omit them.
 /// Each default is defined next to its mechanism.
-const INTERNAL: [&str; 16] = [
+const INTERNAL: [&str; 14] = [
     "repair_interval",
     "push_pull_thinning",
     "probe_turns",
@@ -246,8 +246,6 @@ const INTERNAL: [&str; 16] = [
     "eager_rate",
     "eager_burst",
     "late_ack_mult",
-    "late_ack_min",
-    "late_ack_max",
     "evidence_looks",
     "evidence_confirmations",
 ];

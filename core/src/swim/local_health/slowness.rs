@@ -17,17 +17,6 @@ use crate::time::Time;
 /// double the round trip. If the packet was lost, a longer wait does not help.
 pub const LATE_AFTER: u32 = 4;
 
-/// The least and the greatest time after which an ack is late, in the profile of this name. Even a busy host
-/// seldom takes longer than the least time, and the other side of the earth is 300 ms away.
-pub fn late_acks(profile: &str) -> (Duration, Duration) {
-    let (least, most) = match profile {
-        "wan" => (200, 1_000),
-        "local" => (50, 100),
-        _ => (100, 250),
-    };
-    (Duration::from_millis(least), Duration::from_millis(most))
-}
-
 /// The least time between two log lines about pauses of this process.
 const PAUSE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -29,17 +29,14 @@ const LARGEST_FACTOR: u32 = 1000;
 pub(super) fn builtin(name: &str) -> Option<Profile> {
     let (name, text) = BUILTIN.iter().find(|(known, _)| *known == name)?;
     // A test reads all built-in profiles, so a mistake in them is found before a release.
-    let mut profile = match *name {
-        "lan" => changed(mechanisms(), name, &flatten(text.parse().ok()?).ok()?).ok()?,
-        _ => parse(name, text).ok()?.0,
-    };
-    (profile.late_ack_min, profile.late_ack_max) = slowness::late_acks(name);
-    Some(profile)
+    match *name {
+        "lan" => changed(mechanisms(), name, &flatten(text.parse().ok()?).ok()?).ok(),
+        _ => Some(parse(name, text).ok()?.0),
+    }
 }
 
 /// A profile with the defaults of all mechanisms, and zeros for the keys that `lan` sets.
 fn mechanisms() -> Profile {
-    let (late_ack_min, late_ack_max) = slowness::late_acks("lan");
     Profile {
         repair_interval: repair::INTERVAL,
         push_pull_thinning: repair::THINNING,
@@ -53,8 +50,6 @@ fn mechanisms() -> Profile {
         eager_rate: waves::RATE,
         eager_burst: waves::BURST,
         late_ack_mult: slowness::LATE_AFTER,
-        late_ack_min,
-        late_ack_max,
         evidence_looks: evidence::LOOKS,
         evidence_confirmations: evidence::CONFIRMATIONS,
         ..Profile::blank()
@@ -287,6 +282,13 @@ mod tests {
             assert_eq!(p.serf, expected);
         }
         assert_eq!(Profile::builtin("LAN"), None);
+    }
+
+    #[test]
+    fn a_copy_of_a_builtin_profile_equals_it() {
+        for (name, text) in BUILTIN {
+            assert_eq!(Profile::parse(name, text).ok(), Profile::builtin(name));
+        }
     }
 
     #[test]
