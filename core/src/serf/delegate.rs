@@ -21,9 +21,11 @@ use crate::swim::members::{Facts, Record, State};
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::Pace;
 use crate::time::Time;
+use crate::wire::previous::Predecessors;
 use crate::wire::ranges::Ranges;
 use crate::wire::{
-    EventFlags, PushPullState, SerfMessage, WireCoordinate, add_failures, failures_in, unreadable_event,
+    EventFlags, PushPullState, SerfMessage, WireCoordinate, add_failures, failures_in,
+    unreadable_event,
 };
 
 impl Serf {
@@ -164,6 +166,10 @@ impl Delegate for Serf {
         }
         self.members.note_isolation(isolated);
         self.cx.tell(Event::Isolation { isolated });
+    }
+
+    fn contact_regained(&mut self, last_contact: Time) {
+        self.events.repeat_since(&mut self.cx, last_contact);
     }
 
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>> {
@@ -333,6 +339,7 @@ impl Delegate for Serf {
             .members
             .iter()
             .filter(|entry| entry.status == MemberStatus::Left);
+        let (events, predecessors) = self.events.wire_ring(with_older_events);
         let state = PushPullState {
             ltime: self.members.clock.time(),
             status_ltimes: self
@@ -342,11 +349,12 @@ impl Delegate for Serf {
                 .collect(),
             left_members: left.map(|entry| &*entry.facts.name).collect(),
             event_ltime: self.events.clock().time(),
-            events: self.events.wire_ring(with_older_events),
+            events,
             query_ltime: self.queries.clock.time(),
         };
         let mut out = Vec::with_capacity(1024);
-        SerfMessage::PushPull(state).encode(&mut out);
+        state.encode(&mut out);
+        predecessors.add_to(&mut out, &state.events);
         self.events.flags(&self.cx).add_to(&mut out);
         if self.cx.repairs() {
             add_failures(self.members.wire_failures(self.cx.now), &mut out);
@@ -418,8 +426,14 @@ impl Serf {
             events_age: age,
             ..
         } = EventFlags::of(state);
+        let predecessors = if self.cx.repairs() {
+            Predecessors::of(state, &remote.events)
+        } else {
+            Predecessors::default()
+        };
         let peer = Peer {
             state: &remote,
+            predecessors,
             is_whole: Ranges::of(state) == Ranges::default(),
             lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
             events_age: (age > 0).then(|| Duration::from_millis(age)),

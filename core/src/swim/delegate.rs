@@ -74,6 +74,9 @@ pub trait Delegate {
     fn name_conflict(&mut self, now: Time, known: &Facts, addr: RawAddr, port: u16);
     /// Called when this node seems to be cut off, alone or with a few others, and again when the cut is over.
     fn isolation_changed(&mut self, now: Time, isolated: bool);
+    /// Called when a member answers after a probe has got no ack. Gossip since `last_contact` may have been lost.
+    #[doc(hidden)]
+    fn contact_regained(&mut self, _last_contact: Time) {}
     /// The members that have failed at `at` or later, and have not returned. Called after a cut.
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
     /// The nodes that the layer above tries to join by their names: failed members, and those of the last run.

@@ -21,6 +21,7 @@ use super::timers::Timer;
 use super::view::{View, refuse_incarnation};
 use super::{Context, Trouble, encoded};
 use crate::bounds::MAX_MEMBERS;
+use crate::swim::exchange::after_outage::AfterOutage;
 use crate::swim::members::claim::Claim;
 use crate::swim::reach::after_cut::AfterCut;
 use crate::swim::reach::after_failure::Returns;
@@ -43,6 +44,7 @@ pub struct Liveness {
     pub accusations: Accusations,
     pub cut_off: CutOff,
     pub after_cut: AfterCut,
+    pub after_outage: AfterOutage,
     /// An address at which members list this node, and no agent answers to its name. The path layer takes it.
     pub vacated: Option<SocketAddr>,
     /// True during the merge of a list whose members all others know already. They are not broadcast.
@@ -59,6 +61,7 @@ impl Liveness {
             accusations: Accusations::default(),
             cut_off: CutOff::new(cx.now),
             after_cut: AfterCut::default(),
+            after_outage: AfterOutage::new(cx.now),
             vacated: None,
             is_catching_up: false,
         }
@@ -599,8 +602,12 @@ impl Liveness {
     /// could arrive.
     pub fn hear(&mut self, cx: &mut Context<'_>, from: Option<SocketAddr>) {
         let silence = self.cut_off.hear(cx.now, from);
+        self.after_outage.note_silence(cx, silence);
         if let Some(from) = from {
             self.note_heard(cx, from);
+            if !self.view.members.is_withdrawn {
+                self.after_outage.note_heard(cx, &mut self.view, from);
+            }
         }
         let interval = self.view.sites.pace(cx.config).interval;
         if self.suspects.is_empty() || !cut_off::is_long(cx, interval, silence) {
@@ -663,6 +670,7 @@ impl Liveness {
     fn end_cut(&mut self, cx: &mut Context<'_>, is_over: bool) {
         if is_over && self.cut_off.end() && !self.view.members.is_withdrawn {
             cx.above.isolation_changed(cx.now, false);
+            self.after_outage.request_check(cx);
         }
     }
 

@@ -30,6 +30,8 @@ pub enum Purpose {
     Return(NodeId),
     /// Is a member that failed during a partition still alive?
     AfterCut,
+    /// Is this node connected again, and has it missed user events?
+    AfterOutage,
     /// Is the member that a join expects at this address, and does it accept range digests? The name is empty if any node
     /// will do.
     Join(JoinId, SocketAddr, Arc<str>),

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::previous::Predecessors;
 use super::ranges::{DIGEST_LEN, RANGES_MAX, Ranges};
 use super::{
     EventFlags, PushNodeState, PushPull, PushPullState, SerfMessage, UserEvents, WireFailure, add_failures,
@@ -107,6 +108,7 @@ pub(crate) struct Contents<'a> {
     serf: PushPullState<'a>,
     failures: Option<Vec<WireFailure<'a>>>,
     flags: EventFlags,
+    predecessors: Predecessors,
 }
 
 impl<'a> Contents<'a> {
@@ -117,6 +119,7 @@ impl<'a> Contents<'a> {
         };
         serf.events.retain(Option::is_some);
         Some(Contents {
+            predecessors: Predecessors::of(state, &serf.events),
             nodes,
             serf,
             failures: failures_in(state),
@@ -128,6 +131,7 @@ impl<'a> Contents<'a> {
     pub(crate) fn into_message(self, join: bool, ranges: Ranges<'_>, state: &'a mut Vec<u8>) -> PushPull<'a> {
         self.serf.encode(state);
         self.flags.add_to(state);
+        self.predecessors.add_to(state, &self.serf.events);
         if let Some(failures) = self.failures {
             add_failures(failures, state);
         }
@@ -152,6 +156,7 @@ impl<'a> Contents<'a> {
         self.serf.status_ltimes.extend(other.serf.status_ltimes);
         self.serf.left_members.extend(other.serf.left_members);
         self.serf.events.extend(other.serf.events);
+        self.predecessors.extend(other.predecessors);
         if let Some(failures) = &mut self.failures {
             failures.extend(other.failures.into_iter().flatten());
         }
@@ -181,6 +186,7 @@ impl<'a> Contents<'a> {
     pub(crate) fn retain_events(&mut self, keep: impl Fn(u64) -> bool) {
         let is_kept = |slot: &Option<UserEvents<'_>>| slot.as_ref().is_some_and(|slot| keep(slot.ltime));
         self.serf.events.retain(is_kept);
+        self.predecessors.retain(keep);
     }
 
     /// Drops the entries that no digest covers. An equal digest does not show that the peer has them.

@@ -126,15 +126,20 @@ const FLOORS: &[(&str, u64)] = &[
 /// The greatest number of cases that each exemption may excuse in the fixed seeds. These are about one and a half times
 /// the actual numbers, and at least 10.
 const CEILINGS: &[(&str, u64)] = &[
-    ("late: after the timeout", 360),
-    ("late: another sender hid the gap", 320),
-    ("late: below an own event of an earlier run", 10),
+    ("late: after the timeout", 40),
+    ("late: merged with another sender's event", 165),
+    ("late: no longer among the last 512", 60),
+    ("late: the sender restarted in between", 45),
+    ("late: through a Serf member", 10),
+    ("late: too large to name its predecessor", 10),
     ("lost: the sender crashed before its join", 80),
     ("merged: equal to a concurrent event", 560),
     ("missed: a clock jump misled a founder", 55),
     ("missed: no longer among the last 512", 10),
     ("missed: no running host offers it", 1100),
     ("missed: the host arrived while the sender was out of touch", 240),
+    ("missed: the host's seed knew none of the cluster's events", 10),
+    ("slow return: a member is listed at a lost address", 10),
     ("suspected: while waiting for the first port", 2),
 ];
 

@@ -78,15 +78,92 @@ fn an_event_missed_in_an_outage_is_delivered_before_the_next_one() {
 
 #[test]
 fn an_event_that_only_its_sender_has_reaches_a_large_cluster_before_the_next_one() {
-    let mut world = world(1, "lan");
-    let hosts = world.acquainted(300);
-    world.run_for(secs(5));
-    world.net.links.partition(&hosts[..1], &hosts[1..]);
-    deploy(&mut world, hosts[0], 1);
-    world.run_for(secs(3));
+    // Serf does not gossip its events again after an outage.
+    for profile in ["base = 'lan'", "base = 'lan'\nas_serf = true"] {
+        let mut world = world(1, "lan");
+        let hosts = world.acquainted_with(300, |config| {
+            if &*config.name == "n0" {
+                config.profile = Profile::parse("sender", profile).unwrap();
+            }
+        });
+        world.run_for(secs(5));
+        world.net.links.partition(&hosts[..1], &hosts[1..]);
+        deploy(&mut world, hosts[0], 1);
+        world.run_for(secs(3));
+        world.net.links.heal();
+        deploy(&mut world, hosts[0], 2);
+        assert_all_get(&mut world, &hosts, 2, secs(3), profile);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_events_of_an_outage_reach_a_large_cluster_in_order_although_others_hide_the_gap() {
+    for missed in [3, 50, 200] {
+        let mut world = world(1, "wan");
+        let hosts = world.acquainted(100);
+        world.run_for(secs(5));
+        world.net.links.partition(&hosts[..1], &hosts[1..]);
+        for version in 1..=missed {
+            deploy(&mut world, hosts[0], version);
+            deploy(&mut world, hosts[1], 1000 + version);
+        }
+        world.run_for(secs(30));
+        world.net.links.heal();
+        world.run_for(secs(45));
+        for &host in &hosts {
+            let own: Vec<usize> = versions(&world, host)
+                .into_iter()
+                .filter(|version| *version < 1000)
+                .collect();
+            assert_eq!(own, Vec::from_iter(1..=missed), "{host:?}");
+        }
+    }
+}
+
+#[test]
+fn a_predecessor_from_before_the_ring_or_a_join_stalls_nobody() {
+    for others in [10, 600] {
+        let (mut world, mut hosts) = cluster(1, "wan", 3);
+        deploy(&mut world, hosts[0], 0);
+        for version in 1..=others {
+            world.run_for(Duration::from_millis(100));
+            deploy(&mut world, hosts[1], version);
+        }
+        world.run_for(secs(130));
+        hosts.push(world.add("new"));
+        world.join(hosts[3], hosts[0]);
+        world.run_for(secs(5));
+        deploy(&mut world, hosts[0], 1000);
+        let all_have = |world: &World| hosts.iter().all(|&host| versions(world, host).contains(&1000));
+        assert!(world.run_until(secs(1), all_have), "after {others} events");
+    }
+}
+
+#[test]
+fn a_predecessor_that_died_with_its_sender_costs_one_timeout_and_delays_no_later_repair() {
+    let (mut world, hosts) = cluster(1, "wan", 4);
+    let (sender, others) = (hosts[0], &hosts[1..]);
+    let all_have =
+        |world: &World, wanted: &[usize]| others.iter().all(|&host| versions(world, host) == wanted);
+    world.net.links.partition(&[sender], others);
+    deploy(&mut world, sender, 0);
+    deploy(&mut world, others[0], 1);
+    world.run_for(secs(2));
     world.net.links.heal();
-    deploy(&mut world, hosts[0], 2);
-    assert_all_get(&mut world, &hosts, 2, secs(3), "300 hosts");
+    deploy(&mut world, sender, 2);
+    world.run_for(Duration::from_millis(100));
+    world.vanish(sender);
+    world.run_for(secs(32));
+    assert!(all_have(&world, &[1]));
+    assert!(world.run_until(secs(2), |world| all_have(world, &[1, 2])));
+
+    world.net.links.partition(&others[..1], &others[1..]);
+    deploy(&mut world, others[0], 3);
+    world.run_for(secs(2));
+    world.net.links.heal();
+    deploy(&mut world, others[0], 4);
+    assert!(world.run_until(secs(2), |world| all_have(world, &[1, 2, 3, 4])));
 }
 
 #[test]
@@ -151,6 +228,10 @@ fn a_held_event_is_not_lost_in_a_crash() {
 fn a_gap_that_cannot_close_delays_events_once_and_causes_few_push_pulls() {
     let (mut world, hosts) = cluster(5, "lan", 6);
     let (sender, others) = (hosts[0], &hosts[1..]);
+    // Like Serf, this sender does not gossip its event again.
+    world.crash(sender);
+    world.start_with(sender, |config| config.profile.repair_interval = Duration::ZERO);
+    world.run_for(secs(10));
     world.net.links.partition(&hosts[..1], others);
     deploy(&mut world, sender, 1);
     world.run_for(secs(3));

@@ -109,6 +109,32 @@ fn the_checker_notices_each_loss_that_a_stamp_before_the_join_causes() {
 }
 
 #[test]
+fn a_host_whose_seed_knew_no_events_misses_only_those_from_before_it_meets_the_cluster() {
+    let (mut world, hosts) = cluster(1, 3);
+    let (seed, others) = (hosts[0], &hosts[1..]);
+    let new = add(&mut world);
+    let mut watch = Watch::with(vec![Box::new(ExactlyOnce::default())]);
+    world.net.links.partition(&[seed, new], others);
+    send(&mut world, others[0], "before the join");
+    watch.run_for(&mut world, ms(200_000));
+    boot(&mut world, new);
+    seed_with(&mut world, new, &[seed]);
+    watch.run_for(&mut world, ms(19_000));
+    send(&mut world, others[0], "before the contact");
+    watch.run_for(&mut world, ms(60_000));
+    world.net.links.heal();
+    watch.run_for(&mut world, ms(200_000));
+    send(&mut world, others[0], "later");
+    watch.run_for(&mut world, ms(1000));
+    assert_eq!(heard(&world, new), ["later"]);
+    assert!(!watch.is_waiting());
+    assert_eq!(
+        watch.exemptions()["missed: the host's seed knew none of the cluster's events"],
+        1
+    );
+}
+
+#[test]
 fn an_event_at_boot_follows_those_that_the_host_has_missed() {
     let (mut world, hosts) = cluster(1, 3);
     world.crash(hosts[2]);
@@ -304,7 +330,7 @@ fn concurrent_senders_keep_their_own_order_over_slow_lossy_links() {
             }
         }
     }
-    assert!(late * 200 <= all, "{late} of {all} are late");
+    assert_eq!(late, 0, "of {all}");
 }
 
 /// A host that has forgotten its only peer, has sent `deploy`, and has restarted. Both have handled `first`.

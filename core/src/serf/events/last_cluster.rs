@@ -17,6 +17,7 @@ use crate::serf::memory::Memory;
 use crate::serf::types::MemberStatus;
 use crate::time::Time;
 use crate::wire::PushPullState;
+use crate::wire::previous::Predecessors;
 
 /// What this node knows of the cluster of its last run, and of its arrival in the present one.
 #[derive(Debug)]
@@ -68,6 +69,7 @@ enum Newcomer {
 /// The state of a peer, and how it has arrived.
 pub(in crate::serf) struct Peer<'a> {
     pub state: &'a PushPullState<'a>,
+    pub predecessors: Predecessors,
     /// False if the state has only the ranges that differ.
     pub is_whole: bool,
     /// True if the peer lists this node, even as failed.
@@ -177,7 +179,7 @@ impl LastCluster {
             admission.doubt(peer.state.event_ltime);
             // No other target of the join can bring these events back, so later ones need not wait for its end.
             if self.has_left_for_good || self.names.is_empty() {
-                order.skip_to(peer.state.event_ltime);
+                order.skip_history(peer.state.event_ltime);
             }
         }
         if !self.has_joined || self.is_just_back(cx) {

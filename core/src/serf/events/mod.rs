@@ -14,6 +14,8 @@ mod push_pull;
 mod remembered;
 mod send;
 
+use std::collections::VecDeque;
+
 use tracing::debug;
 
 pub(crate) use last_cluster::LastRun;
@@ -38,6 +40,7 @@ use invariants::Checked;
 use last_cluster::LastCluster;
 use order::EventOrder;
 use remembered::Remembered;
+use send::SentEvent;
 
 #[derive(Debug)]
 pub(super) struct UserEvents {
@@ -51,8 +54,8 @@ pub(super) struct UserEvents {
     clock_at_start: u64,
     /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
     tie: Option<(u64, Box<str>, Time)>,
-    /// The last event of this node, and when it was sent.
-    last_sent: Option<(Previous, Time)>,
+    /// The last events of this node, oldest first.
+    sent: VecDeque<SentEvent>,
     /// True if the agent has left and is about to end. No event handler runs then, so the next run handles
     /// the events.
     has_ended: bool,
@@ -73,7 +76,7 @@ impl UserEvents {
             absence: Absence::new(&cx.config, memory.marks.event),
             clock_at_start: memory.marks.event,
             tie: None,
-            last_sent: None,
+            sent: VecDeque::new(),
             has_ended: false,
             checked: None,
         }
@@ -199,10 +202,15 @@ impl UserEvents {
         let Some(seen) = self.accept(cx, &event, Source::Gossip) else {
             return;
         };
+        let previous = if cx.repairs() {
+            Previous::of(message, event.ltime)
+        } else {
+            None
+        };
+        self.known.note_previous(&seen, previous);
         if opens && event.coalesce && cx.repairs() {
             self.tie = Some((event.ltime, event.name.into(), cx.now));
         }
-        let previous = Previous::of(message, event.ltime).filter(|_| cx.repairs());
         self.order.push(cx.now, seen, event.coalesce, previous);
         cx.broadcasts.events.push(None, verbatim(message), None);
     }

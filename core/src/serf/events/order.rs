@@ -3,9 +3,11 @@
 //! The event clock advances only when an event is sent, so every Lamport time has at least one event. An event above
 //! the next expected time therefore proves a gap, and is held until the gap closes or its timeout expires.
 //!
-//! Another sender's event with the same Lamport time hides a gap. So an event may also name its sender's previous one.
+//! Another sender's event with the same Lamport time hides a gap. So an event also names its sender's previous one,
+//! and a missing predecessor is a gap like any other.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use tracing::{debug, warn};
@@ -19,9 +21,6 @@ use crate::wire::previous::Previous;
 
 /// The limit for the size of the held events in bytes. Above it, the oldest gap is given up.
 pub const HELD_EVENT_BYTES_MAX: usize = 8 << 20;
-
-/// The longest time for which an event waits for the previous one of its sender.
-const PREVIOUS_WAIT: Duration = Duration::from_secs(1);
 
 /// The shortest time between two warnings about late events.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,6 +39,8 @@ struct Held {
 pub(super) struct EventOrder {
     /// The first Lamport time that has no event yet and was not given up. Earlier events may be delivered.
     expected: u64,
+    /// Events before this Lamport time are from before the join. The floor rises to it only when the join has ended.
+    history_before: u64,
     /// The highest Lamport time of a peer's event that was delivered in this run.
     delivered: u64,
     /// The held events by Lamport time and place.
@@ -97,7 +98,7 @@ impl EventOrder {
         }
         loop {
             self.skip_to(self.first_missing(cx, known, floor));
-            while !self.awaits_previous(cx, known, floor)
+            while self.missing_previous(known, floor).is_none()
                 && let Some(held) = self.pop(cx.now)
             {
                 tell(cx, known, held.event, held.coalesce);
@@ -107,7 +108,7 @@ impl EventOrder {
             }
         }
         debug_assert!(self.bytes <= HELD_EVENT_BYTES_MAX);
-        if let Some(since) = self.waits_since() {
+        if let Some(since) = self.waits_since(known, floor) {
             cx.timers
                 .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
         }
@@ -127,6 +128,9 @@ impl EventOrder {
     /// The Lamport time for which events are held, if any are.
     pub fn gap(&self, cx: &Context, known: &Remembered, floor: u64) -> Option<u64> {
         let last = self.held.last_key_value()?.0.0;
+        if let Some((previous, _)) = self.missing_previous(known, floor) {
+            return Some(previous.ltime);
+        }
         let missing = self.first_missing(cx, known, floor);
         (self.is_catching_up || missing <= last).then_some(missing)
     }
@@ -135,7 +139,17 @@ impl EventOrder {
     pub fn handle_timeout(&mut self, cx: &Context, known: &Remembered, floor: u64, members: usize) {
         let timeout = cx.config.profile.gap_timeout(members);
         self.has_changed = true;
-        if self.waits_since().is_some_and(|since| since + timeout <= cx.now) {
+        if self
+            .waits_since(known, floor)
+            .is_some_and(|since| since + timeout <= cx.now)
+        {
+            if let Some((previous, since)) = self.missing_previous(known, floor)
+                && since + timeout <= cx.now
+                && known.has_any(previous.ltime)
+            {
+                // Another event has the same Lamport time, so `count_missed` does not see this one.
+                self.note_missed(1, previous.ltime..previous.ltime + 1);
+            }
             self.expire(cx.now - timeout);
             self.count_missed(known, floor, self.expected);
         }
@@ -152,26 +166,25 @@ impl EventOrder {
         let seen: BTreeSet<u64> = known.ltimes(from..until).collect();
         let missed = until - from - seen.len() as u64;
         if missed > 0 {
-            self.missed = self.missed.saturating_add(missed);
-            warn!(
-                target: "serf",
-                "Missed user events that are no longer being gossiped (count: {missed}, Lamport times {from} to \
-                 {until})"
-            );
+            self.note_missed(missed, from..until);
         }
     }
 
-    /// Returns true if the first held event waits for the previous one of its sender, and then sets the timeout.
-    fn awaits_previous(&self, cx: &mut Context, known: &Remembered, floor: u64) -> bool {
-        let Some((previous, arrived)) = self.held.values().next().and_then(|first| first.after) else {
-            return false;
-        };
-        let may_wait = cx.now < arrived + PREVIOUS_WAIT && self.bytes <= HELD_EVENT_BYTES_MAX;
-        let waits = may_wait && previous.ltime >= floor && !known.contains(previous);
-        if waits {
-            cx.timers.set_earliest(arrived + PREVIOUS_WAIT, Timer::Gap);
-        }
-        waits
+    fn note_missed(&mut self, count: u64, Range { start, end }: Range<u64>) {
+        self.missed = self.missed.saturating_add(count);
+        warn!(
+            target: "serf",
+            "Missed user events that are no longer being gossiped (count: {count}, Lamport times {start} to {end})"
+        );
+    }
+
+    /// The predecessor for which the first held event waits, and since when. Peers need not offer one from before the
+    /// ring, and this node would not take one from below its floor.
+    fn missing_previous(&self, known: &Remembered, floor: u64) -> Option<(Previous, Time)> {
+        let (previous, since) = self.held.values().next()?.after?;
+        let can_arrive = previous.ltime >= floor.max(self.history_before).max(known.ring_start());
+        let may_wait = can_arrive && self.bytes <= HELD_EVENT_BYTES_MAX;
+        (may_wait && !known.contains(previous)).then_some((previous, since))
     }
 
     /// Takes a new event. Even one that is in order waits for [`EventOrder::pop`], which sorts the events of one
@@ -191,8 +204,14 @@ impl EventOrder {
         self.held.insert((ltime, place), held);
     }
 
-    /// Stops waiting for events before this Lamport time.
-    pub fn skip_to(&mut self, ltime: u64) {
+    /// Stops waiting for the events from before the join, even if later ones name them.
+    pub fn skip_history(&mut self, ltime: u64) {
+        self.history_before = self.history_before.max(ltime);
+        self.skip_to(ltime);
+    }
+
+    /// Stops waiting for the Lamport times before this one.
+    fn skip_to(&mut self, ltime: u64) {
         self.expected = self.expected.max(ltime);
     }
 
@@ -242,9 +261,11 @@ impl EventOrder {
         self.held.first_key_value().map(|((ltime, _), _)| *ltime)
     }
 
-    /// The arrival time of the event that has waited longest.
-    fn waits_since(&self) -> Option<Time> {
-        self.arrivals.front().map(|(arrived, _)| *arrived)
+    /// The beginning of the wait whose timeout comes first.
+    fn waits_since(&self, known: &Remembered, floor: u64) -> Option<Time> {
+        let for_ltime = self.arrivals.front().map(|(arrived, _)| *arrived);
+        let for_previous = self.missing_previous(known, floor).map(|(_, since)| since);
+        for_ltime.into_iter().chain(for_previous).min()
     }
 
     pub fn holds(&self, event: &SeenEvent) -> bool {

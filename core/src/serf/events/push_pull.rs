@@ -1,15 +1,13 @@
 //! The events in a push/pull: when this node needs one, what it offers, and what it takes from the peer.
 
 use super::admission::Source;
+use super::send::{REPEATED_EVENTS_MAX, gossip_message};
 use super::{Peer, UserEvents};
-use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
 use crate::time::Time;
-use crate::wire::{EventFlags, RingEvent, SerfMessage, UserEvent, UserEvents as WireSlot};
-
-/// The number of Lamport times before a held event whose events are gossiped when a push/pull brings them.
-const REGOSSIPED: u64 = 32;
+use crate::wire::previous::Predecessors;
+use crate::wire::{EventFlags, RingEvent, UserEvent, UserEvents as WireSlot};
 
 impl UserEvents {
     pub fn write_digest(&self, out: &mut Vec<u8>) {
@@ -42,7 +40,7 @@ impl UserEvents {
     }
 
     /// The events that this node offers. With `with_older`, events from before the ring follow the ring.
-    pub fn wire_ring(&self, with_older: bool) -> Vec<Option<WireSlot<'_>>> {
+    pub fn wire_ring(&self, with_older: bool) -> (Vec<Option<WireSlot<'_>>>, Predecessors) {
         self.known.wire_ring(&self.admission, with_older)
     }
 
@@ -73,7 +71,7 @@ impl UserEvents {
             self.came_back();
         }
         if !is_listed_as_left {
-            self.merge_ring(cx, clock, &peer.state.events);
+            self.merge_ring(cx, clock, &peer.state.events, &peer.predecessors);
         }
     }
 
@@ -103,8 +101,15 @@ impl UserEvents {
     /// Handles the ring of a push/pull. `clock` is the event clock of its sender.
     ///
     /// Its events are not gossiped, because the peer does that. The exception is an event that closes a gap: its
-    /// gossip has ended without reaching this node, so others probably wait for it, too.
-    pub(super) fn merge_ring(&mut self, cx: &mut Context, clock: u64, ring: &[Option<WireSlot<'_>>]) {
+    /// gossip has ended without reaching this node, so others probably wait for it, too. Push/pulls alone would
+    /// not bring it to a large cluster within the timeout.
+    pub(super) fn merge_ring(
+        &mut self,
+        cx: &mut Context,
+        clock: u64,
+        ring: &[Option<WireSlot<'_>>],
+        predecessors: &Predecessors,
+    ) {
         let was_catching_up = self.order.is_catching_up;
         // A peer that is behind this node's last run, such as a new member, cannot supply the missed events.
         // Without repair, nothing would ask a second peer.
@@ -112,7 +117,7 @@ impl UserEvents {
             self.order.is_catching_up = false;
         }
         let held = self.order.first().filter(|_| !was_catching_up).unwrap_or(0);
-        let awaited = held.saturating_sub(REGOSSIPED)..held;
+        let mut awaited = Vec::new();
         self.order.has_changed = true;
         // A later event may push earlier ones out of the window, and the slots of a ring have no order.
         let mut slots: Vec<_> = ring.iter().flatten().collect();
@@ -122,9 +127,9 @@ impl UserEvents {
                 self.skip_unreadable(cx, slot.ltime, Source::Other);
             }
             // Tied events get the order in which coalescing has delivered them on the other hosts.
-            let mut events = slot.events.clone();
-            events.sort_unstable_by_key(|event| (event.name, event.payload));
-            for RingEvent { name, payload } in events {
+            let mut events: Vec<_> = slot.events.iter().enumerate().collect();
+            events.sort_unstable_by_key(|(_, event)| (event.name, event.payload));
+            for (index, &RingEvent { name, payload }) in events {
                 let (ltime, coalesce) = (slot.ltime, false);
                 let event = UserEvent {
                     ltime,
@@ -135,13 +140,18 @@ impl UserEvents {
                 let Some(seen) = self.accept(cx, &event, Source::Other) else {
                     continue;
                 };
-                self.order.push(cx.now, seen, coalesce, None);
+                let previous = predecessors.get(ltime, index);
+                self.known.note_previous(&seen, previous);
+                self.order.push(cx.now, seen, coalesce, previous);
                 let fits = name.len() + payload.len() <= cx.config.profile.udp_buffer_size / 2;
-                if fits && awaited.contains(&ltime) {
-                    let message = user_message(&SerfMessage::UserEvent(event));
-                    cx.broadcasts.events.push(None, message, None);
+                if fits && ltime < held {
+                    awaited.push((event, previous));
                 }
             }
+        }
+        for &(event, previous) in awaited.iter().rev().take(REPEATED_EVENTS_MAX) {
+            let message = gossip_message(cx, event, previous);
+            cx.broadcasts.events.push(None, message, None);
         }
     }
 }

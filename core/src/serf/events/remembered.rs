@@ -10,12 +10,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::admission::{Admission, Source};
-use crate::hash::stable_hash;
 use crate::serf::Timer;
 use crate::serf::context::Context;
 use crate::serf::lamport::LamportClock;
 use crate::serf::memory::{Memory, Record, SeenEvent};
-use crate::wire::previous::Previous;
+use crate::wire::previous::{Predecessors, Previous, event_hash};
 use crate::wire::{RING_EVENTS_MAX, RingEvent, UserEvent, UserEvents as WireSlot};
 
 /// The number of Lamport times in the event ring of a push/pull. Serf has the same number.
@@ -48,10 +47,13 @@ pub(super) fn size(event: &SeenEvent) -> usize {
     event.name.len() + event.payload.len() + EVENT_RING_OVERHEAD
 }
 
-/// The hash of an event. Half of its bits are enough, because nodes compare only half of the sum of these
-/// hashes.
-pub(super) fn hash(ltime: u64, name: &str, payload: &[u8]) -> u32 {
-    stable_hash([&ltime.to_be_bytes()[..], name.as_bytes(), payload]) as u32
+/// An event whose contents are remembered.
+#[derive(Debug)]
+struct Recent {
+    event: SeenEvent,
+    hash: u32,
+    /// The store does not keep this.
+    previous: Option<Previous>,
 }
 
 /// How the events of a peer compare with the restored ones, at the Lamport times for which both have any.
@@ -69,8 +71,8 @@ pub(super) struct Remembered {
     pub window: u64,
     /// The number of recent Lamport times whose events are in every push/pull.
     pub ring: u64,
-    /// The remembered events by Lamport time and place, each with its hash.
-    recent: BTreeMap<(u64, u32), (SeenEvent, u32)>,
+    /// The remembered events by Lamport time and place.
+    recent: BTreeMap<(u64, u32), Recent>,
     /// The size of all recent events.
     bytes: usize,
     /// The Lamport times and hashes of events whose contents are forgotten, in order.
@@ -129,7 +131,7 @@ impl Remembered {
 
     /// The events from this Lamport time on whose contents are remembered, in order.
     pub fn since(&self, ltime: u64) -> impl Iterator<Item = &SeenEvent> {
-        self.recent.range((ltime, 0)..).map(|(_, (event, _))| event)
+        self.recent.range((ltime, 0)..).map(|(_, recent)| &recent.event)
     }
 
     /// The Lamport time of each event in this range, also of those of which only the hash is left.
@@ -146,7 +148,7 @@ impl Remembered {
 
     pub fn contains(&self, Previous { ltime, hash }: Previous) -> bool {
         let mut known = self.recent.range((ltime, 0)..=(ltime, u32::MAX));
-        known.any(|(_, (_, known))| *known as u16 == hash)
+        known.any(|(_, recent)| recent.hash as u16 == hash)
     }
 
     /// Records an event as handled, if it is among those that the store keeps.
@@ -181,7 +183,7 @@ impl Remembered {
                 let is_theirs = |SeenEvent { name, payload, .. }: &SeenEvent| {
                     slot.events.contains(&RingEvent { name, payload })
                 };
-                match own.any(|(event, _)| is_theirs(event)) {
+                match own.any(|recent| is_theirs(&recent.event)) {
                     true => same += 1,
                     false => different += 1,
                 }
@@ -206,7 +208,7 @@ impl Remembered {
             ltime, name, payload, ..
         } = *event;
         let mut place = 0;
-        for (&(_, last), (seen, _)) in self.recent.range((ltime, 0)..=(ltime, u32::MAX)) {
+        for (&(_, last), Recent { event: seen, .. }) in self.recent.range((ltime, 0)..=(ltime, u32::MAX)) {
             if *seen.name == *name && *seen.payload == *payload {
                 admission.withheld.remove(&(ltime, last));
                 return None;
@@ -216,7 +218,7 @@ impl Remembered {
         let may_be_older = self.older.back().is_some_and(|(last, _)| ltime <= *last);
         let is_older = || {
             self.older
-                .binary_search(&(ltime, hash(ltime, name, payload)))
+                .binary_search(&(ltime, event_hash(ltime, name, payload)))
                 .is_ok()
         };
         (!may_be_older || !is_older()).then_some(place)
@@ -229,13 +231,27 @@ impl Remembered {
             return false;
         }
         self.bytes += size(&event);
-        let hash = hash(ltime, &event.name, &event.payload);
-        self.recent.insert((ltime, place), (event, hash));
+        let hash = event_hash(ltime, &event.name, &event.payload);
+        self.recent.insert(
+            (ltime, place),
+            Recent {
+                event,
+                hash,
+                previous: None,
+            },
+        );
         self.trim_store(cx);
         if self.settling.is_none() && self.ring_start() > 0 {
             self.begin_settling(cx);
         }
         true
+    }
+
+    /// Remembers the predecessor of a new event, so that push/pulls pass it on.
+    pub fn note_previous(&mut self, event: &SeenEvent, previous: Option<Previous>) {
+        if let Some(recent) = self.recent.get_mut(&(event.ltime, event.place)) {
+            recent.previous = previous;
+        }
     }
 
     /// Remembers the Lamport time of an event whose name is not UTF-8. Returns true if it is new.
@@ -268,7 +284,7 @@ impl Remembered {
     /// Forgets the contents of all events before this Lamport time, and keeps their hashes.
     fn fade(&mut self, admission: &mut Admission, until: u64) {
         while let Some(first) = self.recent.first_entry().filter(|first| first.key().0 < until) {
-            let (event, hash) = first.remove();
+            let Recent { event, hash, .. } = first.remove();
             self.bytes -= size(&event);
             // A hash would count in the digest.
             if admission.withheld.remove(&(event.ltime, event.place)) {
@@ -363,38 +379,44 @@ impl Remembered {
         from < admission.floor() || (clock == own && sum == self.digest(admission, from))
     }
 
-    /// The events from this Lamport time on that peers may have, each with its hash.
-    fn offered(&self, admission: &Admission, from: u64) -> impl Iterator<Item = &(SeenEvent, u32)> {
+    /// The events from this Lamport time on that peers may have.
+    fn offered(&self, admission: &Admission, from: u64) -> impl Iterator<Item = &Recent> {
         let recent = self.recent.range((from, 0)..);
         recent.filter_map(|(key, event)| (!admission.withheld.contains(key)).then_some(event))
     }
 
     fn digest(&self, admission: &Admission, from: u64) -> u32 {
-        let recent = self.offered(admission, from).map(|(_, hash)| *hash);
+        let recent = self.offered(admission, from).map(|recent| recent.hash);
         let first = self.older.partition_point(|(ltime, _)| *ltime < from);
         let older = self.older.range(first..).map(|(_, hash)| *hash);
         recent.chain(older).fold(0, u32::wrapping_add)
     }
 
     /// The ring in the form for a push/pull. With `with_older`, events from before the ring follow the ring.
-    pub fn wire_ring(&self, admission: &Admission, with_older: bool) -> Vec<Option<WireSlot<'_>>> {
+    pub fn wire_ring(
+        &self,
+        admission: &Admission,
+        with_older: bool,
+    ) -> (Vec<Option<WireSlot<'_>>>, Predecessors) {
         let start = self.ring_start();
         let length = if with_older { self.window } else { self.ring };
         let first = self.clock.time().saturating_sub(length);
         let mut slots: Vec<WireSlot<'_>> = Vec::new();
-        for (event, _) in self.offered(admission, first) {
+        let mut predecessors = Predecessors::default();
+        for Recent { event, previous, .. } in self.offered(admission, first) {
             let ltime = event.ltime;
-            let event = RingEvent {
+            let mut events = slots
+                .pop_if(|slot| slot.ltime == ltime)
+                .unwrap_or_default()
+                .events;
+            if let Some(previous) = previous {
+                predecessors.insert(ltime, events.len(), *previous);
+            }
+            events.push(RingEvent {
                 name: &event.name,
                 payload: &event.payload,
-            };
-            match slots.last_mut().filter(|slot| slot.ltime == ltime) {
-                Some(slot) => slot.events.push(event),
-                None => slots.push(WireSlot {
-                    ltime,
-                    events: vec![event],
-                }),
-            }
+            });
+            slots.push(WireSlot { ltime, events });
         }
         let mut ring = vec![None; self.ring as usize];
         // An empty slot tells a Fyrd peer not to wait for that Lamport time, and means nothing to Serf.
@@ -408,7 +430,7 @@ impl Remembered {
                 _ => ring.push(Some(slot)),
             }
         }
-        ring
+        (ring, predecessors)
     }
 
     pub fn check_invariants(&self, admission: &Admission) {

@@ -6,7 +6,6 @@ use super::UserEvents;
 use super::admission::Source;
 use super::early::Unstamped;
 use super::order::tell;
-use super::remembered::hash;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::limits::USER_EVENT_HARD_LIMIT;
@@ -18,8 +17,17 @@ use crate::wire::{SerfMessage, UserEvent};
 /// hosts share one too, and scripts rely on that.
 const TIE_WINDOW: Duration = Duration::from_millis(500);
 
-/// An event names its sender's previous one if that is at most this old. Gossip has delivered older ones.
-const SERIES_PAUSE: Duration = Duration::from_secs(5);
+/// The most events that are gossiped again after an outage, or after a push/pull has closed a gap. The first of them
+/// names its predecessor, so members fetch any earlier ones.
+pub(super) const REPEATED_EVENTS_MAX: usize = 32;
+
+/// An event of this node.
+#[derive(Debug)]
+pub(super) struct SentEvent {
+    name: Previous,
+    at: Time,
+    message: Vec<u8>,
+}
 
 /// How far a node has come in its first join.
 #[derive(Clone, Copy, Debug)]
@@ -132,19 +140,34 @@ impl UserEvents {
 
     /// Handles and gossips an event of this node.
     fn broadcast(&mut self, cx: &mut Context, event: UserEvent<'_>) {
-        let (ltime, hash) = (event.ltime, hash(event.ltime, event.name, event.payload) as u16);
-        let mut message = user_message(&SerfMessage::UserEvent(event));
-        if let Some((previous, sent)) = self.last_sent.replace((Previous { ltime, hash }, cx.now))
-            && cx.now.since(sent) <= SERIES_PAUSE
-            && cx.repairs()
-        {
-            previous.add_to(&mut message, ltime, cx.gossip_room());
+        let last = self.sent.back().map(|sent| sent.name);
+        let previous = last.filter(|last| last.ltime >= self.known.ring_start());
+        let message = gossip_message(cx, event, previous);
+        if cx.repairs() {
+            if self.sent.len() == REPEATED_EVENTS_MAX {
+                self.sent.pop_front();
+            }
+            self.sent.push_back(SentEvent {
+                name: Previous::naming(event.ltime, event.name, event.payload),
+                at: cx.now,
+                message: message.clone(),
+            });
         }
         // The node's own event is never held: the caller is told that it was sent, so it has to be in the store.
         if let Some(seen) = self.accept(cx, &event, Source::Other) {
+            self.known.note_previous(&seen, previous);
             tell(cx, &self.known, seen, event.coalesce);
         }
         cx.broadcasts.events.push(None, message, None);
+    }
+
+    /// Gossips this node's events since this time again, because they may have reached nobody.
+    pub fn repeat_since(&self, cx: &mut Context, since: Time) {
+        for sent in &self.sent {
+            if sent.at >= since && sent.message.len() <= cx.gossip_room() {
+                cx.broadcasts.events.push(None, sent.message.clone(), None);
+            }
+        }
     }
 
     /// Call this when a member has joined. It skips the Lamport times that are in use, so the next event needs a new one.
@@ -152,4 +175,13 @@ impl UserEvents {
         self.tie = None;
         self.absence.note_joined(self.known.clock.time());
     }
+}
+
+/// Encodes an event for gossip, with the name of its predecessor if that fits.
+pub(super) fn gossip_message(cx: &Context, event: UserEvent<'_>, previous: Option<Previous>) -> Vec<u8> {
+    let mut message = user_message(&SerfMessage::UserEvent(event));
+    if let Some(previous) = previous {
+        previous.add_to(&mut message, event.ltime, cx.gossip_room());
+    }
+    message
 }

@@ -92,6 +92,7 @@ impl Detector {
                     sync(cx, members, SyncReason::AfterPartition, Peer::Member(&facts));
                 }
             }
+            Some(Purpose::AfterOutage) => liveness.after_outage.handle_ack(cx, &mut liveness.view, ack),
             Some(Purpose::Call) => self.calls.handle_ack(cx, &liveness.view.members, ack),
             // These pings are sent over streams, and so are their answers.
             Some(Purpose::Neighbour(..) | Purpose::Join(..)) => {}

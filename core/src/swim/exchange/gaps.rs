@@ -34,6 +34,10 @@ impl Gaps {
 
     /// Sets the timer if a gap has opened. Call this after each input.
     pub fn watch(&mut self, cx: &mut Context<'_>) {
+        // The pause after failed attempts can outlast their gap, and must not delay the next one.
+        if self.attempts > 1 && cx.above.gap() != self.watched {
+            self.watched = None;
+        }
         if self.watched.is_some() || cx.config.profile.behaves_as_serf() {
             return;
         }
@@ -47,7 +51,7 @@ impl Gaps {
 
     /// Starts a push/pull if the gap is still open and the rate limit allows one.
     pub fn handle_timeout(&mut self, cx: &mut Context<'_>, members: &Members, repair: &mut Repair) {
-        if cx.above.gap() != self.watched {
+        if self.watched.is_none() || cx.above.gap() != self.watched {
             self.watched = None;
             return self.watch(cx);
         }

@@ -119,11 +119,16 @@ impl Repair {
         // Among overloaded hosts, an update is still spreading after two probes.
         let is_spreading =
             cx.slowness.is_overloaded(cx.now, members) && cx.now.since(self.changed) < 2 * OVERLOAD_INTERVAL;
-        let wants_exchange = (again || is_young) && !is_spreading && cx.now >= self.not_before;
+        let wants_exchange = (again || is_young) && !is_spreading && self.allows_exchange(cx.now);
         if wants_exchange {
             self.note_exchange(cx, members.len());
         }
         wants_exchange
+    }
+
+    /// Returns true if the pause after the last exchange is over.
+    pub fn allows_exchange(&self, now: Time) -> bool {
+        now >= self.not_before
     }
 
     /// The earliest time for an exchange that is to close a gap in the events, after `attempts` that have not. A new
@@ -146,6 +151,13 @@ impl Repair {
         self.pause = (pause * 2).min(most);
         self.differed = None;
     }
+}
+
+/// Returns true if the digest of an ack shows other user events than this node has.
+pub fn events_differ(cx: &Context<'_>, theirs: &[u8]) -> bool {
+    theirs
+        .get(MEMBERS_DIGEST..)
+        .is_some_and(|events| !cx.above.agrees(events))
 }
 
 /// The digest of all that this node knows, for an ack. It is empty if repair is off.

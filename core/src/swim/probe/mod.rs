@@ -313,8 +313,11 @@ impl Prober {
     pub fn end_direct_ping(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
         if let Some(probe) = self.probe(seq_no).filter(|probe| probe.indirect_at <= now) {
-            // The target may have answered over a stream already.
-            if probe.stream != StreamPing::Answered {
+            let has_stream_ack = probe.stream == StreamPing::Answered;
+            liveness
+                .after_outage
+                .note_missed_ack(cx, probe.sent, has_stream_ack);
+            if !has_stream_ack {
                 liveness.view.relays.note_silence(probe.target);
                 liveness.note_silence(cx, probe.target);
             }
@@ -430,6 +433,9 @@ impl Prober {
         let view = &mut liveness.view;
         // An ack that another member has relayed does not tell what the target knows.
         if !probe.indirect_sent {
+            if !liveness.cut_off.is_told() {
+                liveness.after_outage.note_contact(probe.sent);
+            }
             liveness.suspects.observers.note(ack);
             self.turns.hear(ack.turn);
             let differs = view.repair.compare(cx, &mut view.members, ack.digest);

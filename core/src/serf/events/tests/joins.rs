@@ -168,7 +168,7 @@ impl Meeting {
 
 /// Returns true if the node offers event 3 of its last run, which no peer has.
 fn offers(serf: &Serf) -> bool {
-    let ring = serf.events.known.wire_ring(&serf.events.admission, false);
+    let (ring, _) = serf.events.known.wire_ring(&serf.events.admission, false);
     ring.iter().flatten().any(|slot| slot.ltime == 3)
 }
 

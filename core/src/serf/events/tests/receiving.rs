@@ -1,11 +1,13 @@
 //! The events of peers: their order, their repetitions, their repair, and the limits on memory.
 
+use super::sending::gossiped;
 use super::*;
 use crate::serf::USER_EVENT_HARD_LIMIT;
 use crate::serf::broadcasts::user_message;
 use crate::serf::memory::Record;
 use crate::serf::tests::{WINDOW, push_pull, records, returned};
 use crate::wire::EventFlags;
+use crate::wire::previous::Predecessors;
 
 const LARGE: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
 
@@ -14,18 +16,24 @@ const TOO_MANY: u64 = (HELD_EVENT_BYTES_MAX / LARGE.len()) as u64;
 
 /// An event arrives that follows its sender's event "own" at Lamport time 1.
 fn gossip_second(serf: &mut Serf) {
-    let (ltime, hash) = (1, remembered::hash(1, "own", b"") as u16);
     let mut message = user_message(&event(2));
-    Previous { ltime, hash }.add_to(&mut message, 2, usize::MAX);
+    Previous::naming(1, "own", b"").add_to(&mut message, 2, usize::MAX);
     serf.user_message(NOW, &message[1..]);
 }
 
 #[test]
-fn an_event_waits_a_second_for_the_previous_one_of_its_sender() {
+fn an_event_waits_for_its_predecessor_as_for_any_gap_while_that_can_arrive() {
     type Release = fn(&mut Serf);
-    let table: [(Release, &[u64]); 4] = [
-        (|serf| serf.handle_tick(after(999)), &[]),
-        (|serf| serf.handle_tick(after(1000)), &[2]),
+    let table: [(Release, &[u64]); 5] = [
+        (|serf| serf.handle_tick(after(12_999)), &[]),
+        (|serf| serf.handle_tick(after(13_000)), &[2]),
+        (
+            |serf| {
+                serf.events.order.skip_history(2);
+                gossip(serf, event(3));
+            },
+            &[2, 3],
+        ),
         (|serf| assert!(gossip(serf, named(1, "own", b"", false))), &[1, 2]),
         (
             |serf| {
@@ -41,9 +49,64 @@ fn an_event_waits_a_second_for_the_previous_one_of_its_sender() {
         gossip(&mut serf, event(1));
         gossip_second(&mut serf);
         assert_eq!(handled(&mut serf), [1]);
+        assert_eq!(serf.gap(), Some(1));
         release(&mut serf);
+        assert_eq!(serf.missed_events(), u64::from(delivered == [2]), "row {row}");
         assert_eq!(handled(&mut serf), delivered, "row {row}");
     }
+}
+
+#[test]
+fn no_event_waits_for_a_predecessor_from_before_the_ring() {
+    for (last, delivered) in [(512, 1), (513, 513)] {
+        let mut serf = fresh();
+        gossip(&mut serf, event(1));
+        gossip_second(&mut serf);
+        for ltime in 3..=last {
+            gossip(&mut serf, event(ltime));
+        }
+        assert_eq!(handled(&mut serf).len(), delivered);
+    }
+}
+
+#[test]
+fn the_wait_for_a_predecessor_has_its_own_timeout() {
+    let mut serf = fresh();
+    gossip(&mut serf, event(1));
+    gossip(&mut serf, event(3));
+    assert_eq!(handled(&mut serf), [1]);
+    let mut message = user_message(&event(2));
+    Previous::naming(1, "own", b"").add_to(&mut message, 2, usize::MAX);
+    serf.user_message(after(5000), &message[1..]);
+    for (millis, delivered) in [(13_000, &[][..]), (18_000, &[2, 3])] {
+        serf.handle_tick(after(millis));
+        assert_eq!(handled(&mut serf), delivered);
+    }
+    assert_eq!(serf.missed_events(), 1);
+}
+
+#[test]
+fn a_predecessor_that_also_leaves_a_gap_is_missed_once() {
+    let mut serf = fresh();
+    push_pull(&mut serf, &[]);
+    serf.events.admission.raise_floor(1);
+    gossip_second(&mut serf);
+    assert_eq!(handled(&mut serf), [0; 0]);
+    serf.handle_tick(after(13_000));
+    assert_eq!((handled(&mut serf), serf.missed_events()), (vec![2], 1));
+}
+
+#[test]
+fn a_fetched_event_keeps_the_name_of_its_predecessor_in_push_pulls_and_in_gossip() {
+    let [mut first, mut second, mut third] = [(); 3].map(|()| fresh());
+    gossip(&mut first, event(1));
+    gossip_second(&mut first);
+    second.merge_state(NOW, &first.local_state(false), false);
+    assert_eq!(handled(&mut second), [1]);
+    gossip(&mut third, event(3));
+    third.merge_state(NOW, &second.local_state(false), false);
+    assert_eq!(handled(&mut third), [1]);
+    assert_eq!(gossiped(&mut third), [(3, None), (2, Some(1)), (1, None)]);
 }
 
 #[test]
@@ -222,8 +285,12 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
             name: "deploy",
             payload,
         }];
-        serf.events
-            .merge_ring(&mut serf.cx, 3, &[Some(WireSlot { ltime: 1, events })]);
+        serf.events.merge_ring(
+            &mut serf.cx,
+            3,
+            &[Some(WireSlot { ltime: 1, events })],
+            &Predecessors::default(),
+        );
         assert_eq!(
             (handled(&mut serf), serf.cx.broadcasts.events.len()),
             (vec![1, 2], queued)
@@ -283,7 +350,7 @@ fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
     assert_eq!(handled(&mut serf), late);
     assert!(serf.wants_older_events(&serf.local_state(false)));
     let slots = |serf: &Serf, with_older| {
-        let ring = serf.events.known.wire_ring(&serf.events.admission, with_older);
+        let (ring, _) = serf.events.known.wire_ring(&serf.events.admission, with_older);
         (ring.len(), ring.iter().flatten().count())
     };
     assert_eq!(slots(&serf, false), (512, 512));

@@ -107,7 +107,7 @@ fn only_a_new_coalescable_event_of_the_same_name_shares_the_lamport_time_of_a_re
 }
 
 /// The Lamport times of the events in the next packet, newest first, each with the previous event that it names.
-fn gossiped(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
+pub(super) fn gossiped(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
     let mut packet = PacketBuilder::new(1400, 0);
     serf.fill(&mut packet, Pace::ALL);
     let (plain, mut scratch) = (packet.finish(), Scratch::default());
@@ -124,16 +124,31 @@ fn gossiped(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
 }
 
 #[test]
-fn an_event_names_the_previous_one_only_if_that_may_still_be_on_its_way() {
-    for (pause, is_as_serf, previous) in [(5000, false, Some(1)), (5001, false, None), (0, true, None)] {
+fn an_event_names_its_predecessor_after_any_pause_while_that_is_in_the_ring() {
+    for (ltime, is_as_serf, previous) in [(513, false, Some(1)), (514, false, None), (2, true, None)] {
         let mut serf = fresh();
         if is_as_serf {
             behave_as_serf(&mut serf);
         }
         serf.user_event("first", b"", false).unwrap();
-        serf.cx.now = after(pause);
+        serf.cx.now = after(86_400_000);
+        serf.events.known.clock.witness(ltime - 1);
         serf.user_event("second", b"", false).unwrap();
-        assert_eq!(gossiped(&mut serf), [(2, previous), (1, None)], "{pause}");
+        assert_eq!(gossiped(&mut serf), [(ltime, previous), (1, None)]);
+    }
+}
+
+#[test]
+fn only_the_last_events_since_the_last_contact_are_gossiped_again() {
+    for (last_contact, payload, repeated) in [(41, 0, 0), (39, 0, 2), (0, 0, 32), (39, 2000, 0)] {
+        let mut serf = fresh();
+        serf.cx.config.user_event_size_limit = 4096;
+        for millis in 1..=40 {
+            serf.cx.now = after(millis);
+            serf.user_event("deploy", &vec![0; payload], false).unwrap();
+        }
+        serf.contact_regained(after(last_contact));
+        assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated);
     }
 }
 

@@ -1,0 +1,182 @@
+//! Recovers the user events of an outage of this node's link (docs/internals/user-events.md#after-an-outage).
+//!
+//! Gossip about an event ends within a second, and nothing shows the loss until its sender sends again. The repair by
+//! digests needs two probes without an event in between, which a busy cluster rarely has. A short outage leaves no
+//! other trace than a probe without an ack. After one, this node therefore pings the next member that it hears.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::scheduler::{Peer, sync};
+use crate::swim::gossip::repair::events_differ;
+use crate::swim::members::Facts;
+use crate::swim::questions::Purpose;
+use crate::swim::view::View;
+use crate::swim::{Context, SyncReason};
+use crate::time::Time;
+use crate::wire::message::Ack;
+
+#[derive(Debug)]
+pub struct AfterOutage {
+    /// The time of the last direct ping that showed this node to be connected.
+    last_contact: Time,
+    /// The end of the last silence that lasted a probe interval.
+    silent_until: Time,
+    /// True from a sign of an outage until a member has answered the check.
+    is_check_due: bool,
+    check: Option<Check>,
+}
+
+/// A ping that asks for a member's digest.
+#[derive(Debug)]
+struct Check {
+    seq_no: u32,
+    peer: Arc<Facts>,
+    sent: Time,
+}
+
+impl AfterOutage {
+    pub fn new(now: Time) -> AfterOutage {
+        AfterOutage {
+            last_contact: now,
+            silent_until: now,
+            is_check_due: false,
+            check: None,
+        }
+    }
+
+    /// Call this when the direct ping that was sent at this time has got its ack, unless this node is isolated.
+    pub fn note_contact(&mut self, pinged: Time) {
+        if !self.is_check_due {
+            self.last_contact = pinged;
+        }
+    }
+
+    /// Call this for each message, with the time since the one before.
+    pub fn note_silence(&mut self, cx: &Context<'_>, silence: Duration) {
+        if silence >= cx.config.profile.probe_interval {
+            self.silent_until = cx.now;
+        }
+    }
+
+    /// Call this when the direct ping that was sent at this time has got no ack. If the target has answered over a
+    /// stream, a single packet was lost, unless a silence has ended in between.
+    pub fn note_missed_ack(&mut self, cx: &Context<'_>, pinged: Time, has_stream_ack: bool) {
+        if !has_stream_ack || pinged < self.silent_until {
+            self.request_check(cx);
+        }
+    }
+
+    /// Call this when an isolation ends.
+    pub fn request_check(&mut self, cx: &Context<'_>) {
+        self.is_check_due = !cx.config.profile.behaves_as_serf();
+    }
+
+    /// Call this for each datagram of a peer.
+    pub fn note_heard(&mut self, cx: &mut Context<'_>, view: &mut View, from: SocketAddr) {
+        let is_open = |check: &Check| cx.now.since(check.sent) < cx.config.profile.probe_timeout;
+        if !self.is_check_due
+            || self.check.as_ref().is_some_and(is_open)
+            || !view.repair.allows_exchange(cx.now)
+        {
+            return;
+        }
+        let peer = view
+            .members
+            .iter()
+            .find(|record| record.facts.socket() == from && !record.state.is_gone());
+        let Some(peer) = peer.map(|record| Arc::clone(&record.facts)) else {
+            return;
+        };
+        let seq_no = cx.questions.ask(Purpose::AfterOutage);
+        cx.ping(&peer, seq_no);
+        if let Some(unanswered) = self.check.replace(Check {
+            seq_no,
+            peer,
+            sent: cx.now,
+        }) {
+            cx.questions.close(unanswered.seq_no);
+        }
+    }
+
+    /// Gossips this node's events again, and fetches those of others if the member's digest differs.
+    pub fn handle_ack(&mut self, cx: &mut Context<'_>, view: &mut View, ack: &Ack<'_>) {
+        let Some(check) = self.check.take() else {
+            return;
+        };
+        cx.questions.close(check.seq_no);
+        self.is_check_due = false;
+        // Equal digests do not spare this: the member may be the only one to have got the events, by a push/pull.
+        cx.above.contact_regained(self.last_contact);
+        if events_differ(cx, ack.digest) {
+            view.repair.note_exchange(cx, view.members.len());
+            sync(
+                cx,
+                &view.members,
+                SyncReason::MissingEvents,
+                Peer::Member(&check.peer),
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::swim::testing::{alive, start};
+
+    fn at(millis: u64) -> Time {
+        Time::ZERO + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn a_single_lost_packet_is_no_outage() {
+        // A silence and its end, and whether the target of a ping at 5 s has answered over a stream.
+        for (silence_ms, end, has_stream_ack, is_outage) in [
+            (0, 5100, false, true),
+            (1000, 5100, true, true),
+            (999, 5100, true, false),
+            (1000, 4900, true, false),
+        ] {
+            let (_, mut lab) = start(1);
+            let mut outage = AfterOutage::new(Time::ZERO);
+            outage.note_silence(&lab.at(at(end)), Duration::from_millis(silence_ms));
+            outage.note_missed_ack(&lab.at(at(5500)), at(5000), has_stream_ack);
+            outage.note_contact(at(6000));
+            assert_eq!(outage.is_check_due, is_outage, "{silence_ms} {end}");
+            assert_eq!(outage.last_contact, at(if is_outage { 0 } else { 6000 }));
+        }
+    }
+
+    #[test]
+    fn the_check_is_repeated_until_a_live_member_answers_and_obeys_the_rate_limit() {
+        let (mut swim, mut lab) = start(1);
+        let liveness = &mut swim.detector.liveness;
+        liveness.handle_alive(&mut lab.at(at(0)), &alive("live", 2, 1));
+        liveness.handle_alive(&mut lab.at(at(0)), &alive("left", 3, 1));
+        liveness.dead(&mut lab.at(at(0)), "left", 1, "left");
+        liveness.view.repair.note_exchange(&lab.at(at(0)), 3);
+        liveness.after_outage.request_check(&lab.at(at(0)));
+        let addr = |host| Some(SocketAddr::from(([10, 0, 0, host], 7946)));
+        for (millis, host, pings) in [
+            (999, 2, 0),
+            (1000, 3, 0),
+            (1000, 4, 0),
+            (1000, 2, 1),
+            (1499, 2, 1),
+            (1500, 2, 2),
+        ] {
+            liveness.hear(&mut lab.at(at(millis)), addr(host));
+            assert_eq!(lab.sent.len(), pings, "at {millis} from {host}");
+        }
+        liveness.view.members.is_withdrawn = true;
+        liveness.hear(&mut lab.at(at(3000)), addr(2));
+        liveness.view.members.is_withdrawn = false;
+        liveness
+            .after_outage
+            .handle_ack(&mut lab.at(at(3000)), &mut liveness.view, &Ack::default());
+        liveness.hear(&mut lab.at(at(9000)), addr(2));
+        assert_eq!(lab.sent.len(), 2);
+    }
+}
