@@ -24,7 +24,7 @@ use crate::time::Time;
 use crate::wire::previous::Predecessors;
 use crate::wire::ranges::Ranges;
 use crate::wire::{
-    EventFlags, PushPullState, SerfMessage, WireCoordinate, add_failures, failures_in,
+    EventFlags, FLAG_ACK, PushPullState, SerfMessage, WireCoordinate, add_failures, failures_in,
     unreadable_event,
 };
 
@@ -272,6 +272,9 @@ impl Delegate for Serf {
                 let exchange = self.keys.exchange.as_mut();
                 if !exchange.is_some_and(|exchange| exchange.handle_response(cx, members, &response)) {
                     self.queries.handle_response(cx, members, &response);
+                } else if response.flags & FLAG_ACK != 0 {
+                    // A member that has a host key sends no ack, and ignores the time of the request.
+                    self.queries.note_accepted(cx, response.ltime);
                 }
             }
             SerfMessage::Relay(relay) => responses::pass_on(cx, members, &relay),

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fyrd_core::node::SiteSettings;
+use fyrd_core::rotation::Plan;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{
     Answer, CACHED_ANSWER_BYTES_MAX, Command, NoAnswer, PING_QUERY, QueryKey, QueryParams, QueryUpdateKind,
 };
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Query, QueryResponse, SerfMessage};
+use fyrd_keys::{Cipher, Key};
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
@@ -164,6 +166,72 @@ fn every_member_answers_once_at_ten_percent_loss() {
         );
     }
     assert!(hosts.iter().all(|&host| world.host(host).queries().len() == 100));
+}
+
+fn encrypted_wan() -> WorldConfig {
+    WorldConfig {
+        key: KEY.parse().ok(),
+        profile: Profile::builtin("wan").unwrap(),
+        ..WorldConfig::new(1)
+    }
+}
+
+fn list_keys() -> Command {
+    Command::Keys {
+        op: KeyOp::List,
+        key: KeyBytes::default(),
+    }
+}
+
+#[test]
+fn only_a_key_request_in_a_small_cluster_is_retried_early_and_serf_does_not_run_that_copy() {
+    // The members, those of them that behave as Serf, the request, and when the last member's lost answer is replaced.
+    for (count, serfs, command, millis) in [
+        (32, 0, list_keys(), 500),
+        (33, 0, list_keys(), 2000),
+        (32, 1, list_keys(), 2000),
+        (32, 0, Command::Query(query()), 2000),
+    ] {
+        let (mut world, hosts) = cluster(encrypted_wan(), count, serfs);
+        let began = world.now();
+        world.net.links.cut_one_way(hosts[count - 1], hosts[0]);
+        let id = world.command(hosts[0], command);
+        world.run_for(Duration::from_millis(400));
+        world.net.links.heal();
+        assert!(
+            world.run_until(secs(5), |world| match world.host(hosts[0]).answers.get(&id) {
+                Some((_, Answer::QueryStarted { id, .. })) =>
+                    world.host(hosts[0]).responses(*id).len() == count,
+                answer => answer.is_some(),
+            })
+        );
+        let took = world.now().since(began).as_millis();
+        assert!(
+            (millis..millis + 200).contains(&took),
+            "{count} {serfs}: {took} ms"
+        );
+    }
+}
+
+#[test]
+fn a_new_lamport_time_that_serf_has_accepted_is_used_up_on_all_members() {
+    let (mut world, hosts) = cluster(encrypted_wan(), 4, 1);
+    let clocks = |world: &World| Vec::from_iter(hosts.iter().map(|&host| world.node(host).marks().query));
+    world.net.links.partition(&hosts[..3], &hosts[3..]);
+    let id = world.command(hosts[0], list_keys());
+    world.run_for(secs(2));
+    world.net.links.heal();
+    assert!(world.run_until(secs(5), |world| world.host(hosts[0]).answers.contains_key(&id)));
+    world.run_for(Duration::from_millis(100));
+    assert_eq!(clocks(&world), [3; 4], "after a retry");
+
+    let plan = Plan::Ordinary {
+        skip: BTreeSet::new(),
+    };
+    let key = Key::from_bytes(Cipher::Aes256Gcm, &[7; 32]).unwrap();
+    world.rotate(hosts[0], plan, key, |_| {});
+    world.run_for(Duration::from_millis(100));
+    assert_eq!(clocks(&world), [4; 4], "in a rotation");
 }
 
 #[test]

@@ -323,3 +323,31 @@ fn an_upgrade_keeps_the_host_key_and_all_known_keys() {
     assert_eq!(n1.read("ring.host-key"), key);
     assert!(n1.read("ring.known-hosts").starts_with(known));
 }
+
+#[test]
+#[ignore = "tools"]
+fn requests_for_host_keys_leave_no_lamport_time_that_a_restarted_serf_would_refuse() {
+    // Push/pulls would hide a difference between the clocks.
+    let fyrd = |name| with_keyring(name).arg("-profile=wan");
+    let mut serf = Plan::new(Kind::Serf, "serf")
+        .key(Some(KEY_32))
+        .args(["-profile=wan", "-snapshot=snapshot"])
+        .start();
+    let n1 = fyrd("n1").join(&serf).start();
+    let clock = |agent: &Agent| agent.info()["serf"]["query_time"].clone();
+    // With a snapshot, Serf refuses the time before the cluster's first query.
+    wait_for(&n1, "serf", "cannot take part");
+    assert_eq!(clock(&n1), clock(&serf));
+
+    let used = clock(&n1);
+    let n2 = fyrd("n2").join(&n1).start();
+    wait_for(&n2, "serf", "cannot take part");
+    assert_eq!(clock(&serf), used);
+
+    serf.signal("TERM");
+    serf.ended();
+    serf.restart();
+    all_alive(&[&n1, &n2, &serf]);
+    let acks = n2.cli(&["query", "-node=serf", "-timeout=5s", "load"]).success();
+    assert!(acks.contains("Ack from 'serf'"), "{acks}");
+}

@@ -200,8 +200,9 @@ impl Exchange {
     }
 
     /// Adds the first request to a member to the probe that has just been sent to it.
-    pub(in crate::serf) fn note_probe(&mut self, cx: &mut Context, member: &Facts, ltime: u64) {
+    pub(in crate::serf) fn note_probe(&mut self, cx: &mut Context, member: &Facts, clock: u64) {
         if self.schedule.is_untried(&member.name) {
+            let ltime = self.schedule.ltime_for(&member.name, clock);
             let id = send(cx, member, ltime, Request::Report);
             cx.share_datagram();
             self.schedule.note_sent(cx.now, &member.name, (ltime, id));
@@ -212,8 +213,8 @@ impl Exchange {
         self.schedule.next_deadline()
     }
 
-    /// Sends the requests that are due. `ltime` is the time of the query clock, which they do not advance.
-    pub(in crate::serf) fn handle_tick(&mut self, cx: &mut Context, members: &MemberList, ltime: u64) {
+    /// Sends the requests that are due. `clock` is the time of the query clock.
+    pub(in crate::serf) fn handle_tick(&mut self, cx: &mut Context, members: &MemberList, clock: u64) {
         while let Some((name, acks)) = self.schedule.pop_due(cx.now) {
             let member = members.find(&name).map(|(_, entry)| entry);
             let Some(member) = member.filter(|entry| !entry.is_gone()) else {
@@ -234,6 +235,7 @@ impl Exchange {
             if may_wait && self.schedule.leave_to_probe(cx.now, &name) {
                 continue;
             }
+            let ltime = self.schedule.ltime_for(&name, clock);
             let id = send(cx, &member.facts, ltime, Request::Report);
             self.schedule.pay(cx.now);
             self.schedule.note_sent(cx.now, &name, (ltime, id));

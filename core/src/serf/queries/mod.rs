@@ -143,9 +143,29 @@ impl Queries {
     /// Broadcasts the query clock if it has run far ahead of the gossiped queries.
     pub fn level_clocks(&mut self, cx: &mut Context) {
         let due = self.leveller.due(self.clock.time(), self.seen.len());
-        let Some(ltime) = due.filter(|_| cx.repairs()) else {
+        if let Some(ltime) = due {
+            self.broadcast_time(cx, ltime);
+        }
+    }
+
+    /// Call this when a member has responded to a request with this Lamport time. If no query has had that time, it is
+    /// used up: after a restart, Serf refuses every time that it has seen.
+    pub fn note_accepted(&mut self, cx: &mut Context, ltime: u64) {
+        if ltime == self.clock.time() {
+            self.advance_clocks(cx);
+        }
+    }
+
+    /// Uses up the next Lamport time, on all members.
+    pub fn advance_clocks(&mut self, cx: &mut Context) {
+        let ltime = self.clock.stamp();
+        self.broadcast_time(cx, ltime);
+    }
+
+    fn broadcast_time(&mut self, cx: &mut Context, ltime: u64) {
+        if !cx.repairs() {
             return;
-        };
+        }
         self.leveller.note_gossip(ltime);
         let ping = levelling_ping(cx, ltime);
         let (key, message) = ((ltime, ping.id), user_message(&SerfMessage::Query(ping)));

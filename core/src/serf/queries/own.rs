@@ -33,6 +33,9 @@ use crate::wire::{
 /// The number of queries of this node that collect answers at the same time.
 pub const MAX_OWN_QUERIES: usize = 1024;
 
+/// Among at most this many members, a key request has reached all long before the first regular retry.
+const EARLY_RETRY_MEMBERS_MAX: usize = 32;
+
 /// The part of the program that gets the answers to a query.
 #[derive(Debug)]
 pub(crate) enum Asker {
@@ -141,7 +144,12 @@ impl Queries {
         let retries = expect.map(|expect| {
             let addressed = addressed(members, self, params, &query.filters);
             let timeouts = (timeout.min(QUERY_TIMEOUT_MAX), default);
-            let (retries, first) = Retries::new(cx, &message[1..], expect, addressed, timeouts);
+            let (mut retries, mut first) = Retries::new(cx, &message[1..], expect, addressed, timeouts);
+            if matches!(asker, Asker::Keys { .. } | Asker::Rotation)
+                && members.here() <= EARLY_RETRY_MEMBERS_MAX
+            {
+                first = retries.add_early_round(first);
+            }
             cx.wait(first, Timer::Retry(key));
             retries
         });
@@ -208,6 +216,7 @@ impl Queries {
         if is_last_answer || query.is_over() {
             self.end(cx, key);
         }
+        self.note_accepted(cx, ltime);
     }
 
     /// The running query that a response belongs to. Serf and older releases respond under the ID of a retry.

@@ -34,6 +34,9 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// same fraction of the query's own timeout.
 const ROUNDS_PER_TIMEOUT: u32 = 8;
 
+/// An early round begins after this fraction of the time until the first regular one.
+const EARLY_ROUND_DIVISOR: u32 = 4;
+
 /// The number of times that a report is requested again from a member that only acknowledges. Such a member runs
 /// Serf, or an older release whose answer was lost.
 const REPORT_REPEATS: u32 = 2;
@@ -60,12 +63,14 @@ pub(super) enum Expect {
 #[derive(Clone, Copy, Debug, Default)]
 struct Awaited {
     heard: Heard,
-    /// The number of retries since the member last responded.
+    /// The number of regular retries since the member last responded.
     misses: u32,
     /// The number of retries since its first plain acknowledgement.
     repeats: u32,
     /// The place of its next relay in [`Retries::relays`].
     next_relay: usize,
+    /// The query clock at the last retry. If it has moved since, the member may accept a time that is already used.
+    clock: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -99,6 +104,9 @@ pub(super) struct Retries {
     aliases: Vec<u32>,
     /// The members that can relay, in random order. Filled when the first relay is needed.
     relays: Vec<Arc<Facts>>,
+    /// The pause after the early round, until that round is over.
+    early_pause: Option<Duration>,
+    /// The number of regular rounds.
     rounds: u32,
     pause: Duration,
     longest_pause: Duration,
@@ -133,6 +141,7 @@ impl Retries {
             due: Vec::new(),
             aliases: Vec::new(),
             relays: Vec::new(),
+            early_pause: None,
             rounds: 0,
             pause: cx
                 .config
@@ -143,6 +152,14 @@ impl Retries {
         };
         let first = (default_timeout / ROUNDS_PER_TIMEOUT).min(2 * longest_pause);
         (retries, first.max(BATCH_INTERVAL))
+    }
+
+    /// Adds a round before the `first` regular one, and returns the time until it. It keeps the query's ID, because
+    /// Serf's slower gossip may still be under way, and would otherwise run the query again after a later one.
+    pub fn add_early_round(&mut self, first: Duration) -> Duration {
+        let early = first / EARLY_ROUND_DIVISOR;
+        self.early_pause = Some(first - early);
+        early
     }
 
     /// Notes a response with these flags. Returns true if its sender was awaited.
@@ -203,6 +220,9 @@ impl Retries {
         if !self.due.is_empty() {
             return budget.until.map(|until| until.since(cx.now));
         }
+        if let Some(pause) = self.early_pause.take() {
+            return (!self.is_complete()).then_some(pause);
+        }
         let pause = self.pause;
         self.pause = (pause + pause / 2).min(self.longest_pause);
         (!self.is_complete()).then_some(pause)
@@ -218,6 +238,9 @@ impl Retries {
         let is_due = |member: &Awaited| is_for_all || member.misses > 0;
         let due = self.awaited.iter().filter(|(_, member)| is_due(member));
         self.due = due.map(|(name, _)| Arc::clone(name)).collect();
+        if self.early_pause.is_some() {
+            return;
+        }
         self.rounds += 1;
         if self.expect != Expect::Handler {
             self.aliases.push(cx.rng.random_range(0..1 << 31));
@@ -269,7 +292,8 @@ impl Retries {
         for relay in &relays {
             cx.send_any_size(relay.socket(), relayed(&encode(&relay.name)));
         }
-        member.misses += 1;
+        member.clock = clock;
+        member.misses += u32::from(self.early_pause.is_none());
         member.repeats += u32::from(member.heard == Heard::Ack);
         self.awaited.insert(Arc::clone(&to.name), member);
         1 + relays.len()
@@ -285,9 +309,11 @@ impl Retries {
             ..original
         };
         if let Some(&alias) = self.aliases.last() {
-            let is_refusing = member.heard == Heard::Nothing && member.misses >= MISSES_BEFORE_NEW_TIME;
+            let is_refusing = member.heard == Heard::Nothing
+                && member.misses >= MISSES_BEFORE_NEW_TIME
+                && member.clock == clock;
             (query.ltime, query.id) = (clock.saturating_sub(u64::from(!is_refusing)), alias);
-        } else if member.heard == Heard::Running {
+        } else if member.heard == Heard::Running && self.expect == Expect::Handler {
             // The member has the query, so its key is enough.
             (query.name, query.payload) = (PING_QUERY, &[]);
             query.filters.clear();

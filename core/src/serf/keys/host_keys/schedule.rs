@@ -45,6 +45,9 @@ const CROWD: u32 = 4;
 /// The longest time for which a request waits for a probe.
 const PROBE_WAIT: Duration = Duration::from_secs(600);
 
+/// After this many requests without an ack, packet loss is unlikely to be the cause.
+const TRIES_BEFORE_NEW_TIME: u32 = 3;
+
 #[derive(Debug)]
 pub(super) struct Schedule {
     tasks: BTreeMap<Arc<str>, Task>,
@@ -108,6 +111,18 @@ impl Schedule {
     pub fn is_untried(&self, name: &str) -> bool {
         let task = self.tasks.get(name);
         task.is_some_and(|task| task.tries == 0 && task.due.is_some())
+    }
+
+    /// The Lamport time for the next request to a member. A time that is already used advances no clock. But Serf refuses
+    /// those from before its start if it has a snapshot, so a silent member gets the next one.
+    pub fn ltime_for(&self, name: &str, clock: u64) -> u64 {
+        let is_silent =
+            |task: &Task| task.tries >= TRIES_BEFORE_NEW_TIME && task.acks == 0 && task.open.is_some();
+        if self.tasks.get(name).is_some_and(is_silent) {
+            clock
+        } else {
+            clock - 1
+        }
     }
 
     /// Schedules a first request to a member, unless one is due soon.
