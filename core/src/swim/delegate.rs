@@ -188,6 +188,10 @@ pub(crate) struct Silent {
     pub digest: Vec<u8>,
     /// The members that have failed, with the times of their failure.
     pub failed: Vec<(Time, Arc<Facts>)>,
+    /// The nodes that have pinged this node by its name.
+    pub pingers: Vec<String>,
+    /// True if the layer above wants a push/pull.
+    pub is_exchange_due: bool,
 }
 
 #[cfg(test)]
@@ -226,7 +230,9 @@ impl Delegate for Silent {
     fn sought(&self) -> Vec<Arc<Facts>> {
         self.failed_since(Time::ZERO)
     }
-    fn pinged(&mut self, _: Time, _: &str, _: SocketAddr) {}
+    fn pinged(&mut self, _: Time, by: &str, _: SocketAddr) {
+        self.pingers.push(by.to_owned());
+    }
     fn ack_payload(&self) -> Vec<u8> {
         Vec::new()
     }
@@ -251,7 +257,7 @@ impl Delegate for Silent {
         false
     }
     fn is_exchange_due(&mut self) -> bool {
-        false
+        std::mem::take(&mut self.is_exchange_due)
     }
     fn wants_older_events(&self, _: &[u8]) -> bool {
         false

@@ -131,4 +131,15 @@ mod tests {
         assert!(at(addr("192.0.2.2:1"), later, &mut limits));
         assert!(limits.may_send(later, recent, 8));
     }
+
+    #[test]
+    fn a_known_address_evicts_no_other_from_a_full_table() {
+        let mut limits = AnswerLimits::default();
+        let host = |number: u32| SocketAddr::from((number.to_be_bytes(), 1));
+        for number in 0..MAX_ADDRESSES as u32 {
+            limits.credit(Time::ZERO, host(number).ip(), 9);
+        }
+        limits.note_arrival(host(0), 9);
+        assert!(limits.may_send(Time::ZERO, host(1), 9));
+    }
 }

@@ -210,3 +210,83 @@ fn reply_address(addr: &[u8], port: u16, from: SocketAddr) -> SocketAddr {
         _ => from,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::swim::testing::{alive, start};
+    use crate::time::Time;
+
+    fn addr(host: u8) -> SocketAddr {
+        ([10, 0, 0, host], 7946).into()
+    }
+
+    fn ping_for_c(source_node: &str) -> IndirectPing<'_> {
+        IndirectPing {
+            node: "c",
+            target: &[10, 0, 0, 3],
+            port: 7946,
+            source_node,
+            ..IndirectPing::default()
+        }
+    }
+
+    /// Returns true if a node that lists "b" and "c" relays this ping, which arrives in a datagram of `len` bytes.
+    fn is_relayed(ping: IndirectPing<'_>, len: usize) -> bool {
+        let (mut swim, mut lab) = start(1);
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut lab.at(Time::ZERO);
+        liveness.handle_alive(cx, &alive("b", 2, 1));
+        liveness.handle_alive(cx, &alive("c", 3, 1));
+        let mut answers = Answers::default();
+        answers.note_arrival(addr(2), len);
+        answers.relay(cx, &mut liveness.view, addr(2), &ping);
+        !lab.sent.is_empty()
+    }
+
+    #[test]
+    fn only_a_stranger_must_have_sent_as_many_bytes_as_the_relayed_answer_has() {
+        assert!(is_relayed(ping_for_c("b"), 0));
+        assert!(is_relayed(ping_for_c("stranger"), LONGEST_RELAYED));
+        assert!(!is_relayed(ping_for_c("stranger"), LONGEST_RELAYED - 1));
+    }
+
+    #[test]
+    fn a_ping_is_relayed_only_if_it_names_the_listed_address_and_port() {
+        for (host, port, expected) in [(3, 7946, true), (4, 7946, false), (3, 7947, false)] {
+            let ping = IndirectPing {
+                target: &[10, 0, 0, host],
+                port,
+                ..ping_for_c("b")
+            };
+            assert_eq!(is_relayed(ping, 100), expected, "{host} {port}");
+        }
+    }
+
+    #[test]
+    fn a_ping_is_for_this_node_unless_it_names_another() {
+        let (swim, mut lab) = start(1);
+        for (node, expected) in [("me", true), ("", true), ("b", false)] {
+            let ping = Ping {
+                node,
+                ..Ping::default()
+            };
+            let is_mine = is_for_me(&mut lab.at(Time::ZERO), swim.members(), addr(2), &ping);
+            assert_eq!(is_mine, expected, "{node:?}");
+        }
+    }
+
+    #[test]
+    fn a_pinger_is_reported_only_if_it_names_this_node_and_has_another_name() {
+        let (_, mut lab) = start(1);
+        for (node, source_node) in [("me", "b"), ("", "c"), ("me", ""), ("me", "me")] {
+            let ping = Ping {
+                node,
+                source_node,
+                ..Ping::default()
+            };
+            note_pinger(&mut lab.at(Time::ZERO), addr(2), &ping);
+        }
+        assert_eq!(lab.pingers, ["b"]);
+    }
+}

@@ -589,6 +589,8 @@ fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
 
 #[cfg(test)]
 mod tests {
+    mod cycle;
+
     use super::*;
     use crate::swim::probe::turns::Turns;
     use crate::swim::testing::{alive, start};

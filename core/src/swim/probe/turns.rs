@@ -266,4 +266,21 @@ mod tests {
         last.next();
         assert_eq!(last.now, 0);
     }
+
+    #[test]
+    fn without_turns_a_node_probes_neither_itself_nor_failed_members() {
+        let (mut swim, mut lab) = start(1);
+        lab.shared.config.profile.probe_turns = false;
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut lab.at(Time::ZERO);
+        liveness.handle_alive(cx, &alive("b", 2, 1));
+        liveness.handle_alive(cx, &alive("c", 3, 1));
+        liveness.dead(cx, "c", 1, "b");
+        let members = &mut liveness.view.members;
+        let mut turns = Turns::default();
+        // A search that spans the shuffle between two rounds may find no target.
+        let mut targets: Vec<_> = (0..6).filter_map(|_| turns.next_target(cx, members)).collect();
+        targets.dedup();
+        assert_eq!(targets, [members.find("b").unwrap()]);
+    }
 }

@@ -267,4 +267,15 @@ mod tests {
             assert_eq!(suspicion.deadline(), at(began) + max, "until {until}");
         }
     }
+
+    #[test]
+    fn a_suspect_counts_as_refusing_whether_it_has_refused_this_node_or_another() {
+        let mut evidence = Evidence::default();
+        evidence.note_refusal(Time::ZERO);
+        assert!(evidence.is_refused());
+        evidence.note_life();
+        assert!(!evidence.is_refused());
+        evidence.add_witness("b");
+        assert!(evidence.is_refused());
+    }
 }

@@ -160,3 +160,57 @@ fn the_nacks_of_a_refused_probe_count_as_witnesses() {
     let evidence = &liveness.suspects.get(id).expect("a suspicion").evidence;
     assert_eq!(evidence.witnesses, ["c".into()]);
 }
+
+#[test]
+fn a_withdrawn_node_does_not_count_reports_of_its_failure() {
+    for (is_withdrawn, counted) in [(false, 3), (true, 0)] {
+        let (mut swim, mut lab) = among(&["b"]);
+        let liveness = &mut swim.detector.liveness;
+        if is_withdrawn {
+            liveness.withdraw(&mut lab.at(T));
+        }
+        for incarnation in 1..=3 {
+            liveness.dead(&mut lab.at(T), "me", incarnation, "b");
+        }
+        assert_eq!(swim.accused(), counted);
+    }
+}
+
+#[test]
+fn a_leave_that_arrives_after_the_failure_still_counts() {
+    let (mut swim, mut lab) = among(&["b"]);
+    for from in ["c", "b"] {
+        swim.detector.liveness.dead(&mut lab.at(T), "b", 1, from);
+    }
+    assert_eq!(state(&swim, "b"), Some((State::Left, 1)));
+}
+
+#[test]
+fn a_late_ack_of_a_neighbour_restores_the_full_suspicion_timeout() {
+    for (seq_no, is_restored) in [(7, true), (8, false)] {
+        let (mut swim, mut lab) = with_suspected_neighbour();
+        let liveness = &mut swim.detector.liveness;
+        let id = liveness.view.members.find("b").expect("a member");
+        let full = liveness.suspects.deadlines();
+        liveness.suspect(&mut lab.at(T), "b", 1, "c");
+        liveness.accuse_silent(&mut lab.at(T), id, &accusation("b", "me"), 7);
+        liveness.suspects.recheck_answered(id, seq_no);
+        assert_eq!(liveness.suspects.deadlines() == full, is_restored);
+    }
+}
+
+#[test]
+fn only_a_failure_in_the_accused_incarnation_or_a_later_one_is_repeated() {
+    for (declared_by, incarnation, told) in [("me", 1, 1), ("me", 2, 0), ("b", 1, 0)] {
+        let (mut swim, mut lab) = among(&["b", "c"]);
+        let liveness = &mut swim.detector.liveness;
+        liveness.dead(&mut lab.at(T), "b", 1, declared_by);
+        let refusal = Suspect {
+            incarnation,
+            refused: true,
+            ..accusation("b", "c")
+        };
+        liveness.hear_accusation(&mut lab.at(T), addr(3), &refusal);
+        assert_eq!(lab.sent.len(), told, "{declared_by} {incarnation}");
+    }
+}

@@ -227,3 +227,25 @@ fn an_answer_from_before_a_suspicion_does_not_announce_a_returned_member() {
     );
     assert_eq!(lab.answered, [""; 0]);
 }
+
+#[test]
+fn a_higher_incarnation_is_gossiped_eagerly_only_if_it_is_a_refutation() {
+    for is_decoded in [false, true] {
+        for is_suspect in [false, true] {
+            let (mut swim, mut lab) = among(&["b"]);
+            let liveness = &mut swim.detector.liveness;
+            let cx = &mut lab.at(T);
+            if is_suspect {
+                liveness.suspect(cx, "b", 1, "c");
+            }
+            finish_gossip(liveness);
+            if is_decoded {
+                liveness.handle_alive(cx, &alive("b", 2, 2));
+            } else {
+                assert!(liveness.recognise(cx, &bytes(alive("b", 2, 2))));
+            }
+            let is_eager = liveness.view.sender.queue.has_pressing(Pace::ALL, 4);
+            assert_eq!(is_eager, is_suspect, "decoded: {is_decoded}");
+        }
+    }
+}

@@ -1,3 +1,5 @@
+mod steps;
+
 use std::time::Duration;
 
 use crate::swim::Swim;

@@ -1,0 +1,420 @@
+//! The steps of a single probe, and its outcome.
+
+use super::*;
+use crate::swim::encoded;
+use crate::swim::failure::Failure;
+use crate::swim::gossip::queue::Token;
+use crate::swim::sites::SiteSettings;
+use crate::swim::testing::Lab;
+use crate::wire::message::Alive;
+
+/// The probe timeout and the probe interval of the profile `lan`.
+const TIMEOUT: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_secs(1);
+
+struct Bench {
+    prober: Prober,
+    liveness: Liveness,
+    lab: Lab,
+    now: Time,
+}
+
+/// Something that happens before or during a probe.
+type Step = fn(&mut Bench);
+
+impl Bench {
+    /// A node that lists `others` members, from "n2" at 10.0.0.2 on.
+    fn among(others: u8) -> Bench {
+        let (swim, lab) = start(1);
+        let mut bench = Bench {
+            prober: Prober::default(),
+            liveness: swim.detector.liveness,
+            lab,
+            now: Time::ZERO,
+        };
+        for host in 2..2 + others {
+            bench.hear(alive(&format!("n{host}"), host, 1));
+        }
+        bench
+    }
+
+    /// Like [`Bench::among`], right after the direct ping.
+    fn probing(others: u8) -> Bench {
+        let mut bench = Bench::among(others);
+        bench.start(Circle::All);
+        bench
+    }
+
+    /// A node in one of two sites of four hosts each. Probes within a site are `speedup` times as frequent.
+    fn in_two_sites(speedup: u32) -> Bench {
+        let tags = |site| encoded(|out| crate::wire::encode_tags([("dc", site)].into_iter(), out));
+        let (mut swim, mut lab) = start(1);
+        let cx = &mut lab.at(Time::ZERO);
+        let mut pace = cx.config.profile.pace();
+        pace.interval /= speedup;
+        swim.settle(cx, SiteSettings::new("dc", pace));
+        swim.set_meta(cx, tags("east"), Token(1));
+        let mut liveness = swim.detector.liveness;
+        for host in 2..=8 {
+            let name = format!("n{host}");
+            let meta = &tags(if host <= 4 { "east" } else { "west" });
+            let claim = Alive {
+                meta,
+                ..alive(&name, host, 1)
+            };
+            liveness.handle_alive(cx, &claim);
+        }
+        let view = &mut liveness.view;
+        view.sites.update(&mut view.members, &mut view.sender.crossing);
+        Bench {
+            prober: Prober::default(),
+            liveness,
+            lab,
+            now: Time::ZERO,
+        }
+    }
+
+    fn hear(&mut self, claim: Alive<'_>) {
+        self.liveness.handle_alive(&mut self.lab.at(self.now), &claim);
+    }
+
+    fn suspect(&mut self, name: &str) {
+        self.liveness.suspect(&mut self.lab.at(self.now), name, 1, "me");
+    }
+
+    fn start(&mut self, circle: Circle) {
+        self.prober
+            .start(&mut self.lab.at(self.now), &mut self.liveness, circle);
+    }
+
+    fn probe(&mut self) -> &Probe {
+        self.prober.probes().next().expect("a probe")
+    }
+
+    fn pause(&mut self) {
+        self.prober.resume(&mut self.lab.at(self.now), INTERVAL);
+    }
+
+    fn fail_send(&mut self) {
+        let to = self.probe().facts.socket();
+        self.fail_send_to(to);
+    }
+
+    fn fail_send_to(&mut self, to: SocketAddr) {
+        let cx = &mut self.lab.at(self.now);
+        self.prober
+            .handle_send_failed(cx, &mut self.liveness, to, "no route");
+    }
+
+    fn end_direct_ping(&mut self) {
+        let seq_no = self.probe().seq_no;
+        self.now += TIMEOUT;
+        let cx = &mut self.lab.at(self.now);
+        self.prober.end_direct_ping(cx, &mut self.liveness, seq_no);
+    }
+
+    fn end_stream(&mut self, answer: Answer) {
+        let seq_no = self.probe().seq_no;
+        let cx = &mut self.lab.at(self.now);
+        self.prober
+            .stream_ping_ended(cx, &mut self.liveness, seq_no, answer);
+    }
+
+    fn fail_stream(&mut self, cause: Cause) {
+        self.end_stream(Answer::Failed(Failure::new(cause, "failed")));
+    }
+
+    fn ack(&mut self, mut ack: Ack<'_>) {
+        ack.seq_no = self.probe().seq_no;
+        let from = self.probe().facts.socket();
+        let cx = &mut self.lab.at(self.now);
+        self.prober.handle_ack(cx, &mut self.liveness, from, &ack);
+    }
+
+    fn nack(&mut self) {
+        let seq_no = self.probe().seq_no;
+        let from = self.probe().asked[0].socket();
+        self.prober.handle_nack(from, seq_no);
+    }
+
+    /// Fires the probe's last timer.
+    fn expire(&mut self) {
+        let seq_no = self.probe().seq_no;
+        self.now = self.now.max(self.probe().ends_at);
+        let cx = &mut self.lab.at(self.now);
+        self.prober.end_in_vain(cx, &mut self.liveness, seq_no);
+    }
+
+    fn has_suspect(&self) -> bool {
+        !self.liveness.suspects.is_empty()
+    }
+
+    fn streams(&self) -> usize {
+        self.lab.shared.questions.exchanges().len()
+    }
+}
+
+#[test]
+fn only_a_timely_direct_ack_without_a_pause_measures_the_round_trip() {
+    let table: [(_, Step, _); 4] = [
+        ("timely", |_| {}, true),
+        ("late", |bench| bench.now += TIMEOUT, false),
+        ("possibly relayed", Bench::fail_send, false),
+        ("paused", Bench::pause, false),
+    ];
+    for (what, step, is_measured) in table {
+        let mut bench = Bench::probing(2);
+        step(&mut bench);
+        bench.ack(Ack::default());
+        let round_trip = bench.lab.shared.slowness.round_trips.longest();
+        assert_eq!(round_trip.is_some(), is_measured, "{what}");
+    }
+}
+
+#[test]
+fn an_unsent_ping_counts_against_the_target_only_if_a_relay_has_tried_as_well() {
+    for (expects_nacks, gets_nack, is_suspect) in
+        [(true, false, false), (true, true, true), (false, false, true)]
+    {
+        let mut bench = Bench::probing(2);
+        bench.lab.shared.config.profile.refinements.nacks = expects_nacks;
+        bench.fail_send();
+        if gets_nack {
+            bench.nack();
+        }
+        bench.expire();
+        assert_eq!(bench.has_suspect(), is_suspect, "{expects_nacks} {gets_nack}");
+    }
+}
+
+#[test]
+fn without_relays_an_unsent_ping_counts_only_after_a_long_silence() {
+    for (is_sent, intervals, is_suspect) in [(true, 1, true), (false, 1, false), (false, 10, true)] {
+        let mut bench = Bench::probing(1);
+        if !is_sent {
+            bench.fail_send();
+        }
+        bench.now += INTERVAL * intervals;
+        bench.expire();
+        assert_eq!(bench.has_suspect(), is_suspect, "{is_sent} {intervals}");
+    }
+}
+
+#[test]
+fn send_errors_of_other_datagrams_do_not_excuse_the_target() {
+    let mut bench = Bench::probing(2);
+    bench.fail_send_to(([10, 0, 0, 99], 7946).into());
+    bench.end_direct_ping();
+    bench.fail_send();
+    bench.expire();
+    assert!(bench.has_suspect());
+}
+
+#[test]
+fn only_the_buddy_system_adds_an_accusation_to_the_ping_and_only_for_a_suspect() {
+    let suspect = Suspect {
+        from: "me",
+        incarnation: 1,
+        node: "n2",
+        refused: false,
+    };
+    let accusation = encoded(|out| suspect.encode(out));
+    for (is_suspect, buddy, is_accused) in [(true, true, true), (true, false, false), (false, true, false)] {
+        let mut bench = Bench::among(1);
+        bench.lab.shared.config.profile.refinements.buddy = buddy;
+        if is_suspect {
+            // The accuser differs from this node, because its accusation is gossiped in the same packet.
+            bench.liveness.suspect(&mut bench.lab.at(bench.now), "n2", 1, "x");
+        }
+        bench.start(Circle::All);
+        assert_eq!(
+            bench.lab.packets[0].ends_with(&accusation),
+            is_accused,
+            "{is_suspect} {buddy}"
+        );
+    }
+}
+
+#[test]
+fn probes_of_another_site_are_skipped_only_with_faster_site_timing_and_no_suspect() {
+    const TURNS: usize = 70;
+    let probed_hosts = |mut bench: Bench| {
+        for _ in 0..TURNS {
+            bench.start(Circle::All);
+        }
+        bench.lab.above.sent
+    };
+    let count_far = |hosts: &[SocketAddr]| {
+        let first_far = SocketAddr::from(([10, 0, 0, 5], 7946));
+        hosts.iter().filter(|host| **host >= first_far).count()
+    };
+    let all = probed_hosts(Bench::in_two_sites(1));
+    assert_eq!(all.len(), TURNS);
+
+    let mut suspicious = Bench::in_two_sites(10);
+    suspicious.suspect("n8");
+    assert_eq!(probed_hosts(suspicious), all);
+
+    let fewer = probed_hosts(Bench::in_two_sites(10));
+    let far = count_far(&fewer);
+    assert!((5..=15).contains(&far), "{far} is not about a quarter of 40");
+    assert!(
+        fewer.len() - far >= TURNS - count_far(&all),
+        "neighbours were skipped"
+    );
+}
+
+#[test]
+fn a_stream_ping_is_not_repeated_after_an_ack_or_a_refusal() {
+    let table: [(_, Step, _); 3] = [
+        ("reset", |bench| bench.fail_stream(Cause::Reset), 1),
+        ("refused", |bench| bench.fail_stream(Cause::Refused), 0),
+        ("answered", |bench| bench.end_stream(Answer::Ack), 0),
+    ];
+    for (what, step, streams) in table {
+        let mut bench = Bench::probing(2);
+        step(&mut bench);
+        bench.end_direct_ping();
+        assert_eq!(bench.streams(), streams, "{what}");
+    }
+}
+
+#[test]
+fn a_member_with_an_old_protocol_gets_no_stream_ping() {
+    let mut bench = Bench::among(0);
+    bench.hear(Alive {
+        vsn: &[1, 2, 2, 2, 5, 5],
+        ..alive("old", 2, 1)
+    });
+    bench.start(Circle::All);
+    bench.end_direct_ping();
+    assert_eq!(bench.streams(), 0);
+}
+
+#[test]
+fn a_target_is_silent_from_the_probe_timeout_until_it_answers_over_a_stream() {
+    let mut bench = Bench::probing(1);
+    let seq_no = bench.probe().seq_no;
+    assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
+    bench.now += TIMEOUT;
+    assert!(bench.prober.silent_target(bench.now, seq_no).is_some());
+    bench.end_stream(Answer::Ack);
+    assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
+}
+
+#[test]
+fn a_refusal_shortens_the_probe_unless_it_may_be_local_or_evidence_is_off() {
+    let turn_off: Step = |bench| bench.lab.shared.config.profile.evidence_pause = Duration::ZERO;
+    let table: [(_, Step, _); 3] = [
+        ("sent", |_| {}, true),
+        ("unsent", Bench::fail_send, false),
+        ("evidence is off", turn_off, false),
+    ];
+    for (what, step, is_shorter) in table {
+        let mut bench = Bench::probing(2);
+        step(&mut bench);
+        bench.fail_stream(Cause::Refused);
+        assert_eq!(
+            bench.probe().ends_at < Time::ZERO + INTERVAL,
+            is_shorter,
+            "{what}"
+        );
+    }
+}
+
+#[test]
+fn an_ack_of_a_fyrd_member_starts_a_push_pull_if_its_digest_differs_or_events_are_missing() {
+    let serf = Ack::default();
+    let fyrd = Ack { turn: 1, ..serf };
+    let differing = Ack {
+        digest: &[1, 2, 3, 4],
+        ..fyrd
+    };
+    for (ack, misses_events, streams) in [
+        (fyrd, false, 0),
+        (fyrd, true, 1),
+        (serf, true, 0),
+        (differing, false, 1),
+    ] {
+        let mut bench = Bench::probing(1);
+        bench.lab.is_exchange_due = misses_events;
+        bench.now += TIMEOUT;
+        bench.ack(ack);
+        assert_eq!(bench.streams(), streams, "{ack:?} {misses_events}");
+    }
+}
+
+#[test]
+fn missing_nacks_do_not_raise_the_health_score_after_a_refusal_or_within_a_site() {
+    for (circle, cause, is_raised) in [
+        (Circle::All, Cause::Reset, true),
+        (Circle::All, Cause::Refused, false),
+        (Circle::Site, Cause::Reset, false),
+    ] {
+        let mut bench = Bench::in_two_sites(10);
+        bench.start(circle);
+        bench.end_direct_ping();
+        bench.fail_stream(cause);
+        bench.expire();
+        assert_eq!(
+            bench.lab.shared.health_score() > 0,
+            is_raised,
+            "{circle:?} {cause:?}"
+        );
+    }
+}
+
+#[test]
+fn a_late_ack_raises_the_health_score_only_if_the_profile_notices_pauses() {
+    for (notices_pauses, score) in [(true, 1), (false, 0)] {
+        let mut bench = Bench::probing(1);
+        bench.lab.shared.config.profile.refinements.notices_pauses = notices_pauses;
+        bench.now += INTERVAL;
+        bench.ack(Ack::default());
+        assert_eq!(bench.lab.shared.health_score(), score);
+    }
+}
+
+#[test]
+fn an_overloaded_node_extends_a_probe_only_while_its_target_may_be_restarting() {
+    let table: [(_, Step, _); 3] = [
+        ("silent", |_| {}, true),
+        ("silent for a minute", |bench| bench.now += INTERVAL * 60, false),
+        ("answered", |bench| bench.end_stream(Answer::Ack), false),
+    ];
+    for (what, step, is_extended) in table {
+        let mut bench = Bench::probing(100);
+        step(&mut bench);
+        let shared = &mut bench.lab.shared;
+        for _ in 0..10 {
+            shared.slowness.note_timer(&shared.config, bench.now, TIMEOUT);
+        }
+        bench.expire();
+        assert_eq!(bench.prober.probes().next().is_some(), is_extended, "{what}");
+    }
+}
+
+#[test]
+fn a_failed_probe_does_not_count_against_a_member_that_has_moved_meanwhile() {
+    let mut bench = Bench::probing(1);
+    bench.liveness.dead(&mut bench.lab.at(bench.now), "n2", 1, "n2");
+    bench.hear(alive("n2", 9, 2));
+    bench.expire();
+    assert!(!bench.has_suspect());
+}
+
+#[test]
+fn a_failed_probe_does_not_count_if_another_member_has_taken_the_id_and_the_address() {
+    let mut bench = Bench::probing(1);
+    let id = bench.probe().target;
+    bench
+        .liveness
+        .view
+        .members
+        .retain(|record| &*record.facts.name != "n2");
+    bench.hear(alive("successor", 2, 1));
+    bench.hear(alive("n2", 9, 1));
+    assert_eq!(bench.liveness.view.members.find("successor"), Some(id));
+    bench.expire();
+    assert!(!bench.has_suspect());
+}
