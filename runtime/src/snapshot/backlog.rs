@@ -223,4 +223,31 @@ mod tests {
             assert_eq!(edit.batch.runs, [(written, None)].into());
         });
     }
+
+    #[test]
+    fn only_the_start_of_a_query_is_not_flushed_at_once() {
+        for (ltime, name, is_urgent) in [(0, "query", false), (1, "query", true), (0, "member-join", true)] {
+            with_edit(|mut edit| {
+                let started = Run {
+                    ltime,
+                    name: name.to_owned(),
+                    ..run(Stage::Started(None), 0)
+                };
+                edit.add(started).unwrap();
+                assert_eq!(*edit.hurry, is_urgent, "{ltime} {name}");
+            });
+        }
+    }
+
+    /// Without handlers, nothing would ever remove them.
+    #[test]
+    fn events_are_stored_only_once_the_handlers_have_opened_the_backlog() {
+        with_edit(|mut edit| {
+            let event = Arc::new(run(Stage::Waiting, 0).event());
+            edit.add_arrival(&event);
+            assert!(edit.open().is_empty());
+            edit.add_arrival(&event);
+            assert_eq!(edit.batch.runs.len(), 1);
+        });
+    }
 }

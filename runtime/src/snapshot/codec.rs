@@ -626,4 +626,23 @@ mod tests {
         let key: Key = "b0Zr4yQmW1Xh7uKpTgD2sVn9LcJeA6Rf".parse().unwrap();
         assert_eq!((key_tag(None).get(), key_tag(Some(&key)).get()), (1, 0x05c7_95b8));
     }
+
+    #[test]
+    fn only_names_that_can_be_read_back_are_written() {
+        for (len, written) in [(0, 0), (PEER_NAME_MAX, 1), (PEER_NAME_MAX + 1, 0)] {
+            let mut batch = Batch::default();
+            batch.members.insert("n".repeat(len).into(), Some(member()));
+            assert_eq!(changes(&batch).count(), written, "{len} bytes");
+        }
+    }
+
+    #[test]
+    fn a_key_with_another_kind_an_impossible_time_or_extra_bytes_is_refused() {
+        let key = |kind, ltime, zeros| [seen_key(kind, ltime, 3), vec![0; zeros]].concat();
+        assert_eq!(decode_event_key(&key(EVENT, 5, 2)), Some((5, 3, 0)));
+        assert_eq!(decode_event_key(&key(QUERY, 5, 2)), None);
+        assert_eq!(decode_event_key(&key(EVENT, u64::MAX, 2)), None);
+        assert_eq!(decode_event_key(&key(EVENT, 5, 3)), None);
+        assert_eq!(decode_query_key(&key(QUERY, 5, 1)), None);
+    }
 }

@@ -194,3 +194,25 @@ fn refuse_foreign(path: &Path) -> Result<(), OpenError> {
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_foreign_only_with_an_unknown_file_and_neither_log_nor_store() {
+        for (names, is_foreign) in [
+            (["notes", LOCK], true),
+            (["notes", log::NAME], false),
+            (["notes", "gen-000001"], false),
+            (["lost+found", LOCK], false),
+            (["unreadable-1", ".keyring-1"], false),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            for name in names {
+                fs::write(directory.path().join(name), "").unwrap();
+            }
+            assert_eq!(refuse_foreign(directory.path()).is_err(), is_foreign, "{names:?}");
+        }
+    }
+}

@@ -122,3 +122,35 @@ pub(super) fn bytes_below(path: &Path) -> u64 {
     };
     names(path).iter().map(bytes).sum()
 }
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn the_target_of_a_symbolic_link_keeps_its_permissions() {
+        let directory = tempfile::tempdir().unwrap();
+        let outside = tempfile::NamedTempFile::new().unwrap();
+        fs::set_permissions(&outside, fs::Permissions::from_mode(0o644)).unwrap();
+        symlink(&outside, directory.path().join("link")).unwrap();
+        make_private(directory.path());
+        assert_eq!(
+            fs::metadata(&outside).unwrap().permissions().mode() & 0o777,
+            0o644
+        );
+    }
+
+    #[test]
+    fn a_failed_call_is_not_repeated_on_unix() {
+        let mut calls = 0;
+        let result = once_closed(|| {
+            calls += 1;
+            Err(ErrorKind::PermissionDenied.into())
+        });
+        assert!(result.is_err());
+        assert_eq!(calls, 1);
+    }
+}

@@ -223,4 +223,25 @@ mod tests {
         }
         assert_eq!(image.memory(Time::ZERO).1, 3);
     }
+
+    #[test]
+    fn an_image_without_a_checkpoint_is_damaged_even_if_it_has_no_entries() {
+        let image = Image::new(Owner::default(), false, Checkpoint::default(), Entries::new());
+        assert!(!image.is_whole);
+    }
+
+    #[test]
+    fn an_event_whose_first_part_is_missing_is_dropped() {
+        let mut batch = Batch::default();
+        batch.note(Record::Event(SeenEvent {
+            ltime: 1,
+            place: 0,
+            name: "deploy".into(),
+            payload: vec![0; 9_000].into(),
+        }));
+        let mut image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
+        image.entries.pop_first();
+        assert!(!image.entries.is_empty());
+        assert_eq!(image.memory(Time::ZERO).0.events, []);
+    }
 }

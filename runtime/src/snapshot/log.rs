@@ -402,4 +402,19 @@ mod tests {
             assert_eq!(log.is_large(&checkpoint), is_large, "{len}, {entries}");
         }
     }
+
+    #[test]
+    fn a_log_that_ends_between_two_frames_of_a_flush_is_truncated() {
+        let (mut bytes, ends) = log();
+        flush(&mut bytes, 4, &[[4], [5]], &[0; FRAME]);
+        let (_, first_len) = read_frame(&bytes[ends[2]..]).unwrap();
+        assert_eq!(keys(&bytes[..ends[2] + first_len]), (vec![1, 2, 3], true));
+    }
+
+    #[test]
+    fn an_overlong_frame_is_refused_despite_its_checksum() {
+        let mut bytes = Vec::new();
+        flush(&mut bytes, 1, &[[1]], &[0; FRAME_MAX]);
+        assert!(read_frame(&bytes).is_none());
+    }
 }

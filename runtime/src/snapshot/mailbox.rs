@@ -151,3 +151,30 @@ impl Mailbox {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::RunId;
+
+    #[test]
+    fn a_change_of_the_runs_is_written_without_a_commit() {
+        let mailbox = Mailbox::default();
+        mailbox.change(|parcel| parcel.batch.runs.insert(RunId(0), None));
+        let now = Instant::now();
+        assert!(matches!(mailbox.next(now, now), Next::Write(_)));
+    }
+
+    /// [`Mailbox::change`] wakes the thread when the parcel becomes urgent.
+    #[test]
+    fn an_open_parcel_becomes_urgent_only_when_it_overflows() {
+        let mut parcel = Parcel {
+            is_open: true,
+            hurry: true,
+            ..Parcel::default()
+        };
+        assert!(!parcel.is_urgent());
+        parcel.overflowed = true;
+        assert!(parcel.is_urgent());
+    }
+}

@@ -50,3 +50,30 @@ fn give(path: &Path, uid: u32, gid: u32) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Only root can change an owner. For other users, this checks that the errors are ignored.
+    #[test]
+    fn the_owner_gets_only_what_belongs_to_root_and_has_no_second_hard_link() {
+        const SERVICE: u32 = 4711;
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        let owner = |name| fs::metadata(path(name)).unwrap().uid();
+        fs::create_dir(path("store")).unwrap();
+        for name in ["store/db", "linked", "foreign"] {
+            fs::write(path(name), "").unwrap();
+        }
+        fs::hard_link(path("linked"), path("link")).unwrap();
+        let may_chown = lchown(path("foreign"), Some(SERVICE + 1), None).is_ok();
+        let expected = if may_chown {
+            [SERVICE, SERVICE, 0, SERVICE + 1]
+        } else {
+            [owner("store"); 4]
+        };
+        give(directory.path(), SERVICE, SERVICE);
+        assert_eq!(["store", "store/db", "linked", "foreign"].map(owner), expected);
+    }
+}

@@ -642,4 +642,13 @@ mod tests {
         );
         assert_eq!(members(&parsed(&text, false)), ["c@10.0.0.3:1"]);
     }
+
+    #[test]
+    fn a_member_without_a_name_is_not_exported() {
+        let memory = Memory {
+            members: vec![record("", MemberStatus::Alive, 1)],
+            ..Memory::default()
+        };
+        assert_eq!(write(&memory, false).left_out, ["".into()]);
+    }
 }

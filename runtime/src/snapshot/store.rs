@@ -455,4 +455,44 @@ mod tests {
             assert_eq!(store.is_there(), is_there, "{len} bytes");
         }
     }
+
+    #[test]
+    fn a_store_with_members_and_no_schema_is_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = Store::at(directory.path()).unwrap();
+        store.members.insert("key", "value").unwrap();
+        assert!(matches!(store.read(), Err(StorageError::Damaged)));
+    }
+
+    #[test]
+    fn the_size_is_measured_at_intervals_and_when_the_database_changes_its_length() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = Store::create(&directory.path().join("store"), &Image::default()).unwrap();
+        for (serial, growth) in [(LIST_EVERY, 0), (LIST_EVERY + 1, 1)] {
+            store.checkpoint.serial = serial;
+            store.len -= growth;
+            store.bytes = 0;
+            store.flush().unwrap();
+            assert_ne!(store.bytes(), 0, "batch {serial}");
+        }
+    }
+
+    #[test]
+    fn only_a_lock_that_another_process_holds_is_waited_for() {
+        for text in ["could not acquire lock: Unsupported", "read: WouldBlock"] {
+            let (_, is_held) = lock_error(&io::Error::other(text));
+            assert!(!is_held, "{text}");
+        }
+        let not_a_directory = tempfile::NamedTempFile::new().unwrap();
+        let started = Instant::now();
+        assert!(open_sled(not_a_directory.path()).is_err());
+        assert!(started.elapsed() < LOCK_TIMEOUT);
+    }
+
+    #[test]
+    fn a_full_or_read_only_disk_is_no_damage() {
+        for kind in [ErrorKind::StorageFull, ErrorKind::ReadOnlyFilesystem] {
+            assert!(is_refused(&StorageError::Io(kind.into())), "{kind}");
+        }
+    }
 }

@@ -465,4 +465,46 @@ mod tests {
         bench.worker.look();
         assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
     }
+
+    #[test]
+    fn only_the_first_retry_after_a_removed_file_is_immediate() {
+        let mut bench = Bench::new();
+        let gone = StorageError::Gone("log".into());
+        bench.worker.fail(&gone);
+        let now = Instant::now();
+        assert!(bench.worker.retry.0 <= now);
+        bench.worker.fail(&gone);
+        assert!(bench.worker.retry.0 >= now + SNAPSHOT_RETRY.0);
+    }
+
+    #[test]
+    fn a_failed_disk_requests_all_records_once_and_not_before_its_retry() {
+        let mut bench = Bench::new();
+        bench.worker.fail(&full());
+        bench.worker.offset += 1;
+        bench.worker.follow_clock();
+        assert_eq!(bench.progress().beginning, 1);
+        for _ in 0..2 {
+            bench.retry();
+            assert_eq!(bench.progress().beginning, 2);
+        }
+    }
+
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn with_a_working_disk_the_thread_sleeps_until_the_next_check_of_the_files() {
+        let mut bench = Bench::new();
+        fs::remove_file(bench.directory.path().join(crate::snapshot::log::NAME)).unwrap();
+        bench.worker.next_look = Instant::now();
+        bench.worker.retry.0 += Duration::from_secs(3600);
+        let mailbox = Arc::clone(&bench.worker.mailbox);
+        let thread = std::thread::spawn(move || bench.worker.run());
+        let failure = bench.progress.wait_for(|progress| progress.failure.is_some());
+        let is_noticed = tokio::time::timeout(Duration::from_secs(60), failure)
+            .await
+            .is_ok();
+        mailbox.end();
+        thread.join().unwrap();
+        assert!(is_noticed);
+    }
 }

@@ -1,5 +1,7 @@
 //! The snapshot through its public API: a start finds what was flushed, whatever happened in between.
 
+mod opening;
+
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
