@@ -412,9 +412,20 @@ fn until_free(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
 /// Whether an error means that another program has the file open. Windows reports that as a file in use, or
 /// as a lack of permission.
 fn is_held(error: &io::Error) -> bool {
-    /// ERROR_ACCESS_DENIED, ERROR_SHARING_VIOLATION, ERROR_LOCK_VIOLATION.
-    const HELD: [i32; 3] = [5, 32, 33];
-    cfg!(windows) && error.raw_os_error().is_some_and(|code| HELD.contains(&code))
+    const ERROR_ACCESS_DENIED: i32 = 5;
+    is_sharing_violation(error) || cfg!(windows) && error.raw_os_error() == Some(ERROR_ACCESS_DENIED)
+}
+
+/// True if Windows refuses access because another program, such as a backup, has opened or locked the file exclusively.
+#[doc(hidden)]
+pub fn is_sharing_violation(error: &io::Error) -> bool {
+    const ERROR_SHARING_VIOLATION: i32 = 32;
+    const ERROR_LOCK_VIOLATION: i32 = 33;
+    cfg!(windows)
+        && matches!(
+            error.raw_os_error(),
+            Some(ERROR_SHARING_VIOLATION | ERROR_LOCK_VIOLATION)
+        )
 }
 
 /// Makes the new file. Its mode is right from the start, so that no other user can open it in between.

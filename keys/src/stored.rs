@@ -26,7 +26,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::file::{self, MAX_FILE_LEN};
-use crate::replace::{Access, replace_bytes, sweep, sync_directory};
+use crate::replace::{Access, is_sharing_violation, replace_bytes, sweep, sync_directory};
 use crate::{Fingerprint, Key, Keyring, NONCE_LEN, OVERHEAD};
 
 /// The files of a stored keyring. All methods block the thread.
@@ -85,6 +85,12 @@ pub enum StoredError {
     /// This user may not read the file.
     #[error("the stored keyring {} cannot be read: permission denied; give the agent's user access to it", .0.display())]
     Denied(PathBuf),
+    /// Another program has opened the file exclusively.
+    #[error(
+        "the stored keyring {} is in use by another program; start the agent again when that program has finished",
+        .0.display()
+    )]
+    InUse(PathBuf),
     /// A later version has written the file.
     #[error(
         "the stored keyring {} was written by a later version; run that version, or configure the cluster's current \
@@ -258,6 +264,9 @@ impl StoredKeyring {
             match read(&path) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied && is_needed => {
                     return Err(StoredError::Denied(path));
+                }
+                Err(error) if is_sharing_violation(&error) && is_needed => {
+                    return Err(StoredError::InUse(path));
                 }
                 Ok(content) if split(&content).is_some() => {
                     return match content[MAGIC.len()] != VERSION && is_needed {

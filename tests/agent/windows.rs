@@ -2,6 +2,7 @@
 //!
 //! `tests/run windows` builds the binary and makes the wine prefix; without them these tests fail.
 
+mod backup;
 mod powershell;
 mod wine;
 

@@ -7,8 +7,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use fyrd_keys::replace::{Access, replace_bytes, sync_directory};
+use fyrd_keys::replace::{Access, is_sharing_violation, replace_bytes, sync_directory};
 use serde::{Deserialize, Serialize};
+
+use super::error::OpenError;
 
 /// The name of the file in the snapshot's directory.
 pub(super) const DRAIN: &str = "drain";
@@ -44,6 +46,15 @@ pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<(
 pub fn kept_drain(path: &Path, node: &str) -> Option<String> {
     let drain: Drain = serde_json::from_slice(&fs::read(path.join(DRAIN)).ok()?).ok()?;
     (drain.node == node).then_some(drain.reason)
+}
+
+/// Fails if another program has the file open exclusively. A start without it would put the host back into service.
+pub(super) fn check_not_held(path: &Path) -> Result<(), OpenError> {
+    let file = path.join(DRAIN);
+    match fs::read(&file) {
+        Err(error) if is_sharing_violation(&error) => Err(OpenError::io("open", file)(error)),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ use super::codec::{self, Change, Checkpoint, Cursor, RUNS};
 use super::error::StorageError;
 use super::files;
 use super::image::{Entries, Image, Owner};
+use super::store::is_refused;
 use fyrd_keys::replace::{Access, replace};
 
 /// The name of the log's file. Released programs read and write the log under this name.
@@ -211,6 +212,8 @@ pub(super) struct Found {
     pub exists: bool,
     /// True if the file ends with an incomplete frame, for example after a power cut during a flush.
     pub is_truncated: bool,
+    /// The error if the system refuses to read the file, which may then be undamaged.
+    pub refusal: Option<StorageError>,
 }
 
 /// Reads the log in this directory without changing it.
@@ -218,11 +221,12 @@ pub(super) fn read(dir: &Path) -> Result<Found, StorageError> {
     let mut found = Found::default();
     for name in [NAME, OTHER_NAME] {
         let mut bytes = Vec::new();
-        match File::open(dir.join(name)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+        let read = File::open(dir.join(name)).and_then(|file| file.take(FILE_MAX).read_to_end(&mut bytes));
+        match read.map_err(StorageError::Io) {
+            Err(StorageError::Io(error)) if error.kind() == ErrorKind::NotFound => continue,
+            Err(error) if is_refused(&error) => found.refusal = Some(error),
             // If reading fails at some place, the file is damaged there, and the bytes before it count.
-            Ok(file) => drop(file.take(FILE_MAX).read_to_end(&mut bytes)),
-            Err(_) => {}
+            Ok(_) | Err(_) => {}
         }
         found.exists = true;
         let (image, is_truncated) = replay(&bytes)?;

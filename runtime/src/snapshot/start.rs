@@ -26,7 +26,7 @@ use super::recorder::Recorder;
 use super::runs::{Run, RunId};
 use super::store::{self, Store, is_refused};
 use super::worker::{self, Progress, Worker};
-use super::{Loaded, SCHEMA, SnapshotConfig, import, log};
+use super::{Loaded, SCHEMA, SnapshotConfig, drain, import, log};
 use fyrd_core::node::memory::Record;
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
@@ -57,6 +57,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
         }
     };
     loaded.warnings.extend(directory.warning.clone());
+    drain::check_not_held(&directory.path)?;
     let Choice { image, store } = choose(&directory, &mut loaded)?;
     let path = directory.path.display();
     let refused;
@@ -214,7 +215,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
             };
             let behind = newest.saturating_sub(image.checkpoint.serial);
             if image.is_whole && behind == 0 {
-                if log.exists && !log_is_whole {
+                if log.exists && !log_is_whole && log.refusal.is_none() {
                     loaded.warnings.push(format!(
                         "the log of the snapshot {} is damaged and is being rewritten; nothing is lost",
                         path.display()
@@ -240,6 +241,12 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
         read => read,
     };
     let log = read_log()?;
+    if let Some(refusal) = log.refusal
+        && !is_refused(&reason)
+    {
+        // The store is unusable, so the log may be the only complete copy.
+        return Err(open_error(&path.join(log::NAME), refusal));
+    }
     // A log without a store comes from a first start that was killed, or from an import.
     let has_begun = log.image.as_ref().is_some_and(|log| log.entries.is_empty());
     let is_new = !log.exists || has_begun || loaded.imported.is_some();

@@ -25,7 +25,7 @@ use super::files;
 use super::image::{Entries, Image, Owner};
 use super::sled_threads::{self, Watchdog};
 use fyrd_core::time::Time;
-use fyrd_keys::replace::sync_directory;
+use fyrd_keys::replace::{is_sharing_violation, sync_directory};
 
 /// The timeout for reading the store. After that, the store counts as unreadable. Reading 100,000 members takes a
 /// few seconds.
@@ -353,7 +353,7 @@ fn lock_error(error: &io::Error) -> (bool, bool) {
     (is_lock, is_lock && text.contains("WouldBlock"))
 }
 
-/// True if the system refuses to open the store. The store itself may then be undamaged.
+/// True if the system refuses to open the store or the log. That copy may then be undamaged.
 pub(super) fn is_refused(error: &StorageError) -> bool {
     use ErrorKind::*;
     const REFUSALS: [ErrorKind; 6] = [
@@ -364,7 +364,10 @@ pub(super) fn is_refused(error: &StorageError) -> bool {
         OutOfMemory,
         TimedOut,
     ];
-    matches!(error, StorageError::Io(cause) if REFUSALS.contains(&cause.kind()) || lock_error(cause).0)
+    let StorageError::Io(cause) = error else {
+        return false;
+    };
+    REFUSALS.contains(&cause.kind()) || is_sharing_violation(cause) || lock_error(cause).0
 }
 
 #[cfg(test)]
