@@ -116,25 +116,29 @@ impl Plan {
 
     /// Starts the agent; if it ends instead of running, says how.
     pub fn try_start(self) -> Result<Agent, Ended> {
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let mut agent = Agent {
-                plan: self.clone(),
-                gossip: Port::reserve(),
-                rpc: Port::reserve(),
-                folder: tempfile::tempdir().expect("a temporary folder"),
-                child: None,
-            };
-            for (name, text) in &self.files {
-                agent.write(name, text);
-            }
-            match agent.launch() {
-                Ok(()) => return Ok(agent),
-                Err(ended) if ended.output.contains("address already in use") && tries < START_TRIES => {}
-                Err(ended) => return Err(ended),
+        for _ in 1..START_TRIES {
+            match self.clone().try_start_once() {
+                Err(ended) if ended.output.contains("address already in use") => {}
+                result => return result,
             }
         }
+        self.try_start_once()
+    }
+
+    /// Like [`Plan::try_start`], but without another try if a port is in use.
+    pub fn try_start_once(self) -> Result<Agent, Ended> {
+        let mut agent = Agent {
+            plan: self,
+            gossip: Port::reserve(),
+            rpc: Port::reserve(),
+            folder: tempfile::tempdir().expect("a temporary folder"),
+            child: None,
+        };
+        for (name, text) in &agent.plan.files {
+            agent.write(name, text);
+        }
+        agent.launch()?;
+        Ok(agent)
     }
 }
 

@@ -184,12 +184,34 @@ pub(crate) fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// True if a process listens on this TCP address.
+pub(crate) fn is_port_in_use(addr: SocketAddr) -> bool {
+    bind(addr, bind_tcp).is_err_and(|error| error.kind() == ErrorKind::AddrInUse || forbids_fallback(&error))
+}
+
+/// True if a process listens on this Unix socket.
+#[cfg(unix)]
+pub(crate) fn is_socket_in_use(path: &str) -> bool {
+    crate::listen::unix::probe(path.as_ref()).is_ok()
+}
+
+/// Always false, because this system has no Unix sockets.
+#[cfg(not(unix))]
+pub(crate) fn is_socket_in_use(_: &str) -> bool {
+    false
+}
+
 fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = bind_tcp(addr)?;
+    socket.listen(LISTEN_BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+fn bind_tcp(addr: SocketAddr) -> io::Result<Socket> {
     let socket = socket(addr, Type::STREAM)?;
     // On Windows, this option would let two agents use the same port.
     #[cfg(unix)]
     socket.set_reuse_address(true)?;
     socket.bind(&addr.into())?;
-    socket.listen(LISTEN_BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket)
 }

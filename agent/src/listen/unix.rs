@@ -71,13 +71,18 @@ fn remove_if_dead(path: &Path) -> io::Result<()> {
         Ok(found) if !found.file_type().is_socket() => return Err(in_use()),
         Ok(_) => {}
     }
-    let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // Without this, a live agent that is too busy to accept would delay this agent.
-    probe.set_nonblocking(true)?;
-    match probe.connect(&SockAddr::unix(path)?) {
+    match probe(path) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
         _ => Err(in_use()),
     }
+}
+
+/// Connects to a socket, and closes the connection.
+pub(super) fn probe(path: &Path) -> io::Result<()> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // Without this, a live agent that is too busy to accept would delay this agent.
+    socket.set_nonblocking(true)?;
+    socket.connect(&SockAddr::unix(path)?)
 }
 
 /// Removes the socket's file when dropped, unless another file has replaced it.

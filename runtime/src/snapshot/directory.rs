@@ -119,6 +119,12 @@ impl SnapshotDirectory {
     }
 }
 
+/// True if an agent has the snapshot at this path open.
+pub fn is_locked(path: &Path) -> bool {
+    File::open(path.join(LOCK))
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 /// Keeps other processes from opening a snapshot while this process reads it. This writes nothing, so a
 /// snapshot without a lock file is not locked.
 pub(super) fn lock_to_read(path: &Path) -> Result<Option<File>, OpenError> {

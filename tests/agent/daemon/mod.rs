@@ -1,6 +1,7 @@
 //! The agent as a process: its start and exit, its log, and its use of the host.
 
 mod file_owner;
+mod leave;
 mod lifecycle;
 mod logs;
 mod memory;

@@ -61,6 +61,7 @@ fn the_configured_key_applies_again_only_if_both_copies_are_damaged() {
         });
     }
     agent.says("Using the stored keyring (keys: 1");
+    assert_eq!(agent.times_said("delete"), 0, "that would lock the host out");
     let info = &agent.info()["encryption"];
     assert!(info["source"].starts_with("stored keyring"), "{info:?}");
     assert!(
@@ -100,6 +101,26 @@ fn another_configured_key_applies_and_the_stored_keyring_stays_until_a_member_is
     agent.write("key", OLD);
     crash(&mut agent);
     assert_uses(&agent, OLD);
+}
+
+#[test]
+fn a_failed_join_names_a_stored_keyring_that_disagrees_with_the_configured_key() {
+    let seed = plan("seed", OLD).start();
+    let mut agent = plan("a", OLD).start();
+    rotate(&agent, NEW);
+    agent.kill();
+    let join = format!("-join={}", seed.address());
+    let mut start_with = |key: &str| {
+        agent.set_args(vec![
+            format!("-encrypt={key}"),
+            "-snapshot=state".to_owned(),
+            join.clone(),
+        ]);
+        agent.try_restart().unwrap_err().output
+    };
+    assert!(start_with(OLD).contains("from its stored keyring instead of the configured key"));
+    assert!(start_with(OTHER).contains("The stored keyring state/.keyring-* is not used"));
+    assert!(!start_with(NEW).contains("stored keyring"));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::boot;
-use super::signals::{Signal, Signals};
+use super::signals::Signals;
 use crate::checks::Checks;
 use crate::daemon::setup::Setup;
 use crate::daemon::tags::readiness::{add_drain, check_room, marked};
@@ -36,18 +36,9 @@ pub(super) async fn start(
     }
     check_room(tags).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
     checks.replace(specs);
-    let ended = async {
-        loop {
-            match signals.next().await {
-                // The reload itself runs after the start.
-                Signal::Hangup => reload(),
-                Signal::Interrupt | Signal::Terminate => return,
-            }
-        }
-    };
     tokio::select! {
         () = checks.first_results(FIRST_RESULTS) => {}
-        () = ended => {
+        () = signals.until_stop(reload) => {
             checks.finish().await;
             return Ok(None);
         }

@@ -3,6 +3,7 @@
 mod boot;
 mod file_limit;
 mod first_checks;
+mod predecessor;
 mod reload;
 pub mod service_manager;
 mod shutdown;

@@ -65,6 +65,13 @@ impl Signals {
         }))
     }
 
+    /// Waits for a signal that stops the agent during its start. Calls `request_reload` for each hangup.
+    pub async fn until_stop(&mut self, request_reload: impl Fn()) {
+        while self.next().await == Signal::Hangup {
+            request_reload();
+        }
+    }
+
     /// Waits for the next signal.
     pub async fn next(&mut self) -> Signal {
         match &mut self.0 {

@@ -14,7 +14,7 @@ use super::reload::Reload;
 use super::service_manager::{self, News, SERVING};
 use super::shutdown::{self, FAILED, Running, Scripts};
 use super::signals::{Signal, Signals, Source};
-use super::{file_limit, first_checks};
+use super::{file_limit, first_checks, predecessor};
 use crate::checks::Checks;
 use crate::daemon::config::files;
 use crate::daemon::config::options::{NO_GATEWAY, Options, bytes};
@@ -188,6 +188,11 @@ async fn open(
     signals: &mut Signals,
     console: &Console,
 ) -> Result<Option<Parts>, Problem> {
+    tokio::select! {
+        biased;
+        () = predecessor::wait_for_exit(setup) => {}
+        () = signals.until_stop(|| reload.request()) => return Ok(None),
+    }
     setup.driver.restored = Restored::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
         format!(
             "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot: failed to open \
@@ -296,8 +301,12 @@ async fn join(
     console: &Console,
 ) -> Result<Started, Problem> {
     if let Some(ended) = first_join(setup, &mut running, console).await {
+        // A failed start prints no log, so the error has to say which key was used.
+        let hint = running.agent.0.driver.key_store().join_hint();
         shutdown::close(running, Scripts::LetGo).await;
-        return ended.map(Started::Ended);
+        return ended
+            .map(Started::Ended)
+            .map_err(|problem| problem.with_causes(hint));
     }
     console.plain("");
     console.headline("Log data will now stream in as it occurs:\n");

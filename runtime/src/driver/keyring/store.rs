@@ -172,6 +172,24 @@ impl KeyStore {
         self.0.state().missing_key.push(sign.to_owned());
     }
 
+    /// Explains a failed join, if the stored keyring and the configuration disagree about the primary key.
+    pub fn join_hint(&self) -> Option<String> {
+        let files = self.0.stored.as_ref()?.pattern();
+        let state = self.0.state();
+        if let Some(why) = &state.obsolete {
+            return Some(format!("The stored keyring {files} {why}."));
+        }
+        let primary = *state.keys.first()?;
+        let configured = state.configured?;
+        (primary != configured).then(|| {
+            format!(
+                "This agent used the key {primary} from its stored keyring instead of the configured key \
+                 {configured}, which is normal after a rotation. Only if 'fyrd keys list' on a member shows \
+                 {configured} and not {primary}, delete {files} and start again."
+            )
+        })
+    }
+
     /// Saves a changed keyring. After an error, the change must not be made.
     pub(super) async fn save(self, old: Keyring, new: Keyring, is_by_hand: bool) -> Result<(), Problem> {
         if let Some(path) = self.0.file.clone() {
@@ -460,7 +478,7 @@ impl Shared {
             },
             stored: match &state.obsolete {
                 Some(why) => Some(format!("{files} {why}; {DELETED_LATER}")),
-                None => is_stored.then(|| discard_advice(&files)),
+                None => is_stored.then(|| format!("to discard it, stop the agent and delete {files}")),
             },
             at_restart,
             warning,
@@ -548,11 +566,7 @@ fn restore(
         } => {
             let (count, primary) = (keys.len(), keys.primary().fingerprint());
             if !keys.keys().eq(key) {
-                info!(
-                    target: "agent",
-                    "Using the stored keyring (keys: {count}, primary: {primary}) instead of {instead}: {}",
-                    discard_advice(&files)
-                );
+                info!(target: "agent", "Using the stored keyring (keys: {count}, primary: {primary}) instead of {instead}");
             }
             if is_only_copy {
                 warn!(target: "agent", "One copy of the stored keyring is damaged or out of date; nothing is lost");
@@ -573,10 +587,6 @@ fn restore(
 const NO_KEY: &str = "This agent runs without a key";
 
 const DELETED_LATER: &str = "it will be deleted once this agent has reached another member";
-
-fn discard_advice(files: &str) -> String {
-    format!("to discard it, stop the agent and delete {files}")
-}
 
 fn unsaved_warning(files: impl std::fmt::Display, reason: &str) -> String {
     format!(

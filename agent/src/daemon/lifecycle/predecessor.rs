@@ -1,0 +1,46 @@
+//! Lets a new agent wait for one that is exiting, as in `fyrd leave; fyrd agent`.
+//!
+//! An agent that has left closes its RPC address at once, but keeps its other ports and its snapshot while it waits for
+//! handlers. `leave` cannot wait for that, because one of those handlers may have called it.
+
+use std::time::{Duration, Instant};
+
+use crate::daemon::setup::Setup;
+use crate::listen;
+use crate::rpc::dial::UNIX_PREFIX;
+use fyrd_runtime::{address, snapshot};
+
+/// Waits until the addresses and the snapshot are free, or their user is evidently not exiting. The start then fails with
+/// its usual error.
+pub(super) async fn wait_for_exit(setup: &Setup) {
+    let options = &setup.options;
+    let started = Instant::now();
+    let mut timeout = RPC_CLOSE_TIMEOUT;
+    while started.elapsed() < timeout {
+        let serves_rpc = is_in_use(&options.rpc_addr);
+        let has_node =
+            listen::is_port_in_use(setup.bind) || setup.snapshot.as_deref().is_some_and(snapshot::is_locked);
+        if !(serves_rpc || has_node || is_in_use(&options.http_addr) || is_in_use(&options.dns_addr)) {
+            return;
+        }
+        if has_node && !serves_rpc {
+            timeout = EXIT_TIMEOUT;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn is_in_use(text: &str) -> bool {
+    match text.strip_prefix(UNIX_PREFIX) {
+        Some(path) => listen::is_socket_in_use(path),
+        None => !text.is_empty() && address::parse(text, None).is_ok_and(listen::is_port_in_use),
+    }
+}
+
+/// An agent that still serves RPC after this time has not left.
+const RPC_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time from a leave to the exit: up to 4 s for handlers, and the last write of the snapshot.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(6);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
