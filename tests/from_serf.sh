@@ -186,6 +186,8 @@ what_cannot_be_carried_over_changes_nothing() {
     is_refused 'a variable'
     serf_has '' "---encrypt=$KEY"
     is_refused 'the flags'
+    serf_has '' "-tag -encrypt=$KEY"
+    is_refused 'has no value'
     serf_has '' '' ExecStart= "ExecStart=/bin/sh -c 'serf agent -encrypt=$KEY'"
     is_refused wrapper
     printf '#!/bin/sh\nexec serf "$@" -encrypt=%s\n' "$KEY" | install /dev/stdin /opt/wrapper

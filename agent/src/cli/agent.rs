@@ -6,7 +6,7 @@ use clap::{Arg, Command};
 
 use super::flags::{self, Flags};
 use super::stray::Stray;
-use super::{Failure, Terminal, correct_flag, usage_after};
+use super::{Failure, Terminal, correct_flag, key_flags, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
 use crate::daemon::config::options::{self, Entry, Kind, Options};
@@ -60,6 +60,8 @@ fn flag(entry: &'static Entry) -> Arg {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
+    let refuse = |problem: Problem| Failure::error(with_level(Level::Err, &format!("==> Error: {problem}")));
+    key_flags::refuse_swallowed(&define(), words).map_err(refuse)?;
     let flags = match flags::parse(define(), words) {
         Ok(flags) => flags,
         Err(error) => {
@@ -76,15 +78,16 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return Err(Failure::Exit(1));
         }
     };
-    let refuse = |problem: Problem| Failure::error(with_level(Level::Err, &format!("==> Error: {problem}")));
-    if let Some(stray) = Stray::find(words, &flags) {
+    let stray = Stray::find(words, &flags);
+    if let Some(stray) = &stray {
         if let Some(reason) = stray.refusal() {
             return Err(refuse(reason.into()));
         }
         terminal.help(&format!("Warning: {}\n", stray.warning()));
     }
     let paths = paths(&flags, daemon::config::files::variable);
-    let options = options(&flags).map_err(refuse)?;
+    let mut options = options(&flags).map_err(refuse)?;
+    options.ignored_key_flag = stray.and_then(|stray| stray.refusal_without_key());
     // An agent runs for long and no longer needs the flags.
     drop(flags);
     match daemon::run(&paths, options) {

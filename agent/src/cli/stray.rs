@@ -3,28 +3,31 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 
-use super::flags::{self, Flags};
-use super::powershell;
-use crate::daemon::config::options::{KEY_OPTIONS, TABLE};
+use super::flags::Flags;
+use super::{key_flags, powershell};
 
 /// The first ignored argument. It is displayed by its position if it could be a key.
 pub(super) struct Stray<'a> {
     word: &'a OsStr,
     before: &'a [OsString],
-    after: &'a [OsString],
+    /// The first key flag among the ignored arguments.
+    pub key_flag: Option<&'static str>,
 }
 
 impl<'a> Stray<'a> {
     /// Finds it among the `words` from which `flags` were parsed.
     pub fn find(words: &'a [OsString], flags: &Flags) -> Option<Stray<'a>> {
         let (before, ignored) = words.split_at(words.len() - flags.words().len());
-        let (word, after) = ignored.split_first()?;
-        Some(Stray { word, before, after })
+        Some(Stray {
+            word: ignored.first()?,
+            before,
+            key_flag: key_flags::find(ignored),
+        })
     }
 
     /// The reason not to start, if a split flag would make the agent run without its key.
     pub fn refusal(&self) -> Option<String> {
-        let key_flag = self.ignored_key_flag()?;
+        let key_flag = self.key_flag?;
         powershell::looks_split(self.before.last()?, self.word).then(|| {
             format!(
                 "{self} is not a flag, so -{key_flag} after it would be ignored. PowerShell splits an unquoted \
@@ -33,22 +36,32 @@ impl<'a> Stray<'a> {
         })
     }
 
+    /// The reason not to start unless another flag, a variable or a config file gives a key.
+    pub fn refusal_without_key(&self) -> Option<String> {
+        let key_flag = self.key_flag?;
+        let slip = if self.before.last().is_some_and(|word| word == "--") {
+            "'--' ends the flags. Remove it".to_owned()
+        } else if self.word.is_empty() {
+            format!("argument {} is empty. Remove it", self.before.len() + 1)
+        } else {
+            format!(
+                "{self} is not a flag. Write a boolean as in -rejoin=true, repeat a flag for each of its values, and \
+                 quote values with spaces"
+            )
+        };
+        Some(format!(
+            "Refusing to start without encryption: -{key_flag} would be ignored, because {slip}"
+        ))
+    }
+
     /// The warning of an agent that starts anyway.
     pub fn warning(&self) -> String {
-        let including = self.ignored_key_flag().map(|flag| format!(", including -{flag}"));
+        let including = self.key_flag.map(|flag| format!(", including -{flag}"));
         format!(
             "{self} is not a flag; ignoring it and all later arguments{}. If it is part of the previous flag, put \
              that whole flag in quotes",
             including.unwrap_or_default()
         )
-    }
-
-    fn ignored_key_flag(&self) -> Option<&'static str> {
-        self.after.iter().find_map(|word| {
-            let name = flags::name(word)?;
-            let entry = TABLE.iter().find(|entry| entry.flag == name)?;
-            KEY_OPTIONS.contains(&entry.key).then_some(entry.flag)
-        })
     }
 }
 

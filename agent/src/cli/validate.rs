@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::Command;
 
 use super::stray::Stray;
-use super::{Failure, Terminal, agent, flags, rpc};
+use super::{Failure, Terminal, agent, flags, key_flags, rpc};
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, with_level};
 use crate::daemon::validate;
@@ -54,24 +54,32 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return Ok(());
         }
     };
+    key_flags::refuse_swallowed(&define(), &words).map_err(rpc::failed("error"))?;
     let flags = flags::parse(define(), &words)?;
     if flags.is_set(SCHEMA) {
         let text = serde_json::to_string_pretty(&schema()).map_err(|e| Failure::error(e.to_string()))?;
         terminal.line(text);
         return Ok(());
     }
-    if let Some(stray) = Stray::find(&words, &flags) {
+    let stray = Stray::find(&words, &flags);
+    if let Some(stray) = &stray {
         if let Some(reason) = stray.refusal() {
             return Err(Failure::error(format!("error: {reason}")));
         }
         let text = format!("{stray} is not a flag; an agent would ignore it and all later arguments");
         if running.is_none() {
+            if let Some(key_flag) = stray.key_flag {
+                terminal.help(&format!(
+                    "-{key_flag} would be ignored, so an agent without another key refuses to start\n"
+                ));
+            }
             return Err(Failure::error(format!("error: {text}")));
         }
         terminal.line(with_level(Level::Warn, &format!("warning: {text}")));
     }
     let paths = agent::paths(&flags, variable);
-    let options = agent::options(&flags).map_err(rpc::failed("error"))?;
+    let mut options = agent::options(&flags).map_err(rpc::failed("error"))?;
+    options.ignored_key_flag = stray.and_then(|stray| stray.refusal_without_key());
     let found = validate::validate(&paths, &environment, &options);
     let warn = |terminal: &mut Terminal<'_>, warning: &str| {
         let warning = warning.trim_start_matches("Warning: ");

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
-use crate::support::{KEY_16, KEY_32, Kind, Plan};
+use crate::support::{KEY_16, KEY_24, KEY_32, Kind, Plan};
 
 #[test]
 fn a_split_flag_before_a_key_flag_is_refused() {
@@ -33,6 +33,94 @@ fn a_split_flag_before_a_key_flag_is_refused() {
     }
 }
 
+/// Asserts that `agent` and `validate` refuse these arguments, which `|` separates, without showing `secret`.
+#[track_caller]
+fn assert_refused(line: &str, reason: &str, secret: &str) {
+    let ended = Plan::new(Kind::Fyrd, "a")
+        .args(line.split('|'))
+        .try_start()
+        .unwrap_err();
+    assert!(
+        ended.code == Some(1) && ended.output.contains(reason),
+        "{ended:?}"
+    );
+    let words: Vec<&str> = ["validate", "-bind=127.0.0.1:0"]
+        .into_iter()
+        .chain(line.split('|'))
+        .collect();
+    let at_reload = Kind::Fyrd.run_with(&words, &[], &[("MAINPID", &std::process::id().to_string())]);
+    assert!(
+        at_reload.code == Some(1) && at_reload.stdout.contains(reason),
+        "{at_reload:?}"
+    );
+    let by_hand = Kind::Fyrd.run(&words);
+    assert_eq!(by_hand.code, Some(1));
+    let shown = format!("{ended:?} {at_reload:?} {by_hand:?}");
+    assert!(!shown.contains(secret), "{shown}");
+}
+
+#[test]
+fn an_agent_whose_only_key_flag_is_ignored_does_not_start() {
+    for (before, slip) in [
+        ("-rejoin|true|", "'true' is not a flag"),
+        (
+            "-retry-join|127.0.0.1:1|127.0.0.1:2|",
+            "'127.0.0.1:2' is not a flag",
+        ),
+        ("-tag|a=1|b=2|", "'b=2' is not a flag"),
+        ("|", "is empty"),
+        (
+            r"-handler-dir=C:\Program|Files\Fyrd|",
+            "would be ignored, because argument",
+        ),
+        (" ", "would be ignored, because argument"),
+        ("--|", "'--' ends the flags"),
+    ] {
+        assert_refused(&format!("{before}-encrypt={KEY_32}"), slip, KEY_32);
+    }
+    assert_refused("x|--keyring-file|ring", "-keyring-file would be ignored", KEY_32);
+}
+
+#[test]
+fn an_ignored_key_flag_is_only_a_warning_beside_another_key() {
+    let plan = Plan::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{KEY_16}"}}"#));
+    let variable = ["env".to_owned(), format!("FYRD_ENCRYPT_KEY={KEY_16}")];
+    for plan in [plan.clone().arg("-config-file=a.json"), plan.launcher(&variable)] {
+        let agent = plan.arg("stray").key(Some(KEY_32)).start();
+        assert!(agent.log().contains("Encrypted: true"));
+    }
+    let without_key_flag = Plan::new(Kind::Fyrd, "a").args(["-rejoin", "true"]).start();
+    assert!(without_key_flag.log().contains("Encrypted: false"));
+}
+
+#[test]
+fn a_swallowed_key_flag_is_refused_even_beside_another_key() {
+    for flag in ["-tag", "-node", "-retry-max", "-config-file"] {
+        let line = format!("-encrypt={KEY_16}|{flag}|-encrypt={KEY_32}");
+        assert_refused(&line, &format!("{flag} has no value"), KEY_32);
+    }
+}
+
+#[test]
+fn a_key_in_place_of_a_path_is_not_printed() {
+    for flag in ["-encrypt-file", "-keyring-file"] {
+        for key in [
+            KEY_32,
+            KEY_24,
+            &KEY_32[3..],
+            &format!(r#"["{KEY_16}"]"#),
+            "kW9qBzL3yXv0T2m/8sRdGg==",
+        ] {
+            assert_refused(&format!("{flag}={key}"), "looks like a key", &key[2..12]);
+        }
+        let path = "/nonexistent/fyrd/keyg";
+        assert_refused(&format!("{flag}={path}"), path, KEY_32);
+    }
+    let named_like_a_key = Plan::new(Kind::Fyrd, "a").with_file(KEY_24, KEY_32);
+    let agent = named_like_a_key.arg(format!("-encrypt-file={KEY_24}")).start();
+    assert!(agent.log().contains("Encrypted: true"));
+}
+
 #[test]
 fn other_stray_arguments_get_a_warning_that_advises_quotes() {
     let encrypt = format!("-encrypt={KEY_32}");
@@ -50,7 +138,11 @@ fn other_stray_arguments_get_a_warning_that_advises_quotes() {
             ", including -encrypt",
         ),
     ] {
-        let log = Plan::new(Kind::Fyrd, "a").args(words).start().log();
+        let log = Plan::new(Kind::Fyrd, "a")
+            .key(Some(KEY_16))
+            .args(words)
+            .start()
+            .log();
         let warning =
             format!("Warning: '{stray}' is not a flag; ignoring it and all later arguments{including}.");
         assert!(log.contains(&warning) && log.contains("in quotes"), "{log}");

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::unit::{self, OTHER_SUPERVISORS, Unit};
-use crate::cli::agent;
 use crate::cli::flags::{self, FlagError};
+use crate::cli::{agent, key_flags};
 use crate::daemon::config::files;
 use crate::daemon::config::options::Options;
 use crate::go;
@@ -97,12 +97,13 @@ impl Source {
 impl CommandLine {
     pub fn of(unit: &Unit) -> Result<CommandLine, Problem> {
         let about = format!("cannot convert the flags of {}", unit.name);
-        let flags =
-            flags::parse_front(agent::define(), &unit.agent_arguments()?).map_err(|error| match error {
-                FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),
-                // The parser quotes the argument, which may be a key.
-                _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),
-            })?;
+        let words = unit.agent_arguments()?;
+        key_flags::refuse_swallowed(&agent::define(), &words).map_err(|problem| problem.about(&about))?;
+        let flags = flags::parse_front(agent::define(), &words).map_err(|error| match error {
+            FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),
+            // The parser quotes the argument, which may be a key.
+            _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),
+        })?;
         let variables = unit.variables();
         Ok(CommandLine {
             paths: agent::paths(&flags, |name| variables.get(name).cloned()),

@@ -253,6 +253,7 @@ pub fn read_all(
     sources.has_variables = environment != Options::default();
     options.key_conflict = sources.key_conflict(&environment, flags);
     options.merge_last(environment, flags);
+    mistakes.extend(paths::take_keys(&mut options));
     sources.remarks.extend(seeds::warnings(&options));
     sources.remarks.extend(paths::warnings(&options));
     sources.void_keys.extend(misnamed_key_variables());

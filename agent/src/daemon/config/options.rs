@@ -148,6 +148,8 @@ macro_rules! options {
             $($(#[doc = $help] pub $key: place!($kind),)?)*
             /// If the merged sources set both a key and a keyring file: which sources do, and how to fix it.
             pub key_conflict: Option<String>,
+            /// If a key flag on the command line is ignored: the error for an agent that has no other key.
+            pub ignored_key_flag: Option<String>,
         }
 
         /// All options. Do not reorder them: the configuration fingerprint and the order of errors depend on it.
@@ -489,6 +491,7 @@ impl Options {
         }
         self.merge(environment);
         self.merge(flags.clone());
+        self.ignored_key_flag.clone_from(&flags.ignored_key_flag);
     }
 
     /// True if one of the [`KEY_OPTIONS`] is set.

@@ -1,9 +1,43 @@
-//! Recognises paths with control characters. In JSON, `"C:\temp"` is valid, and contains a tab.
+//! Recognises values that cannot be the intended path: keys, and paths with control characters.
+
+use std::path::Path;
+
+use fyrd_keys::Key;
+use fyrd_keys::text::without_quotes;
 
 use super::options::{Kind, Options, TABLE};
 use crate::go;
+use fyrd_runtime::problem::Problem;
 
-/// A warning for each option that has such a path.
+/// Returns an error for each key that stands in place of a key file's path. Removes those keys from the options, because
+/// other messages show paths.
+pub fn take_keys(options: &mut Options) -> Vec<Problem> {
+    let mut errors = Vec::new();
+    for (name, path) in [
+        ("-encrypt-file (encrypt_key_file)", &mut options.encrypt_key_file),
+        ("-keyring-file (keyring_file)", &mut options.keyring_file),
+    ] {
+        if looks_like_key(path) && !Path::new(path).exists() {
+            path.clear();
+            errors.push(Problem::from(format!(
+                "{name} takes the path of a file, but its value looks like a key, and no such file exists. Put the key \
+                 into a file, or pass it with -encrypt (encrypt_key)"
+            )));
+        }
+    }
+    errors
+}
+
+/// True for a key, and for the content of a keyring file.
+fn looks_like_key(text: &str) -> bool {
+    text.split(['[', ',', ']', '\n']).any(|part| {
+        let part = without_quotes(part.trim());
+        // A path such as /etc/fyrd/secrets/keys is valid base64, too.
+        part.ends_with('=') || Key::parse(part).is_ok() && part.contains(char::is_uppercase)
+    })
+}
+
+/// A warning for each option whose path has a control character. In JSON, `"C:\temp"` is valid, and contains a tab.
 pub fn warnings(options: &Options) -> Vec<String> {
     let mut options = options.clone();
     let found = TABLE.iter().filter_map(|entry| match entry.kind {

@@ -143,6 +143,10 @@ impl Setup {
         reloadable: Reloadable,
         found: &mut Findings,
     ) -> Option<Setup> {
+        let lacks_key = !options.has_key() && !found.is_partial;
+        if lacks_key && let Some(refusal) = &options.ignored_key_flag {
+            found.add(StopsStart, refusal.as_str());
+        }
         let invalid = |problem: Problem| problem.about("Invalid bind address");
         let bind = found.take(StopsStart, address::parse_bind(&options.bind).map_err(invalid));
         let advertise = found.take(StopsStart, advertise(&options));
@@ -163,7 +167,7 @@ impl Setup {
         }
         let key = key.and_then(|key| check_key_size(key, found));
         let replay_window = Some(options.replay_window).filter(|window| !window.is_zero());
-        if replay_window.is_some() && !options.has_key() && !found.is_partial {
+        if replay_window.is_some() && lacks_key {
             let problem = "replay_window requires encryption: configure a key, or remove replay_window";
             found.add(StopsStart, problem);
         }

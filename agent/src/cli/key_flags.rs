@@ -1,0 +1,118 @@
+//! Finds key flags that the flag parser would miss, so that a slip on the command line cannot turn encryption off.
+
+use std::ffi::{OsStr, OsString};
+
+use clap::Command;
+
+use super::flags;
+use crate::daemon::config::options::{KEY_OPTIONS, TABLE};
+use fyrd_runtime::problem::Problem;
+
+/// Fails if a key flag would become the value of another flag. Call this before the parser, whose errors quote values.
+pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<(), Problem> {
+    let mut rest = words.iter();
+    while let Some(word) = rest.next()
+        && let Some(flag) = flags::find(command, word)
+    {
+        let name = flag.get_id().as_str();
+        let mut value = word;
+        if !flags::is_boolean(flag)
+            && !word.as_encoded_bytes().contains(&b'=')
+            && let Some(next) = rest.next()
+        {
+            if let Some(key_flag) = named_by(next) {
+                return Err(format!(
+                    "-{name} has no value, so it would take -{key_flag} as its value. Give -{name} a value, or remove \
+                     it; an unset shell variable can cause this"
+                )
+                .into());
+            }
+            value = next;
+        }
+        // A handler's command may have quotes and flags of its own.
+        if name != "event-handler"
+            && let Some(key_flag) = after_quote(value)
+        {
+            return Err(format!(
+                "the value of -{name} contains a quote followed by -{key_flag}, which would be ignored. On Windows, a \
+                 backslash before the closing quote escapes it; remove that backslash"
+            )
+            .into());
+        }
+    }
+    Ok(())
+}
+
+/// The first key flag among arguments that the parser ignores.
+pub(super) fn find(words: &[OsString]) -> Option<&'static str> {
+    words
+        .iter()
+        .find_map(|word| named_by(word).or_else(|| after_quote(word)))
+}
+
+fn named_by(word: &OsStr) -> Option<&'static str> {
+    // When a command's lines are joined, a leftover backslash makes the space part of the next flag.
+    let name = flags::name(word.to_string_lossy().trim_start().as_ref())?;
+    let entry = TABLE.iter().find(|entry| entry.flag == name)?;
+    KEY_OPTIONS.contains(&entry.key).then_some(entry.flag)
+}
+
+/// Windows passes `-handler-dir="C:\dir\" -encrypt=KEY` as one argument with a quote in it.
+fn after_quote(word: &OsStr) -> Option<&'static str> {
+    if !cfg!(windows) {
+        return None;
+    }
+    let word = word.to_string_lossy();
+    let (_, swallowed) = word.split_once('"')?;
+    swallowed
+        .split([' ', '\t', '"'])
+        .find_map(|part| named_by(part.as_ref()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::agent;
+
+    /// `|` separates the arguments.
+    fn is_refused(line: &str) -> bool {
+        let words: Vec<OsString> = line.split('|').map(OsString::from).collect();
+        refuse_swallowed(&agent::define(), &words).is_err()
+    }
+
+    #[test]
+    fn only_a_separate_value_swallows_a_key_flag() {
+        assert!(is_refused("-node|a|-rejoin|--tag|--keyring-file|ring"));
+        assert!(is_refused("-event-handler|-encrypt-file=key"));
+        for line in [
+            "-rejoin|-encrypt=KEY",
+            "-node=|-encrypt=KEY",
+            "-node||-encrypt=KEY",
+            "-node|-tag|-encrypt=KEY",
+            "-tag=-encrypt=yes",
+            "-tag|encrypt=yes",
+            "-tag|-encrypted=yes",
+            "--|-tag|-encrypt=KEY",
+        ] {
+            assert!(!is_refused(line), "{line}");
+        }
+    }
+
+    #[test]
+    fn an_escaped_quote_swallows_a_key_flag_on_windows() {
+        for line in [
+            r#"-handler-dir=C:\dir" -encrypt=KEY"#,
+            r#"-snapshot|C:\a b" -rejoin --keyring-file ring"#,
+        ] {
+            assert_eq!(is_refused(line), cfg!(windows), "{line}");
+            assert_eq!(find(&[line.into()]).is_some(), cfg!(windows), "{line}");
+        }
+        for line in [
+            r#"-event-handler="C:\a b\backup.exe" -encrypt"#,
+            r#"-tag=flags=a -encrypt "b""#,
+            r#"-handler-dir=C:\dir" -rejoin"#,
+        ] {
+            assert!(!is_refused(line), "{line}");
+        }
+    }
+}
