@@ -28,7 +28,9 @@ pub(super) fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsStrin
             Some(_) => {
                 if let Some(next) = rest.as_slice().first()
                     && looks_split(&word, next)
-                    && (is_cut_short(&word, next) || !can_be_positional(define, positionals, rest.as_slice()))
+                    && (is_cut_short(&word, next)
+                        || is_filter(&word) && rest.len() > 1
+                        || !can_be_positional(define, positionals, rest.as_slice()))
                 {
                     word.push(next);
                     rest.next();
@@ -59,6 +61,15 @@ fn is_cut_short(flag: &OsStr, next: &OsStr) -> bool {
             .is_ok(),
         None => false,
     }
+}
+
+/// True for the flags whose values often have dots. `-node=web .example load` is more likely a split host name than the
+/// query `.example`.
+fn is_filter(flag: &OsStr) -> bool {
+    matches!(
+        flag.to_string_lossy().split_once('='),
+        Some(("-node" | "-tag", _))
+    )
 }
 
 /// True if the command can use the first word of `rest`, which starts with `.` or `[`, after `before` other positional
@@ -127,6 +138,8 @@ mod tests {
         check("join -rpc-auth=a|.b host");
         check("query -timeout=0|.5s load");
         check("query -node=web|.example load now");
+        check("query -node=web|.example load");
+        check("query -tag=version=1|.2 load");
         check("keys rotate -without=web|.example");
         check(r"render -members=m|.json .\hosts.j2");
         check(r"snapshot export -output=serf|.txt .\state");
@@ -141,6 +154,8 @@ mod tests {
     fn positional_arguments_that_start_with_a_dot_or_a_bracket_stay() {
         check("event -rpc-addr=localhost:7373 .hidden [1]");
         check("query -node=web .hidden");
+        check("query --node=web .hidden payload");
+        check("query -format=json .hidden payload");
         check("join -rpc-addr=localhost:7373 [::1]:7946 [::2]:7946");
         check("ping -rpc-auth=token [::1]:7946");
         check("owner -tag=role=web .job");
