@@ -46,7 +46,7 @@ pub(super) fn define() -> Command {
             "Manage the encryption keys of the whole cluster.\n\n\
              install\tAdd a key to every member's keyring.\n\
              use\tMake an installed key the primary key.\n\
-             remove\tRemove an old key. Refuses if that could lock out a member, even one that is down.\n\
+             remove\tRemove an old key. Refuses if that could lock out a live or failed member.\n\
              list\tList the installed keys and how many members have each.\n\
              rotate\tReplace the current key: install a new key, use it, and remove the old one. Generates \
              the new key unless you supply one.\n\n\
@@ -54,9 +54,10 @@ pub(super) fn define() -> Command {
              you can refer to an installed key by its fingerprint. A command fails unless every live \
              member confirms it. It is safe to run a failed command again.\n\n\
              Run 'rotate' on one host only: rotations that start at the same time can stop each other. \
-             A rotation waits for all members to confirm each step. If a member is down, the rotation stops \
+             A rotation waits for all members to confirm each step. If a member has failed, the rotation stops \
              safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to 30s for \
-             a member that has just left, in case it is restarting.\n\n\
+             a member that has just left, in case it is restarting. Members that have left, such as hosts that \
+             were shut down cleanly, only cause a warning, and are locked out if they miss the new key.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
              Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' has \
@@ -150,7 +151,7 @@ fn rotation_flags() -> [Arg; 6] {
             "<duration>",
             "Do not wait for failed members. If they return within this time, such as 336h, they fetch the \
              new key automatically. Hosts that return later need the recovery tokens that the command \
-             prints.",
+             prints. Requires agents with -keyring-file.",
         ),
         flags::list(
             "without",
@@ -258,15 +259,24 @@ async fn run_flag(
         terminal.line("");
         Failure::Error(problem.about(wording.failure))
     })?;
+    let mut warning = None;
     if let KeyOperation::Remove(text) = &operation
         && !flags.is_set("force")
         && let Ok(key) = Key::parse(text)
     {
-        check_removal(terminal, client, &key).await?;
+        let survey = check_removal(terminal, client, &key).await?;
+        warning = guard::nothing_to_remove(&key, &survey);
     }
+    let installs = matches!(operation, KeyOperation::Install(_));
     let cuts_off = operation.cuts_off();
     let response = perform_or_show(terminal, client, operation, wording, print_keys).await?;
     terminal.line(format!("==> {}", wording.success));
+    if let Some(warning) = warning {
+        terminal.help(&warning);
+    }
+    if installs {
+        missed::tell_not_installed(terminal, client).await;
+    }
     if cuts_off {
         missed::tell(terminal, client, &response).await;
         restart::warn(terminal, client).await;
@@ -325,6 +335,7 @@ async fn change(
         return Ok(());
     }
     terminal.line(format!("==> {}", wording.start));
+    let mut warning = None;
     let operation = match verb {
         Verb::Install => {
             let key = Key::parse(word).map_err(rpc::failed(wording.failure))?;
@@ -352,13 +363,21 @@ async fn change(
                     }
                     KeyOperation::Use(key.to_text())
                 }
-                _ => KeyOperation::Remove(key.to_text()),
+                _ => {
+                    warning = guard::nothing_to_remove(&key, &survey);
+                    KeyOperation::Remove(key.to_text())
+                }
             }
         }
     };
     let response = perform(terminal, client, operation, wording).await?;
     terminal.line(format!("==> {}", wording.success));
-    if verb != Verb::Install {
+    if let Some(warning) = warning {
+        terminal.help(&warning);
+    }
+    if verb == Verb::Install {
+        missed::tell_not_installed(terminal, client).await;
+    } else {
         missed::tell(terminal, client, &response).await;
     }
     tell_absent(terminal, client)
@@ -529,7 +548,11 @@ async fn tell_absent(terminal: &mut Terminal<'_>, client: &mut Client) -> Result
     Ok(())
 }
 
-async fn check_removal(terminal: &mut Terminal<'_>, client: &mut Client, key: &Key) -> Result<(), Failure> {
+async fn check_removal(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    key: &Key,
+) -> Result<Survey, Failure> {
     let survey = match request::survey(terminal, client).await {
         Ok(survey) => survey,
         Err(error) => {
@@ -537,7 +560,8 @@ async fn check_removal(terminal: &mut Terminal<'_>, client: &mut Client, key: &K
             return Err(rpc::failed(REMOVE.failure)(error));
         }
     };
-    object(terminal, client, Verb::Remove, key, &survey).await
+    object(terminal, client, Verb::Remove, key, &survey).await?;
+    Ok(survey)
 }
 
 /// Fails if removing or using the key could cut a member off.

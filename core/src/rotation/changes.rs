@@ -82,7 +82,7 @@ impl<R> Changes<R> {
                 (Ok(()), Some(ring)) if request.needs_saving(cx.ring.as_ref(), &ring) => {
                     cx.shared.outputs.push_back(Output::Save {
                         ring: Box::new(ring.clone()),
-                        what: request.what(),
+                        what: request.what(has_same_keys(cx.ring.as_ref(), &ring)),
                     });
                     self.saving = Some((request, receipt, ring));
                 }
@@ -162,12 +162,13 @@ impl Request {
         rewrites || !has_same_keys(old, new)
     }
 
-    fn what(&self) -> String {
+    fn what(&self, is_unchanged: bool) -> String {
         let (done, key) = match self {
             Request::Query { op, key, .. } => {
                 let done = match op {
                     KeyOp::Install => "Installed",
                     KeyOp::Use => "Now encrypting with",
+                    KeyOp::Remove if is_unchanged => "Nothing to remove: this agent does not have",
                     KeyOp::Remove => "Removed",
                     KeyOp::List => "Listed",
                 };

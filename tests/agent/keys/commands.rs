@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::interrupted_rotations::fingerprint;
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, side_by_side};
+use crate::support::{Agent, KEY_16, KEY_24, KEY_32, Kind, Plan, all_alive, all_see, side_by_side};
 
 fn plan(name: &str) -> Plan {
     Plan::new(Kind::Fyrd, name)
@@ -36,6 +36,48 @@ fn the_advice_for_a_host_that_joined_after_the_install_works() {
     assert!(refused.stderr.contains("repeat 'keys install'"), "{refused:?}");
     a.cli(&["keys", "install", KEY_16]).success();
     a.cli(&["keys", "use", KEY_16]).success();
+}
+
+#[test]
+fn an_install_names_the_members_that_have_left_while_they_can_still_return() {
+    let a = plan("a").start();
+    let mut b = plan("b").join(&a).start();
+    all_alive(&[&a, &b]);
+    b.cli(&["leave"]).success();
+    b.ended();
+    all_see(&[&a], &[("a", "alive"), ("b", "left")]);
+    for form in ["install", "-install"] {
+        let installed = a.cli(&["keys", form, KEY_16]);
+        assert!(installed.stderr.contains("b has left"), "{installed:?}");
+        assert!(installed.success().ends_with("Successfully installed key!\n"));
+    }
+    b.restart();
+    all_alive(&[&a, &b]);
+    assert_eq!(a.cli(&["keys", "install", KEY_16]).stderr, "");
+    a.cli(&["keys", "use", KEY_16]).success();
+}
+
+#[test]
+fn the_removal_of_a_key_that_no_member_has_says_so() {
+    let agent = plan("a").arg("-snapshot=state").start();
+    for form in ["remove", "-remove"] {
+        let removed = agent.cli(&["keys", form, KEY_24]);
+        assert!(removed.stderr.contains("no member had the key"), "{removed:?}");
+        assert!(removed.success().ends_with("Successfully removed key!\n"));
+        agent.cli(&["keys", "install", KEY_16]).success();
+        assert_eq!(agent.cli(&["keys", form, KEY_16]).stderr, "");
+    }
+    agent.says_times(&format!("Removed key {}", fingerprint(KEY_16)), 2);
+    assert_eq!(agent.times_said("Removed key"), 2);
+}
+
+#[test]
+fn an_offline_rotation_without_a_keyring_file_says_what_to_do_instead() {
+    let refused = plan("a").start().cli(&["keys", "rotate", "-offline=1h"]);
+    assert!(
+        refused.code == Some(1) && refused.stdout.contains("Rotate without -offline"),
+        "{refused:?}"
+    );
 }
 
 /// Three agents, of which `c` is frozen. Probes are off, so it stays listed as alive.

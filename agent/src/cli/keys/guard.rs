@@ -67,6 +67,17 @@ pub(super) fn still_used(key: &Key, survey: &Survey) -> Option<String> {
     })
 }
 
+/// The warning after the removal of a key that no member had. The key that the operator meant is still valid then.
+pub(super) fn nothing_to_remove(key: &Key, survey: &Survey) -> Option<String> {
+    (survey.holders(key) == 0 && !survey.is_truncated).then(|| {
+        format!(
+            "Warning: no member had the key {}, so nothing was removed. 'fyrd keys list' shows the keys that are \
+             still valid.\n",
+            name(key)
+        )
+    })
+}
+
 pub(super) fn removal_advice(key: &Key) -> String {
     format!(
         "cannot confirm that every member has a key other than {}; a member without one would be locked out. \
@@ -158,5 +169,12 @@ mod tests {
                 Some(text) => assert!(found.concat().contains(text), "row {number}: {found:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_truncated_list_does_not_show_that_no_member_had_a_key() {
+        let key = K1.parse().unwrap();
+        assert!(nothing_to_remove(&key, &survey(&[(K2, 3)], 3, &[])).is_some());
+        assert!(nothing_to_remove(&key, &truncated(&[(K2, 3)])).is_none());
     }
 }

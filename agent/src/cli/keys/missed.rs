@@ -48,12 +48,29 @@ pub(super) async fn await_restarts(
 
 /// Warns on stderr about the members that have left and are not among `told`, and adds them there.
 pub(super) async fn tell_left(terminal: &mut Terminal<'_>, client: &mut Client, told: &mut BTreeSet<String>) {
-    // The next request of the rotation reports an error, if there is one.
-    let members = counted(client).await.unwrap_or_default().into_iter();
-    let names = members.filter(|member| member.status == "left" && told.insert(member.name.clone()));
-    if let Some(text) = left(&names.map(|member| member.name).collect()) {
+    let mut names = members_that_left(client).await;
+    names.retain(|name| told.insert(name.clone()));
+    if let Some(text) = left(&names) {
         terminal.help(&format!("{text} {}\n", advice(client).await));
     }
+}
+
+/// Warns on stderr about the members that have left, while they can still return with their old key.
+pub(super) async fn tell_not_installed(terminal: &mut Terminal<'_>, client: &mut Client) {
+    if let Some(text) = left(&members_that_left(client).await) {
+        terminal.help(&format!(
+            "{text} Before 'keys use', start any host that must return, and repeat 'keys install'.\n"
+        ));
+    }
+}
+
+async fn members_that_left(client: &mut Client) -> BTreeSet<String> {
+    // The names are only for a warning, so an error does not fail the command.
+    let members = counted(client).await.unwrap_or_default().into_iter();
+    members
+        .filter(|member| member.status == "left")
+        .map(|member| member.name)
+        .collect()
 }
 
 async fn advice(client: &mut Client) -> &'static str {

@@ -16,6 +16,11 @@ use crate::rpc::types::{HostReport, HostsRequest, RotateAction};
 /// The number of former members that are named, the last seen first.
 const FORMER_MEMBERS: usize = 50;
 
+/// The error if the agent has no host key.
+pub(super) const NO_KEYRING_FILE: &str = "-offline needs host keys, and this agent has no keyring_file or cannot \
+    write to that file's directory. Rotate without -offline: first start the failed members, or remove them with \
+    'fyrd force-leave NAME' and configure the new key on them later";
+
 /// Reads the flag.
 pub(super) fn duration(flags: &Flags) -> Result<Option<Duration>, Failure> {
     let nanos = flags

@@ -52,6 +52,9 @@ async fn lead(
     options: &Options,
     again: &mut String,
 ) -> Result<(), Stop> {
+    if options.offline.is_some() && !progress::has_host_keys(client).await {
+        return Err(Stop::Error(offline::NO_KEYRING_FILE.into()));
+    }
     let offline = Offline::list(terminal, client, options.offline).await?;
     let start = RotateRequest {
         action: RotateAction::Start,
