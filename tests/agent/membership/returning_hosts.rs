@@ -71,7 +71,7 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
     let names = ["h1 uses a different key", "h2 uses a different key"];
     assert!(names.iter().any(|name| reason.body.contains(name)), "{reason:?}");
     h3.says("uses a different key");
-    assert_eq!(h3.times_said("is not named"), 0);
+    assert_eq!(h3.times_said("not joining it"), 0);
     h3.signal("INT");
     h3.ended();
     std::fs::copy(keyring(&folder, "h1"), keyring(&folder, "h3")).expect("a copy");

@@ -228,7 +228,7 @@ impl Joins {
                 let exchange = Exchange::Identify(id, to, Arc::from(name));
                 return cx.dial(exchange, to, empty_state(), cx.config.profile.tcp_timeout);
             }
-            _ => stranger(cx, to, name),
+            _ => unidentified(cx, to, name),
         };
         self.end_target(cx, members, id, to, Err(failure));
     }
@@ -260,7 +260,10 @@ impl Joins {
         if there.any(|node| !cx.is_me(node.name) && (is_lone_seed || is_known(node.name))) {
             return dial(cx, members, id, to, self.mode);
         }
-        let failure = stranger(cx, to, name);
+        let failure = match list {
+            Some(_) => stranger(cx, to, name),
+            None => unidentified(cx, to, name),
+        };
         self.end_target(cx, members, id, to, Err(failure));
     }
 
@@ -347,4 +350,13 @@ fn stranger(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
         warn!(target: "memberlist", "The node at {to} is not named {name}; not joining it");
     }
     Failure::protocol(format!("the node at that address is not named {name}"))
+}
+
+/// Like [`stranger`], for a target that has not told its name. A node with another label answers nothing.
+fn unidentified(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
+    let reason = format!("does not answer as {name}, so its -label or its name may differ");
+    if cx.troubles.repeats.again(Trouble::Stranger, name) {
+        warn!(target: "memberlist", "The node at {to} {reason}; not joining it");
+    }
+    Failure::protocol(format!("the node at that address {reason}"))
 }
