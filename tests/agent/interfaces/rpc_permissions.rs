@@ -93,7 +93,11 @@ fn programs_written_for_serf_read_by_tcp_and_command_from_handlers() {
 fn an_agent_whose_key_every_user_can_read_says_so() {
     let agent = Plan::new(Kind::Fyrd, "n1").key(Some(KEY_32)).start();
     agent.says("[INFO] agent.ipc: Any user on this host can read the encryption key");
-    let line = "\"rpc_socket\": \"/run/fyrd/rpc.sock\"";
+    let line = if tempfile::tempfile_in("/run/fyrd").is_ok() {
+        "\"rpc_socket\": \"/run/fyrd/rpc.sock\""
+    } else {
+        "set FYRD_RPC_AUTH"
+    };
     assert!(agent.info()["encryption"]["rpc_warning"].contains(line));
     assert!(!agent.info().contains_key("doubts"));
     let checked = Kind::Fyrd.run(&[

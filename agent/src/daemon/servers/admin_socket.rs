@@ -33,18 +33,33 @@ pub(crate) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
         (false, Some(_)) => Some(format!(
             "Anyone who can reach {rpc_addr} can read members, tags and statistics: set rpc_auth to require a token"
         )),
-        (true, None) if is_encrypted => Some(if cfg!(unix) {
-            format!(
-                "Any user on this host can read the encryption key and control the cluster: set \"rpc_socket\": \
-                 \"{SYSTEM_ORDERS_SOCKET}\" in the configuration to restrict this to root and the agent's group"
-            )
-        } else {
-            "Any user on this host can read the encryption key and control the cluster: set rpc_auth in 00-rpc.json \
-             in the service's directory, where commands run by administrators will find it"
-                .to_owned()
-        }),
+        (true, None) if is_encrypted => Some(format!(
+            "Any user on this host can read the encryption key and control the cluster: {}",
+            advice(SYSTEM_ORDERS_SOCKET)
+        )),
         (true, _) => None,
     }
+}
+
+/// How to keep local users out. An agent does not start with a socket that it cannot create, and usually only a service
+/// has the directory for it.
+#[cfg(unix)]
+fn advice(socket: &str) -> String {
+    use nix::unistd::{AccessFlags, access};
+    let directory = std::path::Path::new(socket).parent();
+    if directory.is_some_and(|directory| access(directory, AccessFlags::W_OK).is_ok()) {
+        format!(
+            "set \"rpc_socket\": \"{socket}\" in the configuration to restrict this to root and the agent's group"
+        )
+    } else {
+        "set FYRD_RPC_AUTH to the same secret token for the agent and for commands".to_owned()
+    }
+}
+
+#[cfg(not(unix))]
+fn advice(_socket: &str) -> &'static str {
+    "set rpc_auth in 00-rpc.json in the service's directory, where commands run by administrators will find it. \
+     Without the service, set FYRD_RPC_AUTH to the same secret token for the agent and for commands"
 }
 
 #[cfg(test)]
@@ -105,5 +120,14 @@ mod tests {
     fn each_token_is_new() {
         let (one, other) = (make_token().unwrap(), make_token().unwrap());
         assert!(one != other && one.expose().len() > 40);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_socket_is_advised_only_where_the_agent_can_create_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().display();
+        assert!(advice(&format!("{path}/rpc.sock")).contains("rpc_socket"));
+        assert!(advice(&format!("{path}/missing/rpc.sock")).contains("FYRD_RPC_AUTH"));
     }
 }
