@@ -1,5 +1,8 @@
 //! The Prometheus text format (0.0.4), for clients that ask for it. In this format, the help and type of a
 //! counter stand under its name with `_total`. In OpenMetrics, they stand under the name without `_total`.
+//!
+//! This converts the OpenMetrics output, because the encoder that `prometheus_client` has for this format writes a
+//! histogram bucket as `le="1"` instead of `le="1.0"`. The two formats would then yield different series.
 
 use hyper::HeaderMap;
 use hyper::header;
