@@ -184,8 +184,8 @@ impl KeyStore {
         (primary != configured).then(|| {
             format!(
                 "This agent used the key {primary} from its stored keyring instead of the configured key \
-                 {configured}, which is normal after a rotation. Only if 'fyrd keys list' on a member shows \
-                 {configured} and not {primary}, delete {files} and start again."
+                 {configured}, which is normal after a rotation. If the cluster uses neither, configure its current \
+                 key. Only if it uses {configured} ('fyrd keys list' on a member), delete {files}."
             )
         })
     }
