@@ -186,6 +186,7 @@ pub(crate) struct Silent {
     pub isolation: Vec<bool>,
     /// The digest of the layer above.
     pub digest: Vec<u8>,
+    pub gap: Option<u64>,
     /// The members that have failed, with the times of their failure.
     pub failed: Vec<(Time, Arc<Facts>)>,
     /// The nodes that have pinged this node by its name.
@@ -258,6 +259,9 @@ impl Delegate for Silent {
     }
     fn is_exchange_due(&mut self) -> bool {
         std::mem::take(&mut self.is_exchange_due)
+    }
+    fn gap(&self) -> Option<u64> {
+        self.gap
     }
     fn wants_older_events(&self, _: &[u8]) -> bool {
         false

@@ -670,7 +670,6 @@ impl Liveness {
     fn end_cut(&mut self, cx: &mut Context<'_>, is_over: bool) {
         if is_over && self.cut_off.end() && !self.view.members.is_withdrawn {
             cx.above.isolation_changed(cx.now, false);
-            self.after_outage.request_check(cx);
         }
     }
 

@@ -75,7 +75,7 @@ impl Serf {
     /// Makes the queries to single members use a new Lamport time. A member that has restarted from a snapshot of Serf
     /// refuses all earlier ones.
     pub(crate) fn advance_query_clock(&mut self) {
-        self.queries.advance_clocks(&mut self.cx);
+        self.queries.clock.stamp();
     }
 
     /// Ends a query of this node before its timeout.

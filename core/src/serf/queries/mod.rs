@@ -152,14 +152,9 @@ impl Queries {
     /// used up: after a restart, Serf refuses every time that it has seen.
     pub fn note_accepted(&mut self, cx: &mut Context, ltime: u64) {
         if ltime == self.clock.time() {
-            self.advance_clocks(cx);
+            self.clock.witness(ltime);
+            self.broadcast_time(cx, ltime);
         }
-    }
-
-    /// Uses up the next Lamport time, on all members.
-    pub fn advance_clocks(&mut self, cx: &mut Context) {
-        let ltime = self.clock.stamp();
-        self.broadcast_time(cx, ltime);
     }
 
     fn broadcast_time(&mut self, cx: &mut Context, ltime: u64) {

@@ -46,7 +46,7 @@ impl AfterOutage {
         }
     }
 
-    /// Call this when the direct ping that was sent at this time has got its ack, unless this node is isolated.
+    /// Call this when the direct ping that was sent at this time has got its ack.
     pub fn note_contact(&mut self, pinged: Time) {
         if !self.is_check_due {
             self.last_contact = pinged;
@@ -64,13 +64,8 @@ impl AfterOutage {
     /// stream, a single packet was lost, unless a silence has ended in between.
     pub fn note_missed_ack(&mut self, cx: &Context<'_>, pinged: Time, has_stream_ack: bool) {
         if !has_stream_ack || pinged < self.silent_until {
-            self.request_check(cx);
+            self.is_check_due = !cx.config.profile.behaves_as_serf();
         }
-    }
-
-    /// Call this when an isolation ends.
-    pub fn request_check(&mut self, cx: &Context<'_>) {
-        self.is_check_due = !cx.config.profile.behaves_as_serf();
     }
 
     /// Call this for each datagram of a peer.
@@ -157,7 +152,9 @@ mod tests {
         liveness.handle_alive(&mut lab.at(at(0)), &alive("left", 3, 1));
         liveness.dead(&mut lab.at(at(0)), "left", 1, "left");
         liveness.view.repair.note_exchange(&lab.at(at(0)), 3);
-        liveness.after_outage.request_check(&lab.at(at(0)));
+        liveness
+            .after_outage
+            .note_missed_ack(&lab.at(at(0)), at(0), false);
         let addr = |host| Some(SocketAddr::from(([10, 0, 0, host], 7946)));
         for (millis, host, pings) in [
             (999, 2, 0),

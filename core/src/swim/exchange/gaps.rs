@@ -69,3 +69,25 @@ impl Gaps {
         cx.timers.set(next, Timer::Gap);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::swim::testing::start;
+    use crate::time::Time;
+
+    #[test]
+    fn a_new_gap_does_not_wait_for_the_long_pause_of_the_last_one() {
+        for (attempts, gap, expected) in [(5, 2, (Some(2), 0)), (5, 1, (Some(1), 5)), (1, 2, (Some(1), 1))] {
+            let (_, mut lab) = start(1);
+            let mut gaps = Gaps {
+                watched: Some(1),
+                attempts,
+                ..Gaps::default()
+            };
+            lab.gap = Some(gap);
+            gaps.watch(&mut lab.at(Time::ZERO));
+            assert_eq!((gaps.watched, gaps.attempts), expected);
+        }
+    }
+}

@@ -433,9 +433,7 @@ impl Prober {
         let view = &mut liveness.view;
         // An ack that another member has relayed does not tell what the target knows.
         if !probe.indirect_sent {
-            if !liveness.cut_off.is_told() {
-                liveness.after_outage.note_contact(probe.sent);
-            }
+            liveness.after_outage.note_contact(probe.sent);
             liveness.suspects.observers.note(ack);
             self.turns.hear(ack.turn);
             let differs = view.repair.compare(cx, &mut view.members, ack.digest);

@@ -14,6 +14,13 @@ const LARGE: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
 /// The number of [`LARGE`] events that exceeds the limits for held and for remembered events.
 const TOO_MANY: u64 = (HELD_EVENT_BYTES_MAX / LARGE.len()) as u64;
 
+/// A node that has joined a cluster without events.
+fn joined() -> Serf {
+    let mut serf = fresh();
+    serf.events.admission.raise_floor(1);
+    serf
+}
+
 /// An event arrives that follows its sender's event "own" at Lamport time 1.
 fn gossip_second(serf: &mut Serf) {
     let mut message = user_message(&event(2));
@@ -44,7 +51,7 @@ fn an_event_waits_for_its_predecessor_as_for_any_gap_while_that_can_arrive() {
         ),
     ];
     for (row, (release, delivered)) in table.into_iter().enumerate() {
-        let mut serf = fresh();
+        let mut serf = joined();
         // The event of another sender hides the gap.
         gossip(&mut serf, event(1));
         gossip_second(&mut serf);
@@ -71,7 +78,7 @@ fn no_event_waits_for_a_predecessor_from_before_the_ring() {
 
 #[test]
 fn the_wait_for_a_predecessor_has_its_own_timeout() {
-    let mut serf = fresh();
+    let mut serf = joined();
     gossip(&mut serf, event(1));
     gossip(&mut serf, event(3));
     assert_eq!(handled(&mut serf), [1]);
@@ -87,9 +94,7 @@ fn the_wait_for_a_predecessor_has_its_own_timeout() {
 
 #[test]
 fn a_predecessor_that_also_leaves_a_gap_is_missed_once() {
-    let mut serf = fresh();
-    push_pull(&mut serf, &[]);
-    serf.events.admission.raise_floor(1);
+    let mut serf = joined();
     gossip_second(&mut serf);
     assert_eq!(handled(&mut serf), [0; 0]);
     serf.handle_tick(after(13_000));

@@ -125,7 +125,7 @@ pub(super) fn gossiped(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
 
 #[test]
 fn an_event_names_its_predecessor_after_any_pause_while_that_is_in_the_ring() {
-    for (ltime, is_as_serf, previous) in [(513, false, Some(1)), (514, false, None), (2, true, None)] {
+    for (ltime, is_as_serf, previous) in [(512, false, Some(1)), (513, false, None), (2, true, None)] {
         let mut serf = fresh();
         if is_as_serf {
             behave_as_serf(&mut serf);
