@@ -256,7 +256,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
         (Some(log), Some(read)) if !log.is_whole => log.merge(read),
         (Some(image), _) | (None, Some(image)) => image,
         // The store may be undamaged and complete, so no new store may take its place.
-        (None, None) if is_refused(&reason) && log.exists => {
+        (None, None) if is_refused(&reason) => {
             return Err(open_error(&directory.store, reason));
         }
         (None, None) => Image::default(),
