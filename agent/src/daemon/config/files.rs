@@ -478,15 +478,8 @@ pub fn warn_if_exposed(path: &str) {
     }
 }
 
-/// Returns a warning if every user of this host can read a file with a key or a token. Access for the file's
-/// group causes no warning, because files of root are often made readable for the service's group.
 #[cfg(unix)]
-pub fn exposed(path: &str) -> Option<String> {
-    use std::os::unix::fs::PermissionsExt;
-    const OTHERS_READ: u32 = 0o004;
-    let is_exposed = fs::metadata(path).is_ok_and(|meta| meta.permissions().mode() & OTHERS_READ != 0);
-    is_exposed.then(|| format!("{path} contains secrets and is world-readable; run: chmod 600 {path}"))
-}
+pub use super::world_readable::exposed;
 
 #[cfg(windows)]
 pub use super::permissions::exposed;

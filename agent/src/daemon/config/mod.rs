@@ -12,3 +12,5 @@ pub mod paths;
 pub mod permissions;
 pub mod schema;
 pub mod seeds;
+#[cfg(unix)]
+mod world_readable;

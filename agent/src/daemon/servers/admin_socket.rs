@@ -42,7 +42,7 @@ pub(crate) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
 }
 
 /// How to keep local users out. An agent does not start with a socket that it cannot create, and usually only a service
-/// has the directory for it.
+/// has the directory for it. The agent reads the first variable, and handlers inherit the second.
 #[cfg(unix)]
 fn advice(socket: &str) -> String {
     use nix::unistd::{AccessFlags, access};
@@ -52,14 +52,14 @@ fn advice(socket: &str) -> String {
             "set \"rpc_socket\": \"{socket}\" in the configuration to restrict this to root and the agent's group"
         )
     } else {
-        "set FYRD_RPC_AUTH to the same secret token for the agent and for commands".to_owned()
+        "set FYRD_RPC_AUTH and SERF_RPC_AUTH to one secret token, for the agent and commands".to_owned()
     }
 }
 
 #[cfg(not(unix))]
 fn advice(_socket: &str) -> &'static str {
     "set rpc_auth in 00-rpc.json in the service's directory, where commands run by administrators will find it. \
-     Without the service, set FYRD_RPC_AUTH to the same secret token for the agent and for commands"
+     Without the service, set FYRD_RPC_AUTH and SERF_RPC_AUTH to one secret token, for the agent and commands"
 }
 
 #[cfg(test)]

@@ -1,0 +1,43 @@
+//! The warning about a file with secrets that every user can read, on Unix.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use fyrd_keys::replace::parent;
+use nix::unistd::{Gid, Group, getegid, geteuid};
+
+/// Returns a warning if every user of this host can read a file with a key or a token. Access for the file's
+/// group causes no warning, because files of root are often made readable for the service's group.
+pub fn exposed(path: &str) -> Option<String> {
+    let file = fs::metadata(path).ok()?;
+    if file.mode() & OTHERS_READ == 0 {
+        return None;
+    }
+    let command = match needed_group(path, file.uid()) {
+        Some(group) => format!("chgrp {} {path} && chmod 640 {path}", name_of(group)),
+        None => format!("chmod 600 {path}"),
+    };
+    Some(format!(
+        "{path} contains secrets and is world-readable; run: {command}"
+    ))
+}
+
+/// The group that must keep its access, if the agent does not run as the file's owner.
+fn needed_group(path: &str, owner: u32) -> Option<Gid> {
+    if !geteuid().is_root() {
+        return (geteuid().as_raw() != owner).then(getegid);
+    }
+    // Root may be validating the files of a service, whose group has their directory.
+    let group = fs::metadata(parent(path.as_ref())).ok()?.gid();
+    (owner == ROOT && group != ROOT).then(|| Gid::from_raw(group))
+}
+
+fn name_of(group: Gid) -> String {
+    match Group::from_gid(group) {
+        Ok(Some(entry)) => entry.name,
+        _ => group.to_string(),
+    }
+}
+
+const OTHERS_READ: u32 = 0o004;
+const ROOT: u32 = 0;
