@@ -8,6 +8,10 @@ use super::flags;
 use crate::daemon::config::options::{KEY_OPTIONS, TABLE};
 use fyrd_runtime::problem::Problem;
 
+/// Ends each refusal, because the other hosts may have started with the same slip.
+pub(super) const IF_PLAINTEXT: &str =
+    "If the cluster runs in plaintext, remove the key flag too, or this host will be isolated";
+
 /// Fails if a key flag would become the value of another flag. Call this before the parser, whose errors quote values.
 pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<(), Problem> {
     let mut rest = words.iter();
@@ -23,7 +27,7 @@ pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<
             if let Some(key_flag) = named_by(next) {
                 return Err(format!(
                     "-{name} has no value, so it would take -{key_flag} as its value. Give -{name} a value, or remove \
-                     it; an unset shell variable can cause this"
+                     it; an unset shell variable can cause this. {IF_PLAINTEXT}"
                 )
                 .into());
             }
@@ -35,7 +39,7 @@ pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<
         {
             return Err(format!(
                 "the value of -{name} contains a quote followed by -{key_flag}, which would be ignored. On Windows, a \
-                 backslash before the closing quote escapes it; remove that backslash"
+                 backslash before the closing quote escapes it; remove that backslash. {IF_PLAINTEXT}"
             )
             .into());
         }

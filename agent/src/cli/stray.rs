@@ -4,7 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 
 use super::flags::Flags;
-use super::{key_flags, powershell};
+use super::key_flags::{self, IF_PLAINTEXT};
+use super::powershell;
 
 /// The first ignored argument. It is displayed by its position if it could be a key.
 pub(super) struct Stray<'a> {
@@ -50,7 +51,8 @@ impl<'a> Stray<'a> {
             )
         };
         Some(format!(
-            "Refusing to start without encryption: -{key_flag} would be ignored, because {slip}"
+            "Refusing to start without encryption: -{key_flag} would be ignored, because {slip}. \
+             {IF_PLAINTEXT}"
         ))
     }
 
