@@ -146,13 +146,15 @@ fn run<S: AsRef<OsStr>>(program: &str, words: &[S], environment: &[(&str, &str)]
 fn compare<S: AsRef<OsStr> + std::fmt::Debug>(words: &[S], environment: &[(&str, &str)]) -> Outcome {
     let serf = run(Kind::Serf.program(), words, environment);
     let mut fyrd = run(FYRD, words, environment);
-    // After a key change, Fyrd adds one line: Serf's agents cannot report whether they keep the key over a restart.
-    if fyrd
-        .stderr
-        .starts_with("Warning: cannot tell whether n1 and n2 will keep")
-        && fyrd.stderr.lines().count() == 1
-    {
-        fyrd.stderr.clear();
+    // Fyrd adds these lines after a key change. The second run of a removal finds no key, and Serf's agents cannot report
+    // whether they keep their keys over a restart.
+    for warning in [
+        "Warning: no member had the key",
+        "Warning: cannot tell whether n1 and n2 will keep",
+    ] {
+        if fyrd.stderr.starts_with(warning) {
+            fyrd.stderr = fyrd.stderr.split_inclusive('\n').skip(1).collect();
+        }
     }
     assert_eq!(fyrd, serf, "fyrd (left) and serf (right) differ on {words:?}");
     serf
