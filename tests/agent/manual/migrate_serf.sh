@@ -42,7 +42,7 @@ a_seed_keeps_its_cluster_and_its_dependent_units() {
     unit part PartOf=serf.service
     systemctl start front part
     rejoins replace-binary fyrd
-    rejoins restore-binary go
+    LANGUAGE=zh_CN rejoins restore-binary go
     is_refused 'disabled: app.service' switch-service
     unit app Requires=fyrd.service
     rejoins switch-service fyrd
@@ -68,9 +68,11 @@ failures_and_rollbacks() {
     eventually 'serf members -status=alive | grep gamma'
 
     bad_input_changes_nothing
+    an_init_script_is_referred_to_the_manual
     serf_returns_if_the_copy_fails
     the_user_of_the_unit_can_read_what_a_stopped_agent_left
     lost_members_fail_every_run
+    a_second_run_applies_the_fix
     a_host_that_was_alone_needs_no_member
 }
 
@@ -84,6 +86,15 @@ bad_input_changes_nothing() {
         is_refused '#without-systemd' $subcommand ssh
         SERF_RPC_ADDR=unix:/root/missing is_refused SERF_RPC_ADDR $subcommand
     done
+}
+
+an_init_script_is_referred_to_the_manual() {
+    printf '#!/bin/sh\n' | install /dev/stdin /etc/init.d/old-serf
+    ln -s ../init.d/old-serf /etc/rc3.d/S01old-serf
+    systemctl daemon-reload
+    is_refused '#without-systemd' switch-service old-serf
+    rm /etc/init.d/old-serf /etc/rc3.d/S01old-serf
+    systemctl daemon-reload
 }
 
 serf_returns_if_the_copy_fails() {
@@ -117,6 +128,17 @@ lost_members_fail_every_run() {
     ip route del blackhole 10.0.0.3
     rejoins restore-service go
     [ ! -e $NOTED ]
+}
+
+a_second_run_applies_the_fix() {
+    echo '{"label": "wrong"}' >/etc/serf/label.json
+    MIGRATE_TIMEOUT=3 fails_with 'run this again' replace-binary
+    rm /etc/serf/label.json
+    rejoins replace-binary fyrd
+    pid=$(systemctl show -p MainPID serf)
+    rejoins replace-binary fyrd
+    [ "$(systemctl show -p MainPID serf)" = "$pid" ]
+    rejoins restore-binary go
 }
 
 a_host_that_was_alone_needs_no_member() {
