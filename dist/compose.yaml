@@ -5,6 +5,9 @@
 #     docker compose -f dist/compose.yaml exec --index 1 fyrd fyrd members
 #
 # Restarted containers keep a rotated key. New ones need it in dist/.env; `fyrd keys list -print` shows it.
+#
+# Replicas cannot have fixed hostnames, so a recreated one is a new member, which misses events despite its volume. For
+# lasting use, define one service for each agent, with its own `hostname` and volume.
 services:
   fyrd:
     build:

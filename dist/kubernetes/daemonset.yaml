@@ -10,7 +10,9 @@
 # A new pod has no snapshot, so it starts with the key in the secret. After each key rotation, put the current key there
 # (`fyrd keys list -print`), and replace the pods: kubectl rollout restart daemonset fyrd
 #
-# The image is that of dist/Containerfile.
+# Build the image, and load it onto the nodes, or push it to your registry and change `image` below:
+#
+#     docker build -f dist/Containerfile -t fyrd:0.1.9 .
 apiVersion: v1
 kind: Service
 metadata:

@@ -7,7 +7,9 @@
 # After a key rotation, each volume keeps the new key for as long as the secret stays the same. Before you add replicas,
 # put the current key into the secret (`fyrd keys list -print`), and run: kubectl rollout restart statefulset fyrd
 #
-# The image is that of dist/Containerfile.
+# Build the image, and load it onto the nodes, or push it to your registry and change `image` below:
+#
+#     docker build -f dist/Containerfile -t fyrd:0.1.9 .
 apiVersion: v1
 kind: Service
 metadata:

@@ -347,3 +347,15 @@ fn the_compose_file_forms_a_cluster_that_survives_a_rotation() {
     };
     live(set_up, &[&service["healthcheck"]]);
 }
+
+#[test]
+fn the_documented_build_makes_the_tag_of_the_manifests() {
+    let tag = concat!("fyrd:", env!("CARGO_PKG_VERSION"));
+    let text = |file| std::fs::read_to_string(sources().join("dist").join(file)).expect("a file");
+    let build = format!("build -f dist/Containerfile -t {tag} .");
+    assert!(text("Containerfile").contains(&build));
+    for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
+        assert!(text(file).contains(&build), "{file}");
+        assert!(text(file).contains(&format!("image: {tag}\n")), "{file}");
+    }
+}
