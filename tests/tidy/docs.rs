@@ -27,7 +27,7 @@ const PLACES: [&str; 15] = [
 const SOURCES: [&str; 6] = ["rs", "toml", "py", "sh", "md", "txt"];
 
 /// The pages and headings in docs/ that released binaries, packages and manifests name.
-const RELEASED: [&str; 17] = [
+const RELEASED: [&str; 18] = [
     "README.md",
     "compatibility.md",
     "configuration.md",
@@ -44,6 +44,7 @@ const RELEASED: [&str; 17] = [
     "systems.md#freebsd",
     "systems.md#macos",
     "tuning.md#sizing",
+    "upgrading.md#agents-started-from-powershell",
     "windows.md#permissions",
 ];
 

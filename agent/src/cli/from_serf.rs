@@ -1,5 +1,5 @@
 //! `from-serf`: moves a host from the systemd unit that runs Serf to `fyrd.service`
-//! (docs/compatibility.md#the-migration-script).
+//! (docs/compatibility.md#what-from-serf-does).
 
 #[cfg(target_os = "linux")]
 mod changes;
@@ -40,8 +40,10 @@ pub(super) fn define() -> Command {
              Errors are printed to stderr. The exit code is 1 after an error, and 2 after a usage error.",
         )
         .after_help(
-            "fyrd from-serf -check\n\
-             systemctl disable --now serf && fyrd from-serf && systemctl enable --now fyrd",
+            "# See what would change\n\
+             fyrd from-serf -check\n\
+             # Copy the files, switch the services, and check that the host has rejoined\n\
+             /usr/share/doc/fyrd/examples/migrate-serf switch-service",
         )
         .override_usage("from-serf [options] [DIR]")
         .args([
