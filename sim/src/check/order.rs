@@ -1,6 +1,7 @@
 //! Checks that each host delivers the user events of one sender in order (docs/internals/user-events.md#the-order-of-events).
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::events::KEPT;
@@ -165,12 +166,33 @@ impl InOrder {
             Some("late: no longer among the last 512")
         } else if world
             .hosts()
+            .any(|id| self.has_lost_name(sight, id, late, overtaker))
+        {
+            Some("late: through a member that skipped it and restarted")
+        } else if world
+            .hosts()
             .any(|id| world.host(id).config.profile.behaves_as_serf())
         {
             Some("late: through a Serf member")
         } else {
             None
         }
+    }
+
+    /// Returns true if this host had a successor of `late` only from its snapshot, which has no names, and lacked `late`.
+    fn has_lost_name(&self, sight: &Sight<'_>, id: HostId, late: &Delivery, overtaker: &Delivery) -> bool {
+        let mut starts = sight.world.host(id).sent.starts.iter().map(|(at, _)| *at);
+        let Some(restart) = starts.rfind(|at| *at <= overtaker.at) else {
+            return false;
+        };
+        let had = |ltimes: RangeInclusive<u64>, until: Time| {
+            self.hosts[&id].deliveries.iter().any(|delivery| {
+                delivery.origin.sender == late.origin.sender
+                    && ltimes.contains(&delivery.ltime)
+                    && delivery.at <= until
+            })
+        };
+        had(late.ltime + 1..=overtaker.ltime, restart) && !had(late.ltime..=late.ltime, overtaker.at)
     }
 
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {
