@@ -10,6 +10,7 @@ use crate::serf::coordinate::distance;
 use crate::serf::measures::SerfMeasures;
 use crate::serf::memory::Marks;
 use crate::serf::{Member, MemberStatus, Refusal, Stats, Tags};
+use crate::swim::Outage;
 use crate::swim::measures::SwimMeasures;
 use crate::swim::profile::Profile;
 use crate::time::Time;
@@ -154,6 +155,18 @@ impl Node {
     /// earlier time that still arrive were sent during its absence.
     pub fn missed_before(&self) -> u64 {
         self.serf.missed_before()
+    }
+
+    /// Returns true if peers have handled this user event while they took this node for gone. Ask when it is delivered.
+    #[doc(hidden)]
+    pub fn was_reassigned(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
+        self.serf.was_reassigned(ltime, name, payload)
+    }
+
+    /// The recent outages of other members after the one with this number, oldest first.
+    #[doc(hidden)]
+    pub fn outages_after(&self, number: u64) -> Vec<Outage> {
+        self.swim.outages_after(number)
     }
 
     /// User events before this Lamport time were fetched after the restart, so the last run may have handled them

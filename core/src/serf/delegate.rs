@@ -24,7 +24,7 @@ use crate::time::Time;
 use crate::wire::previous::Predecessors;
 use crate::wire::ranges::Ranges;
 use crate::wire::{
-    EventFlags, FLAG_ACK, PushPullState, SerfMessage, WireCoordinate, add_failures, failures_in,
+    EventFlags, FLAG_ACK, PushPullState, SerfMessage, WireCoordinate, WireFailure, add_failures, failures_in,
     unreadable_event,
 };
 
@@ -36,6 +36,10 @@ impl Serf {
 
     pub(crate) fn keeps_last_key(&self) -> bool {
         self.events.keeps_last_key(&self.members)
+    }
+
+    pub(crate) fn was_reassigned(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
+        self.events.reassigned.contains(ltime, name, payload)
     }
 
     pub(crate) fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
@@ -150,7 +154,7 @@ impl Delegate for Serf {
         }
     }
 
-    fn isolation_changed(&mut self, _now: Time, isolated: bool) {
+    fn isolation_changed(&mut self, now: Time, isolated: bool) {
         if isolated {
             warn!(
                 target: "serf",
@@ -164,6 +168,7 @@ impl Delegate for Serf {
                  marked as failed"
             );
         }
+        self.events.reassigned.note_isolation(now, isolated);
         self.members.note_isolation(isolated);
         self.cx.tell(Event::Isolation { isolated });
     }
@@ -195,6 +200,7 @@ impl Delegate for Serf {
 
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr) {
         self.cx.now = now;
+        self.events.reassigned.note_contact(now);
         self.dialer.note_pinger(&mut self.cx, &self.members, by, at);
     }
 
@@ -370,7 +376,7 @@ impl Delegate for Serf {
     }
 
     fn came_back(&mut self) {
-        self.events.came_back();
+        self.events.came_back(self.cx.now);
         self.members.came_back(&self.cx);
     }
 
@@ -446,6 +452,12 @@ impl Serf {
             is_first,
             lists_me_as_failed: has_failed_there,
         };
+        if self.members.has_company() {
+            let failures = failures.as_deref().unwrap_or_default();
+            self.events
+                .reassigned
+                .meet(now, self.has_worked_without_me(&peer, failures));
+        }
         let is_listed_as_left = self.misses_events();
         self.events
             .merge(&mut self.cx, &self.members, &peer, is_listed_as_left);
@@ -453,5 +465,13 @@ impl Serf {
             self.members.came_back(&self.cx);
         }
         self.dialer.hurries_until = self.events.awaits_current_peer_until(now);
+    }
+
+    /// Returns true if a peer lists this node as failed, or has forgotten it. One that has just restarted has not met it
+    /// yet, and one that lists half of the members as failed may be isolated itself.
+    fn has_worked_without_me(&self, peer: &Peer<'_>, failures: &[WireFailure<'_>]) -> bool {
+        let has_forgotten_me = peer.is_whole && !peer.lists_me && peer.behind.is_none();
+        let failed = failures.iter().filter(|failure| !failure.is_cleared).count();
+        (peer.lists_me_as_failed || has_forgotten_me) && 2 * failed < self.members.len()
     }
 }

@@ -443,6 +443,50 @@ fn a_node_that_a_peer_reconnects_to_knows_which_events_it_missed() {
 }
 
 #[test]
+fn only_a_peer_that_has_worked_without_this_node_takes_its_jobs() {
+    use crate::wire::{EventFlags, RingEvent, UserEvents, WireFailure, add_failures};
+    for (listed, failed, behind, expected, case) in [
+        ("me", &["me"][..], 0, true, "it lists this node as failed"),
+        ("a", &[], 0, true, "it has forgotten this node"),
+        ("a", &[], 1, false, "it has restarted"),
+        ("me", &["b"], 0, false, "it lists this node as alive"),
+        ("me", &["me", "b"], 0, false, "it is isolated"),
+    ] {
+        let mut serf = returned();
+        for name in ["me", "a", "b"] {
+            serf.member_joined(NOW, &facts(name), true);
+        }
+        let mut state = PushPullState {
+            event_ltime: 5,
+            status_ltimes: vec![(listed, 1)],
+            ..PushPullState::default()
+        };
+        serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state.clone())), false);
+
+        let events = vec![RingEvent {
+            name: "deploy",
+            payload: b"",
+        }];
+        state.events = vec![Some(UserEvents { ltime: 5, events })];
+        state.event_ltime = 6;
+        let mut state = encoded(SerfMessage::PushPull(state));
+        EventFlags {
+            behind,
+            ..EventFlags::default()
+        }
+        .add_to(&mut state);
+        let failures = failed.iter().map(|name| WireFailure {
+            name,
+            addr: &[10, 0, 0, 1],
+            ..WireFailure::default()
+        });
+        add_failures(failures.collect(), &mut state);
+        serf.merge_state(NOW + Duration::from_secs(100), &state, false);
+        assert_eq!(serf.was_reassigned(5, "deploy", b""), expected, "{case}");
+    }
+}
+
+#[test]
 fn a_node_that_was_alone_is_as_new_as_the_others() {
     let after = |seconds| Time::ZERO + Duration::from_secs(seconds);
     for (second, since) in [(20, 20), (3, 3)] {

@@ -27,6 +27,7 @@ use crate::swim::reach::after_cut::AfterCut;
 use crate::swim::reach::after_failure::Returns;
 use crate::swim::reach::new_address::Disputes;
 use crate::swim::suspects::evidence::{self, Suspects};
+use crate::swim::suspects::outages::Outages;
 use crate::swim::suspects::suspicion::{Asked, Suspicion};
 use crate::time::Time;
 use crate::wire::message::{Alive, Dead, Suspect};
@@ -39,6 +40,7 @@ use crate::wire::message::{Alive, Dead, Suspect};
 pub struct Liveness {
     pub view: View,
     pub suspects: Suspects,
+    pub outages: Outages,
     pub disputes: Disputes,
     pub returns: Returns,
     pub accusations: Accusations,
@@ -56,6 +58,7 @@ impl Liveness {
         Liveness {
             view: View::new(cx, members),
             suspects: Suspects::default(),
+            outages: Outages::default(),
             disputes: Disputes::default(),
             returns: Returns::default(),
             accusations: Accusations::default(),
@@ -532,6 +535,7 @@ impl Liveness {
             }
             return;
         }
+        self.note_outage(cx, id, gone);
         cx.measures.dead += 1;
         self.view.repair.note_change(cx.now);
         let message = Dead {
@@ -555,6 +559,17 @@ impl Liveness {
         let facts = Arc::clone(&record.facts);
         self.cut_off.note_gone(facts.socket());
         cx.above.member_gone(cx.now, &facts, gone);
+    }
+
+    fn note_outage(&mut self, cx: &Context<'_>, id: NodeId, gone: State) {
+        let Some(record) = self.view.members.get(id) else {
+            return;
+        };
+        let profile = &cx.config.profile;
+        let interval = profile.probe_interval;
+        let (timeout, _) = suspicion_bounds(profile.suspicion_mult, 1, self.view.members.len(), interval);
+        self.outages
+            .note(cx.now, record, gone, self.suspects.len(), interval, timeout);
     }
 
     /// Takes the next step in gathering evidence about a suspect. Called when the timer for it fires.

@@ -362,6 +362,10 @@ impl Swim {
         self.detector.liveness.cut_off.is_told() || self.path.address.is_unreachable()
     }
 
+    pub(crate) fn outages_after(&self, number: u64) -> Vec<super::Outage> {
+        self.detector.liveness.outages.after(number)
+    }
+
     /// Returns true if this node is isolated together with at least one other member.
     pub(crate) fn is_in_minority(&self, now: Time, interval: Duration) -> bool {
         self.detector.liveness.cut_off.is_in_minority(now, interval) && !self.path.address.is_unreachable()

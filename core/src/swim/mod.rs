@@ -78,6 +78,8 @@ pub use gossip::{packet, queue};
 pub use machine::Swim;
 #[doc(hidden)]
 pub use members::{pool, version};
+#[doc(hidden)]
+pub use suspects::outages::Outage;
 
 /// The configuration of the SWIM layer.
 #[derive(Clone, Debug)]

@@ -45,6 +45,11 @@ impl Absence {
             .filter(|_| self.first_peer.is_none_or(|met| now < met + self.timeout))
     }
 
+    /// Returns true once a restarted node has the events of a peer that is up to date.
+    pub fn has_caught_up(&self) -> bool {
+        self.first_peer.is_some() && self.stale_before.is_none()
+    }
+
     /// The end of the wait for a peer that is up to date, while a node that had left has met only others.
     pub fn waits_until(&self, now: Time) -> Option<Time> {
         let until = self.first_peer? + CURRENT_PEER_WAIT;

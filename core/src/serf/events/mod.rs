@@ -11,6 +11,7 @@ mod invariants;
 mod last_cluster;
 mod order;
 mod push_pull;
+mod reassigned;
 mod remembered;
 mod send;
 
@@ -39,6 +40,7 @@ use early::EarlyEvents;
 use invariants::Checked;
 use last_cluster::LastCluster;
 use order::EventOrder;
+use reassigned::Reassigned;
 use remembered::Remembered;
 use send::SentEvent;
 
@@ -50,6 +52,7 @@ pub(super) struct UserEvents {
     order: EventOrder,
     early: EarlyEvents,
     absence: Absence,
+    pub reassigned: Reassigned,
     /// The time of the clock at the start of this run.
     clock_at_start: u64,
     /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
@@ -74,6 +77,7 @@ impl UserEvents {
             order: EventOrder::new(memory),
             early: EarlyEvents::default(),
             absence: Absence::new(&cx.config, memory.marks.event),
+            reassigned: Reassigned::new(cx.now, &cx.config.profile),
             clock_at_start: memory.marks.event,
             tie: None,
             sent: VecDeque::new(),
@@ -208,6 +212,8 @@ impl UserEvents {
             None
         };
         self.known.note_previous(&seen, previous);
+        let has_caught_up = self.absence.has_caught_up() && event.ltime >= self.floor();
+        self.reassigned.note_gossiped(cx.now, &seen, has_caught_up);
         if opens && event.coalesce && cx.repairs() {
             self.tie = Some((event.ltime, event.name.into(), cx.now));
         }

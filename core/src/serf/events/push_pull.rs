@@ -68,16 +68,18 @@ impl UserEvents {
         self.known.clock.witness(clock.saturating_sub(1));
         self.meet(cx, members, peer);
         if peer.ends_failure() {
-            self.came_back();
+            self.absence.came_back();
         }
+        self.reassigned.note_missed_before(cx.now, self.missed_before());
         if !is_listed_as_left {
             self.merge_ring(cx, clock, &peer.state.events, &peer.predecessors);
         }
     }
 
     /// Call this if the latest peer took this node for gone, or did not know it.
-    pub fn came_back(&mut self) {
+    pub fn came_back(&mut self, now: Time) {
         self.absence.came_back();
+        self.reassigned.note_missed_before(now, self.missed_before());
     }
 
     /// Returns true if peers should also send the events from before their ring. A replay needs them in its first
@@ -140,6 +142,7 @@ impl UserEvents {
                 let Some(seen) = self.accept(cx, &event, Source::Other) else {
                     continue;
                 };
+                self.reassigned.note_fetched(cx.now, &seen);
                 let previous = predecessors.get(ltime, index);
                 self.known.note_previous(&seen, previous);
                 self.order.push(cx.now, seen, coalesce, previous);

@@ -2,4 +2,5 @@
 
 pub mod evidence;
 pub mod observers;
+pub mod outages;
 pub mod suspicion;
