@@ -28,8 +28,9 @@ pub(super) fn define() -> Command {
             "Take this host out of service for maintenance. Load balancers and DNS names that Fyrd manages \
              stop using the host, but the agent remains a member. The command returns once the change has \
              reached the cluster and -wait has elapsed, so that requests in flight can finish. If there \
-             are other live members and none can be told, the change stays, and the command fails. If UDP is \
-             blocked, it tells up to 16 members over TCP, and warns if others remain.\n\n\
+             are other live members and none can be told, the change stays, and the command fails. With up to 16 \
+             other live members, it tells each over TCP, and warns if any does not confirm. In a larger \
+             cluster it tells one, which gossips the change, or 16 if UDP is blocked.\n\n\
              With -off, the agent runs the host's health checks and puts the host back in service when they \
              pass. If they do not pass within -timeout, the command lists the failing checks and fails. The \
              drain still ends, but the host stays out of service until the checks pass.\n\n\
@@ -139,7 +140,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 fn warn_of_untold(terminal: &mut Terminal<'_>, reach: Reach) {
     if let Reach::AllBut(untold) = reach {
         terminal.help(&format!(
-            "Warning: gossip over UDP does not seem to work, and {} may not know of this change yet. It can \
+            "Warning: {} may not know of this change yet. If UDP is blocked, it can \
              take minutes to reach all load balancers. Check the network with 'fyrd ping -all'\n",
             counted(untold, "member")
         ));

@@ -77,11 +77,11 @@ fn await_drained_for(members: &[Agent], count: usize) {
 
 #[test]
 #[ignore = "root"]
-fn without_any_udp_a_drain_tells_each_member_and_counts_those_that_it_misses() {
+fn in_a_small_cluster_a_drain_tells_each_member_and_counts_those_that_it_misses() {
     side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
         let network = Routed::new(4).expect("network namespaces");
         let agents = cluster(&network, 4, kind);
-        (0..4).for_each(|host| network.block_udp(host, true));
+        network.block_udp(3, true);
         let drained = agents[0].cli_of(Kind::Fyrd, &["drain", "-wait=0s"]);
         assert!(!drained.stderr.contains("UDP"), "{drained:?}");
         assert!(drained.success().contains("The cluster knows"));
@@ -89,7 +89,10 @@ fn without_any_udp_a_drain_tells_each_member_and_counts_those_that_it_misses() {
 
         network.forbid(0, 3, "prohibit");
         let ended = agents[0].cli_of(Kind::Fyrd, &["drain", "-off"]);
-        assert!(ended.stderr.contains("and 1 member may not know"), "{ended:?}");
+        assert!(
+            ended.stderr.contains("Warning: 1 member may not know"),
+            "{ended:?}"
+        );
         assert_eq!(ended.success(), "This host is in service\n");
         await_drained_for(&agents[1..3], 0);
     });
@@ -107,7 +110,7 @@ fn a_drain_relies_on_gossip_where_it_works_and_otherwise_tells_16_members() {
     (0..HOSTS).for_each(|host| network.block_udp(host, true));
     let drained = agents[0].cli(&["drain", "-wait=0s"]);
     assert!(
-        drained.stderr.contains("and 2 members may not know"),
+        drained.stderr.contains("Warning: 2 members may not know"),
         "{drained:?}"
     );
     assert_eq!(drained.success(), "This host is drained\n");

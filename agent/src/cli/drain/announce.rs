@@ -17,15 +17,15 @@ use crate::rpc::types::{QueryRecordKind, QueryRequest};
 /// How far a change has spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// All live members have it, or one that can gossip it.
+    /// All live members have it. In a large cluster, one that can gossip it is enough.
     Cluster,
-    /// Gossip does not work, and this number of live members were not told.
+    /// This number of live members have not confirmed it, and gossip may not reach them.
     AllBut(usize),
     /// There are other live members, and none has answered.
     Nobody,
 }
 
-/// Tells one live member over TCP. If UDP to that member does not work, tells others as well.
+/// Tells up to [`MEMBERS_TRIED`] live members over TCP. If there are more, one is enough if UDP to it works.
 pub(super) async fn announce(flags: &Flags, client: &mut Client, stats: &Stats) -> Result<Reach, Failure> {
     let all = client
         .members()
@@ -51,7 +51,7 @@ pub(super) async fn announce(flags: &Flags, client: &mut Client, stats: &Stats) 
     let Some(first) = exchanges.tell_one().await? else {
         return Ok(Reach::Nobody);
     };
-    if count == 1 || answers_over_udp(client, first).await {
+    if count > MEMBERS_TRIED && answers_over_udp(client, first).await {
         return Ok(Reach::Cluster);
     }
     Ok(match count - 1 - exchanges.tell_the_rest().await {
