@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
+use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
 use super::Agent;
@@ -31,6 +32,9 @@ pub const EVENT_QUEUE: usize = bounds::MAX_MEMBERS + RING_EVENTS_MAX;
 
 /// The interval at which a starting agent checks whether it is ready for the handler runs of the last agent.
 const READY_POLL: Duration = Duration::from_millis(100);
+
+/// The interval at which an agent that keeps `once` jobs checks whether it can trust its member list again.
+const CONTACT_POLL: Duration = Duration::from_millis(250);
 
 /// The loop between the node and the subscribers.
 pub struct EventLoop {
@@ -65,6 +69,8 @@ impl EventLoop {
     /// delivered.
     pub async fn run(mut self, mut events: Subscription, mut finish: oneshot::Receiver<()>) {
         let handlers = Rc::clone(&self.agent.0.handlers);
+        let mut contact_poll = interval(CONTACT_POLL);
+        contact_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let deadline = [self.members.next_deadline(), self.users.next_deadline()]
                 .into_iter()
@@ -83,19 +89,23 @@ impl EventLoop {
                     Some(event) => self.take(event).await,
                 },
                 () = timer => {}
+                _ = contact_poll.tick(), if handlers.keeps_jobs() => handlers.review_jobs().await,
                 () = handlers.coalescing_must_end() => {
                     self.take_queued(&mut events).await;
+                    if handlers.keeps_jobs() {
+                        handlers.review_jobs().await;
+                    }
                     for (event, reserved) in self.users.release_until(u64::MAX) {
-                        self.announce(&event, reserved);
+                        self.announce(&event, reserved).await;
                     }
                     handlers.note_coalescing_ended();
                 }
                 _ = &mut finish => break,
             }
-            self.deliver(self.now());
+            self.deliver(self.now()).await;
         }
         self.take_queued(&mut events).await;
-        self.deliver(Time::from_nanos(u64::MAX));
+        self.deliver(Time::from_nanos(u64::MAX)).await;
     }
 
     async fn take_queued(&mut self, events: &mut Subscription) {
@@ -127,6 +137,10 @@ impl EventLoop {
                 }
                 self.service_log.note(&self.agent.0.name, *kind, members);
                 self.members.handle(self.now(), *kind, members);
+                // Coalescing drops the failure of a member that returns quickly.
+                if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
+                    self.agent.0.handlers.note_gone(members).await;
+                }
             }
             &Event::User { ltime, coalesce, .. } => {
                 let handlers = &self.agent.0.handlers;
@@ -137,13 +151,13 @@ impl EventLoop {
                 } else {
                     let older = self.users.release_until(ltime);
                     for (event, reserved) in older.into_iter().chain([(event, reserved)]) {
-                        self.announce(&event, reserved);
+                        self.announce(&event, reserved).await;
                     }
                 }
             }
             _ => match self.answer(&event) {
                 Some(answer) => drop(tokio::task::spawn_local(answer)),
-                None => self.announce(&event, Reserved::default()),
+                None => self.announce(&event, Reserved::default()).await,
             },
         }
     }
@@ -155,22 +169,22 @@ impl EventLoop {
         hosts::answer(event, &agent.driver, agent.hosts.as_ref(), Some(config), uptime)
     }
 
-    fn deliver(&mut self, now: Time) {
+    async fn deliver(&mut self, now: Time) {
         for event in self.members.poll_events(now) {
-            self.announce(&Arc::new(event), Reserved::default());
+            self.announce(&Arc::new(event), Reserved::default()).await;
         }
         for (event, reserved) in self.users.poll_events(now) {
-            self.announce(&event, reserved);
+            self.announce(&event, reserved).await;
         }
     }
 
-    fn announce(&self, event: &Arc<Event>, reserved: Reserved) {
+    async fn announce(&self, event: &Arc<Event>, reserved: Reserved) {
         if let Some(title) = title(event) {
             info!(target: "agent", "Received event: {title}");
             let (handlers, hub) = (&self.agent.0.handlers, &self.agent.0.hub);
             match **event {
                 Event::Query { .. } => handlers.handle_query(event, hub.has_subscribers()),
-                _ => handlers.handle(event, reserved),
+                _ => handlers.handle(event, reserved).await,
             }
             hub.publish(event);
         }

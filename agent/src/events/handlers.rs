@@ -11,6 +11,7 @@
 //! are dropped, counted and logged.
 
 mod leave;
+mod owners;
 mod queue;
 mod run;
 mod schedule;
@@ -34,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::directory::{self, HandlerDirectory, Ignored};
-use super::once::{LeftToOthers, OwnersAtArrival, View};
+use super::once::View;
 use super::quorum::RollCall;
 use super::spec::HandlerSpec;
 use crate::go;
@@ -46,6 +47,7 @@ use fyrd_runtime::pace::Pace;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::HandlerId;
 use leave::Leave;
+use owners::Ownership;
 use queue::{Job, Lane};
 pub use schedule::Readiness;
 use schedule::{REJOIN_WAIT, Schedule};
@@ -118,6 +120,10 @@ struct Shared {
     rejoin_timeout: Duration,
     roll_call: RollCall,
     view: RefCell<View>,
+    /// The number of the last outage whose jobs were taken over.
+    last_outage: Cell<u64>,
+    /// The number of runs with `once` so far, on any host.
+    jobs_seen: Cell<u64>,
     /// Turns `true` when the agent no longer waits for anything. Running scripts go on without it.
     stop: watch::Sender<bool>,
     /// Empty without a snapshot.
@@ -137,8 +143,8 @@ struct Handler {
     lane: Lane,
     /// Locked while the handler runs for a query. It stays with the lane over a reload.
     query_turn: Rc<Mutex<()>>,
-    /// Locked while the owner of an event is being determined.
-    owner_turn: Mutex<()>,
+    /// Locked while the quorum for an event is being confirmed.
+    quorum_turn: Mutex<()>,
     waiting: Waiting,
     running: Cell<u64>,
     done: Cell<u64>,
@@ -151,9 +157,8 @@ struct Handler {
     drops_told: Pace,
     /// True if events were dropped since the last log line with their count.
     has_unlogged_drops: Cell<bool>,
-    /// Recent events that another host handles.
-    left_to_others: LeftToOthers,
-    owners: OwnersAtArrival,
+    /// Used only with `once`. It stays with the lane over a reload.
+    ownership: RefCell<Ownership>,
 }
 
 /// The counters of a handler.
@@ -210,6 +215,8 @@ impl Handlers {
                 rejoin_timeout: REJOIN_WAIT,
                 roll_call: RollCall::default(),
                 view: RefCell::default(),
+                jobs_seen: Cell::default(),
+                last_outage: Cell::default(),
                 stop: watch::Sender::new(false),
                 stored: OnceCell::new(),
                 schedule: RefCell::default(),
@@ -310,6 +317,9 @@ impl Handlers {
             })
         });
         self.active.replace(handlers.collect());
+        for removed in old {
+            removed.drop_kept_jobs(&self.shared);
+        }
     }
 
     /// Updates this node's tags from a member event, for scripts that start later.
@@ -323,21 +333,18 @@ impl Handlers {
     }
 
     /// Queues a member event or user event for every handler whose conditions match. `reserved` are its stored runs.
-    pub fn handle(&self, event: &Arc<Event>, mut reserved: Reserved) {
-        if let Event::Member {
-            kind: MemberEventKind::Failed,
-            members,
-        } = &**event
-        {
-            for handler in &*self.active.borrow() {
-                let events = handler.left_to_others.take_over_from(members).into_iter();
-                let jobs = events.map(|event| Job::new(Rc::clone(handler), event, None));
-                jobs.for_each(|job| job.enqueue(&self.shared));
-            }
+    pub async fn handle(&self, event: &Arc<Event>, mut reserved: Reserved) {
+        if self.has_job_for(event) {
+            self.review_jobs().await;
         }
         for (handler, event) in self.wanting(event) {
             let stored = reserved.take(&handler);
-            Job::new(handler, event, stored).enqueue(&self.shared);
+            let job = Job::new(handler, event, stored);
+            if job.handler.spec.rule.once.is_some() {
+                job.assign(&self.shared);
+            } else {
+                job.enqueue(&self.shared);
+            }
         }
         // A reload may have removed a handler while the event was held for coalescing.
         self.cancel(reserved);
@@ -382,7 +389,7 @@ impl Handlers {
 
     /// Keeps the node's current members, for events that are handled after the node has ended.
     pub async fn keep_view(&self) {
-        View::update(&self.shared.view, &self.shared.node).await;
+        View::update(&self.shared.view, &self.shared.node, |_| ()).await;
     }
 
     /// Returns true once the agent is ready for the runs of the last agent. Call this until then, if the start has
@@ -427,15 +434,15 @@ impl Handlers {
         self.shared.change_schedule(Schedule::close);
         self.shared.stop.send_replace(true);
         let _ = timeout(CLOSE_TIMEOUT, self.all_exited()).await;
+        self.note_kept_jobs();
         self.shared.skipped.log();
     }
 
+    /// The number of runs that this agent still means to start.
     fn waiting(&self) -> u64 {
-        self.active
-            .borrow()
-            .iter()
-            .map(|handler| handler.waiting.count())
-            .sum()
+        let active = self.active.borrow();
+        let all: u64 = active.iter().map(|handler| handler.waiting.count()).sum();
+        all.saturating_sub(self.shared.schedule.borrow().parked() as u64)
     }
 
     /// The definitions of all handlers in their order, each with its mistake if it has one, and the files that cannot
@@ -515,12 +522,16 @@ impl Handler {
             lane.1 += 1;
         }
         let replaced = replaced.iter().find(|old| old.lane == lane);
+        let ownership = match replaced {
+            Some(old) if spec.rule.once.is_some() => old.ownership.take(),
+            _ => Ownership::default(),
+        };
         Handler {
             id,
             spec,
             lane,
             query_turn: replaced.map(|old| Rc::clone(&old.query_turn)).unwrap_or_default(),
-            owner_turn: Mutex::default(),
+            quorum_turn: Mutex::default(),
             waiting: Waiting::default(),
             running: Cell::default(),
             done: Cell::default(),
@@ -532,8 +543,7 @@ impl Handler {
             last_failure: RefCell::default(),
             drops_told: Pace::new(DROP_LOG_INTERVAL),
             has_unlogged_drops: Cell::default(),
-            left_to_others: LeftToOthers::default(),
-            owners: OwnersAtArrival::default(),
+            ownership: RefCell::new(ownership),
         }
     }
 

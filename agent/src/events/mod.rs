@@ -12,6 +12,7 @@ mod quorum;
 pub mod rule;
 pub mod source;
 pub mod spec;
+mod standby;
 #[cfg(test)]
 mod test_node;
 pub mod user_coalesce;

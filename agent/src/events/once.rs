@@ -1,12 +1,11 @@
 //! Handlers that run on only one host: the owner of the handler's name.
 //!
-//! Each host finds the owner by itself when an event arrives. The owner may just have died, and the other
-//! members may not have declared it failed yet. So the other hosts remember the event for a while.
+//! Each host finds the owner by itself when an event arrives. [`super::standby`] has the jobs that it may yet have to run.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::rule::Rule;
 use super::spec::HandlerSpec;
@@ -18,35 +17,35 @@ use fyrd_runtime::members::counted;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::owner::{self, Candidate, Quorum};
 
-/// The time for which events of other owners are remembered. If an owner is declared failed within this time after an
-/// event, it was most likely dead when the event came, and the next owner handles the event. Five of 20 hosts that die
-/// together are declared failed within four seconds (profile `lan`).
-const OWNER_DOUBT: Duration = Duration::from_secs(10);
-
 /// Members that come within this time count as having come together. After a split, the two sides find each other again
 /// within a few seconds.
 const NEW_TOGETHER: Duration = Duration::from_secs(10);
-
-/// The maximum number of events to remember for one handler. Only an overwhelmed handler gets more within
-/// [`OWNER_DOUBT`].
-const EVENTS_MAX: usize = 1024;
 
 /// The reason why this host does not run a job that peers may have left to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Skip {
     /// The event was sent while this host was out of the cluster.
     Missed,
-    /// The member list cannot be trusted.
+    /// Too many jobs wait for the end of an isolation.
     Isolated,
     NoQuorum,
-    /// The event arrived after this host had announced its leave.
-    Leaving,
-    /// The last agent has stored the event, but not its owner.
-    OwnerUnknown,
     /// The shutdown leaves the stored run to the next agent.
     Postponed,
     /// The shutdown cannot store the run.
     Dropped,
+}
+
+/// Who runs a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Owner {
+    Me,
+    Other(Arc<str>),
+    /// Peers have chosen one while they took this host for gone.
+    Reassigned,
+    /// There is no quorum, or no candidate.
+    Nobody,
+    /// The member list cannot be trusted.
+    Unknown,
 }
 
 /// The state of the node that decides which members are owners.
@@ -57,14 +56,19 @@ pub(super) struct View {
     /// The version of the list `members`; `None` before the first list.
     version: Option<u64>,
     /// True if the member list cannot be trusted. This host would otherwise own every handler.
-    is_alone: bool,
-    /// The other members have handled user events from before this Lamport time, while they took this host for failed.
-    missed_before: u64,
+    pub is_alone: bool,
+    /// The failed members that may only have been on the other side of a partition.
+    unconfirmed: BTreeSet<Arc<str>>,
 }
 
 impl View {
-    /// Reads the node's current state into `view`. After the end of the node, the last view stays.
-    pub(super) async fn update(view: &RefCell<View>, node: &Handle) {
+    /// Reads the node's current state into `view`, and returns what `also` reads at the same moment. After the end of the
+    /// node, the last view stays.
+    pub(super) async fn update<T: Send + 'static>(
+        view: &RefCell<View>,
+        node: &Handle,
+        also: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Option<T> {
         let known = view.borrow().version;
         let read = move |node: &Node| {
             let with_time = |member: Arc<Member>| {
@@ -73,63 +77,62 @@ impl View {
             };
             let version = Some(node.members_version());
             // The list is read only after a change, because it takes milliseconds with thousands of members.
-            let members = (version != known).then(|| counted(node).into_iter().map(with_time).collect());
-            (members, version, node.missed_before())
-        };
-        if let Ok((outlook, (members, version, missed_before))) = node.read_outlook(read).await {
-            let mut view = view.borrow_mut();
-            *view = View {
-                members: members.unwrap_or_else(|| std::mem::take(&mut view.members)),
+            let changed = (version != known).then(|| View {
+                members: counted(node).into_iter().map(with_time).collect(),
                 version,
-                is_alone: !outlook.allows(User::Once),
-                missed_before,
-            };
+                is_alone: false,
+                unconfirmed: node.unconfirmed_failures(),
+            });
+            (changed, also(node))
+        };
+        let (outlook, (changed, result)) = node.read_outlook(read).await.ok()?;
+        let mut view = view.borrow_mut();
+        if let Some(changed) = changed {
+            *view = changed;
+        }
+        view.is_alone = !outlook.allows(User::Once);
+        Some(result)
+    }
+
+    /// Who must run this handler for this event, as `me` sees it. The member `failed` does not, even if it is back.
+    pub(super) fn owner(&self, me: &str, spec: &HandlerSpec, event: &Event, failed: Option<&str>) -> Owner {
+        if self.is_alone {
+            return Owner::Unknown;
+        }
+        let mut candidates = self.candidates(&spec.rule, event);
+        if matches!(event, Event::User { .. }) {
+            // A host that leaves is still the owner for peers that have not heard so.
+            set_status(&mut candidates, me, MemberStatus::Alive);
+        }
+        if let Some(failed) = failed
+            && self.status(failed) == Some(MemberStatus::Alive)
+        {
+            set_status(&mut candidates, failed, MemberStatus::Failed);
+        }
+        match owner::owner(&spec.name, &candidates, spec.rule.once.unwrap_or_default()) {
+            Ok(name) if name == me => Owner::Me,
+            Ok(name) => Owner::Other(name.into()),
+            Err(_) => Owner::Nobody,
         }
     }
 
-    /// The member that must run this handler for this event. `None` if this agent cannot know it.
-    pub(super) fn owner(&self, spec: &HandlerSpec, event: &Event) -> Option<String> {
-        if self.is_alone || self.is_missed(event) {
+    /// The part of an event from an isolation that still holds. Most failures of that time were none.
+    pub(super) fn confirmed_part(&self, event: &Arc<Event>) -> Option<Arc<Event>> {
+        let Event::Member { kind, members } = &**event else {
+            return Some(Arc::clone(event));
+        };
+        let mut members = members.clone();
+        members.retain(|it| self.status(&it.name) == Some(it.status) && !self.unconfirmed.contains(&it.name));
+        if members.is_empty() {
             return None;
         }
-        let candidates = self.candidates(&spec.rule, event);
-        let owner = owner::owner(&spec.name, &candidates, spec.rule.once.unwrap_or_default());
-        owner.ok().map(str::to_owned)
-    }
-
-    /// The reason why an event has no [owner](View::owner), if that would otherwise be `me`.
-    pub(super) fn why_skipped(&self, me: &str, spec: &HandlerSpec, event: &Event) -> Option<Skip> {
-        if self.is_leaving(me) || !self.would_own(me, spec, event) {
-            None
-        } else if self.is_missed(event) {
-            Some(Skip::Missed)
-        } else if self.is_alone {
-            Some(Skip::Isolated)
-        } else {
-            Some(Skip::NoQuorum)
-        }
-    }
-
-    /// True if `me` is leaving, and is still the owner for peers that have not heard so.
-    pub(super) fn has_given_up(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
-        self.is_leaving(me) && self.would_own(me, spec, event)
-    }
-
-    fn is_missed(&self, event: &Event) -> bool {
-        matches!(event, Event::User { ltime, .. } if *ltime < self.missed_before)
-    }
-
-    fn is_leaving(&self, me: &str) -> bool {
-        self.find(me)
-            .is_some_and(|(member, _)| member.status != MemberStatus::Alive)
+        Some(Arc::new(Event::Member { kind: *kind, members }))
     }
 
     /// True if a peer that lists `me` as alive would pick it, given a quorum.
-    fn would_own(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
+    pub(super) fn would_own(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
         let mut candidates = self.candidates(&spec.rule, event);
-        for candidate in candidates.iter_mut().filter(|candidate| candidate.name == me) {
-            candidate.status = MemberStatus::Alive.as_str();
-        }
+        set_status(&mut candidates, me, MemberStatus::Alive);
         owner::owner(&spec.name, &candidates, Quorum::None) == Ok(me)
     }
 
@@ -162,6 +165,10 @@ impl View {
             .collect()
     }
 
+    fn status(&self, name: &str) -> Option<MemberStatus> {
+        Some(self.find(name)?.0.status)
+    }
+
     fn came(&self, name: &str) -> Option<Time> {
         self.find(name)?.1
     }
@@ -174,79 +181,49 @@ impl View {
     }
 }
 
+fn set_status(candidates: &mut [Candidate<'_>], name: &str, status: MemberStatus) {
+    if let Some(candidate) = candidates.iter_mut().find(|candidate| candidate.name == name) {
+        candidate.status = status.as_str();
+    }
+}
+
 /// The owners of the user events that are held for coalescing. An owner may leave or return during that time, and then
 /// goes by the arrival: it has stored its run, or takes the event for a missed one. So all hosts go by the arrival.
 #[derive(Debug, Default)]
-pub(super) struct OwnersAtArrival(RefCell<Vec<(Weak<Event>, String)>>);
+pub(super) struct OwnersAtArrival(Vec<(Weak<Event>, Owner)>);
 
 impl OwnersAtArrival {
-    /// Finds and remembers the owner of an event that has just arrived.
-    pub(super) fn note(&self, view: &View, spec: &HandlerSpec, event: &Arc<Event>) -> Option<String> {
-        let (mut owners, owner) = (self.0.borrow_mut(), view.owner(spec, event)?);
-        owners.retain(|(event, _)| event.strong_count() > 0);
-        owners.push((Arc::downgrade(event), owner.clone()));
-        Some(owner)
+    pub(super) fn note(&mut self, event: &Arc<Event>, owner: Owner) {
+        self.0.retain(|(event, _)| event.strong_count() > 0);
+        self.0.push((Arc::downgrade(event), owner));
     }
 
-    /// Removes and returns the event's owner, unless that has failed since.
-    pub(super) fn take(&self, view: &View, event: &Arc<Event>) -> Option<String> {
-        let mut owners = self.0.borrow_mut();
-        let place = owners
-            .iter()
-            .position(|(of, _)| of.as_ptr() == Arc::as_ptr(event))?;
-        let (_, owner) = owners.remove(place);
-        (view.find(&owner)?.0.status != MemberStatus::Failed).then_some(owner)
-    }
-}
-
-/// Recent events that other hosts handle.
-#[derive(Debug, Default)]
-pub(super) struct LeftToOthers(RefCell<VecDeque<Left>>);
-
-#[derive(Debug)]
-struct Left {
-    event: Arc<Event>,
-    owner: String,
-    since: Instant,
-}
-
-impl LeftToOthers {
-    /// Remembers an event and its owner, except for queries: they do not wait for another owner.
-    pub(super) fn note(&self, event: &Arc<Event>, owner: Option<String>) {
-        let mut left = self.0.borrow_mut();
-        left.retain(|left| left.since.elapsed() < OWNER_DOUBT);
-        if let Some(owner) = owner
-            && left.len() < EVENTS_MAX
-            && !matches!(**event, Event::Query { .. })
-        {
-            left.push_back(Left {
-                event: Arc::clone(event),
-                owner,
-                since: Instant::now(),
-            });
+    /// Gives the events of a member that has failed to their `next` owners.
+    pub(super) fn replace(&mut self, failed: &str, next: impl Fn(&Event) -> Owner) {
+        for (event, owner) in &mut self.0 {
+            if matches!(owner, Owner::Other(name) if **name == *failed)
+                && let Some(event) = event.upgrade()
+            {
+                *owner = next(&event);
+            }
         }
     }
 
-    /// Removes and returns the events whose owners are among these failed members.
-    pub(super) fn take_over_from(&self, failed: &[Arc<Member>]) -> Vec<Arc<Event>> {
-        let mut left = self.0.borrow_mut();
-        left.retain(|left| left.since.elapsed() < OWNER_DOUBT);
-        let mut taken = Vec::new();
-        left.retain(|left| {
-            let has_failed = failed.iter().any(|member| *member.name == *left.owner);
-            if has_failed {
-                taken.push(Arc::clone(&left.event));
-            }
-            !has_failed
-        });
-        taken
+    /// Removes and returns the event's owner, if it had one.
+    pub(super) fn take(&mut self, event: &Arc<Event>) -> Option<Owner> {
+        let place = self
+            .0
+            .iter()
+            .position(|(of, _)| of.as_ptr() == Arc::as_ptr(event))?;
+        match self.0.remove(place).1 {
+            Owner::Nobody | Owner::Unknown => None,
+            owner => Some(owner),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
     use crate::scripts::shell::Shell;
     use fyrd_core::serf::{RawAddr, Tags};
@@ -273,68 +250,58 @@ mod tests {
         })
     }
 
-    #[test]
-    fn events_of_an_owner_that_failed_are_taken_over_once() {
-        let failed = [member("a", MemberStatus::Failed)];
-        let left = LeftToOthers::default();
-        left.note(&event(1), Some("a".into()));
-        left.note(&event(2), Some("b".into()));
-        left.note(&event(3), None);
-        assert_eq!(left.take_over_from(&failed), [event(1)]);
-        assert_eq!(left.take_over_from(&failed), []);
+    fn view(members: &[(&str, MemberStatus)]) -> View {
+        View {
+            members: members
+                .iter()
+                .map(|&(name, status)| (member(name, status), None))
+                .collect(),
+            ..View::default()
+        }
+    }
+
+    fn failure(names: &[&str]) -> Arc<Event> {
+        Arc::new(Event::Member {
+            kind: MemberEventKind::Failed,
+            members: names
+                .iter()
+                .map(|name| member(name, MemberStatus::Failed))
+                .collect(),
+        })
     }
 
     #[test]
-    fn no_query_and_only_a_limited_number_of_events_are_taken_over() {
-        let failed = [member("a", MemberStatus::Failed)];
-        let left = LeftToOthers::default();
-        let query = Event::Query {
-            ltime: 1,
-            id: 1,
-            name: "load".into(),
-            payload: Vec::new(),
-            source: "b".into(),
-        };
-        left.note(&Arc::new(query), Some("a".into()));
-        assert_eq!(left.take_over_from(&failed), []);
-        for ltime in 0..=EVENTS_MAX as u64 {
-            left.note(&event(ltime), Some("a".into()));
-        }
-        assert_eq!(left.take_over_from(&failed).len(), EVENTS_MAX);
+    fn a_host_that_leaves_still_owns_user_events_but_no_others() {
+        let spec = HandlerSpec::parse("job", Shell::System).unwrap();
+        let view = view(&[("a", MemberStatus::Leaving)]);
+        assert_eq!(view.owner("a", &spec, &event(1), None), Owner::Me);
+        assert_eq!(view.owner("a", &spec, &failure(&["x"]), None), Owner::Nobody);
     }
 
     #[test]
-    fn a_host_owns_nothing_while_it_is_isolated_nor_events_that_it_has_missed() {
-        let spec = HandlerSpec::parse("user=job", Shell::System).unwrap();
-        for (is_alone, ltime, owner) in [(false, 5, Some("a")), (true, 5, None), (false, 4, None)] {
-            let view = View {
-                members: vec![(member("a", MemberStatus::Alive), None)],
-                version: None,
-                is_alone,
-                missed_before: 5,
-            };
-            assert_eq!(
-                view.owner(&spec, &event(ltime)).as_deref(),
-                owner,
-                "{is_alone}, {ltime}"
-            );
-        }
+    fn only_failures_that_outlast_an_isolation_are_handled() {
+        use MemberStatus::{Alive, Failed};
+        let mut view = view(&[("back", Alive), ("down", Failed), ("reported", Failed)]);
+        view.unconfirmed.insert("reported".into());
+        let all = failure(&["back", "down", "reported"]);
+        assert_eq!(view.confirmed_part(&all), Some(failure(&["down"])));
+        assert_eq!(view.confirmed_part(&failure(&["back"])), None);
     }
 
     #[test]
     fn the_owner_at_the_arrival_stays_the_owner_unless_it_fails() {
-        use MemberStatus::{Alive, Failed, Left};
-        let view = |status| View {
-            members: vec![(member("a", status), None)],
-            ..View::default()
-        };
-        let spec = &HandlerSpec::parse("user=job", Shell::System).unwrap();
-        let [event, other] = [(); 2].map(|()| Arc::new(Event::Isolation { isolated: true }));
-        for (status, owner) in [(Alive, Some("a")), (Left, Some("a")), (Failed, None)] {
-            let owners = OwnersAtArrival::default();
-            assert_eq!(owners.note(&view(Alive), spec, &event).as_deref(), Some("a"));
-            assert_eq!(owners.take(&view(status), &other), None);
-            assert_eq!(owners.take(&view(status), &event).as_deref(), owner);
+        let (held, equal) = (event(1), event(1));
+        let first = Owner::Other("a".into());
+        for (failed, next, expected) in [
+            ("b", Owner::Me, Some(first.clone())),
+            ("a", Owner::Me, Some(Owner::Me)),
+            ("a", Owner::Unknown, None),
+        ] {
+            let mut owners = OwnersAtArrival::default();
+            owners.note(&held, first.clone());
+            owners.replace(failed, |_| next.clone());
+            assert_eq!(owners.take(&equal), None);
+            assert_eq!(owners.take(&held), expected);
         }
     }
 
@@ -404,6 +371,6 @@ mod tests {
             members: vec![member("new", Alive)],
         };
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
-        assert!(matches!(view.owner(&spec, &join).as_deref(), Some("a" | "b")));
+        assert!(matches!(view.owner("new", &spec, &join, None), Owner::Other(_)));
     }
 }

@@ -59,7 +59,7 @@ pub struct HandlerFacts {
 pub enum Stage {
     /// The script waits for its turn.
     Waiting,
-    /// This host owns the event, but has not found the handler's quorum yet.
+    /// This host has yet to confirm the handler's quorum, or that it owns the event.
     NeedsQuorum,
     /// The script has been started, as this process if the system tells.
     Started(Option<Process>),

@@ -1,4 +1,4 @@
-//! A host that leaves neither loses nor repeats its `once` jobs (docs/handlers.md#when-the-owner-leaves).
+//! A host that leaves loses no `once` job, and repeats none that succeeds (docs/handlers.md#when-the-owner-leaves).
 
 use std::thread;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const HOLDING: &str =
 const SNAPSHOT: &[&str] = &["-snapshot=snapshot", "-rejoin"];
 const SNAPSHOT_AND_HOLDING: &[&str] = &["-snapshot=snapshot", "-rejoin", "-profile=./holding.toml"];
 
-fn plan(name: &str, once: &str, flags: &[&str]) -> Plan {
+pub(super) fn plan(name: &str, once: &str, flags: &[&str]) -> Plan {
     let config = json!({"event_handlers": [{"command": "./job", "on": "user", "once": once}]});
     Plan::new(Kind::Fyrd, name)
         .with_file("job", JOB)
@@ -45,16 +45,16 @@ fn cluster(once: &str, flags: &[&str]) -> Vec<Agent> {
     agents
 }
 
-fn is_owner(agent: &Agent) -> bool {
+pub(super) fn is_owner(agent: &Agent) -> bool {
     agent.cli(&["owner", "-self", "./job"]).code == Some(0)
 }
 
-fn send_at_once(agent: &Agent, payload: &str) {
+pub(super) fn send_at_once(agent: &Agent, payload: &str) {
     agent.cli(&["event", "-coalesce=false", "now", payload]).success();
 }
 
 /// The jobs that these running agents have run. One more job shows that their owner has no other in its queue.
-fn jobs(agents: &[Agent]) -> Vec<String> {
+pub(super) fn jobs(agents: &[Agent]) -> Vec<String> {
     let all = || agents.iter().flat_map(|agent| agent.lines("jobs"));
     let markers = || all().filter(|job| job == "marker").count();
     until("one of them is the owner", || agents.iter().any(is_owner));
@@ -118,7 +118,7 @@ fn a_job_runs_once_if_all_hosts_stop_together() {
 }
 
 #[test]
-fn a_job_that_cannot_start_is_named_and_stored_and_one_that_outlives_the_agent_is_not_repeated() {
+fn a_job_that_cannot_start_is_named_and_stored_and_one_that_outlives_the_agent_is_repeated() {
     let mut agent = plan("a", "yes", SNAPSHOT_AND_HOLDING).start();
     agent.cli(&["event", "backup", "slow"]).success();
     agent.cli(&["event", "retire", "late"]).success();
@@ -128,7 +128,29 @@ fn a_job_that_cannot_start_is_named_and_stored_and_one_that_outlives_the_agent_i
     agent.says("Keeping once jobs that could not start before the shutdown: 1 ('user=job' for event 'retire' (Lamport time 2))");
     agent.write("go", "");
     agent.restart();
-    assert_eq!(jobs(&[agent]), ["slow", "late"]);
+    assert_eq!(jobs(&[agent]), ["slow", "slow", "late"]);
+}
+
+#[test]
+fn a_job_in_a_leave_follows_earlier_handlers_and_runs_again_if_it_fails() {
+    let config = json!({"event_handlers": [
+        "user=echo fetch >>runs",
+        {"command": "echo migrate >>runs; test -e database", "on": "user", "once": "yes"},
+        "user=echo restart >>runs",
+    ]});
+    let mut agent = plan("a", "yes", SNAPSHOT_AND_HOLDING)
+        .with_file("agent.json", &config.to_string())
+        .start();
+    agent.cli(&["event", "deploy"]).success();
+    agent.signal("INT");
+    assert_eq!(agent.ended(), Some(0));
+    assert_eq!(agent.lines("runs"), ["fetch", "migrate"]);
+    agent.write("database", "");
+    agent.restart();
+    until("the last handler has run", || {
+        agent.read("runs").contains("restart")
+    });
+    assert_eq!(agent.lines("runs"), ["fetch", "migrate", "migrate", "restart"]);
 }
 
 #[test]

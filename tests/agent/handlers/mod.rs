@@ -4,6 +4,7 @@ mod directory;
 mod examples;
 mod leaving;
 mod once;
+mod outages;
 mod restarts;
 mod scripts;
 mod typical_uses;

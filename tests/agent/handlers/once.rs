@@ -14,9 +14,8 @@ const HANDLERS: [&str; 6] = ["h0", "h1", "h2", "h3", "h4", "h5"];
 const LARGE: usize = 15;
 const SMALL: usize = 5;
 
-/// If the owner is declared failed within ten seconds after an event, the next owner handles it as well. Failures are
-/// declared some seconds after a cut.
-const OWNER_DOUBT: Duration = Duration::from_secs(8);
+/// The next owner also handles the events of the last ten seconds before a failure, which is declared some seconds after a cut.
+const TAKEOVER: Duration = Duration::from_secs(8);
 
 /// The longest time for which an agent collects failures before it runs handlers.
 const BUNDLING: Duration = Duration::from_secs(3);
@@ -135,7 +134,7 @@ fn one_host_tells_of_each_failure_and_in_a_split_only_the_larger_side() {
     let failed = kill(&mut large, &|name| before.iter().all(|owner| owner != name));
     told_once(&file, &failed, &names(large.iter().chain(&small)));
 
-    std::thread::sleep(OWNER_DOUBT);
+    std::thread::sleep(TAKEOVER);
     let (large_names, small_names) = (names(&large), names(&small));
     for side in [&large_names, &small_names] {
         assert!(before.iter().any(|owner| side.contains(owner)), "{before:?}");

@@ -42,6 +42,9 @@ pub enum Action {
     /// Each of these hosts of a settled cluster sends an event with coalescing, and leaves after this time. The jobs must
     /// run without it, as after a scale-in. It returns only when the cluster settles, and must not repeat them.
     SendAndLeave(Vec<usize>, Duration),
+    /// The first host of a settled cluster freezes, and the second sends an event. Its jobs must run once the silent host is
+    /// declared failed. Then that host continues.
+    GoSilent(usize, usize),
     /// Starts the agent with a `-join` address at which no agent runs.
     FailToStart(usize),
     /// Waits until the snapshot has all that this host has done, so that a crash excuses no repeat.

@@ -75,6 +75,7 @@ impl Cluster {
             Action::Start(host) => self.start(host),
             Action::RestartTogether(ref hosts, sender) => self.restart_together(hosts, sender),
             Action::SendAndLeave(ref hosts, pause) => self.send_and_leave(hosts, pause),
+            Action::GoSilent(host, sender) => self.go_silent(host, sender),
             Action::FailToStart(host) => self.fail_to_start(host),
             Action::Flush(host) => self.flush(host),
             Action::ForceLeave(by, host) => self.force_leave(by, host),

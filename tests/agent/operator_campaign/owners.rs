@@ -7,7 +7,7 @@ use super::actions::Signal;
 use super::cluster::Cluster;
 use super::findings::{Fault, Finding};
 use super::host::{Host, JOB_HOSTS};
-use super::model::jobs::{JOBS, Promise};
+use super::model::jobs::{JOBS, Jobs, Promise};
 
 impl Cluster {
     /// See [`Action::RestartTogether`](super::actions::Action::RestartTogether).
@@ -52,6 +52,22 @@ impl Cluster {
             let sender = self.members(0).into_iter().find(|&it| self.hosts[it].is_up);
             self.run_jobs(sender.expect("a host stays"));
         }
+    }
+
+    /// See [`Action::GoSilent`](super::actions::Action::GoSilent).
+    pub fn go_silent(&mut self, host: usize, sender: usize) {
+        self.journal.command(&self.hosts[host].label, "kill -STOP $agent");
+        self.hosts[host].agent.signal("STOP");
+        self.hosts[host].is_up = false;
+        let event = self.send(sender).expect("the sender has joined");
+        self.jobs.promise(event, Promise::Once);
+        self.require(Cluster::check_owners);
+        self.require(Cluster::check_jobs);
+        // The host finds the event in its socket buffer, and may repeat the job.
+        self.jobs = Jobs::default();
+        self.journal.command(&self.hosts[host].label, "kill -CONT $agent");
+        self.hosts[host].agent.signal("CONT");
+        self.hosts[host].is_up = true;
     }
 
     /// Sends an event once the running hosts agree on the owners, and waits until each job has run.

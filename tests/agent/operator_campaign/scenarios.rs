@@ -124,6 +124,11 @@ fn hosts_that_send_an_event_and_leave_lose_no_job() {
 }
 
 #[test]
+fn a_host_that_is_silent_until_it_is_declared_failed_loses_no_job() {
+    run("silent owner", Setup::default(), &[GoSilent(1, 0)]);
+}
+
+#[test]
 fn a_configured_key_that_was_retired_does_not_come_back() {
     let mut actions = keys(KeyStep::Rotate);
     actions.push(Settle);

@@ -59,6 +59,11 @@ pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
         let place = generator.rng.random_range(0..=rounds.len());
         rounds.insert(place, generator.scale_in());
     }
+    // It takes most of a minute with `wan`, so the fixed seeds leave it to a scenario.
+    if seed % 5 == 4 {
+        let place = generator.rng.random_range(0..=rounds.len());
+        rounds.insert(place, generator.silence());
+    }
     (setup, rounds.join(&Action::Settle))
 }
 
@@ -114,6 +119,14 @@ impl Generator {
         hosts.shuffle(&mut self.rng);
         hosts.truncate(self.rng.random_range(1..hosts.len()));
         vec![Action::SendAndLeave(hosts, self.up_to(1500))]
+    }
+
+    /// A round of its own, like [`Generator::restart_together`].
+    fn silence(&mut self) -> Task {
+        let mut hosts = self.members.clone();
+        hosts.retain(|&host| host < HOSTS && self.is_fyrd(host));
+        hosts.shuffle(&mut self.rng);
+        vec![Action::GoSilent(hosts[0], hosts[1])]
     }
 
     /// Merges the tasks so that all end at about the same time, and adds short pauses.
@@ -305,7 +318,7 @@ impl Generator {
 fn a_night_of_seeds_has_every_kind_of_trouble() {
     let actions = format!("{:?}", (0..150).map(generate).collect::<Vec<_>>());
     let kinds = "Install RotateOffline ConfigureKey Int Term Kill FailToStart ForceLeave Timeout Command \
-                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether SendAndLeave";
+                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether SendAndLeave GoSilent";
     for kind in kinds.split(' ') {
         let count = actions.matches(kind).count();
         assert!(count >= 5, "{kind} occurs {count} times");

@@ -65,7 +65,8 @@ impl Leave {
 }
 
 impl Handlers {
-    /// Lets the stored runs of handlers with `once` start during the shutdown. Call this before [`Handlers::suspend`].
+    /// Lets the stored runs of handlers with `once` start during the shutdown, after those ahead of them. Call this before
+    /// [`Handlers::suspend`].
     pub fn begin_leave(&self) {
         if self.shared.leave.has_begun() {
             return;
@@ -112,7 +113,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::events::handlers::test_host::{Cluster, TestHost, run_of, spec, user_event};
+    use crate::events::handlers::Order;
+    use crate::events::handlers::test_host::{Cluster, TestHost, member_event, run_of, spec, user_event};
     use fyrd_core::serf::{Answer, Command};
     use fyrd_runtime::snapshot::Stage;
 
@@ -128,10 +130,10 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_leave_runs_jobs_with_a_head_start_and_keeps_other_runs_stored() {
+    async fn a_leave_runs_jobs_with_a_head_start_and_keeps_later_runs_stored() {
         let plain = spec(json!({"command": "true"}));
         let job = spec(json!({"command": "true job", "once": "majority"}));
-        let host = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
+        let host = TestHost::start("a", Cluster::Single, &[&job, &plain]).await;
         interrupt(&host);
         assert!(may_leave(&host).await);
         let began = Instant::now();
@@ -140,6 +142,60 @@ mod tests {
         assert!(began.elapsed() >= HEAD_START);
         assert_eq!((host.settle().await, host.stored()), (1, vec![Stage::Waiting]));
         assert_eq!(host.handlers.statistics()[&job.text].done, 1);
+        host.stop().await;
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_job_follows_the_runs_ahead_of_it_and_a_failure_keeps_the_rest_queued() {
+        use Order::{Independent, Sequential};
+        // Each of two events has a plain run, and then a job.
+        for row @ (order, is_signal, fetch, migrate, succeeded, stored) in [
+            (Sequential, true, "true", "true job", 4, 0),
+            (Sequential, true, "false", "true job", 0, 4),
+            (Sequential, false, "false", "true job", 0, 4),
+            (Sequential, true, "true", "false job", 1, 3),
+            (Independent, true, "true", "true job", 2, 2),
+            (Independent, false, "false", "true job", 2, 0),
+            (Independent, false, "true", "false job", 2, 2),
+        ] {
+            let host = TestHost::start("a", Cluster::Single, &[]).await;
+            let specs = [
+                json!({"command": fetch}),
+                json!({"command": migrate, "once": "yes"}),
+            ];
+            host.handlers.replace(specs.map(spec).into(), order, None);
+            host.handlers.begin_leave();
+            if is_signal {
+                interrupt(&host);
+            }
+            host.deliver(&user_event(1)).await;
+            host.deliver(&user_event(2)).await;
+            let expected = (succeeded, vec![Stage::Waiting; stored]);
+            assert_eq!((host.settle().await, host.stored()), expected, "{row:?}");
+            host.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_leave_without_jobs_starts_no_stored_run_and_waits_for_none() {
+        let plain = spec(json!({"command": "true"}));
+        let job = spec(json!({"command": "true job", "on": "user:other", "once": "yes"}));
+        let host = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
+        interrupt(&host);
+        host.deliver(&user_event(1)).await;
+        host.deliver(&member_event()).await;
+        assert!(may_leave(&host).await);
+        assert_eq!((host.settle().await, host.stored()), (1, vec![Stage::Waiting]));
+        assert_eq!(host.handlers.waiting(), 0);
+        host.stop().await;
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_job_that_fails_outside_a_leave_is_not_repeated() {
+        let job = spec(json!({"command": "false", "once": "yes"}));
+        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        host.deliver(&user_event(1)).await;
+        assert_eq!((host.settle().await, host.stored()), (0, vec![]));
         host.stop().await;
     }
 
@@ -162,15 +218,16 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn an_owner_that_has_left_still_counts_for_its_quorum() {
+    async fn an_owner_that_has_left_still_runs_new_jobs_and_counts_for_their_quorum() {
         let job = spec(json!({"command": "true", "once": "majority"}));
         let host = TestHost::start("a", Cluster::Single, &[&job]).await;
         interrupt(&host);
         let event = user_event(1);
         let reserved = host.handlers.reserve(&event).await;
         assert_eq!(host.node.handle.command(Command::Leave).await, Ok(Answer::Done));
-        host.handlers.handle(&event, reserved);
-        assert_eq!((host.settle().await, host.stored()), (1, vec![]));
+        host.handlers.handle(&event, reserved).await;
+        host.deliver(&user_event(2)).await;
+        assert_eq!((host.settle().await, host.stored()), (2, vec![]));
         host.stop().await;
     }
 

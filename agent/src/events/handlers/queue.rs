@@ -23,8 +23,10 @@ pub(super) struct Job {
     pub stored: Option<RunId>,
     /// An entry that keeps the run queued while its script runs; see [`Job::keep_queued`].
     pub still_queued: Option<RunId>,
-    /// The stage in which the last agent has left the run. That agent has decided that this host owns the event.
+    /// The stage in which the last agent has left the run.
     pub resumed: Option<Stage>,
+    /// With `once`, the position among all such runs. It restores their order after a wait for an owner.
+    pub rank: u64,
 }
 
 impl Job {
@@ -35,10 +37,11 @@ impl Job {
             stored,
             still_queued: None,
             resumed: None,
+            rank: 0,
         }
     }
 
-    /// Queues the run, unless too many wait for its handler.
+    /// Queues a run that is due on this host, unless too many wait for its handler.
     pub fn enqueue(self, shared: &Rc<Shared>) {
         if !self.handler.admit(&self.event) {
             return shared.forget(self.stored);
@@ -47,7 +50,7 @@ impl Job {
         if self.handler.spec.rule.once.is_none() || self.resumed == Some(Stage::Waiting) {
             self.take_place(shared, ticket);
         } else {
-            shared.spawn(self.find_owner(Rc::clone(shared), ticket));
+            shared.spawn(self.confirm_quorum(Rc::clone(shared), ticket));
         }
     }
 
@@ -73,20 +76,19 @@ impl Job {
         shared.change_schedule(|schedule| schedule.fill(&lane, ticket, Some((self, origin))));
     }
 
-    /// Finds the owner as soon as the event comes, like the other hosts. If the event first waited behind a slow
-    /// script, the owner could have changed.
-    async fn find_owner(self, shared: Rc<Shared>, ticket: Ticket) {
+    /// Asks the members as soon as the event comes, not when a slow script before it has finished.
+    async fn confirm_quorum(self, shared: Rc<Shared>, ticket: Ticket) {
         let handler = Rc::clone(&self.handler);
-        let _turn = handler.owner_turn.lock().await;
+        let _turn = handler.quorum_turn.lock().await;
         let is_stored = self.stored.is_some();
         let is_left = is_stored && shared.schedule.borrow().leaves_stored_of(&handler.lane);
-        if !is_left && self.is_ours(&shared).await {
+        if !is_left && self.has_quorum(&shared).await {
             return self.take_place(&shared, ticket);
         }
         // During the shutdown, the members may no longer answer this host. The next agent asks them again.
         if is_stored && shared.schedule.borrow().leaves_stored() {
             self.note_unstarted(&shared);
-            shared.schedule.borrow_mut().stop_finishing(&handler.lane);
+            shared.schedule.borrow_mut().halt_behind(&handler.lane, ticket);
         } else {
             shared.forget(self.stored);
         }
@@ -94,10 +96,9 @@ impl Job {
         shared.change_schedule(|schedule| schedule.fill(&handler.lane, ticket, None));
     }
 
-    /// True if this host runs the handler, which has `once`.
-    async fn is_ours(&self, shared: &Shared) -> bool {
-        if self.resumed.is_none() {
-            return self.handler.is_turn_of(shared, &self.event).await;
+    async fn has_quorum(&self, shared: &Shared) -> bool {
+        if self.resumed.is_none() || !self.handler.needs_quorum() {
+            return self.handler.finds_quorum(shared).await;
         }
         let has_rejoined = tokio::select! {
             has_rejoined = shared.has_rejoined() => has_rejoined,
@@ -199,7 +200,7 @@ mod tests {
         let event = user_event(1);
         let reserved = host.handlers.reserve(&event).await;
         assert!(host.handlers.suspend());
-        host.handlers.handle(&event, reserved);
+        host.handlers.handle(&event, reserved).await;
         assert_eq!(
             (host.settle().await, host.stored()),
             (0, vec![Stage::NeedsQuorum])
@@ -217,7 +218,7 @@ mod tests {
         let reserved = host.handlers.reserve(&event).await;
         host.reload(&[&spec(json!({"command": "true"}))]);
         assert!(host.handlers.suspend());
-        host.handlers.handle(&event, reserved);
+        host.handlers.handle(&event, reserved).await;
         assert_eq!((host.settle().await, host.stored()), (0, vec![Stage::Waiting]));
         host.stop().await;
     }

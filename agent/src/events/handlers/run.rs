@@ -9,7 +9,7 @@ use tracing::{debug, error, info, warn};
 use super::queue::Job;
 use super::{HANDLER_OUTPUT, Handler, Shared, count};
 use crate::events::filter::kind;
-use crate::events::once::View;
+use crate::events::once::{Owner, View};
 use crate::events::{directory, environment};
 use crate::scripts::environment::lasting_tmpdir;
 use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
@@ -22,26 +22,23 @@ use fyrd_runtime::snapshot::Stage;
 /// The number of output lines that each get a log line. All further output lines share one log line.
 const SHOWN_LINES: usize = 100;
 
+/// How a script has ended, with the reason to give if its event is a query and stays unanswered.
+enum Exit {
+    Success(NoAnswer),
+    Failure(NoAnswer),
+    /// It goes on without the agent.
+    Outlived,
+}
+
 impl Handler {
-    /// True if this host handles the event. If a handler runs once, only its owner handles the event.
-    pub(super) async fn is_turn_of(&self, shared: &Shared, event: &Arc<Event>) -> bool {
+    /// True if this host handles the query. A query does not wait for another owner.
+    async fn answers(&self, shared: &Shared, query: &Event) -> bool {
         if self.spec.rule.once.is_none() {
             return true;
         }
-        let Shared { node, name, .. } = shared;
-        View::update(&shared.view, node).await;
-        let noted = self.owners.take(&shared.view.borrow(), event);
-        let owner = noted.or_else(|| shared.view.borrow().owner(&self.spec, event));
-        if owner.as_deref() != Some(&**name) {
-            if owner.is_none()
-                && let Some(reason) = shared.view.borrow().why_skipped(name, &self.spec, event)
-            {
-                shared.skipped.note(reason, self, event);
-            }
-            self.left_to_others.note(event, owner);
-            return false;
-        }
-        self.finds_quorum(shared).await
+        View::update(&shared.view, &shared.node, |_| ()).await;
+        let owner = shared.view.borrow().owner(&shared.name, &self.spec, query, None);
+        owner == Owner::Me && self.finds_quorum(shared).await
     }
 
     pub(super) async fn finds_quorum(&self, shared: &Shared) -> bool {
@@ -60,7 +57,8 @@ impl Handler {
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
         let is_due = self.is_due(shared, &job.event).await;
         let is_job = self.spec.rule.once.is_some() && matches!(*job.event, Event::User { .. });
-        let is_last_job = is_job && shared.leave.has_begun();
+        let is_in_leave = shared.leave.has_begun();
+        let is_last_job = is_job && is_in_leave;
         if is_due && !is_last_job {
             job.store_start_if_repeatable(shared).await;
         }
@@ -70,20 +68,30 @@ impl Handler {
             job.note_unstarted(shared);
             return NoAnswer::Failed;
         }
-        let mut ended = Some(NoAnswer::NoHandler);
-        if is_due {
-            self.running.update(|running| running + 1);
-            ended = match is_last_job {
-                true => self.invoke_in_leave(shared, &mut job).await,
-                false => self.invoke(shared, &mut job).await,
-            };
-            self.running.update(|running| running - 1);
-        }
-        if ended.is_some() {
-            shared.forget(job.still_queued);
+        if !is_due {
             shared.forget(job.stored);
+            return NoAnswer::NoHandler;
         }
-        ended.unwrap_or(NoAnswer::Failed)
+        self.running.update(|running| running + 1);
+        let exit = if is_last_job {
+            self.invoke_in_leave(shared, &mut job).await
+        } else {
+            self.invoke(shared, &mut job).await
+        };
+        self.running.update(|running| running - 1);
+        let is_needed = is_in_leave && (is_job || shared.schedule.borrow().holds_up_job());
+        match exit {
+            Exit::Outlived => NoAnswer::Failed,
+            Exit::Failure(reason) if is_needed && job.can_retry(shared) => {
+                job.retry_after_restart(shared);
+                reason
+            }
+            Exit::Success(reason) | Exit::Failure(reason) => {
+                shared.forget(job.still_queued);
+                shared.forget(job.stored);
+                reason
+            }
+        }
     }
 
     async fn is_due(&self, shared: &Shared, event: &Arc<Event>) -> bool {
@@ -91,7 +99,7 @@ impl Handler {
             return false;
         }
         // For other events, the owner was found before the run was scheduled.
-        if matches!(**event, Event::Query { .. }) && !self.is_turn_of(shared, event).await {
+        if matches!(**event, Event::Query { .. }) && !self.answers(shared, event).await {
             return false;
         }
         match &self.spec.file {
@@ -100,7 +108,7 @@ impl Handler {
         }
     }
 
-    async fn invoke_in_leave(&self, shared: &Shared, job: &mut Job) -> Option<NoAnswer> {
+    async fn invoke_in_leave(&self, shared: &Shared, job: &mut Job) -> Exit {
         job.keep_queued();
         shared.leave.note_start();
         let ended = self.invoke(shared, job).await;
@@ -108,8 +116,7 @@ impl Handler {
         ended
     }
 
-    /// Returns the same as [`Handler::run`], or `None` if the script outlives the agent.
-    async fn invoke(&self, shared: &Shared, job: &mut Job) -> Option<NoAnswer> {
+    async fn invoke(&self, shared: &Shared, job: &mut Job) -> Exit {
         let event = &*Arc::clone(&job.event);
         let command = self.spec.script.as_str();
         // Read at the start of the script, because the tags may have changed while the event waited.
@@ -142,15 +149,15 @@ impl Handler {
                 "continues without the agent"
             };
             info!(target: "agent", "Script '{command}' is still running, and {fate}");
-            return None;
+            return Exit::Outlived;
         }
         self.log_output(event, &outcome);
         self.log_result(event, &outcome, begun.elapsed());
-        Some(match &outcome.result {
+        match &outcome.result {
             Ok(()) => {
                 count(&self.done);
                 self.failing_since.set(None);
-                self.respond(&shared.node, event, outcome).await
+                Exit::Success(self.respond(&shared.node, event, outcome).await)
             }
             Err(failure) => {
                 count(match failure {
@@ -160,15 +167,15 @@ impl Handler {
                 let said = outcome.last_words();
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
                 self.note_failure(format!("{failure}{said}"));
-                match *failure {
+                Exit::Failure(match *failure {
                     Failure::Status(status) | Failure::NotRunnable { status, .. } => {
                         NoAnswer::ExitStatus(status)
                     }
                     Failure::TimeLimit(_) => NoAnswer::TimedOut,
                     _ => NoAnswer::Failed,
-                }
+                })
             }
-        })
+        }
     }
 
     fn note_failure(&self, reason: String) {

@@ -3,9 +3,10 @@
 //! * A handler runs one script at a time, in the order of the events. With [`Order::Sequential`], all handlers together
 //!   do. A script that has outlived the last agent counts as running.
 //! * A run of the last agent waits until this agent is ready, and newer runs wait behind it.
-//! * A run whose owner is still being determined delays only its own handler.
-//! * During the shutdown, stored runs are left to the next agent if it can take them over. In a leave, the handlers
-//!   with `once` go on, each until one of its runs has to be left.
+//! * A run whose quorum is still being confirmed delays only its own handler.
+//! * During the shutdown, stored runs are left to the next agent if it can take them over. In a leave, the jobs
+//!   still start: the stored runs of handlers with `once`. With [`Order::Sequential`], so do the runs ahead of them.
+//! * No stored run overtakes one that is left to the next agent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -28,10 +29,16 @@ pub(super) struct Schedule<L, J> {
     leaves_stored: bool,
     /// The handlers whose stored runs start even during the shutdown.
     finishing: BTreeSet<L>,
+    /// The newest job that this host is sure to own in a leave.
+    last_job: Option<Ticket>,
+    /// Stored runs that start in this leave only if a job arrives behind them. Member events pass them meanwhile.
+    parked: BTreeMap<Ticket, (L, J, Origin)>,
+    /// For each handler, its first run that is left to the next agent.
+    halted: BTreeMap<L, Ticket>,
     is_closed: bool,
 }
 
-/// A place in a handler's queue. It has no run while the owner of its event is being determined.
+/// A place in a handler's queue. It has no run while its quorum is being confirmed.
 type Place<J> = (Ticket, Option<(J, Origin)>);
 
 /// A run's rank in the order of all runs.
@@ -58,6 +65,14 @@ pub(super) enum Step<J> {
     Leave(J),
 }
 
+/// What becomes of the first run of a handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    Start,
+    Park,
+    Leave,
+}
+
 /// The state of an agent whose start has succeeded.
 #[derive(Clone, Copy, Debug)]
 pub struct Readiness {
@@ -80,6 +95,9 @@ impl<L, J> Default for Schedule<L, J> {
             has_resumed: false,
             leaves_stored: false,
             finishing: BTreeSet::new(),
+            last_job: None,
+            parked: BTreeMap::new(),
+            halted: BTreeMap::new(),
             is_closed: false,
         }
     }
@@ -100,10 +118,14 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     /// Puts a run into its place, or gives the place up.
     pub fn fill(&mut self, lane: &L, ticket: Ticket, run: Option<(J, Origin)>) {
         self.take(lane, ticket);
-        if let Some((_, origin)) = &run {
-            self.has_resumed |= *origin == Origin::Resumed;
-            let queue = self.waiting.entry(lane.clone()).or_default();
-            queue.insert(queue.partition_point(|(other, _)| *other < ticket), (ticket, run));
+        let Some((job, origin)) = run else {
+            return;
+        };
+        self.has_resumed |= origin == Origin::Resumed;
+        self.insert(lane.clone(), ticket, job, origin);
+        if origin != Origin::Unstored && self.finishing.contains(lane) {
+            self.last_job = self.last_job.max(Some(ticket));
+            self.unpark();
         }
     }
 
@@ -138,12 +160,36 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
 
     /// Exempts these handlers from [`Schedule::suspend`].
     pub fn finish_in_shutdown(&mut self, lanes: BTreeSet<L>) {
+        let places = lanes.iter().filter_map(|lane| self.waiting.get(lane)).flatten();
+        let jobs = places.filter(|(_, run)| matches!(run, Some((_, Origin::Stored | Origin::Resumed))));
+        self.last_job = jobs.map(|(ticket, _)| *ticket).max();
         self.finishing = lanes;
     }
 
-    /// Call this when a run of this handler is left to the next agent. Its later runs must not overtake that one.
-    pub fn stop_finishing(&mut self, lane: &L) {
-        self.finishing.remove(lane);
+    /// Call this when the run whose script has just exited is left to the next agent.
+    pub fn halt(&mut self, lane: &L) {
+        self.halt_behind(lane, Ticket(0));
+    }
+
+    /// Call this when the run with this ticket is left to the next agent.
+    pub fn halt_behind(&mut self, lane: &L, ticket: Ticket) {
+        let first = self.halted.entry(lane.clone()).or_insert(ticket);
+        *first = ticket.min(*first);
+    }
+
+    /// True if a job waits behind the running script in a leave.
+    pub fn holds_up_job(&self) -> bool {
+        let mut places = self
+            .finishing
+            .iter()
+            .filter_map(|lane| self.waiting.get(lane))
+            .flatten();
+        self.order == Order::Sequential && places.any(|(_, run)| !matches!(run, Some((_, Origin::Unstored))))
+    }
+
+    /// The number of runs that are left to the next agent unless a job needs them.
+    pub fn parked(&self) -> usize {
+        self.parked.len()
     }
 
     /// True if all stored runs of this handler are left to the next agent.
@@ -159,26 +205,21 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     /// Ends the shutdown. No script starts any more.
     pub fn close(&mut self) {
         self.is_closed = true;
+        self.unpark();
     }
 
     /// The next step. Call this after each change, until it returns `None`.
     pub fn poll(&mut self) -> Option<Step<J>> {
-        let first_of_each = self.waiting.iter().filter_map(|(lane, queue)| {
-            let (ticket, run) = queue.front()?;
-            Some((*ticket, lane, run.as_ref()?.1))
-        });
-        let is_due = |(.., origin): &(Ticket, &L, Origin)| self.is_ready || *origin != Origin::Resumed;
-        let is_left = |first: &(Ticket, &L, Origin)| {
-            let (_, lane, origin) = *first;
-            let is_suspended = self.leaves_stored && origin != Origin::Unstored;
-            let is_exempt = self.finishing.contains(lane) && is_due(first);
-            self.is_closed || (is_suspended && !is_exempt)
-        };
-        if let Some((ticket, lane, _)) = first_of_each.clone().find(is_left) {
-            let lane = lane.clone();
-            self.stop_finishing(&lane);
-            return self.take(&lane, ticket).map(Step::Leave);
+        while let Some((ticket, lane, origin, fate)) = self.first_that_cannot_start() {
+            let job = self.take(&lane, ticket)?;
+            if fate == Fate::Leave {
+                self.halt_behind(&lane, ticket);
+                return Some(Step::Leave(job));
+            }
+            self.parked.insert(ticket, (lane, job, origin));
         }
+        let first_of_each = self.first_of_each();
+        let is_due = |(.., origin): &(Ticket, &L, Origin)| self.is_due(*origin);
         let (ticket, lane, _) = match self.order {
             Order::Sequential => first_of_each
                 .min_by_key(|(ticket, ..)| *ticket)
@@ -190,6 +231,55 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         let lane = lane.clone();
         self.occupy(lane.clone());
         self.take(&lane, ticket).map(Step::Start)
+    }
+
+    fn first_of_each(&self) -> impl Iterator<Item = (Ticket, &L, Origin)> {
+        self.waiting.iter().filter_map(|(lane, queue)| {
+            let (ticket, run) = queue.front()?;
+            Some((*ticket, lane, run.as_ref()?.1))
+        })
+    }
+
+    fn first_that_cannot_start(&self) -> Option<(Ticket, L, Origin, Fate)> {
+        self.first_of_each().find_map(|(ticket, lane, origin)| {
+            let fate = self.fate(ticket, lane, origin);
+            (fate != Fate::Start).then(|| (ticket, lane.clone(), origin, fate))
+        })
+    }
+
+    fn fate(&self, ticket: Ticket, lane: &L, origin: Origin) -> Fate {
+        let is_sequential = self.order == Order::Sequential;
+        let is_ahead = |(other, first): (&L, &Ticket)| *first < ticket && (is_sequential || other == lane);
+        let is_stored = origin != Origin::Unstored;
+        if self.is_closed || (is_stored && self.halted.iter().any(is_ahead)) {
+            Fate::Leave
+        } else if !is_stored || !self.leaves_stored {
+            Fate::Start
+        } else if !self.is_due(origin) {
+            Fate::Leave
+        } else if self.finishing.contains(lane) || (is_sequential && Some(ticket) < self.last_job) {
+            Fate::Start
+        } else if is_sequential && !self.finishing.is_empty() {
+            Fate::Park
+        } else {
+            Fate::Leave
+        }
+    }
+
+    fn is_due(&self, origin: Origin) -> bool {
+        self.is_ready || origin != Origin::Resumed
+    }
+
+    fn unpark(&mut self) {
+        for (ticket, (lane, job, origin)) in std::mem::take(&mut self.parked) {
+            self.insert(lane, ticket, job, origin);
+        }
+    }
+
+    fn insert(&mut self, lane: L, ticket: Ticket, job: J, origin: Origin) {
+        let queue = self.waiting.entry(lane).or_default();
+        let place = queue.partition_point(|(other, _)| *other < ticket);
+        queue.insert(place, (ticket, Some((job, origin))));
     }
 
     fn take(&mut self, lane: &L, ticket: Ticket) -> Option<J> {
@@ -269,6 +359,8 @@ mod tests {
         is_ready: bool,
         must_leave: bool,
         finishing: Option<u8>,
+        last_job: Option<Ticket>,
+        left: Vec<Run>,
         is_closed: bool,
     }
 
@@ -302,6 +394,8 @@ mod tests {
                     self.schedule.release(&lane);
                 }
                 Action::Exit(_) => {}
+                // No reload follows a leave, and there is only one.
+                Action::Reload(_) | Action::Finish(_) if self.finishing.is_some() => {}
                 Action::Reload(order) => self.schedule.order = order,
                 Action::Observe(agent) => {
                     self.is_ready |= !(agent.is_booting || agent.is_alone && agent.uptime.as_secs() < 60);
@@ -325,7 +419,12 @@ mod tests {
 
         fn is_kept(&self, run: &Run) -> bool {
             let is_held = run.origin == Origin::Resumed && !self.is_ready;
-            self.must_leave && run.origin != Origin::Unstored && (is_held || self.finishing != Some(run.lane))
+            let is_sequential = self.schedule.order == Order::Sequential;
+            let is_needed =
+                self.finishing == Some(run.lane) || is_sequential && Some(run.ticket) < self.last_job;
+            let is_ahead = |left: &Run| left.ticket < run.ticket && (is_sequential || left.lane == run.lane);
+            let would_overtake = self.left.iter().any(is_ahead);
+            self.must_leave && run.origin != Origin::Unstored && (is_held || !is_needed || would_overtake)
         }
 
         /// The rules, for one run.
@@ -342,12 +441,17 @@ mod tests {
                 self.is_kept(run),
                 !self.is_ready && run.origin == Origin::Resumed,
                 self.running.iter().any(|lane| is_sequential || *lane == run.lane),
-                earlier(run.ticket).any(is_ahead),
+                earlier(run.ticket).any(|other| is_ahead(other) && (is_stuck(other) || !self.is_kept(other))),
             ];
             !obstacles.contains(&true)
         }
 
         fn settle(&mut self) {
+            for run in &self.waiting {
+                if self.finishing == Some(run.lane) && run.is_decided && run.origin != Origin::Unstored {
+                    self.last_job = self.last_job.max(Some(run.ticket));
+                }
+            }
             while let Some(step) = self.schedule.poll() {
                 let (Step::Start(ticket) | Step::Leave(ticket)) = step;
                 let place = self.waiting.iter().position(|run| run.ticket == ticket);
@@ -358,7 +462,7 @@ mod tests {
                     self.running.push(run.lane);
                 } else {
                     assert!(self.is_closed || self.is_kept(&run), "{run:?} is lost");
-                    self.finishing.take_if(|lane| *lane == run.lane);
+                    self.left.push(run);
                 }
                 self.waiting.remove(place);
             }
@@ -390,6 +494,9 @@ mod tests {
                     model.settle();
                 }
             }
+            prop_assert!(model.waiting.iter().all(|run| model.is_kept(run)));
+            model.act(Action::Close);
+            model.settle();
             prop_assert_eq!(model.waiting, []);
             prop_assert!(model.schedule.waiting.is_empty() && model.schedule.running.is_empty());
         }

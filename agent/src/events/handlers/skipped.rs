@@ -71,18 +71,10 @@ fn explain(reason: Skip) -> (&'static str, &'static str) {
             "Another host has run them, unless the members still listed this host as alive",
         ),
         Skip::Isolated => (
-            "Skipping once jobs because this host is isolated or has not joined",
+            "Skipping once jobs that cannot wait until this host is in contact with its cluster",
             CHECK,
         ),
         Skip::NoQuorum => ("Skipping once jobs that have no quorum", CHECK),
-        Skip::Leaving => (
-            "Skipping once jobs that arrived after this host announced its leave",
-            CHECK,
-        ),
-        Skip::OwnerUnknown => (
-            "Skipping once jobs whose owner the last agent had not determined",
-            CHECK,
-        ),
         Skip::Postponed => (
             "Keeping once jobs that could not start before the shutdown",
             "They run when this agent starts again. If it will not, send the events again",
@@ -100,8 +92,7 @@ mod tests {
 
     use super::*;
     use crate::events::handlers::test_host::{Cluster, TestHost, member_event, spec, user_event};
-    use fyrd_core::serf::{Answer, Command};
-    use fyrd_runtime::snapshot::Run;
+    use crate::events::standby::STANDBY_JOBS_MAX;
 
     /// Each reason with the number of its jobs, and of those that are named.
     fn skipped(host: &TestHost) -> Vec<(Skip, usize, usize)> {
@@ -114,40 +105,40 @@ mod tests {
     #[tokio::test(flavor = "local")]
     async fn a_job_without_an_owner_is_counted_by_the_host_that_would_own_it() {
         let job = spec(json!({"command": "true", "once": "majority"}));
-        for (cluster, reason) in [
-            (Cluster::Unreachable, Skip::Isolated),
-            (Cluster::MostlyFailed, Skip::NoQuorum),
-        ] {
-            let host = TestHost::start("a", cluster, &[&job]).await;
-            host.deliver(&member_event()).await;
-            host.deliver(&user_event(1)).await;
-            assert_eq!((host.settle().await, skipped(&host)), (0, vec![(reason, 1, 1)]));
-            host.stop().await;
-        }
-    }
-
-    #[tokio::test(flavor = "local")]
-    async fn a_job_that_arrives_after_the_leave_is_counted_once() {
-        let job = spec(json!({"command": "true", "once": "yes"}));
-        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
-        assert_eq!(host.node.handle.command(Command::Leave).await, Ok(Answer::Done));
+        let host = TestHost::start("a", Cluster::MostlyFailed, &[&job]).await;
+        host.deliver(&member_event()).await;
         host.deliver(&user_event(1)).await;
         assert_eq!(
             (host.settle().await, skipped(&host)),
-            (0, vec![(Skip::Leaving, 1, 1)])
+            (0, vec![(Skip::NoQuorum, 1, 1)])
         );
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
-    async fn all_jobs_are_counted_but_only_some_are_named_and_no_plain_run() {
+    async fn all_jobs_that_an_isolated_host_drops_are_counted_but_only_some_are_named() {
+        let job = spec(json!({"command": "true", "once": "yes"}));
+        let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+        for ltime in 1..=STANDBY_JOBS_MAX + 30 {
+            host.deliver(&user_event(ltime as u64)).await;
+        }
+        assert_eq!(skipped(&host), [(Skip::Isolated, 30, NAMED_MAX)]);
+        assert_eq!(host.stored().len(), STANDBY_JOBS_MAX);
+        host.reload(&[]);
+        assert_eq!(skipped(&host), [(Skip::Isolated, STANDBY_JOBS_MAX, NAMED_MAX)]);
+        assert_eq!(host.stored(), []);
+        host.stop().await;
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn the_shutdown_names_kept_jobs_but_no_plain_run() {
         let plain = spec(json!({"command": "true"}));
         let job = spec(json!({"command": "true job", "once": "yes"}));
-        let host = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
-        for ltime in 1..=30 {
-            host.resume(Run::waiting(&user_event(ltime)).unwrap());
-        }
-        assert_eq!(skipped(&host), [(Skip::OwnerUnknown, 30, NAMED_MAX)]);
+        let host = TestHost::start("a", Cluster::Unreachable, &[&plain, &job]).await;
+        assert!(host.handlers.suspend());
+        host.deliver(&user_event(1)).await;
+        host.handlers.note_kept_jobs();
+        assert_eq!(skipped(&host), [(Skip::Postponed, 1, 1)]);
         host.stop().await;
     }
 }

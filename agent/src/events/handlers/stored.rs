@@ -17,7 +17,6 @@ use super::queue::Job;
 use super::{Handler, Handlers, Shared, count};
 use crate::events::filter::kind;
 use crate::events::label::label;
-use crate::events::once::{Skip, View};
 use crate::events::spec::HandlerSpec;
 use crate::scripts::survivor;
 use fyrd_core::node::Node;
@@ -85,32 +84,22 @@ impl Handlers {
     }
 
     /// Stores a run of this user event for each handler that wants it. A handler with `once` gets one only if this
-    /// host is its owner now, because the next agent cannot tell who the owner was.
+    /// host is its owner now, or may be, because the next agent cannot tell who the owner was.
     pub async fn reserve(&self, event: &Arc<Event>) -> Reserved {
         let shared = &self.shared;
-        let mut handlers: Vec<_> = self
-            .wanting(event)
-            .into_iter()
-            .map(|(handler, ..)| handler)
-            .collect();
-        if handlers.iter().any(|handler| handler.spec.rule.once.is_some()) {
-            View::update(&shared.view, &shared.node).await;
-            let view = shared.view.borrow();
-            let is_owner =
-                |it: &Handler| it.owners.note(&view, &it.spec, event).as_ref() == Some(&shared.name);
-            let given_up = handlers
-                .iter()
-                .filter(|it| view.has_given_up(&shared.name, &it.spec, event));
-            given_up.for_each(|handler| shared.skipped.note(Skip::Leaving, handler, event));
-            handlers.retain(|handler| handler.spec.rule.once.is_none() || is_owner(handler));
-        }
+        let is_reassigned = self.has_job_for(event) && self.review_arrival(event).await;
+        let with_stage = |(handler, _): (Rc<Handler>, _)| {
+            let stage = handler.note_arrival(shared, event, is_reassigned)?;
+            Some((handler, stage))
+        };
+        let runs: Vec<_> = self.wanting(event).into_iter().filter_map(with_stage).collect();
         let reserved = shared.edit(|edit| {
             edit.remove_arrival(event);
-            let add = |handler: Rc<Handler>| {
-                let id = edit.add(handler.stored_run(event, handler.first_stage())?)?;
+            let add = |(handler, stage): (Rc<Handler>, Stage)| {
+                let id = edit.add(handler.stored_run(event, stage)?)?;
                 Some((handler, id))
             };
-            handlers.into_iter().filter_map(add).collect()
+            runs.into_iter().filter_map(add).collect()
         });
         Reserved(reserved.unwrap_or_default())
     }
@@ -132,20 +121,14 @@ impl Handlers {
 
     /// Queues the runs of the last agent. Call this before any other event is queued.
     pub fn resume(&self, runs: Vec<(RunId, Arc<Run>)>) {
-        let (started, mut waiting): (Vec<_>, Vec<_>) = runs
+        let (started, waiting): (Vec<_>, Vec<_>) = runs
             .into_iter()
             .partition(|(_, run)| matches!(run.stage, Stage::Started(_)));
         for (id, run) in started {
-            let still_queued = waiting
+            let is_queued = waiting
                 .iter()
-                .position(|(earlier, queued)| *earlier < id && is_same_run(queued, &run));
-            if still_queued.is_some() && was_killed(&run) {
-                self.report_repeat(id, &run);
-            } else {
-                self.shared
-                    .forget(still_queued.map(|place| waiting.remove(place).0));
-                self.report_interrupted(id, &run);
-            }
+                .any(|(earlier, queued)| *earlier < id && is_same_run(queued, &run));
+            self.report_interrupted(id, &run, is_queued);
         }
         let (mut resumed, mut dropped) = (0, BTreeMap::<&str, usize>::new());
         for (id, run) in &waiting {
@@ -164,7 +147,12 @@ impl Handlers {
                 resumed: Some(run.stage.clone()),
                 ..Job::new(handler, event, Some(*id))
             };
-            job.enqueue(&self.shared);
+            // Without a quorum to confirm, it is the owner that the last agent has left open.
+            if run.stage == Stage::NeedsQuorum && job.handler.spec.rule.once == Some(Quorum::None) {
+                job.keep(&self.shared);
+            } else {
+                job.enqueue(&self.shared);
+            }
         }
         for (label, runs) in dropped {
             warn!(target: "agent", "Dropping queued runs of handler '{label}', which is no longer configured: {runs}");
@@ -174,43 +162,35 @@ impl Handlers {
         }
     }
 
-    /// Queues an event that the last agent had stored but not yet matched against its handlers. Its owner is unknown,
-    /// so handlers with `once` do not get it.
+    /// Queues an event that the last agent had stored but not yet matched against its handlers.
     fn resume_arrival(&self, id: RunId, event: &Arc<Event>) {
-        let mut wanting = self.wanting(event);
-        for (handler, _) in &wanting {
-            self.shared.skipped.note(Skip::OwnerUnknown, handler, event);
-        }
-        wanting.retain(|(handler, ..)| handler.spec.rule.once.is_none());
+        let stage = |handler: &Handler| match handler.spec.rule.once {
+            Some(_) => Stage::NeedsQuorum,
+            None => Stage::Waiting,
+        };
+        let wanting = self.wanting(event);
         let ids = self.shared.edit(|edit| {
             edit.remove(id);
             let runs = wanting
                 .iter()
-                .map(|(handler, ..)| handler.stored_run(event, Stage::Waiting));
+                .map(|(handler, ..)| handler.stored_run(event, stage(handler)));
             runs.map(|run| edit.add(run?)).collect::<Vec<_>>()
         });
         for ((handler, event), id) in wanting.into_iter().zip(ids.unwrap_or_default()) {
             let mut job = Job::new(handler, event, id);
-            job.resumed = Some(Stage::Waiting);
-            job.enqueue(&self.shared);
+            job.resumed = Some(stage(&job.handler));
+            if job.handler.spec.rule.once.is_some() {
+                job.keep(&self.shared);
+            } else {
+                job.enqueue(&self.shared);
+            }
         }
     }
 
-    /// Logs a job that has started in the last agent's leave, and has not outlived the host.
-    fn report_repeat(&self, id: RunId, run: &Run) {
-        let label = run.handler.as_ref().map_or("", |handler| &handler.label);
-        warn!(
-            target: "agent",
-            "Handler '{label}' was started for event '{}' (Lamport time {}) during the leave, and may have been killed \
-             with the host or container. Running it again",
-            run.name.escape_debug(), run.ltime
-        );
-        self.shared.forget(Some(id));
-    }
-
     /// Logs and counts a run that the last agent has started and not seen finish. If its script still runs, it
-    /// counts as running, and the handler's queue waits for it unless it handles a query.
-    fn report_interrupted(&self, id: RunId, run: &Run) {
+    /// counts as running, and the handler's queue waits for it unless it handles a query. A job that has started in a
+    /// leave `is_queued` as well.
+    fn report_interrupted(&self, id: RunId, run: &Run, is_queued: bool) {
         let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
             return self.shared.forget(Some(id));
         };
@@ -219,7 +199,14 @@ impl Handlers {
         let ltime = event.as_ref().map(|_| format!(" (Lamport time {})", run.ltime));
         let (label, name, ltime) = (&wanted.label, &run.name, ltime.unwrap_or_default());
         let what = format!("Handler '{label}' was running for event '{name}'{ltime} when the agent stopped");
+        if is_queued {
+            warn!(target: "agent", "{what}. It had started during the leave, and may have failed. Running it again");
+        }
         let Some(process) = process.clone().filter(survivor::is_running) else {
+            if is_queued {
+                self.shared.forget(Some(id));
+                return;
+            }
             if event.is_some() {
                 warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
             }
@@ -304,14 +291,6 @@ impl Shared {
 }
 
 impl Handler {
-    /// The stage in which the handler's runs are stored at first.
-    fn first_stage(&self) -> Stage {
-        match self.spec.rule.once {
-            Some(quorum) if quorum != Quorum::None => Stage::NeedsQuorum,
-            _ => Stage::Waiting,
-        }
-    }
-
     fn stored_run(&self, event: &Arc<Event>, stage: Stage) -> Option<Run> {
         let none = Payload::Own(Vec::new());
         let (ltime, name, payload) = match (&**event, &stage) {
@@ -346,10 +325,31 @@ impl Job {
         });
     }
 
-    /// Keeps the run queued in the snapshot until its script has exited, and gives its start a second, later entry. A job
-    /// that starts in a leave may be killed with its host, and the next agent then runs it again.
+    /// Keeps the run queued in the snapshot until its script has succeeded, and gives its start a second, later entry. A job
+    /// that starts in a leave may need the agent, or a service that is stopping.
     pub(super) fn keep_queued(&mut self) {
         self.still_queued = self.stored.take();
+    }
+
+    /// True if the next agent could run this again.
+    pub(super) fn can_retry(&self, shared: &Shared) -> bool {
+        let is_stored = self.stored.or(self.still_queued).is_some();
+        is_stored && matches!(*self.event, Event::User { .. }) && shared.is_recording()
+    }
+
+    /// Leaves a run that has failed in a leave to the next agent, with all that are stored behind it.
+    pub(super) fn retry_after_restart(mut self, shared: &Shared) {
+        if self.still_queued.is_some() {
+            shared.forget(self.stored);
+        } else {
+            self.store(shared, Stage::Waiting);
+        }
+        shared.schedule.borrow_mut().halt(&self.handler.lane);
+        warn!(
+            target: "agent",
+            "Handler '{}' has failed during the leave. It stays queued, and runs again when this agent starts",
+            self.handler.id.label
+        );
     }
 
     /// Stores the start ahead of the script if the last agent may have started it, too. A script that takes its agent
@@ -452,7 +452,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn a_job_that_started_in_a_leave_runs_again_only_after_a_reboot() {
+    async fn a_job_that_started_in_a_leave_runs_again_unless_it_was_seen_to_succeed() {
         let job = spec(json!({"command": "true", "once": "yes"}));
         let own = survivor::identify(std::process::id(), None).unwrap();
         let started = |birth: &str| {
@@ -466,21 +466,23 @@ mod tests {
             payload: Payload::Own(b"other".to_vec()),
             ..queued.clone()
         };
-        for (entries, runs, case) in [
+        for (entries, repeats, case) in [
             ([&queued, &killed], 1, "the host has rebooted"),
-            ([&queued, &exited], 0, "only the agent has restarted"),
-            ([&tied, &exited], 1, "another event has the same Lamport time"),
+            ([&queued, &exited], 1, "only the agent has restarted"),
+            ([&tied, &exited], 0, "another event has the same Lamport time"),
             (
                 [&exited, &queued],
-                1,
+                0,
                 "two filters of the handler match the event",
             ),
         ] {
             let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+            let lines = crate::logged::Lines::with("Running it again");
             let entries = entries.map(|run| (host.store(run.clone()), Arc::new(run.clone())));
             host.handlers.resume(entries.into());
             host.become_ready();
-            assert_eq!((host.settle().await, host.stored()), (runs, vec![]), "{case}");
+            assert_eq!((host.settle().await, host.stored()), (1, vec![]), "{case}");
+            assert_eq!(lines.count(), repeats, "{case}");
             host.stop().await;
         }
     }

@@ -76,8 +76,12 @@ impl TestHost {
     pub async fn deliver(&self, event: &Arc<Event>) {
         match **event {
             Event::Query { .. } => self.handlers.handle_query(event, false),
-            Event::User { .. } => self.handlers.handle(event, self.handlers.reserve(event).await),
-            _ => self.handlers.handle(event, Default::default()),
+            Event::User { .. } => {
+                self.handlers
+                    .handle(event, self.handlers.reserve(event).await)
+                    .await
+            }
+            _ => self.handlers.handle(event, Default::default()).await,
         }
     }
 

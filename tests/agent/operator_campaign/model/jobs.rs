@@ -20,7 +20,7 @@ pub struct Jobs {
 
 /// What is known of the moment at which an event was sent.
 pub enum Promise {
-    /// All running hosts agreed on the owners, and all others had left. Each job runs exactly once.
+    /// All running hosts agreed on the owners, and all others had left or stay silent. Each job runs exactly once.
     Once,
     /// Hosts were starting. Each of these hosts runs the jobs that it owns in the whole cluster. Others may, too.
     RunsOn(Vec<usize>),
