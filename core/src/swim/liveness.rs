@@ -27,7 +27,7 @@ use crate::swim::reach::after_cut::AfterCut;
 use crate::swim::reach::after_failure::Returns;
 use crate::swim::reach::new_address::Disputes;
 use crate::swim::suspects::evidence::{self, Suspects};
-use crate::swim::suspects::outages::Outages;
+use crate::swim::suspects::outages::{DetectionTimes, Outages};
 use crate::swim::suspects::suspicion::{Asked, Suspicion};
 use crate::time::Time;
 use crate::wire::message::{Alive, Dead, Suspect};
@@ -566,10 +566,20 @@ impl Liveness {
             return;
         };
         let profile = &cx.config.profile;
-        let interval = profile.probe_interval;
-        let (timeout, _) = suspicion_bounds(profile.suspicion_mult, 1, self.view.members.len(), interval);
+        let members = self.view.members.len();
+        let (shortest, longest) = suspicion_bounds(
+            profile.suspicion_mult,
+            profile.suspicion_max_timeout_mult,
+            members,
+            profile.probe_interval,
+        );
+        let times = DetectionTimes {
+            probe_interval: profile.probe_interval,
+            shortest_suspicion: shortest,
+            per_silent_member: longest / members as u32,
+        };
         self.outages
-            .note(cx.now, record, gone, self.suspects.len(), interval, timeout);
+            .note(cx.now, record, gone, self.suspects.len(), times);
     }
 
     /// Takes the next step in gathering evidence about a suspect. Called when the timer for it fires.

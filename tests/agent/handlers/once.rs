@@ -14,8 +14,8 @@ const HANDLERS: [&str; 6] = ["h0", "h1", "h2", "h3", "h4", "h5"];
 const LARGE: usize = 15;
 const SMALL: usize = 5;
 
-/// The next owner also handles the events of the last ten seconds before a failure, which is declared some seconds after a cut.
-const TAKEOVER: Duration = Duration::from_secs(8);
+/// The next owner also handles the events from up to nine seconds before the first suspicion.
+const TAKEOVER: Duration = Duration::from_secs(10);
 
 /// The longest time for which an agent collects failures before it runs handlers.
 const BUNDLING: Duration = Duration::from_secs(3);

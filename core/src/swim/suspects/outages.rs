@@ -20,25 +20,27 @@ pub struct Outage {
     pub declared: Time,
 }
 
+/// The times that failure detection takes in this cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct DetectionTimes {
+    pub probe_interval: Duration,
+    pub shortest_suspicion: Duration,
+    /// The delay that each other silent member adds. It misses its turns to probe, swallows gossip, and sends no nacks,
+    /// which makes the live members probe up to eight times more slowly.
+    pub per_silent_member: Duration,
+}
+
 /// The latest outages, oldest first. They outlast the member's return.
 #[derive(Debug, Default)]
 pub struct Outages(VecDeque<Outage>);
 
 impl Outages {
     /// Call this before `record` changes to `gone`. `suspects` counts the other suspects.
-    pub fn note(
-        &mut self,
-        now: Time,
-        record: &Record,
-        gone: State,
-        suspects: usize,
-        probe_interval: Duration,
-        suspicion_timeout: Duration,
-    ) {
+    pub fn note(&mut self, now: Time, record: &Record, gone: State, suspects: usize, times: DetectionTimes) {
         let suspected = match (record.state, gone) {
             // A suspect that leaves has not caught up on what it has missed.
             (State::Suspect, _) => record.changed,
-            (State::Alive, State::Dead) => now - suspicion_timeout,
+            (State::Alive, State::Dead) => now - times.shortest_suspicion,
             _ => return,
         };
         let number = self.0.back().map_or(1, |last| last.number + 1);
@@ -46,11 +48,13 @@ impl Outages {
             .0
             .partition_point(|outage| outage.declared + OUTAGE_RETENTION < now);
         self.0.drain(..expired);
-        let silent_probers = (suspects + self.0.len()).min(SILENT_PROBERS_MAX) as u32;
+        let silent_since = suspected - times.probe_interval.saturating_mul(UNNOTICED_INTERVALS);
+        let earlier = self.0.partition_point(|outage| outage.declared < silent_since);
+        let also_silent = (suspects + self.0.len() - earlier) as u32;
         self.0.push_back(Outage {
             number,
             member: Arc::clone(&record.facts.name),
-            last_alive: suspected - probe_interval.saturating_mul(UNNOTICED_INTERVALS + silent_probers),
+            last_alive: silent_since - times.per_silent_member.saturating_mul(also_silent),
             declared: now,
         });
     }
@@ -65,11 +69,8 @@ impl Outages {
 /// probe, and one for gossip.
 const UNNOTICED_INTERVALS: u32 = 4;
 
-/// Each other member that is down may have had the turn to probe, which adds an interval. This many count.
-const SILENT_PROBERS_MAX: usize = 4;
-
-/// The least time for which an outage can be read.
-const OUTAGE_RETENTION: Duration = Duration::from_secs(30);
+/// The least time for which an outage is kept. It covers the suspicions of members that have gone down with it.
+const OUTAGE_RETENTION: Duration = Duration::from_secs(10 * 60);
 
 #[cfg(test)]
 mod tests {
@@ -80,15 +81,19 @@ mod tests {
         Time::ZERO + Duration::from_secs(second)
     }
 
-    /// A member of six on `wan`, whose state last changed at second 97, is gone.
+    /// A member of six on `wan`, whose state has changed 3 s ago, is gone.
     fn note(outages: &mut Outages, second: u64, state: State, gone: State, suspects: usize) {
         let record = Record {
             state,
-            changed: at(97),
+            changed: at(second - 3),
             ..record(1)
         };
-        let [interval, timeout] = [5, 30].map(Duration::from_secs);
-        outages.note(at(second), &record, gone, suspects, interval, timeout);
+        let times = DetectionTimes {
+            probe_interval: Duration::from_secs(5),
+            shortest_suspicion: Duration::from_secs(30),
+            per_silent_member: Duration::from_secs(30),
+        };
+        outages.note(at(second), &record, gone, suspects, times);
     }
 
     #[test]
@@ -96,8 +101,7 @@ mod tests {
         use State::{Alive, Dead, Left, Suspect};
         for row @ (state, gone, suspects, last_alive) in [
             (Suspect, Dead, 0, Some(77)),
-            (Suspect, Dead, 2, Some(67)),
-            (Suspect, Dead, 99, Some(57)),
+            (Suspect, Dead, 2, Some(17)),
             (Suspect, Left, 0, Some(77)),
             (Alive, Dead, 0, Some(50)),
             (Alive, Left, 0, None),
@@ -111,13 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_gets_each_recent_outage_once() {
+    fn a_reader_gets_each_recent_outage_once_and_overlapping_ones_begin_earlier() {
         let mut outages = Outages::default();
-        for second in [100, 200, 201] {
+        for second in [100, 800, 900, 901] {
             note(&mut outages, second, State::Suspect, State::Dead, 0);
         }
         let read = |after| Vec::from_iter(outages.after(after).iter().map(|it| (it.number, it.last_alive)));
-        assert_eq!(read(0), [(2, at(77)), (3, at(72))]);
-        assert_eq!(read(2), [(3, at(72))]);
+        assert_eq!(read(0), [(2, at(777)), (3, at(877)), (4, at(848))]);
+        assert_eq!(read(3), [(4, at(848))]);
     }
 }
