@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sled::IVec;
 
 use super::batch::{Batch, highest};
-use super::codec::{self, Checkpoint, MEMBERS, RUNS};
+use super::codec::{self, Checkpoint, MEMBERS, RUNS, Sum};
 use super::runs::{Run, RunId};
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::memory::Memory;
@@ -17,9 +17,12 @@ use fyrd_core::time::Time;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Owner {
     pub node: String,
-    /// The identity; 0 if it is unknown.
+    /// The identity, or [`UNKNOWN_IDENTITY`].
     pub identity: u128,
 }
+
+/// Stands for an identity that has not been chosen yet, or cannot be read.
+pub(super) const UNKNOWN_IDENTITY: u128 = 0;
 
 /// The values, by tree and key.
 pub(super) type Entries = BTreeMap<(u8, IVec), IVec>;
@@ -33,18 +36,18 @@ pub(super) struct Image {
     pub checkpoint: Checkpoint,
     pub entries: Entries,
     /// True if the entries match the sums in the checkpoint, so none is missing.
-    pub is_whole: bool,
+    pub is_intact: bool,
 }
 
 impl Image {
     /// Creates an image from what was read, and compares the entries with the sums in the checkpoint.
     pub fn new(owner: Owner, left: bool, checkpoint: Checkpoint, entries: Entries) -> Image {
-        let is_read = checkpoint != Checkpoint::default();
+        let has_checkpoint = checkpoint != Checkpoint::default();
         Image {
             owner,
             left,
             checkpoint,
-            is_whole: is_read && with_sums(checkpoint, &entries) == checkpoint,
+            is_intact: has_checkpoint && with_sums(checkpoint, &entries) == checkpoint,
             entries,
         }
     }
@@ -71,9 +74,10 @@ impl Image {
 
     /// Combines two damaged images. For an entry in both, the newer image counts.
     pub fn merge(self, other: Image) -> Image {
-        let (newer, mut older) = match self.checkpoint.serial > other.checkpoint.serial {
-            true => (self, other),
-            false => (other, self),
+        let (newer, mut older) = if self.checkpoint.serial > other.checkpoint.serial {
+            (self, other)
+        } else {
+            (other, self)
         };
         older.entries.extend(newer.entries);
         let checkpoint = Checkpoint {
@@ -88,32 +92,33 @@ impl Image {
     pub fn memory(&self, now: Time) -> (Memory, usize) {
         let mut memory = Memory::default();
         let mut events: BTreeMap<(u64, u32), (u16, Vec<u8>)> = BTreeMap::new();
-        let mut refused = 0;
+        let mut invalid = 0;
         for ((tree, key), value) in self.entries.iter().filter(|((tree, _), _)| *tree != RUNS) {
             if *tree == MEMBERS {
-                let member = codec::decode_member(key, value, now);
-                let member = member.filter(|_| memory.members.len() < MAX_MEMBERS);
-                refused += usize::from(member.is_none());
-                memory.members.extend(member);
+                match codec::decode_member(key, value, now) {
+                    Some(member) if memory.members.len() < MAX_MEMBERS => memory.members.push(member),
+                    _ => invalid += 1,
+                }
             } else if let Some(query) = codec::decode_query_key(key) {
                 memory.queries.push(query);
             } else if let Some((ltime, place, part)) = codec::decode_event_key(key)
-                && let (parts, whole) = events.entry((ltime, place)).or_default()
+                && let (parts, joined) = events.entry((ltime, place)).or_default()
                 && *parts == part
             {
                 *parts += 1;
-                whole.extend_from_slice(value);
+                joined.extend_from_slice(value);
             } else {
-                refused += 1;
+                invalid += 1;
             }
         }
-        for ((ltime, place), (_, whole)) in events {
-            let event = codec::decode_event(ltime, place, &whole);
-            refused += usize::from(event.is_none());
-            memory.events.extend(event);
+        for ((ltime, place), (_, joined)) in events {
+            match codec::decode_event(ltime, place, &joined) {
+                Some(event) => memory.events.push(event),
+                None => invalid += 1,
+            }
         }
         self.set_marks(&mut memory);
-        (memory, refused)
+        (memory, invalid)
     }
 
     /// The runs of event handlers. A run that cannot be read is `None`.
@@ -135,8 +140,8 @@ impl Image {
             &mut memory.members.iter().map(|member| member.status_ltime),
         );
         marks.event = above(marks.event, &mut memory.events.iter().map(|event| event.ltime));
-        marks.query = above(marks.query, &mut memory.queries.iter().map(|query| query.0));
-        if !self.is_whole {
+        marks.query = above(marks.query, &mut memory.queries.iter().map(|(ltime, _)| *ltime));
+        if !self.is_intact {
             // Some handled events are no longer known. Handling them again would be worse than missing the events since
             // the last flush.
             marks.event_floor = marks.event_floor.max(marks.event);
@@ -148,7 +153,9 @@ impl Image {
 
 /// The checkpoint with the sums of these entries.
 fn with_sums(mut checkpoint: Checkpoint, entries: &Entries) -> Checkpoint {
-    (checkpoint.members, checkpoint.seen, checkpoint.runs) = Default::default();
+    checkpoint.members = Sum::default();
+    checkpoint.seen = Sum::default();
+    checkpoint.runs = Sum::default();
     for ((tree, key), value) in entries {
         checkpoint.sum_mut(*tree).add(key, value);
     }
@@ -170,7 +177,7 @@ mod tests {
                 },
                 ..Checkpoint::default()
             },
-            is_whole: true,
+            is_intact: true,
             ..Image::default()
         };
         let mut memory = Memory {
@@ -227,7 +234,7 @@ mod tests {
     #[test]
     fn an_image_without_a_checkpoint_is_damaged_even_if_it_has_no_entries() {
         let image = Image::new(Owner::default(), false, Checkpoint::default(), Entries::new());
-        assert!(!image.is_whole);
+        assert!(!image.is_intact);
     }
 
     #[test]

@@ -230,7 +230,7 @@ pub(super) fn read(dir: &Path) -> Result<Found, StorageError> {
         }
         found.exists = true;
         let (image, is_truncated) = replay(&bytes)?;
-        let rank = |image: &Option<Image>| image.as_ref().map(|it| (it.is_whole, it.checkpoint.serial));
+        let rank = |image: &Option<Image>| image.as_ref().map(|it| (it.is_intact, it.checkpoint.serial));
         if rank(&image) > rank(&found.image) {
             (found.image, found.is_truncated) = (image, is_truncated);
         }

@@ -148,7 +148,7 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
     }
     let _lock = directory::lock_to_read(path)?;
     let log = log::read(path).map_err(|error| start::open_error(path, error))?;
-    let image = match log.image.filter(|image| image.is_whole) {
+    let image = match log.image.filter(|image| image.is_intact) {
         Some(image) => Ok(image),
         // Snapshots of older versions have no log.
         None => store::read_copy(&directory::store_in(path)),

@@ -65,7 +65,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
     (loaded.left, loaded.key) = (image.left, image.checkpoint.key);
     let stored_runs = image.runs();
     drop(image.entries);
-    if image.is_whole && refused > 0 {
+    if image.is_intact && refused > 0 {
         loaded.warnings.push(format!(
             "skipped invalid entries in the snapshot {path}: {refused}"
         ));
@@ -203,7 +203,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
         // The entries take as much memory as those of the store, which nearly always counts.
         image.entries.clear();
     }
-    let log_is_whole = log.image.as_ref().is_some_and(|log| log.is_whole);
+    let log_is_whole = log.image.as_ref().is_some_and(|log| log.is_intact);
     let (read, reason) = match Store::open(&directory.store) {
         Err(StorageError::Newer(found)) => return Err(open_error(path, StorageError::Newer(found))),
         Err(error) => (None, error),
@@ -214,7 +214,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
                 _ => 0,
             };
             let behind = newest.saturating_sub(image.checkpoint.serial);
-            if image.is_whole && behind == 0 {
+            if image.is_intact && behind == 0 {
                 if log.exists && !log_is_whole && log.refusal.is_none() {
                     loaded.warnings.push(format!(
                         "the log of the snapshot {} is damaged and is being rewritten; nothing is lost",
@@ -225,7 +225,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
                 return Ok(Choice { image, store });
             }
             close(store);
-            let reason = match image.is_whole {
+            let reason = match image.is_intact {
                 true => StorageError::Behind(behind),
                 false => StorageError::Damaged,
             };
@@ -252,8 +252,8 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
     let is_new = !log.exists || has_begun || loaded.imported.is_some();
     let is_new = is_new && matches!(reason, StorageError::Empty);
     let image = match (log.image, read) {
-        (Some(log), Some(read)) if read.is_whole && read.checkpoint.serial >= log.checkpoint.serial => read,
-        (Some(log), Some(read)) if !log.is_whole => log.merge(read),
+        (Some(log), Some(read)) if read.is_intact && read.checkpoint.serial >= log.checkpoint.serial => read,
+        (Some(log), Some(read)) if !log.is_intact => log.merge(read),
         (Some(image), _) | (None, Some(image)) => image,
         // The store may be undamaged and complete, so no new store may take its place.
         (None, None) if is_refused(&reason) => {
@@ -277,7 +277,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
             }
         };
         let entries = image.entries.len();
-        let saved = match (image.is_whole, log.is_truncated) {
+        let saved = match (image.is_intact, log.is_truncated) {
             (true, false) => format!("nothing is lost, because its log has all {entries} entries"),
             (true, true) => format!("{entries} entries were recovered, and the last write may be missing"),
             (false, _) => format!("its log is also damaged, and {entries} entries were recovered"),

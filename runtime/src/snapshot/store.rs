@@ -210,7 +210,7 @@ impl Store {
     /// Reads all entries. Fails if any of them is missing.
     pub fn read_whole(&mut self) -> Result<Image, StorageError> {
         let image = self.read()?;
-        match image.is_whole {
+        match image.is_intact {
             true => Ok(image),
             false => Err(StorageError::Damaged),
         }
@@ -317,7 +317,7 @@ pub(super) fn read_copy(dir: &Path) -> Result<Image, StorageError> {
     }
     let (store, image) = Store::open(copy.path())?;
     close(store);
-    match image.is_whole {
+    match image.is_intact {
         true => Ok(image),
         false => Err(StorageError::Damaged),
     }
