@@ -37,19 +37,22 @@ use fyrd_keys::Key;
 
 /// The maximum size of a value in the store. A longer event is written in parts. sled keeps up to 17 entries on a page.
 /// It writes a page above 128 KiB to a separate file, which it does not sync.
-const SNAPSHOT_PART_MAX: usize = 4 * 1024;
+const MAX_PART_BYTES: usize = 4 * 1024;
+
+/// Runs from this number on count as damaged: no agent counts that far, and later runs need higher numbers.
+const RUN_ID_LIMIT: u64 = 1 << 63;
 
 /// The first byte in the keys of events.
-const EVENT: u8 = b'e';
+const EVENT_PREFIX: u8 = b'e';
 /// The first byte in the keys of queries.
-const QUERY: u8 = b'q';
+const QUERY_PREFIX: u8 = b'q';
 
 /// The byte for the tree `members` in the log.
-pub(super) const MEMBERS: u8 = b'm';
+pub(super) const MEMBERS_TREE: u8 = b'm';
 /// The byte for the tree `seen` in the log.
-pub(super) const SEEN: u8 = b's';
+pub(super) const SEEN_TREE: u8 = b's';
 /// The byte for the tree `runs` in the log.
-pub(super) const RUNS: u8 = b'r';
+pub(super) const RUNS_TREE: u8 = b'r';
 
 /// A change of an entry: the tree, the key, and the new value. `None` removes the entry.
 pub(super) type Change = (u8, Vec<u8>, Option<Vec<u8>>);
@@ -61,36 +64,41 @@ pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
     let members = batch.members.iter().filter(move |(name, _)| is_name(name));
     let members = members.map(|(name, member)| {
         let value = member.as_ref().map(encode_member);
-        (MEMBERS, name.as_bytes().to_vec(), value)
+        (MEMBERS_TREE, name.as_bytes().to_vec(), value)
     });
     let events = batch.events.values().flat_map(|slot| slot.seen.values());
     let events = events
         .flat_map(encode_event)
-        .map(|(key, part)| (SEEN, key, Some(part)));
+        .map(|(key, part)| (SEEN_TREE, key, Some(part)));
     let queries = batch.queries.iter().flat_map(|(ltime, slot)| {
         let ids = slot.seen.iter();
-        ids.map(|id| (SEEN, seen_key(QUERY, *ltime, *id), Some(Vec::new())))
+        ids.map(|id| (SEEN_TREE, seen_key(QUERY_PREFIX, *ltime, *id), Some(Vec::new())))
     });
     let runs = batch
         .runs
         .iter()
         .filter_map(|(id, run)| Some(encode_run(*id, run.as_ref()?)));
-    let runs = runs.flatten().map(|(key, part)| (RUNS, key, Some(part)));
+    let runs = runs.flatten().map(|(key, part)| (RUNS_TREE, key, Some(part)));
     members.chain(events).chain(queries).chain(runs)
 }
 
 /// The prefixes of the keys that a batch removes from the tree `seen`. An event that is replaced is among them, because
 /// it may have had more parts before.
-pub(super) fn removed(batch: &Batch) -> Vec<Vec<u8>> {
+pub(super) fn removed_prefixes(batch: &Batch) -> Vec<Vec<u8>> {
     let mut prefixes = Vec::new();
     for (ltime, slot) in &batch.events {
-        match slot.forget {
-            true => prefixes.push(seen_prefix(EVENT, *ltime)),
-            false => prefixes.extend(slot.seen.keys().map(|place| seen_key(EVENT, *ltime, *place))),
+        if slot.forget {
+            prefixes.push(seen_prefix(EVENT_PREFIX, *ltime));
+        } else {
+            prefixes.extend(
+                slot.seen
+                    .keys()
+                    .map(|place| seen_key(EVENT_PREFIX, *ltime, *place)),
+            );
         }
     }
     let queries = batch.queries.iter().filter(|(_, slot)| slot.forget);
-    prefixes.extend(queries.map(|(ltime, _)| seen_prefix(QUERY, *ltime)));
+    prefixes.extend(queries.map(|(ltime, _)| seen_prefix(QUERY_PREFIX, *ltime)));
     prefixes
 }
 
@@ -120,7 +128,7 @@ pub(super) struct Sum {
     /// The size of all keys and values.
     pub bytes: u64,
     /// The sum of the entries' checksums.
-    pub checks: u64,
+    pub checksums: u64,
 }
 
 impl Checkpoint {
@@ -133,8 +141,8 @@ impl Checkpoint {
     /// The sum of a tree.
     pub fn sum_mut(&mut self, tree: u8) -> &mut Sum {
         match tree {
-            MEMBERS => &mut self.members,
-            RUNS => &mut self.runs,
+            MEMBERS_TREE => &mut self.members,
+            RUNS_TREE => &mut self.runs,
             _ => &mut self.seen,
         }
     }
@@ -144,17 +152,17 @@ impl Sum {
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         self.count = self.count.wrapping_add(1);
         self.bytes = self.bytes.wrapping_add((key.len() + value.len()) as u64);
-        self.checks = self.checks.wrapping_add(check(key, value));
+        self.checksums = self.checksums.wrapping_add(checksum(key, value));
     }
 
     pub fn remove(&mut self, key: &[u8], value: &[u8]) {
         self.count = self.count.wrapping_sub(1);
         self.bytes = self.bytes.wrapping_sub((key.len() + value.len()) as u64);
-        self.checks = self.checks.wrapping_sub(check(key, value));
+        self.checksums = self.checksums.wrapping_sub(checksum(key, value));
     }
 }
 
-fn check(key: &[u8], value: &[u8]) -> u64 {
+fn checksum(key: &[u8], value: &[u8]) -> u64 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&(key.len() as u64).to_be_bytes());
     hasher.update(key);
@@ -201,13 +209,13 @@ impl<'a> Cursor<'a> {
 /// [`MAX_LTIME_STEP`] at a time, but in no lifetime to twice its value.
 ///
 /// [`MAX_LTIME_STEP`]: fyrd_core::serf::lamport::MAX_LTIME_STEP
-pub(super) fn believable_ltime(ltime: u64) -> bool {
+pub(super) fn is_plausible_ltime(ltime: u64) -> bool {
     ltime <= 2 * MAX_LTIME
 }
 
 /// True if a node can have accepted this incarnation. Peers can push incarnations beyond [`MAX_INCARNATION`] as well.
 /// The upper half of the range above it stays free for refutations after the restart.
-pub(super) fn believable_incarnation(incarnation: u32) -> bool {
+pub(super) fn is_plausible_incarnation(incarnation: u32) -> bool {
     incarnation <= MAX_INCARNATION + MAX_INCARNATION / 2
 }
 
@@ -234,9 +242,9 @@ pub(super) fn encode_member(member: &MemberRecord) -> Vec<u8> {
 pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<MemberRecord> {
     let name = name(key).filter(|name| !name.is_empty())?;
     let mut fields = Cursor(value);
-    let incarnation = fields.u32().filter(|it| believable_incarnation(*it))?;
+    let incarnation = fields.u32().filter(|it| is_plausible_incarnation(*it))?;
     let status = status(fields.u8()?)?;
-    let status_ltime = fields.u64().filter(|it| believable_ltime(*it))?;
+    let status_ltime = fields.u64().filter(|it| is_plausible_ltime(*it))?;
     let since = Time::from_nanos(fields.u64()?).min(now);
     let port = fields.u16()?;
     let vsn = fields.array()?;
@@ -296,10 +304,10 @@ fn encode_event(event: &SeenEvent) -> Vec<(Vec<u8>, Vec<u8>)> {
     whole.extend((name.len() as u16).to_be_bytes());
     whole.extend(name);
     whole.extend(&*event.payload);
-    let parts = whole.chunks(SNAPSHOT_PART_MAX).zip(0_u16..);
+    let parts = whole.chunks(MAX_PART_BYTES).zip(0_u16..);
     parts
         .map(|(part, number)| {
-            let mut key = seen_key(EVENT, event.ltime, event.place);
+            let mut key = seen_key(EVENT_PREFIX, event.ltime, event.place);
             key.extend(number.to_be_bytes());
             (key, part.to_vec())
         })
@@ -310,8 +318,11 @@ fn encode_event(event: &SeenEvent) -> Vec<(Vec<u8>, Vec<u8>)> {
 pub(super) fn decode_event_key(key: &[u8]) -> Option<(u64, u32, u16)> {
     let mut fields = Cursor(key);
     let kind = fields.u8()?;
-    let named = (fields.u64()?, fields.u32()?, fields.u16()?);
-    (kind == EVENT && believable_ltime(named.0) && fields.0.is_empty()).then_some(named)
+    let ltime = fields.u64()?;
+    let place = fields.u32()?;
+    let part = fields.u16()?;
+    let is_valid = kind == EVENT_PREFIX && is_plausible_ltime(ltime) && fields.0.is_empty();
+    is_valid.then_some((ltime, place, part))
 }
 
 /// Decodes an event from the joined bytes of its parts.
@@ -330,15 +341,17 @@ pub(super) fn decode_event(ltime: u64, place: u32, whole: &[u8]) -> Option<SeenE
 pub(super) fn decode_query_key(key: &[u8]) -> Option<QueryKey> {
     let mut fields = Cursor(key);
     let kind = fields.u8()?;
-    let query = (fields.u64()?, fields.u32()?);
-    (kind == QUERY && believable_ltime(query.0) && fields.0.is_empty()).then_some(query)
+    let ltime = fields.u64()?;
+    let id = fields.u32()?;
+    let is_valid = kind == QUERY_PREFIX && is_plausible_ltime(ltime) && fields.0.is_empty();
+    is_valid.then_some((ltime, id))
 }
 
 /// The keys and values of a run's parts.
 fn encode_run(id: RunId, run: &Run) -> Vec<(Vec<u8>, Vec<u8>)> {
     // Strings and numbers can always be encoded.
     let whole = rmp_serde::to_vec_named(run).unwrap_or_default();
-    let parts = whole.chunks(SNAPSHOT_PART_MAX).zip(0_u16..);
+    let parts = whole.chunks(MAX_PART_BYTES).zip(0_u16..);
     let key = |number: u16| [&id.prefix()[..], &number.to_be_bytes()].concat();
     parts.map(|(part, number)| (key(number), part.to_vec())).collect()
 }
@@ -353,8 +366,12 @@ pub(super) fn decode_runs<'a>(
             joined.entry(id).or_default().extend_from_slice(part);
         }
     }
-    // No agent counts that far, and later runs need higher numbers.
-    let run = |id: u64, whole: &[u8]| rmp_serde::from_slice(whole).ok().filter(|_| id < 1 << 63);
+    let run = |id: u64, whole: &[u8]| {
+        if id >= RUN_ID_LIMIT {
+            return None;
+        }
+        rmp_serde::from_slice(whole).ok()
+    };
     let runs = joined.into_iter();
     runs.map(|(id, whole)| (RunId(id), run(id, &whole))).collect()
 }
@@ -380,21 +397,23 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
         marks.event_floor,
         marks.query_floor,
     ];
-    let sums = [members, seen].map(|sum| [sum.count, sum.bytes, sum.checks]);
+    let sums = [members, seen].map(|sum| [sum.count, sum.bytes, sum.checksums]);
     let rest = [checkpoint.written].into_iter().chain(sums.into_iter().flatten());
     let numbers = clocks.into_iter().chain(rest).chain([checkpoint.serial]);
-    let numbers = numbers.chain([runs.count, runs.bytes, runs.checks]);
+    let numbers = numbers.chain([runs.count, runs.bytes, runs.checksums]);
     let numbers = numbers.chain(checkpoint.key.map(u64::from));
     let mut out = marks.incarnation.to_be_bytes().to_vec();
-    numbers.for_each(|number| out.extend(number.to_be_bytes()));
+    for number in numbers {
+        out.extend(number.to_be_bytes());
+    }
     out
 }
 
 /// Decodes a checkpoint. `None` if the bytes are not a checkpoint, or hold times that no node accepts.
 pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
     let mut fields = Cursor(value);
-    let incarnation = fields.u32().filter(|it| believable_incarnation(*it))?;
-    let mut clock = || fields.u64().filter(|it| believable_ltime(*it));
+    let incarnation = fields.u32().filter(|it| is_plausible_incarnation(*it))?;
+    let mut clock = || fields.u64().filter(|it| is_plausible_ltime(*it));
     let marks = Marks {
         incarnation,
         member: clock()?,
@@ -408,7 +427,7 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
         Some(Sum {
             count: fields.u64()?,
             bytes: fields.u64()?,
-            checks: fields.u64()?,
+            checksums: fields.u64()?,
         })
     };
     Some(Checkpoint {
@@ -483,7 +502,7 @@ mod tests {
 
     #[test]
     fn events_come_in_parts_and_read_back() {
-        for len in [0, 1, SNAPSHOT_PART_MAX, USER_EVENT_HARD_LIMIT] {
+        for len in [0, 1, MAX_PART_BYTES, USER_EVENT_HARD_LIMIT] {
             let event = SeenEvent {
                 ltime: 5,
                 place: 3,
@@ -493,19 +512,19 @@ mod tests {
             let parts = encode_event(&event);
             let mut whole = Vec::new();
             for ((key, part), number) in parts.iter().zip(0..) {
-                assert!(part.len() <= SNAPSHOT_PART_MAX);
+                assert!(part.len() <= MAX_PART_BYTES);
                 assert_eq!(decode_event_key(key), Some((5, 3, number)));
-                assert!(key.starts_with(&seen_prefix(EVENT, 5)));
+                assert!(key.starts_with(&seen_prefix(EVENT_PREFIX, 5)));
                 whole.extend(part);
             }
             assert_eq!(decode_event(5, 3, &whole), Some(event));
         }
         assert_eq!(decode_event(5, 3, &[]), None);
         assert_eq!(decode_event(5, 3, &[0, 9, b'x']), None);
-        assert_eq!(decode_event_key(&seen_key(EVENT, 5, 3)), None);
-        assert_eq!(decode_query_key(&seen_key(QUERY, 5, 3)), Some((5, 3)));
-        assert_eq!(decode_query_key(&seen_key(QUERY, u64::MAX, 3)), None);
-        assert_eq!(decode_query_key(&seen_key(EVENT, 5, 3)), None);
+        assert_eq!(decode_event_key(&seen_key(EVENT_PREFIX, 5, 3)), None);
+        assert_eq!(decode_query_key(&seen_key(QUERY_PREFIX, 5, 3)), Some((5, 3)));
+        assert_eq!(decode_query_key(&seen_key(QUERY_PREFIX, u64::MAX, 3)), None);
+        assert_eq!(decode_query_key(&seen_key(EVENT_PREFIX, 5, 3)), None);
     }
 
     #[test]
@@ -515,7 +534,7 @@ mod tests {
             stage: crate::snapshot::runs::Stage::Waiting,
             ltime: 5,
             name: "deploy".into(),
-            payload: crate::snapshot::Payload::Own(vec![7; 2 * SNAPSHOT_PART_MAX]),
+            payload: crate::snapshot::Payload::Own(vec![7; 2 * MAX_PART_BYTES]),
         };
         let parts = encode_run(RunId(3), &run);
         let entries = || parts.iter().map(|(key, part)| (&key[..], &part[..]));
@@ -560,18 +579,18 @@ mod tests {
             members: Sum {
                 count: 8,
                 bytes: 9,
-                checks: 10,
+                checksums: 10,
             },
             seen: Sum {
                 count: 11,
                 bytes: 12,
-                checks: 13,
+                checksums: 13,
             },
             serial: 14,
             runs: Sum {
                 count: 15,
                 bytes: 16,
-                checks: 17,
+                checksums: 17,
             },
             key: None,
         };
@@ -639,10 +658,10 @@ mod tests {
     #[test]
     fn a_key_with_another_kind_an_impossible_time_or_extra_bytes_is_refused() {
         let key = |kind, ltime, zeros| [seen_key(kind, ltime, 3), vec![0; zeros]].concat();
-        assert_eq!(decode_event_key(&key(EVENT, 5, 2)), Some((5, 3, 0)));
-        assert_eq!(decode_event_key(&key(QUERY, 5, 2)), None);
-        assert_eq!(decode_event_key(&key(EVENT, u64::MAX, 2)), None);
-        assert_eq!(decode_event_key(&key(EVENT, 5, 3)), None);
-        assert_eq!(decode_query_key(&key(QUERY, 5, 1)), None);
+        assert_eq!(decode_event_key(&key(EVENT_PREFIX, 5, 2)), Some((5, 3, 0)));
+        assert_eq!(decode_event_key(&key(QUERY_PREFIX, 5, 2)), None);
+        assert_eq!(decode_event_key(&key(EVENT_PREFIX, u64::MAX, 2)), None);
+        assert_eq!(decode_event_key(&key(EVENT_PREFIX, 5, 3)), None);
+        assert_eq!(decode_query_key(&key(QUERY_PREFIX, 5, 1)), None);
     }
 }

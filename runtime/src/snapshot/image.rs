@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sled::IVec;
 
 use super::batch::{Batch, highest};
-use super::codec::{self, Checkpoint, MEMBERS, RUNS, Sum};
+use super::codec::{self, Checkpoint, MEMBERS_TREE, RUNS_TREE, Sum};
 use super::runs::{Run, RunId};
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::memory::Memory;
@@ -93,8 +93,8 @@ impl Image {
         let mut memory = Memory::default();
         let mut events: BTreeMap<(u64, u32), (u16, Vec<u8>)> = BTreeMap::new();
         let mut invalid = 0;
-        for ((tree, key), value) in self.entries.iter().filter(|((tree, _), _)| *tree != RUNS) {
-            if *tree == MEMBERS {
+        for ((tree, key), value) in self.entries.iter().filter(|((tree, _), _)| *tree != RUNS_TREE) {
+            if *tree == MEMBERS_TREE {
                 match codec::decode_member(key, value, now) {
                     Some(member) if memory.members.len() < MAX_MEMBERS => memory.members.push(member),
                     _ => invalid += 1,
@@ -123,7 +123,7 @@ impl Image {
 
     /// The runs of event handlers. A run that cannot be read is `None`.
     pub fn runs(&self) -> BTreeMap<RunId, Option<Run>> {
-        let entries = self.entries.iter().filter(|((tree, _), _)| *tree == RUNS);
+        let entries = self.entries.iter().filter(|((tree, _), _)| *tree == RUNS_TREE);
         codec::decode_runs(entries.map(|((_, key), part)| (&**key, &**part)))
     }
 
@@ -225,7 +225,7 @@ mod tests {
             .entries
             .values_mut()
             .for_each(|event| *event = IVec::default());
-        for tree in [MEMBERS, codec::SEEN] {
+        for tree in [MEMBERS_TREE, codec::SEEN_TREE] {
             image.entries.insert((tree, "?".into()), "?".into());
         }
         assert_eq!(image.memory(Time::ZERO).1, 3);

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
-use super::codec::{self, Change, Checkpoint, Cursor, RUNS};
+use super::codec::{self, Change, Checkpoint, Cursor, RUNS_TREE};
 use super::error::StorageError;
 use super::files;
 use super::image::{Entries, Image, Owner};
@@ -172,7 +172,11 @@ fn write<'a>(
     for part in 0.. {
         let (mut changes, mut runs) = (Vec::new(), Vec::new());
         while let Some((tree, key, value)) = rest.next_if(|_| changes.len() + runs.len() < FRAME) {
-            let bytes = if tree == RUNS { &mut runs } else { &mut changes };
+            let bytes = if tree == RUNS_TREE {
+                &mut runs
+            } else {
+                &mut changes
+            };
             bytes.push(tree);
             bytes.extend((key.len() as u16).to_be_bytes());
             bytes.extend(value.map_or(REMOVED, |value| value.len() as u32).to_be_bytes());

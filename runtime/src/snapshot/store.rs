@@ -19,7 +19,7 @@ use sled::{Transactional, Tree};
 
 use super::SCHEMA;
 use super::batch::Batch;
-use super::codec::{self, Change, Checkpoint, MEMBERS, RUNS, SEEN};
+use super::codec::{self, Change, Checkpoint, MEMBERS_TREE, RUNS_TREE, SEEN_TREE};
 use super::error::{StorageError, close, guarded};
 use super::files;
 use super::image::{Entries, Image, Owner};
@@ -111,8 +111,8 @@ impl Store {
             let [mut members, mut seen, mut runs] = <[sled::Batch; 3]>::default();
             for ((tree, key), value) in entries.by_ref().take(CHUNK) {
                 match *tree {
-                    MEMBERS => members.insert(key, value),
-                    RUNS => runs.insert(key, value),
+                    MEMBERS_TREE => members.insert(key, value),
+                    RUNS_TREE => runs.insert(key, value),
                     _ => seen.insert(key, value),
                 }
             }
@@ -173,7 +173,11 @@ impl Store {
             _ => return Err(StorageError::Damaged),
         }
         let mut entries = Entries::new();
-        for (kind, tree) in [(MEMBERS, &self.members), (SEEN, &self.seen), (RUNS, &self.runs)] {
+        for (kind, tree) in [
+            (MEMBERS_TREE, &self.members),
+            (SEEN_TREE, &self.seen),
+            (RUNS_TREE, &self.runs),
+        ] {
             let read = tree.iter().map_while(Result::ok);
             entries.extend(read.map(|(key, value)| ((kind, key), value)));
         }
@@ -187,7 +191,7 @@ impl Store {
             .and_then(|value| codec::decode_checkpoint(&value))
             .unwrap_or_default();
         if checkpoint.runs.count == 0 {
-            entries.retain(|(tree, _), _| *tree != RUNS);
+            entries.retain(|(tree, _), _| *tree != RUNS_TREE);
         }
         let image = Image::new(owner, left, checkpoint, entries);
         self.checkpoint = image.checkpoint;
@@ -220,14 +224,14 @@ impl Store {
     /// knows their prefixes.
     pub fn changes(&self, batch: &Batch) -> Result<Vec<Change>, StorageError> {
         let mut changes = Vec::new();
-        for prefix in codec::removed(batch) {
+        for prefix in codec::removed_prefixes(batch) {
             for key in self.seen.scan_prefix(prefix).keys() {
-                changes.push((SEEN, key?.to_vec(), None));
+                changes.push((SEEN_TREE, key?.to_vec(), None));
             }
         }
         for id in batch.runs.keys() {
             for key in self.runs.scan_prefix(id.prefix()).keys() {
-                changes.push((RUNS, key?.to_vec(), None));
+                changes.push((RUNS_TREE, key?.to_vec(), None));
             }
         }
         changes.extend(codec::changes(batch));
@@ -248,8 +252,8 @@ impl Store {
                 };
                 for (kind, key, value) in changes {
                     let tree = match *kind {
-                        MEMBERS => members,
-                        RUNS => runs,
+                        MEMBERS_TREE => members,
+                        RUNS_TREE => runs,
                         _ => seen,
                     };
                     let sum = checkpoint.sum_mut(*kind);
