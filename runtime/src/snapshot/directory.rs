@@ -83,7 +83,7 @@ impl SnapshotDirectory {
     }
 
     /// True if the path still leads to the directory that was locked.
-    pub fn is_there(&self) -> bool {
+    pub fn is_in_place(&self) -> bool {
         match &self.lock {
             Some(lock) => length_if_same(Some(lock), &self.path.join(LOCK)).is_some(),
             None => self.path.is_dir(),
@@ -93,12 +93,12 @@ impl SnapshotDirectory {
     /// Removes the files that released programs and crashes have left behind. Errors are ignored, because the next
     /// start tries again.
     pub fn tidy(&self) {
-        let _ = fs::remove_file(self.path.join(log::OTHER_NAME));
+        let _ = fs::remove_file(self.path.join(log::LEGACY_FILE_NAME));
         for name in names(&self.path) {
             let path = self.path.join(&name);
             if name.starts_with(STORE) && path != self.store {
                 let _ = fs::remove_dir_all(path);
-            } else if is_leftover(name.as_ref(), log::NAME.as_ref()) {
+            } else if is_leftover(name.as_ref(), log::FILE_NAME.as_ref()) {
                 let _ = fs::remove_file(path);
             }
         }
@@ -185,7 +185,7 @@ fn refuse_foreign(path: &Path) -> Result<(), OpenError> {
     fs::read_dir(path).map_err(OpenError::io("open", path))?;
     let names = names(path);
     let is_ours = |name: &String| {
-        [CURRENT, log::NAME, log::OTHER_NAME].contains(&name.as_str()) || name.starts_with(STORE)
+        [CURRENT, log::FILE_NAME, log::LEGACY_FILE_NAME].contains(&name.as_str()) || name.starts_with(STORE)
     };
     let is_harmless = |name: &String| {
         [LOCK, OWNER, DRAIN, "lost+found"].contains(&name.as_str())
@@ -209,7 +209,7 @@ mod tests {
     fn a_directory_is_foreign_only_with_an_unknown_file_and_neither_log_nor_store() {
         for (names, is_foreign) in [
             (["notes", LOCK], true),
-            (["notes", log::NAME], false),
+            (["notes", log::FILE_NAME], false),
             (["notes", "gen-000001"], false),
             (["lost+found", LOCK], false),
             (["unreadable-1", ".keyring-1"], false),

@@ -85,7 +85,7 @@ impl Disk {
             self.store.apply(&changes, batch, now)?;
             self.store.flush()?;
             self.log.append(&changes, &self.store.checkpoint, batch.left)?;
-            if self.log.is_large(&self.store.checkpoint) {
+            if self.log.needs_compaction(&self.store.checkpoint) {
                 self.log.close();
                 self.log = Log::create(&directory.path, &self.store.read_whole()?)?;
             }
@@ -96,11 +96,11 @@ impl Disk {
     /// Fails if a file has changed since this process wrote it.
     pub fn look(&self, directory: &SnapshotDirectory) -> Result<(), StorageError> {
         let files = [
-            (directory.is_there(), directory.path.to_owned()),
-            (self.store.is_there(), directory.store.to_owned()),
-            (self.log.is_there(), directory.path.join(log::NAME)),
+            (directory.is_in_place(), directory.path.to_owned()),
+            (self.store.is_in_place(), directory.store.to_owned()),
+            (self.log.is_in_place(), directory.path.join(log::FILE_NAME)),
         ];
-        match files.into_iter().find(|(is_there, _)| !is_there) {
+        match files.into_iter().find(|(is_in_place, _)| !is_in_place) {
             Some((_, path)) => Err(StorageError::Gone(path)),
             None => Ok(()),
         }
@@ -108,7 +108,7 @@ impl Disk {
 
     /// True if sled's file has grown so much that the store must be rewritten. The limit is at least twice the size at
     /// the start.
-    pub fn is_large(&self) -> bool {
+    pub fn needs_compaction(&self) -> bool {
         let most = SNAPSHOT_SMALL.max(SNAPSHOT_GROWTH.saturating_mul(self.store.checkpoint.bytes()));
         self.store.bytes() > most.max(self.opened.saturating_mul(2))
     }

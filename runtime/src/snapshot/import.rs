@@ -100,7 +100,7 @@ fn finish(path: &Path) -> io::Result<()> {
     }
     // Released programs write a store there. It is complete once the file `current` names it.
     let is_complete = |name: &str| beside.join(name).exists();
-    match is_complete(log::NAME) || is_complete("current") {
+    match is_complete(log::FILE_NAME) || is_complete("current") {
         true => files::rename(&beside, path),
         false => fs::remove_dir_all(&beside),
     }

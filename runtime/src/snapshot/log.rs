@@ -37,37 +37,37 @@ use super::store::is_refused;
 use fyrd_keys::replace::{Access, replace};
 
 /// The name of the log's file. Released programs read and write the log under this name.
-pub(super) const NAME: &str = "essence-1";
+pub(super) const FILE_NAME: &str = "essence-1";
 
 /// The second file of released programs, which write the log to two files in turn. So this file can be ahead by a
 /// flush. A start removes it.
-pub(super) const OTHER_NAME: &str = "essence-2";
+pub(super) const LEGACY_FILE_NAME: &str = "essence-2";
 
-const VERSION: u8 = 1;
-const MAGIC: &[u8; 4] = b"Fyrd";
-const HEAD: usize = 12;
+const FORMAT_VERSION: u8 = 1;
+const FRAME_MAGIC: &[u8; 4] = b"Fyrd";
+const HEADER_BYTES: usize = 12;
 
 /// The value length that marks a removal.
-const REMOVED: u32 = u32::MAX;
+const TOMBSTONE_LEN: u32 = u32::MAX;
 
 /// The size of changes after which a new frame begins. A damaged byte costs at most one frame.
-const FRAME: usize = 16 * 1024;
+const TARGET_FRAME_BYTES: usize = 16 * 1024;
 
 /// The maximum length of a frame: its changes, and a last change of the maximum length.
-const FRAME_MAX: usize = 2 * FRAME;
+const MAX_FRAME_BYTES: usize = 2 * TARGET_FRAME_BYTES;
 
 /// The number of damaged frames after which a reader gives up. A damaged disk causes fewer. A file that consists of
 /// such frames is still rejected at once.
-const DAMAGED_FRAMES_MAX: usize = 10_000;
+const MAX_DAMAGED_FRAMES: usize = 10_000;
 
 /// The maximum number of bytes to read. It has room for the maximum number of members at their full size, and for
-/// [`GROWTH`] times as many changes.
-const FILE_MAX: u64 = 512 << 20;
+/// [`MAX_GROWTH_FACTOR`] times as many changes.
+const MAX_LOG_BYTES: u64 = 512 << 20;
 
-/// The length up to which the log is never rewritten. A longer log is rewritten once it exceeds [`GROWTH`]
+/// The length up to which the log is never rewritten. A longer log is rewritten once it exceeds [`MAX_GROWTH_FACTOR`]
 /// times the entries. With a hundred members, that happens once in some thousand flushes.
-const SMALL: u64 = 512 * 1024;
-const GROWTH: u64 = 3;
+const MIN_COMPACTION_BYTES: u64 = 512 * 1024;
+const MAX_GROWTH_FACTOR: u64 = 3;
 
 #[derive(Serialize, Deserialize)]
 struct Frame<'a> {
@@ -104,7 +104,7 @@ pub(super) struct Log {
 impl Log {
     /// Replaces the log in this directory by a new log with all entries.
     pub fn create(dir: &Path, image: &Image) -> Result<Log, StorageError> {
-        let path = dir.join(NAME);
+        let path = dir.join(FILE_NAME);
         let entries = image.entries.iter();
         let entries = entries.map(|((tree, key), value)| (*tree, &**key, Some(&**value)));
         let mut len = 0;
@@ -143,12 +143,12 @@ impl Log {
     }
 
     /// True if the log has grown so much that it must be rewritten.
-    pub fn is_large(&self, checkpoint: &Checkpoint) -> bool {
-        self.len > SMALL.max(checkpoint.bytes().saturating_mul(GROWTH))
+    pub fn needs_compaction(&self, checkpoint: &Checkpoint) -> bool {
+        self.len > MIN_COMPACTION_BYTES.max(checkpoint.bytes().saturating_mul(MAX_GROWTH_FACTOR))
     }
 
     /// True if the file is still the one that this process wrote, at its full length.
-    pub fn is_there(&self) -> bool {
+    pub fn is_in_place(&self) -> bool {
         files::length_if_same(self.file.as_ref(), &self.path).is_some_and(|len| len >= self.len)
     }
 
@@ -167,11 +167,15 @@ fn write<'a>(
     after: Option<u64>,
     changes: impl Iterator<Item = (u8, &'a [u8], Option<&'a [u8]>)>,
 ) -> io::Result<u64> {
-    let (identity, checkpoint_bytes) = (owner.identity.to_be_bytes(), codec::encode_checkpoint(checkpoint));
-    let (mut rest, mut len) = (changes.peekable(), 0);
+    let identity = owner.identity.to_be_bytes();
+    let checkpoint_bytes = codec::encode_checkpoint(checkpoint);
+    let mut rest = changes.peekable();
+    let mut len = 0;
     for part in 0.. {
-        let (mut changes, mut runs) = (Vec::new(), Vec::new());
-        while let Some((tree, key, value)) = rest.next_if(|_| changes.len() + runs.len() < FRAME) {
+        let mut changes = Vec::new();
+        let mut runs = Vec::new();
+        while let Some((tree, key, value)) = rest.next_if(|_| changes.len() + runs.len() < TARGET_FRAME_BYTES)
+        {
             let bytes = if tree == RUNS_TREE {
                 &mut runs
             } else {
@@ -179,12 +183,13 @@ fn write<'a>(
             };
             bytes.push(tree);
             bytes.extend((key.len() as u16).to_be_bytes());
-            bytes.extend(value.map_or(REMOVED, |value| value.len() as u32).to_be_bytes());
+            let value_len = value.map_or(TOMBSTONE_LEN, |value| value.len() as u32);
+            bytes.extend(value_len.to_be_bytes());
             bytes.extend(key);
             bytes.extend(value.unwrap_or_default());
         }
         let frame = Frame {
-            version: VERSION,
+            version: FORMAT_VERSION,
             node: &owner.node,
             identity: Bytes::new(&identity),
             serial: checkpoint.serial,
@@ -197,9 +202,10 @@ fn write<'a>(
             runs: (!runs.is_empty()).then(|| Bytes::new(&runs)),
         };
         let body = rmp_serde::to_vec_named(&frame).map_err(io::Error::other)?;
-        let (size, sum) = (body.len() as u32, crc32fast::hash(&body));
-        out.write_all(&[&MAGIC[..], &size.to_be_bytes(), &sum.to_be_bytes(), &body].concat())?;
-        len += (HEAD + body.len()) as u64;
+        let size = body.len() as u32;
+        let sum = crc32fast::hash(&body);
+        out.write_all(&[&FRAME_MAGIC[..], &size.to_be_bytes(), &sum.to_be_bytes(), &body].concat())?;
+        len += (HEADER_BYTES + body.len()) as u64;
         if !frame.more {
             break;
         }
@@ -209,7 +215,7 @@ fn write<'a>(
 
 /// The result of reading a log.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct LogState {
     /// The entries in the log; `None` if no frame can be read.
     pub image: Option<Image>,
     /// True if the log's file exists.
@@ -221,11 +227,12 @@ pub(super) struct Found {
 }
 
 /// Reads the log in this directory without changing it.
-pub(super) fn read(dir: &Path) -> Result<Found, StorageError> {
-    let mut found = Found::default();
-    for name in [NAME, OTHER_NAME] {
+pub(super) fn read(dir: &Path) -> Result<LogState, StorageError> {
+    let mut found = LogState::default();
+    for name in [FILE_NAME, LEGACY_FILE_NAME] {
         let mut bytes = Vec::new();
-        let read = File::open(dir.join(name)).and_then(|file| file.take(FILE_MAX).read_to_end(&mut bytes));
+        let read =
+            File::open(dir.join(name)).and_then(|file| file.take(MAX_LOG_BYTES).read_to_end(&mut bytes));
         match read.map_err(StorageError::Io) {
             Err(StorageError::Io(error)) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) if is_refused(&error) => found.refusal = Some(error),
@@ -236,7 +243,8 @@ pub(super) fn read(dir: &Path) -> Result<Found, StorageError> {
         let (image, is_truncated) = replay(&bytes)?;
         let rank = |image: &Option<Image>| image.as_ref().map(|it| (it.is_intact, it.checkpoint.serial));
         if rank(&image) > rank(&found.image) {
-            (found.image, found.is_truncated) = (image, is_truncated);
+            found.image = image;
+            found.is_truncated = is_truncated;
         }
     }
     Ok(found)
@@ -255,7 +263,7 @@ pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), StorageError
     let Some(last) = frames.last() else {
         return Ok((None, is_truncated));
     };
-    if last.version > VERSION {
+    if last.version > FORMAT_VERSION {
         return Err(StorageError::Newer(last.version.into()));
     }
     let mut entries = Entries::new();
@@ -280,30 +288,38 @@ pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), StorageError
 
 /// Applies the next change to `entries`. `None` at the end of the changes.
 fn apply_change(changes: &mut Cursor<'_>, entries: &mut Entries) -> Option<()> {
-    let (tree, key, value) = (changes.u8()?, changes.u16()?, changes.u32()?);
-    let entry = (tree, changes.bytes(key.into())?.into());
-    match value {
-        REMOVED => drop(entries.remove(&entry)),
-        len => drop(entries.insert(entry, changes.bytes(len as usize)?.into())),
+    let tree = changes.u8()?;
+    let key_len = changes.u16()?;
+    let value_len = changes.u32()?;
+    let entry = (tree, changes.bytes(key_len.into())?.into());
+    if value_len == TOMBSTONE_LEN {
+        entries.remove(&entry);
+    } else {
+        entries.insert(entry, changes.bytes(value_len as usize)?.into());
     }
     Some(())
 }
 
 /// All undamaged frames, and the position at which the last frame ends.
 fn read_frames(file: &[u8]) -> (Vec<Frame<'_>>, usize) {
-    let (mut frames, mut at, mut end, mut damaged) = (Vec::new(), 0, 0, 0);
-    while let Some(rest) = file.get(at..).filter(|rest| rest.len() >= HEAD) {
+    let mut frames = Vec::new();
+    let mut at = 0;
+    let mut end = 0;
+    let mut damaged = 0;
+    while let Some(rest) = file.get(at..).filter(|rest| rest.len() >= HEADER_BYTES) {
         if let Some((frame, len)) = read_frame(rest) {
             at += len;
             end = at;
             frames.push(frame);
             continue;
         }
-        damaged += usize::from(rest.starts_with(MAGIC));
-        let next = rest[1..].windows(MAGIC.len()).position(|bytes| bytes == MAGIC);
-        match next.filter(|_| damaged <= DAMAGED_FRAMES_MAX) {
-            Some(next) => at += 1 + next,
-            None => break,
+        damaged += usize::from(rest.starts_with(FRAME_MAGIC));
+        let next = rest[1..]
+            .windows(FRAME_MAGIC.len())
+            .position(|bytes| bytes == FRAME_MAGIC);
+        match next {
+            Some(next) if damaged <= MAX_DAMAGED_FRAMES => at += 1 + next,
+            _ => break,
         }
     }
     (frames, end)
@@ -311,14 +327,15 @@ fn read_frames(file: &[u8]) -> (Vec<Frame<'_>>, usize) {
 
 /// The frame at the start of `bytes`, and its length.
 fn read_frame(bytes: &[u8]) -> Option<(Frame<'_>, usize)> {
-    let mut head = Cursor(bytes);
-    let is_frame = head.bytes(MAGIC.len())? == MAGIC;
-    let (len, sum) = (head.u32()? as usize, head.u32()?);
-    let body = head.bytes(len)?;
-    if !is_frame || len > FRAME_MAX || crc32fast::hash(body) != sum {
+    let mut header = Cursor(bytes);
+    let is_frame = header.bytes(FRAME_MAGIC.len())? == FRAME_MAGIC;
+    let len = header.u32()? as usize;
+    let sum = header.u32()?;
+    let body = header.bytes(len)?;
+    if !is_frame || len > MAX_FRAME_BYTES || crc32fast::hash(body) != sum {
         return None;
     }
-    Some((rmp_serde::from_slice(body).ok()?, HEAD + len))
+    Some((rmp_serde::from_slice(body).ok()?, HEADER_BYTES + len))
 }
 
 #[cfg(test)]
@@ -375,7 +392,12 @@ mod tests {
     #[test]
     fn a_flush_counts_once_all_its_frames_are_there() {
         let (mut bytes, ends) = log();
-        flush(&mut bytes, 4, &[[4], [5], [6], [7], [8], [9]], &[0; FRAME]);
+        flush(
+            &mut bytes,
+            4,
+            &[[4], [5], [6], [7], [8], [9]],
+            &[0; TARGET_FRAME_BYTES],
+        );
         assert_eq!(keys(&bytes), ((1..10).collect(), false));
         for frames in 1..6 {
             let cut = &bytes[..ends[2] + frames * (bytes.len() - ends[2]) / 6];
@@ -385,7 +407,7 @@ mod tests {
 
     #[test]
     fn a_file_of_beginnings_is_rejected_at_once() {
-        let bytes: Vec<u8> = MAGIC.iter().copied().cycle().take(1 << 20).collect();
+        let bytes: Vec<u8> = FRAME_MAGIC.iter().copied().cycle().take(1 << 20).collect();
         assert_eq!(keys(&bytes), (Vec::new(), true));
     }
 
@@ -395,7 +417,12 @@ mod tests {
         let (mut frame, _) = read_frame(&bytes).unwrap();
         frame.version += 1;
         let body = rmp_serde::to_vec_named(&frame).unwrap();
-        let later = [&bytes[..HEAD - 4], &crc32fast::hash(&body).to_be_bytes(), &body].concat();
+        let later = [
+            &bytes[..HEADER_BYTES - 4],
+            &crc32fast::hash(&body).to_be_bytes(),
+            &body,
+        ]
+        .concat();
         assert!(matches!(replay(&later), Err(StorageError::Newer(2))));
     }
 
@@ -403,18 +430,24 @@ mod tests {
     fn a_log_is_rewritten_only_when_it_is_much_longer_than_its_entries() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = Log::create(directory.path(), &Image::default()).unwrap();
-        for (len, entries, is_large) in [(100_000, 0, false), (1 << 20, 0, true), (1 << 20, 1 << 19, false)] {
+        for (len, entries, needs_compaction) in
+            [(100_000, 0, false), (1 << 20, 0, true), (1 << 20, 1 << 19, false)]
+        {
             let mut checkpoint = Checkpoint::default();
             checkpoint.members.add(b"key", &vec![0; entries]);
             log.len = len;
-            assert_eq!(log.is_large(&checkpoint), is_large, "{len}, {entries}");
+            assert_eq!(
+                log.needs_compaction(&checkpoint),
+                needs_compaction,
+                "{len}, {entries}"
+            );
         }
     }
 
     #[test]
     fn a_log_that_ends_between_two_frames_of_a_flush_is_truncated() {
         let (mut bytes, ends) = log();
-        flush(&mut bytes, 4, &[[4], [5]], &[0; FRAME]);
+        flush(&mut bytes, 4, &[[4], [5]], &[0; TARGET_FRAME_BYTES]);
         let (_, first_len) = read_frame(&bytes[ends[2]..]).unwrap();
         assert_eq!(keys(&bytes[..ends[2] + first_len]), (vec![1, 2, 3], true));
     }
@@ -422,7 +455,7 @@ mod tests {
     #[test]
     fn an_overlong_frame_is_refused_despite_its_checksum() {
         let mut bytes = Vec::new();
-        flush(&mut bytes, 1, &[[1]], &[0; FRAME_MAX]);
+        flush(&mut bytes, 1, &[[1]], &[0; MAX_FRAME_BYTES]);
         assert!(read_frame(&bytes).is_none());
     }
 }

@@ -245,7 +245,7 @@ fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, 
         && !is_refused(&reason)
     {
         // The store is unusable, so the log may be the only complete copy.
-        return Err(open_error(&path.join(log::NAME), refusal));
+        return Err(open_error(&path.join(log::FILE_NAME), refusal));
     }
     // A log without a store comes from a first start that was killed, or from an import.
     let has_begun = log.image.as_ref().is_some_and(|log| log.entries.is_empty());

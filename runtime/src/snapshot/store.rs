@@ -298,7 +298,7 @@ impl Store {
 
     /// True if the file is still the one that this process wrote. It may be shorter by whole segments, because sled
     /// itself truncates it.
-    pub fn is_there(&self) -> bool {
+    pub fn is_in_place(&self) -> bool {
         let len = files::length_if_same(self.file.as_ref(), &self.dir.join(DATABASE));
         len.is_some_and(|len| len >= self.len || (len > 0 && len % SEGMENT == 0))
     }
@@ -452,14 +452,14 @@ mod tests {
             .open(store.dir.join(DATABASE))
             .unwrap();
         store.len = 2 * SEGMENT + 1;
-        for (len, is_there) in [
+        for (len, is_in_place) in [
             (store.len, true),
             (SEGMENT + 1, false),
             (SEGMENT, true),
             (0, false),
         ] {
             file.set_len(len).unwrap();
-            assert_eq!(store.is_there(), is_there, "{len} bytes");
+            assert_eq!(store.is_in_place(), is_in_place, "{len} bytes");
         }
     }
 

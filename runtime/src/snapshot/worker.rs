@@ -180,7 +180,7 @@ impl Worker {
     /// Rewrites the store if sled's file has grown too much, because the file does not shrink by itself.
     fn shrink(&mut self) -> Result<(), StorageError> {
         if let Some(directory) = &self.directory
-            && let Some(disk) = self.disk.take_if(|disk| disk.is_large())
+            && let Some(disk) = self.disk.take_if(|disk| disk.needs_compaction())
         {
             self.wait_for_disk();
             self.disk = Some(disk.rewrite(directory)?);
@@ -283,7 +283,11 @@ impl Worker {
 
     /// Makes sure that the directory exists and is locked, even if it was missing at the start or was removed since.
     fn take_directory(&mut self) -> Result<(), StorageError> {
-        if self.directory.as_ref().is_some_and(SnapshotDirectory::is_there) {
+        if self
+            .directory
+            .as_ref()
+            .is_some_and(SnapshotDirectory::is_in_place)
+        {
             return Ok(());
         }
         self.directory = None;
@@ -427,11 +431,11 @@ mod tests {
         let mut bench = Bench::new();
         let log = fs::File::options()
             .write(true)
-            .open(bench.directory.path().join(crate::snapshot::log::NAME));
+            .open(bench.directory.path().join(crate::snapshot::log::FILE_NAME));
         log.unwrap().set_len(10).unwrap();
         bench.worker.look();
         let failure = bench.progress().failure.map(|(_, reason)| reason);
-        assert!(failure.is_some_and(|reason| reason.contains(crate::snapshot::log::NAME)));
+        assert!(failure.is_some_and(|reason| reason.contains(crate::snapshot::log::FILE_NAME)));
     }
 
     /// The recorder takes a disk that stays busy for one that hangs.
@@ -494,7 +498,7 @@ mod tests {
     #[tokio::test]
     async fn with_a_working_disk_the_thread_sleeps_until_the_next_check_of_the_files() {
         let mut bench = Bench::new();
-        fs::remove_file(bench.directory.path().join(crate::snapshot::log::NAME)).unwrap();
+        fs::remove_file(bench.directory.path().join(crate::snapshot::log::FILE_NAME)).unwrap();
         bench.worker.next_look = Instant::now();
         bench.worker.retry.0 += Duration::from_secs(3600);
         let mailbox = Arc::clone(&bench.worker.mailbox);
