@@ -60,7 +60,7 @@ impl Disk {
             store.apply(&changes, batch, now)?;
             store.set_owner(owner)?;
             store.flush()?;
-            let log = Log::create(&directory.path, &store.read_whole()?)?;
+            let log = Log::create(&directory.path, &store.read_intact()?)?;
             Ok(Disk::new(directory, store, log))
         })
     }
@@ -87,7 +87,7 @@ impl Disk {
             self.log.append(&changes, &self.store.checkpoint, batch.left)?;
             if self.log.needs_compaction(&self.store.checkpoint) {
                 self.log.close();
-                self.log = Log::create(&directory.path, &self.store.read_whole()?)?;
+                self.log = Log::create(&directory.path, &self.store.read_intact()?)?;
             }
             Ok(())
         })
@@ -116,7 +116,7 @@ impl Disk {
     /// Rewrites both copies from the entries of the store.
     pub fn rewrite(mut self, directory: &SnapshotDirectory) -> Result<Disk, StorageError> {
         guarded(|| {
-            let image = self.store.read_whole()?;
+            let image = self.store.read_intact()?;
             drop(self);
             Disk::replace(directory, &image)
         })

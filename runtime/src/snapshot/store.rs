@@ -57,17 +57,17 @@ pub(super) struct Store {
     bytes: u64,
 }
 
-const DATABASE: &str = "db";
-const CHECKPOINT: &[u8] = b"now";
+const DATABASE_FILE: &str = "db";
+const CHECKPOINT_KEY: &[u8] = b"now";
 
 /// The length of the segments in sled's file.
-const SEGMENT: u64 = 512 * 1024;
+const SEGMENT_BYTES: u64 = 512 * 1024;
 
 /// While sled's file keeps its length, its smaller files are measured only once in this many batches.
-const LIST_EVERY: u64 = 16;
+const BATCHES_PER_SIZE_CHECK: u64 = 16;
 
 /// The number of entries that are added to a new store at a time. sled holds them in memory twice meanwhile.
-const CHUNK: usize = 512;
+const ENTRIES_PER_INSERT: usize = 512;
 
 impl Store {
     /// Opens the store in a directory and reads all its entries. This has a timeout, because sled can wait forever
@@ -86,11 +86,14 @@ impl Store {
         let (sender, receiver) = mpsc::channel();
         let dir = dir.to_owned();
         let read = move || {
-            let mut store = Store::at(&dir)?;
+            let mut store = Store::open_trees(&dir)?;
             let image = store.read()?;
             Ok((store, image))
         };
-        let run = move || drop(sender.send(guarded(read)));
+        let run = move || {
+            // An error means that the caller has timed out.
+            let _ = sender.send(guarded(read));
+        };
         thread::Builder::new()
             .name("snapshot-read".to_owned())
             .spawn(run)?;
@@ -105,11 +108,11 @@ impl Store {
             files::once_closed(|| fs::remove_dir_all(dir))?;
         }
         files::make_directory(dir)?;
-        let mut store = Store::at(dir)?;
+        let mut store = Store::open_trees(dir)?;
         let mut entries = image.entries.iter().peekable();
         while entries.peek().is_some() {
             let [mut members, mut seen, mut runs] = <[sled::Batch; 3]>::default();
-            for ((tree, key), value) in entries.by_ref().take(CHUNK) {
+            for ((tree, key), value) in entries.by_ref().take(ENTRIES_PER_INSERT) {
                 match *tree {
                     MEMBERS_TREE => members.insert(key, value),
                     RUNS_TREE => runs.insert(key, value),
@@ -124,7 +127,7 @@ impl Store {
         store.checkpoint = image.checkpoint;
         store
             .clocks
-            .insert(CHECKPOINT, codec::encode_checkpoint(&image.checkpoint))?;
+            .insert(CHECKPOINT_KEY, codec::encode_checkpoint(&image.checkpoint))?;
         store.meta.insert("left", &[u8::from(image.left)])?;
         store.set_owner(&image.owner)?;
         store.flush()?;
@@ -132,13 +135,14 @@ impl Store {
         Ok(store)
     }
 
-    fn at(dir: &Path) -> Result<Store, StorageError> {
+    fn open_trees(dir: &Path) -> Result<Store, StorageError> {
         let db = open_sled(dir)?;
         // sled creates its files so that all users can read them.
         files::make_private(dir);
-        let file = match cfg!(unix) {
-            true => Some(File::open(dir.join(DATABASE))?),
-            false => None,
+        let file = if cfg!(unix) {
+            Some(File::open(dir.join(DATABASE_FILE))?)
+        } else {
+            None
         };
         Ok(Store {
             members: db.open_tree("members")?,
@@ -186,7 +190,7 @@ impl Store {
             identity: codec::Cursor(&meta("identity")?).u128().unwrap_or_default(),
         };
         let left = meta("left")?.first().is_some_and(|left| *left != 0);
-        let checkpoint = self.clocks.get(CHECKPOINT)?;
+        let checkpoint = self.clocks.get(CHECKPOINT_KEY)?;
         let checkpoint = checkpoint
             .and_then(|value| codec::decode_checkpoint(&value))
             .unwrap_or_default();
@@ -212,11 +216,12 @@ impl Store {
     }
 
     /// Reads all entries. Fails if any of them is missing.
-    pub fn read_whole(&mut self) -> Result<Image, StorageError> {
+    pub fn read_intact(&mut self) -> Result<Image, StorageError> {
         let image = self.read()?;
-        match image.is_intact {
-            true => Ok(image),
-            false => Err(StorageError::Damaged),
+        if image.is_intact {
+            Ok(image)
+        } else {
+            Err(StorageError::Damaged)
         }
     }
 
@@ -269,7 +274,7 @@ impl Store {
                     }
                 }
                 meta.insert(b"left", &[u8::from(batch.left)])?;
-                clocks.insert(CHECKPOINT, codec::encode_checkpoint(&checkpoint))?;
+                clocks.insert(CHECKPOINT_KEY, codec::encode_checkpoint(&checkpoint))?;
                 after.set(checkpoint);
                 Ok(())
             },
@@ -289,8 +294,10 @@ impl Store {
         if let Some(file) = &self.file {
             file.sync_data()?;
         }
-        let len = fs::metadata(self.dir.join(DATABASE))?.len();
-        if std::mem::replace(&mut self.len, len) != len || self.checkpoint.serial.is_multiple_of(LIST_EVERY) {
+        let len = fs::metadata(self.dir.join(DATABASE_FILE))?.len();
+        let is_resized = len != self.len;
+        self.len = len;
+        if is_resized || self.checkpoint.serial.is_multiple_of(BATCHES_PER_SIZE_CHECK) {
             self.bytes = files::bytes_below(&self.dir);
         }
         Ok(())
@@ -299,8 +306,8 @@ impl Store {
     /// True if the file is still the one that this process wrote. It may be shorter by whole segments, because sled
     /// itself truncates it.
     pub fn is_in_place(&self) -> bool {
-        let len = files::length_if_same(self.file.as_ref(), &self.dir.join(DATABASE));
-        len.is_some_and(|len| len >= self.len || (len > 0 && len % SEGMENT == 0))
+        let len = files::length_if_same(self.file.as_ref(), &self.dir.join(DATABASE_FILE));
+        len.is_some_and(|len| len >= self.len || (len > 0 && len % SEGMENT_BYTES == 0))
     }
 
     /// The size on the disk, as of a recent flush.
@@ -321,40 +328,46 @@ pub(super) fn read_copy(dir: &Path) -> Result<Image, StorageError> {
     }
     let (store, image) = Store::open(copy.path())?;
     close(store);
-    match image.is_intact {
-        true => Ok(image),
-        false => Err(StorageError::Damaged),
+    if image.is_intact {
+        Ok(image)
+    } else {
+        Err(StorageError::Damaged)
     }
 }
 
 /// The time for which sled's threads may still hold the files, and so sled's lock, after a store was closed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The interval at which sled's lock is tried meanwhile.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 fn open_sled(dir: &Path) -> Result<sled::Db, StorageError> {
     sled_threads::start_pool();
-    let until = Instant::now() + LOCK_TIMEOUT;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let config = sled::Config::new()
             .path(dir)
             .cache_capacity(CACHE_CAPACITY)
             .mode(sled::Mode::LowSpace)
-            .segment_size(SEGMENT as usize)
+            .segment_size(SEGMENT_BYTES as usize)
             .flush_every_ms(None);
         match config.open() {
-            Err(sled::Error::Io(error)) if lock_error(&error).1 && Instant::now() < until => {
-                thread::sleep(Duration::from_millis(5));
+            Err(sled::Error::Io(error)) if is_lock_held(&error) && Instant::now() < deadline => {
+                thread::sleep(LOCK_POLL_INTERVAL);
             }
             result => return Ok(result?),
         }
     }
 }
 
-/// Two facts about an error of sled: whether the lock caused it, and whether another process holds the lock.
-/// sled says this only in the error's text.
-fn lock_error(error: &io::Error) -> (bool, bool) {
-    let text = error.to_string();
-    let is_lock = text.contains("could not acquire lock");
-    (is_lock, is_lock && text.contains("WouldBlock"))
+/// True if sled could not lock its file. sled says this only in the error's text.
+fn is_lock_error(error: &io::Error) -> bool {
+    error.to_string().contains("could not acquire lock")
+}
+
+/// True if sled could not lock its file because the lock is held.
+fn is_lock_held(error: &io::Error) -> bool {
+    is_lock_error(error) && error.to_string().contains("WouldBlock")
 }
 
 /// True if the system refuses to open the store or the log. That copy may then be undamaged.
@@ -371,7 +384,7 @@ pub(super) fn is_refused(error: &StorageError) -> bool {
     let StorageError::Io(cause) = error else {
         return false;
     };
-    REFUSALS.contains(&cause.kind()) || is_sharing_violation(cause) || lock_error(cause).0
+    REFUSALS.contains(&cause.kind()) || is_sharing_violation(cause) || is_lock_error(cause)
 }
 
 #[cfg(test)]
@@ -400,7 +413,7 @@ mod tests {
     #[test]
     fn a_store_without_a_schema_is_damaged_only_if_it_has_entries() {
         let directory = tempfile::tempdir().unwrap();
-        let mut store = Store::at(directory.path()).unwrap();
+        let mut store = Store::open_trees(directory.path()).unwrap();
         assert!(matches!(store.read(), Err(StorageError::Empty)));
         store.seen.insert("key", "value").unwrap();
         assert!(matches!(store.read(), Err(StorageError::Damaged)));
@@ -439,7 +452,10 @@ mod tests {
         let image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
         let directory = tempfile::tempdir().unwrap();
         let mut store = Store::create(&directory.path().join("store"), &image).unwrap();
-        assert_eq!(store.read_whole().unwrap().runs(), [(RunId(0), Some(run))].into());
+        assert_eq!(
+            store.read_intact().unwrap().runs(),
+            [(RunId(0), Some(run))].into()
+        );
     }
 
     #[cfg(unix)]
@@ -449,13 +465,13 @@ mod tests {
         let mut store = Store::create(&directory.path().join("store"), &Image::default()).unwrap();
         let file = File::options()
             .write(true)
-            .open(store.dir.join(DATABASE))
+            .open(store.dir.join(DATABASE_FILE))
             .unwrap();
-        store.len = 2 * SEGMENT + 1;
+        store.len = 2 * SEGMENT_BYTES + 1;
         for (len, is_in_place) in [
             (store.len, true),
-            (SEGMENT + 1, false),
-            (SEGMENT, true),
+            (SEGMENT_BYTES + 1, false),
+            (SEGMENT_BYTES, true),
             (0, false),
         ] {
             file.set_len(len).unwrap();
@@ -466,7 +482,7 @@ mod tests {
     #[test]
     fn a_store_with_members_and_no_schema_is_damaged() {
         let directory = tempfile::tempdir().unwrap();
-        let mut store = Store::at(directory.path()).unwrap();
+        let mut store = Store::open_trees(directory.path()).unwrap();
         store.members.insert("key", "value").unwrap();
         assert!(matches!(store.read(), Err(StorageError::Damaged)));
     }
@@ -475,7 +491,7 @@ mod tests {
     fn the_size_is_measured_at_intervals_and_when_the_database_changes_its_length() {
         let directory = tempfile::tempdir().unwrap();
         let mut store = Store::create(&directory.path().join("store"), &Image::default()).unwrap();
-        for (serial, growth) in [(LIST_EVERY, 0), (LIST_EVERY + 1, 1)] {
+        for (serial, growth) in [(BATCHES_PER_SIZE_CHECK, 0), (BATCHES_PER_SIZE_CHECK + 1, 1)] {
             store.checkpoint.serial = serial;
             store.len -= growth;
             store.bytes = 0;
@@ -487,8 +503,7 @@ mod tests {
     #[test]
     fn only_a_lock_that_another_process_holds_is_waited_for() {
         for text in ["could not acquire lock: Unsupported", "read: WouldBlock"] {
-            let (_, is_held) = lock_error(&io::Error::other(text));
-            assert!(!is_held, "{text}");
+            assert!(!is_lock_held(&io::Error::other(text)), "{text}");
         }
         let not_a_directory = tempfile::NamedTempFile::new().unwrap();
         let started = Instant::now();
