@@ -9,19 +9,19 @@ use super::store::Store;
 use fyrd_core::time::Time;
 
 /// The size on the disk up to which the store is never rewritten. A larger store is rewritten once it takes
-/// more than [`SNAPSHOT_GROWTH`] times the size of its entries, and more than twice its size at the start.
+/// more than [`MAX_GROWTH_FACTOR`] times the size of its entries, and more than twice its size at the start.
 /// sled's files begin at one to two MiB.
-const SNAPSHOT_SMALL: u64 = 8 << 20;
+const MIN_COMPACTION_BYTES: u64 = 8 << 20;
 
-/// See [`SNAPSHOT_SMALL`].
-const SNAPSHOT_GROWTH: u64 = 4;
+/// See [`MIN_COMPACTION_BYTES`].
+const MAX_GROWTH_FACTOR: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct Disk {
     store: Store,
     log: Log,
     /// The size of the store when it was opened.
-    opened: u64,
+    initial_bytes: u64,
 }
 
 impl Disk {
@@ -67,8 +67,12 @@ impl Disk {
 
     fn new(directory: &SnapshotDirectory, store: Store, log: Log) -> Disk {
         directory.tidy();
-        let opened = store.bytes();
-        Disk { store, log, opened }
+        let initial_bytes = store.bytes();
+        Disk {
+            store,
+            log,
+            initial_bytes,
+        }
     }
 
     /// Writes a batch completely or not at all. Returns once it is on the disk in both copies.
@@ -80,7 +84,7 @@ impl Disk {
     ) -> Result<(), StorageError> {
         guarded(|| {
             // If a file was truncated, writing to it would hide that.
-            self.look(directory)?;
+            self.check_files(directory)?;
             let changes = self.store.changes(batch)?;
             self.store.apply(&changes, batch, now)?;
             self.store.flush()?;
@@ -94,7 +98,7 @@ impl Disk {
     }
 
     /// Fails if a file has changed since this process wrote it.
-    pub fn look(&self, directory: &SnapshotDirectory) -> Result<(), StorageError> {
+    pub fn check_files(&self, directory: &SnapshotDirectory) -> Result<(), StorageError> {
         let files = [
             (directory.is_in_place(), directory.path.to_owned()),
             (self.store.is_in_place(), directory.store.to_owned()),
@@ -109,12 +113,12 @@ impl Disk {
     /// True if sled's file has grown so much that the store must be rewritten. The limit is at least twice the size at
     /// the start.
     pub fn needs_compaction(&self) -> bool {
-        let most = SNAPSHOT_SMALL.max(SNAPSHOT_GROWTH.saturating_mul(self.store.checkpoint.bytes()));
-        self.store.bytes() > most.max(self.opened.saturating_mul(2))
+        let limit = MIN_COMPACTION_BYTES.max(MAX_GROWTH_FACTOR.saturating_mul(self.store.checkpoint.bytes()));
+        self.store.bytes() > limit.max(self.initial_bytes.saturating_mul(2))
     }
 
     /// Rewrites both copies from the entries of the store.
-    pub fn rewrite(mut self, directory: &SnapshotDirectory) -> Result<Disk, StorageError> {
+    pub fn compact(mut self, directory: &SnapshotDirectory) -> Result<Disk, StorageError> {
         guarded(|| {
             let image = self.store.read_intact()?;
             drop(self);

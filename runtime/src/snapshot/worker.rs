@@ -142,7 +142,7 @@ impl Worker {
             match self.mailbox.next(self.due, until) {
                 Next::Write(parcel) => self.write(&parcel),
                 Next::Ask => self.ask(),
-                Next::Rest => self.look(),
+                Next::Rest => self.check_files(),
                 Next::End => break,
             }
             self.follow_clock();
@@ -183,7 +183,7 @@ impl Worker {
             && let Some(disk) = self.disk.take_if(|disk| disk.needs_compaction())
         {
             self.wait_for_disk();
-            self.disk = Some(disk.rewrite(directory)?);
+            self.disk = Some(disk.compact(directory)?);
             self.show(|_| {});
         }
         Ok(())
@@ -228,10 +228,10 @@ impl Worker {
     }
 
     /// Checks the files while nothing is written.
-    fn look(&mut self) {
+    fn check_files(&mut self) {
         self.next_look = Instant::now() + SNAPSHOT_LOOK;
         if let (Some(disk), Some(directory)) = (&self.disk, &self.directory)
-            && let Err(error) = disk.look(directory)
+            && let Err(error) = disk.check_files(directory)
         {
             self.fail(&error);
         }
@@ -433,7 +433,7 @@ mod tests {
             .write(true)
             .open(bench.directory.path().join(crate::snapshot::log::FILE_NAME));
         log.unwrap().set_len(10).unwrap();
-        bench.worker.look();
+        bench.worker.check_files();
         let failure = bench.progress().failure.map(|(_, reason)| reason);
         assert!(failure.is_some_and(|reason| reason.contains(crate::snapshot::log::FILE_NAME)));
     }
@@ -466,7 +466,7 @@ mod tests {
         bench.worker.write(&parcel(1, 1));
         assert!(bench.worker.due >= before + SNAPSHOT_FLUSH);
         assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
-        bench.worker.look();
+        bench.worker.check_files();
         assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
     }
 
