@@ -21,7 +21,7 @@ use std::{process, thread};
 
 use super::drain::DRAIN;
 use super::error::{OpenError, os_text};
-use super::files::{PAUSE, length_if_same, make_private, names, private_file, rename, stamp};
+use super::files::{POLL_INTERVAL, length_if_same, make_private, names, private_file, rename, timestamp};
 use super::log;
 use fyrd_keys::replace::is_leftover;
 
@@ -107,7 +107,7 @@ impl SnapshotDirectory {
     /// Renames the store so that a new store can take its place. Returns the new path. Only the newest few of
     /// the renamed stores are kept.
     pub fn set_aside(&self) -> io::Result<PathBuf> {
-        let to = self.path.join(format!("{ASIDE}{}", stamp()));
+        let to = self.path.join(format!("{ASIDE}{}", timestamp()));
         rename(&self.store, &to)?;
         let mut aside = names(&self.path);
         aside.retain(|name| name.starts_with(ASIDE));
@@ -145,7 +145,7 @@ fn wait_for(
     loop {
         match lock() {
             Ok(()) => return Ok(None),
-            Err(TryLockError::WouldBlock) if Instant::now() < until => thread::sleep(PAUSE),
+            Err(TryLockError::WouldBlock) if Instant::now() < until => thread::sleep(POLL_INTERVAL),
             Err(TryLockError::WouldBlock) => return Err(in_use(path)),
             Err(TryLockError::Error(error)) => return Ok(Some(error)),
         }

@@ -24,17 +24,19 @@ pub(super) fn names(path: &Path) -> Vec<String> {
 pub(super) fn make_private(path: &Path) {
     use std::os::unix::fs::PermissionsExt;
 
-    const OTHERS: u32 = 0o077;
+    const GROUP_AND_OTHER_BITS: u32 = 0o077;
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return;
     };
-    let mut rights = metadata.permissions();
-    if rights.mode() & OTHERS != 0 && !metadata.is_symlink() {
-        rights.set_mode(rights.mode() & !OTHERS);
-        let _ = fs::set_permissions(path, rights);
+    let mut permissions = metadata.permissions();
+    if permissions.mode() & GROUP_AND_OTHER_BITS != 0 && !metadata.is_symlink() {
+        permissions.set_mode(permissions.mode() & !GROUP_AND_OTHER_BITS);
+        let _ = fs::set_permissions(path, permissions);
     }
     if metadata.is_dir() {
-        names(path).iter().for_each(|name| make_private(&path.join(name)));
+        for name in names(path) {
+            make_private(&path.join(name));
+        }
     }
 }
 
@@ -68,23 +70,23 @@ pub(super) fn private_file() -> fs::OpenOptions {
 
 /// The length of the file at `path`. `None` if the path no longer leads to the open `file`.
 pub(super) fn length_if_same(file: Option<&File>, path: &Path) -> Option<u64> {
-    let there = fs::metadata(path).ok()?;
+    let at_path = fs::metadata(path).ok()?;
     // On Windows, an open file cannot be removed or replaced.
     #[cfg(unix)]
     if let Some(file) = file {
         use std::os::unix::fs::MetadataExt;
         let held = file.metadata().ok()?;
-        if held.nlink() == 0 || (held.dev(), held.ino()) != (there.dev(), there.ino()) {
+        if held.nlink() == 0 || (held.dev(), held.ino()) != (at_path.dev(), at_path.ino()) {
             return None;
         }
     }
     #[cfg(not(unix))]
     let _ = file;
-    Some(there.len())
+    Some(at_path.len())
 }
 
 /// The present time for the names of files, in UTC, and precise enough that no two names are the same.
-pub(super) fn stamp() -> impl Display {
+pub(super) fn timestamp() -> impl Display {
     Utc::now().format("%Y%m%dT%H%M%S%.6fZ")
 }
 
@@ -94,25 +96,28 @@ pub(super) fn is_missing(path: &Path) -> bool {
 
 /// Renames a directory or file. Returns once the new name is on the disk.
 pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    once_closed(|| fs::rename(from, to))?;
+    retry_until_closed(|| fs::rename(from, to))?;
     sync_directory(parent(from))?;
     sync_directory(parent(to))
 }
 
-/// Repeats a call until it succeeds or some seconds are over. Windows cannot rename or remove open files, and sled's
+/// Repeats a call until it succeeds or times out. Windows cannot rename or remove open files, and sled's
 /// threads close their files only a moment after the store.
-pub(super) fn once_closed(mut run: impl FnMut() -> io::Result<()>) -> io::Result<()> {
-    let until = Instant::now() + Duration::from_secs(5);
+pub(super) fn retry_until_closed(mut run: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    let deadline = Instant::now() + FILE_CLOSE_TIMEOUT;
     loop {
         match run() {
-            Err(_) if cfg!(windows) && Instant::now() < until => thread::sleep(PAUSE),
+            Err(_) if cfg!(windows) && Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             result => return result,
         }
     }
 }
 
+/// The time that sled's threads get to close their files.
+const FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The pause between two attempts.
-pub(super) const PAUSE: Duration = Duration::from_millis(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The size of all files below a directory, without those that cannot be read.
 pub(super) fn bytes_below(path: &Path) -> u64 {
@@ -146,7 +151,7 @@ mod tests {
     #[test]
     fn a_failed_call_is_not_repeated_on_unix() {
         let mut calls = 0;
-        let result = once_closed(|| {
+        let result = retry_until_closed(|| {
             calls += 1;
             Err(ErrorKind::PermissionDenied.into())
         });

@@ -164,6 +164,6 @@ fn kept_name(path: &Path, suffix: &str) -> PathBuf {
     let plain = named(path, suffix);
     match is_missing(&plain) {
         true => plain,
-        false => named(path, &format!("{suffix}-{}", files::stamp())),
+        false => named(path, &format!("{suffix}-{}", files::timestamp())),
     }
 }

@@ -105,7 +105,7 @@ impl Store {
     /// Replaces the store in this directory with a new one. Returns once the new store is on the disk.
     pub fn create(dir: &Path, image: &Image) -> Result<Store, StorageError> {
         if !files::is_missing(dir) {
-            files::once_closed(|| fs::remove_dir_all(dir))?;
+            files::retry_until_closed(|| fs::remove_dir_all(dir))?;
         }
         files::make_directory(dir)?;
         let mut store = Store::open_trees(dir)?;
