@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
-use super::drain::DRAIN;
+use super::drain::DRAIN_FILE;
 use super::error::{OpenError, os_text};
 use super::files::{POLL_INTERVAL, length_if_same, make_private, names, private_file, rename, timestamp};
 use super::log;
@@ -27,17 +27,17 @@ use fyrd_keys::replace::is_leftover;
 
 /// The time to wait for the lock. After a restart, the old process may still be ending. If the agent was killed while
 /// it started a handler, that process also holds the lock until it runs the handler's program.
-const SNAPSHOT_LOCK: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of unreadable stores that are kept in the snapshot for a later look. Older stores are
 /// removed. Otherwise, a disk that damages files could fill up with them.
-pub const SNAPSHOT_ASIDE: usize = 4;
+pub const MAX_STORES_SET_ASIDE: usize = 4;
 
-const LOCK: &str = "lock";
-const OWNER: &str = "owner";
-const CURRENT: &str = "current";
-const STORE: &str = "gen-";
-const ASIDE: &str = "unreadable-";
+const LOCK_FILE: &str = "lock";
+const OWNER_FILE: &str = "owner";
+const CURRENT_FILE: &str = "current";
+const STORE_PREFIX: &str = "gen-";
+const SET_ASIDE_PREFIX: &str = "unreadable-";
 
 /// A snapshot's locked directory. Dropping it releases the lock.
 #[derive(Debug)]
@@ -55,17 +55,22 @@ impl SnapshotDirectory {
     pub fn lock(path: &Path, node: &str) -> Result<SnapshotDirectory, OpenError> {
         refuse_foreign(path)?;
         make_private(path);
-        let lock = path.join(LOCK);
+        let lock = path.join(LOCK_FILE);
         let opened = private_file().create(true).truncate(false).open(&lock);
         // On a read-only disk, the snapshot can still be read.
         let opened = opened.or_else(|error| File::open(&lock).map_err(|_| error));
-        let locked = opened.map(|file| (wait_for(path, || file.try_lock()), file));
-        let (lock, reason) = match locked {
-            Ok((locked, file)) => (Some(file), locked?),
+        let (lock, reason) = match opened {
+            Ok(file) => {
+                let unsupported = wait_for_lock(path, || file.try_lock())?;
+                (Some(file), unsupported)
+            }
             Err(error) => (None, Some(error)),
         };
         // This only helps the next process to name the owner, so an error does not matter.
-        let owner = private_file().create(true).truncate(true).open(path.join(OWNER));
+        let owner = private_file()
+            .create(true)
+            .truncate(true)
+            .open(path.join(OWNER_FILE));
         let _ = owner.and_then(|mut owner| write!(owner, "{}\n{node}\n", process::id()));
         let warning = reason.map(|reason| {
             format!(
@@ -85,18 +90,18 @@ impl SnapshotDirectory {
     /// True if the path still leads to the directory that was locked.
     pub fn is_in_place(&self) -> bool {
         match &self.lock {
-            Some(lock) => length_if_same(Some(lock), &self.path.join(LOCK)).is_some(),
+            Some(lock) => length_if_same(Some(lock), &self.path.join(LOCK_FILE)).is_some(),
             None => self.path.is_dir(),
         }
     }
 
     /// Removes the files that released programs and crashes have left behind. Errors are ignored, because the next
     /// start tries again.
-    pub fn tidy(&self) {
+    pub fn remove_leftovers(&self) {
         let _ = fs::remove_file(self.path.join(log::LEGACY_FILE_NAME));
         for name in names(&self.path) {
             let path = self.path.join(&name);
-            if name.starts_with(STORE) && path != self.store {
+            if name.starts_with(STORE_PREFIX) && path != self.store {
                 let _ = fs::remove_dir_all(path);
             } else if is_leftover(name.as_ref(), log::FILE_NAME.as_ref()) {
                 let _ = fs::remove_file(path);
@@ -107,12 +112,12 @@ impl SnapshotDirectory {
     /// Renames the store so that a new store can take its place. Returns the new path. Only the newest few of
     /// the renamed stores are kept.
     pub fn set_aside(&self) -> io::Result<PathBuf> {
-        let to = self.path.join(format!("{ASIDE}{}", timestamp()));
+        let to = self.path.join(format!("{SET_ASIDE_PREFIX}{}", timestamp()));
         rename(&self.store, &to)?;
         let mut aside = names(&self.path);
-        aside.retain(|name| name.starts_with(ASIDE));
+        aside.retain(|name| name.starts_with(SET_ASIDE_PREFIX));
         aside.sort();
-        for old in aside.iter().rev().skip(SNAPSHOT_ASIDE) {
+        for old in aside.iter().rev().skip(MAX_STORES_SET_ASIDE) {
             let _ = fs::remove_dir_all(self.path.join(old));
         }
         Ok(to)
@@ -121,7 +126,7 @@ impl SnapshotDirectory {
 
 /// True if an agent has the snapshot at this path open.
 pub fn is_locked(path: &Path) -> bool {
-    File::open(path.join(LOCK))
+    File::open(path.join(LOCK_FILE))
         .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
@@ -129,23 +134,23 @@ pub fn is_locked(path: &Path) -> bool {
 /// snapshot without a lock file is not locked.
 pub(super) fn lock_to_read(path: &Path) -> Result<Option<File>, OpenError> {
     refuse_foreign(path)?;
-    let Ok(file) = File::open(path.join(LOCK)) else {
+    let Ok(file) = File::open(path.join(LOCK_FILE)) else {
         return Ok(None);
     };
-    wait_for(path, || file.try_lock_shared())?;
+    wait_for_lock(path, || file.try_lock_shared())?;
     Ok(Some(file))
 }
 
 /// Waits for a lock. Some network file systems have no locks. Then the result is the system's error.
-fn wait_for(
+fn wait_for_lock(
     path: &Path,
     lock: impl Fn() -> Result<(), TryLockError>,
 ) -> Result<Option<io::Error>, OpenError> {
-    let until = Instant::now() + SNAPSHOT_LOCK;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock() {
             Ok(()) => return Ok(None),
-            Err(TryLockError::WouldBlock) if Instant::now() < until => thread::sleep(POLL_INTERVAL),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             Err(TryLockError::WouldBlock) => return Err(in_use(path)),
             Err(TryLockError::Error(error)) => return Ok(Some(error)),
         }
@@ -153,26 +158,27 @@ fn wait_for(
 }
 
 fn in_use(path: &Path) -> OpenError {
-    let owner = fs::read_to_string(path.join(OWNER)).unwrap_or_default();
+    let owner = fs::read_to_string(path.join(OWNER_FILE)).unwrap_or_default();
     let mut lines = owner.lines();
     let pid = lines.next().and_then(|pid| pid.parse().ok());
     // If the recorded process has ended, another process holds the lock.
     let processes = Path::new("/proc");
-    let runs = |pid: &u32| !processes.join("self").exists() || processes.join(pid.to_string()).exists();
-    let pid = pid.filter(runs);
+    let is_running = |pid: &u32| !processes.join("self").exists() || processes.join(pid.to_string()).exists();
+    let pid = pid.filter(is_running);
+    let node = if pid.is_some() { lines.next() } else { None };
     OpenError::InUse {
         path: path.to_owned(),
         pid,
-        node: lines.next().filter(|_| pid.is_some()).map(str::to_owned),
+        node: node.map(str::to_owned),
     }
 }
 
 /// The path of the store in a snapshot, even if the store does not exist yet.
 pub(super) fn store_in(path: &Path) -> PathBuf {
     let mut stores = names(path);
-    stores.retain(|name| name.starts_with(STORE));
+    stores.retain(|name| name.starts_with(STORE_PREFIX));
     stores.sort();
-    let current = fs::read_to_string(path.join(CURRENT)).unwrap_or_default();
+    let current = fs::read_to_string(path.join(CURRENT_FILE)).unwrap_or_default();
     let current = stores.iter().find(|name| **name == current.trim_end());
     let name = current.or(stores.last()).map_or("gen-000001", String::as_str);
     path.join(name)
@@ -185,11 +191,12 @@ fn refuse_foreign(path: &Path) -> Result<(), OpenError> {
     fs::read_dir(path).map_err(OpenError::io("open", path))?;
     let names = names(path);
     let is_ours = |name: &String| {
-        [CURRENT, log::FILE_NAME, log::LEGACY_FILE_NAME].contains(&name.as_str()) || name.starts_with(STORE)
+        [CURRENT_FILE, log::FILE_NAME, log::LEGACY_FILE_NAME].contains(&name.as_str())
+            || name.starts_with(STORE_PREFIX)
     };
     let is_harmless = |name: &String| {
-        [LOCK, OWNER, DRAIN, "lost+found"].contains(&name.as_str())
-            || name.starts_with(ASIDE)
+        [LOCK_FILE, OWNER_FILE, DRAIN_FILE, "lost+found"].contains(&name.as_str())
+            || name.starts_with(SET_ASIDE_PREFIX)
             || name.starts_with('.')
     };
     match names.iter().find(|name| !is_harmless(name)) {
@@ -208,10 +215,10 @@ mod tests {
     #[test]
     fn a_directory_is_foreign_only_with_an_unknown_file_and_neither_log_nor_store() {
         for (names, is_foreign) in [
-            (["notes", LOCK], true),
+            (["notes", LOCK_FILE], true),
             (["notes", log::FILE_NAME], false),
             (["notes", "gen-000001"], false),
-            (["lost+found", LOCK], false),
+            (["lost+found", LOCK_FILE], false),
             (["unreadable-1", ".keyring-1"], false),
         ] {
             let directory = tempfile::tempdir().unwrap();

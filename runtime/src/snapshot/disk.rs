@@ -66,7 +66,7 @@ impl Disk {
     }
 
     fn new(directory: &SnapshotDirectory, store: Store, log: Log) -> Disk {
-        directory.tidy();
+        directory.remove_leftovers();
         let initial_bytes = store.bytes();
         Disk {
             store,

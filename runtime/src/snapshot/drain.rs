@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::error::OpenError;
 
 /// The name of the file in the snapshot's directory.
-pub(super) const DRAIN: &str = "drain";
+pub(super) const DRAIN_FILE: &str = "drain";
 
 #[derive(Serialize, Deserialize)]
 struct Drain {
@@ -30,7 +30,7 @@ pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<(
     if kept_drain(path, node).as_deref() == reason {
         return Ok(());
     }
-    let file = path.join(DRAIN);
+    let file = path.join(DRAIN_FILE);
     let Some(reason) = reason else {
         // Without the sync, a power cut could bring the drain back.
         return fs::remove_file(&file).and_then(|()| sync_directory(path));
@@ -44,13 +44,13 @@ pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<(
 
 /// The reason of the drain that was in force when this node ended.
 pub fn kept_drain(path: &Path, node: &str) -> Option<String> {
-    let drain: Drain = serde_json::from_slice(&fs::read(path.join(DRAIN)).ok()?).ok()?;
+    let drain: Drain = serde_json::from_slice(&fs::read(path.join(DRAIN_FILE)).ok()?).ok()?;
     (drain.node == node).then_some(drain.reason)
 }
 
 /// Fails if another program has the file open exclusively. A start without it would put the host back into service.
 pub(super) fn check_not_held(path: &Path) -> Result<(), OpenError> {
-    let file = path.join(DRAIN);
+    let file = path.join(DRAIN_FILE);
     match fs::read(&file) {
         Err(error) if is_sharing_violation(&error) => Err(OpenError::io("open", file)(error)),
         _ => Ok(()),
@@ -74,7 +74,7 @@ mod tests {
         }
         keep_drain(path, "a", None).unwrap();
         assert_eq!(kept_drain(path, "a"), None);
-        fs::write(path.join(DRAIN), "{").unwrap();
+        fs::write(path.join(DRAIN_FILE), "{").unwrap();
         assert_eq!(kept_drain(path, "a"), None);
         assert!(keep_drain(&path.join("gone"), "a", Some("x")).is_err());
     }

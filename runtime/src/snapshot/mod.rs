@@ -40,7 +40,7 @@ use fyrd_core::time::Time;
 use error::StorageError;
 
 pub use backlog::Edit;
-pub use directory::{SNAPSHOT_ASIDE, is_locked};
+pub use directory::{MAX_STORES_SET_ASIDE, is_locked};
 pub use drain::{keep_drain, kept_drain};
 pub use error::{Found, OpenError};
 pub use last_run::Restored;

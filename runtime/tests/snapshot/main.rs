@@ -19,7 +19,7 @@ use fyrd_core::swim::members::Facts;
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{
-    self, Loaded, Recorder, Restored, Run, SNAPSHOT_ASIDE, SnapshotConfig, Stage, State,
+    self, Loaded, MAX_STORES_SET_ASIDE, Recorder, Restored, Run, SnapshotConfig, Stage, State,
 };
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -1001,12 +1001,12 @@ fn only_the_newest_damaged_stores_are_kept() {
             .filter(|name| name.to_string_lossy().starts_with("unreadable-"))
             .count()
     };
-    for round in 0..SNAPSHOT_ASIDE + 2 {
+    for round in 0..MAX_STORES_SET_ASIDE + 2 {
         fs::write(path.join(DATABASE), "x").unwrap();
         let (loaded, recorder) = open(&path);
         assert!(loaded.set_aside.unwrap().starts_with(&path));
         run(finish(recorder));
-        assert_eq!(aside(), (round + 1).min(SNAPSHOT_ASIDE));
+        assert_eq!(aside(), (round + 1).min(MAX_STORES_SET_ASIDE));
     }
 }
 
