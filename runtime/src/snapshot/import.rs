@@ -14,7 +14,7 @@ use super::batch::Batch;
 use super::directory::SnapshotDirectory;
 use super::error::{OpenError, StorageError};
 use super::files::{self, is_missing};
-use super::image::{Image, Owner};
+use super::image::{Image, Owner, UNKNOWN_IDENTITY};
 use super::log::{self, Log};
 use super::serf_text::{self, Imported, Reading, Unreadable};
 use fyrd_core::time::Time;
@@ -27,19 +27,19 @@ pub(super) struct Prepared {
     /// The content of Serf's text snapshot, if one was at this path.
     pub text: Option<Imported>,
     /// The path to which that text was moved.
-    pub kept: Option<PathBuf>,
+    pub backup: Option<PathBuf>,
 }
 
 /// Creates the directory, or imports the text snapshot at the path. Then locks the directory. A disk that cannot be
 /// written is no error, because the snapshot's thread tries again later.
-pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenError> {
+pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenError> {
     let path = &config.path;
     let mut prepared = Prepared {
         directory: Err(StorageError::NoSnapshot),
         text: None,
-        kept: None,
+        backup: None,
     };
-    if let Err(error) = finish(path) {
+    if let Err(error) = finish_interrupted_import(path) {
         prepared.directory = Err(error.into());
         return Ok(prepared);
     }
@@ -53,13 +53,13 @@ pub(super) fn take(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenE
         },
         Err(error) => return Err(OpenError::io("open", path)(error)),
         Ok(metadata) if metadata.is_file() => {
-            let Some(imported) = read(config, now)? else {
+            let Some(imported) = read_text(config, now)? else {
                 return Ok(prepared);
             };
-            let swapped = swap(config, &imported, now);
+            let converted = convert(config, &imported, now);
             prepared.text = Some(imported);
-            match swapped {
-                Ok(kept) => prepared.kept = Some(kept),
+            match converted {
+                Ok(backup) => prepared.backup = Some(backup),
                 Err(error) => {
                     let is_mounted = matches!(&error, StorageError::Io(cause) if is_mount_point(path, cause));
                     prepared.directory = Err(if is_mounted {
@@ -93,21 +93,22 @@ fn is_mount_point(file: &Path, error: &io::Error) -> bool {
 }
 
 /// Finishes an import that a crash has interrupted between its two renames.
-fn finish(path: &Path) -> io::Result<()> {
-    let beside = named(path, "importing");
-    if !is_missing(path) || is_missing(&beside) {
+fn finish_interrupted_import(path: &Path) -> io::Result<()> {
+    let staging = with_suffix(path, "importing");
+    if !is_missing(path) || is_missing(&staging) {
         return Ok(());
     }
     // Released programs write a store there. It is complete once the file `current` names it.
-    let is_complete = |name: &str| beside.join(name).exists();
-    match is_complete(log::FILE_NAME) || is_complete("current") {
-        true => files::rename(&beside, path),
-        false => fs::remove_dir_all(&beside),
+    let is_complete = |name: &str| staging.join(name).exists();
+    if is_complete(log::FILE_NAME) || is_complete("current") {
+        files::rename(&staging, path)
+    } else {
+        fs::remove_dir_all(&staging)
     }
 }
 
 /// Reads the text snapshot at the path. `None` if the file is no snapshot of Serf; the file then stays as it is.
-fn read(config: &SnapshotConfig, now: Time) -> Result<Option<Imported>, OpenError> {
+fn read_text(config: &SnapshotConfig, now: Time) -> Result<Option<Imported>, OpenError> {
     let reading = Reading {
         node: Some(&config.node),
         rejoin_after_leave: !config.forget_left_members,
@@ -121,49 +122,50 @@ fn read(config: &SnapshotConfig, now: Time) -> Result<Option<Imported>, OpenErro
 }
 
 /// Replaces the text by a snapshot with the same content. Returns the path to which the text was moved.
-fn swap(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<PathBuf, StorageError> {
+fn convert(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<PathBuf, StorageError> {
     let path = &config.path;
-    let beside = named(path, "importing");
-    if !is_missing(&beside) {
-        fs::remove_dir_all(&beside)?;
+    let staging = with_suffix(path, "importing");
+    if !is_missing(&staging) {
+        fs::remove_dir_all(&staging)?;
     }
-    files::make_directory(&beside)?;
+    files::make_directory(&staging)?;
     let owner = Owner {
         node: config.node.clone(),
-        identity: 0,
+        identity: UNKNOWN_IDENTITY,
     };
     let mut batch = Batch::of(imported.memory.clone());
     batch.left = imported.left;
     // The log is closed at once, because Windows cannot rename a directory that has an open file.
-    Log::create(&beside, &Image::of(&owner, &batch, 1, now))?.close();
-    let kept = kept_name(path, "serf-imported");
-    files::rename(path, &kept)?;
-    files::rename(&beside, path)?;
-    Ok(kept)
+    Log::create(&staging, &Image::of(&owner, &batch, 1, now))?.close();
+    let backup = backup_path(path, "serf-imported");
+    files::rename(path, &backup)?;
+    files::rename(&staging, path)?;
+    Ok(backup)
 }
 
 /// Replaces the snapshot at the path by a text for Serf. Returns the path to which the snapshot was moved. The text is
 /// on the disk before the snapshot moves.
 pub(super) fn replace_with_text(path: &Path, text: &str) -> io::Result<PathBuf> {
-    let beside = named(path, "exporting");
-    replace(&beside, Access::Usual, |file| file.write_all(text.as_bytes())).map_err(|error| error.source)?;
-    let kept = kept_name(path, "fyrd-exported");
-    files::rename(path, &kept)?;
-    files::rename(&beside, path)?;
-    Ok(kept)
+    let staging = with_suffix(path, "exporting");
+    replace(&staging, Access::Usual, |file| file.write_all(text.as_bytes())).map_err(|error| error.source)?;
+    let backup = backup_path(path, "fyrd-exported");
+    files::rename(path, &backup)?;
+    files::rename(&staging, path)?;
+    Ok(backup)
 }
 
-fn named(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{suffix}"));
     name.into()
 }
 
 /// A name for the replaced file that is still free.
-fn kept_name(path: &Path, suffix: &str) -> PathBuf {
-    let plain = named(path, suffix);
-    match is_missing(&plain) {
-        true => plain,
-        false => named(path, &format!("{suffix}-{}", files::timestamp())),
+fn backup_path(path: &Path, suffix: &str) -> PathBuf {
+    let plain = with_suffix(path, suffix);
+    if is_missing(&plain) {
+        plain
+    } else {
+        with_suffix(path, &format!("{suffix}-{}", files::timestamp()))
     }
 }

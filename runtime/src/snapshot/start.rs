@@ -33,9 +33,9 @@ use fyrd_core::time::Time;
 
 /// See [`super::open`].
 pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
-    let place = import::take(&config, now)?;
+    let place = import::prepare(&config, now)?;
     let mut loaded = Loaded {
-        imported: place.kept,
+        imported: place.backup,
         ..Loaded::default()
     };
     if let Some(text) = &place.text {

@@ -291,10 +291,12 @@ impl Worker {
             return Ok(());
         }
         self.directory = None;
-        let Prepared { directory, kept, .. } = import::take(&self.config, now())?;
+        let Prepared {
+            directory, backup, ..
+        } = import::prepare(&self.config, now())?;
         let directory = directory?;
-        if let Some(kept) = kept {
-            info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", kept.display());
+        if let Some(backup) = backup {
+            info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", backup.display());
         }
         if let Some(warning) = &directory.warning {
             warn!(target: "serf", "{warning}");
