@@ -2,8 +2,9 @@
 
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use super::SCHEMA;
 use crate::go;
 
 /// The reason why a snapshot cannot be opened. The agent shows it after Serf's prefix `Failed to setup snapshot: failed
@@ -93,6 +94,20 @@ impl OpenError {
     pub(super) fn io(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| OpenError::Io { what, path, source }
+    }
+
+    /// Converts an error of the store or the log into the error for the user.
+    pub(super) fn storage(path: &Path, error: StorageError) -> Self {
+        let path = path.to_owned();
+        match error {
+            StorageError::Newer(found) => OpenError::Newer {
+                path,
+                found,
+                known: SCHEMA,
+            },
+            StorageError::Io(source) => OpenError::io("open", path)(source),
+            _ => OpenError::Damaged { path },
+        }
     }
 }
 

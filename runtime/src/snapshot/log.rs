@@ -226,6 +226,13 @@ pub(super) struct LogState {
     pub refusal: Option<StorageError>,
 }
 
+impl LogState {
+    /// True if no entry is missing up to the last complete flush.
+    pub fn is_intact(&self) -> bool {
+        self.image.as_ref().is_some_and(|image| image.is_intact)
+    }
+}
+
 /// Reads the log in this directory without changing it.
 pub(super) fn read(dir: &Path) -> Result<LogState, StorageError> {
     let mut found = LogState::default();

@@ -8,6 +8,7 @@
 
 mod backlog;
 mod batch;
+mod choice;
 mod codec;
 mod directory;
 mod disk;
@@ -22,6 +23,7 @@ mod mailbox;
 #[cfg(target_os = "linux")]
 mod owner;
 mod recorder;
+mod recovery;
 mod runs;
 pub mod serf_text;
 mod sled_threads;
@@ -147,7 +149,7 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
         return Err(nothing(Found::Empty));
     }
     let _lock = directory::lock_to_read(path)?;
-    let log = log::read(path).map_err(|error| start::open_error(path, error))?;
+    let log = log::read(path).map_err(|error| OpenError::storage(path, error))?;
     let image = match log.image.filter(|image| image.is_intact) {
         Some(image) => Ok(image),
         // Snapshots of older versions have no log.
@@ -159,7 +161,7 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
             ..contents(image, worker::now())
         }),
         Err(StorageError::Empty) if !log.exists => Err(nothing(Found::NothingYet)),
-        Err(error) => Err(start::open_error(path, error)),
+        Err(error) => Err(OpenError::storage(path, error)),
     }
 }
 

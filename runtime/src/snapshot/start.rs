@@ -1,14 +1,10 @@
-//! Reads both copies of a snapshot at the start, and decides which copy to use.
-//!
-//! The store is used if it is undamaged and the log has no later batch. Otherwise the log is used. Then the store is
-//! set aside, and a new store is written. If both are damaged, their readable entries are combined, with the higher
-//! clocks.
+//! Opens a snapshot at the start: recovers its state, drops what belongs to another node, writes the first batch, and
+//! starts the thread that writes all later ones.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
+use std::{io, mem, thread};
 
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -18,163 +14,201 @@ use super::backlog::Runs;
 use super::batch::Batch;
 use super::directory::SnapshotDirectory;
 use super::disk::Disk;
-use super::error::{OpenError, StorageError, close};
-use super::files::is_missing;
-use super::image::{Image, Owner};
+use super::error::{OpenError, StorageError};
+use super::image::{Image, Owner, UNKNOWN_IDENTITY};
 use super::mailbox::Mailbox;
 use super::recorder::Recorder;
+use super::recovery::{self, Recovered};
 use super::runs::{Run, RunId};
-use super::store::{self, Store, is_refused};
 use super::worker::{self, Progress, Worker};
-use super::{Loaded, SCHEMA, SnapshotConfig, drain, import, log};
+use super::{Loaded, SnapshotConfig, drain, import};
 use fyrd_core::node::memory::Record;
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
 
 /// See [`super::open`].
 pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
-    let place = import::prepare(&config, now)?;
+    let prepared = import::prepare(&config, now)?;
+    let text = prepared.text.unwrap_or_default();
     let mut loaded = Loaded {
-        imported: place.backup,
+        imported: prepared.backup,
+        warnings: text.warnings.texts,
         ..Loaded::default()
     };
-    if let Some(text) = &place.text {
-        loaded.warnings.clone_from(&text.warnings.texts);
-        let more = text.warnings.more;
-        let more = (more > 0).then(|| format!("more snapshot lines were skipped: {more}"));
-        loaded.warnings.extend(more);
+    let more = text.warnings.more;
+    if more > 0 {
+        loaded
+            .warnings
+            .push(format!("more snapshot lines were skipped: {more}"));
     }
-    let directory = match place.directory {
-        Ok(directory) => directory,
+    let recorder = match prepared.directory {
+        Ok(directory) => open_directory(config, directory, now, &mut loaded)?,
+        // The node starts from Serf's text snapshot, if there is one, and the thread tries the path again.
         Err(error) => {
-            let text = place.text.unwrap_or_default();
-            (loaded.memory, loaded.left) = (text.memory, text.left);
+            loaded.memory = text.memory;
+            loaded.left = text.left;
             let owner = Owner {
                 node: config.node.clone(),
                 identity: new_identity()?,
             };
-            return begin(config, loaded, None, owner, Err(error), Runs::default());
+            spawn_worker(config, &loaded, None, owner, Err(error), Runs::default())?
         }
     };
+    Ok((loaded, recorder))
+}
+
+/// Fills `loaded` from a locked directory, and starts recording there.
+fn open_directory(
+    config: SnapshotConfig,
+    directory: SnapshotDirectory,
+    now: Time,
+    loaded: &mut Loaded,
+) -> Result<Recorder, OpenError> {
+    let path = &directory.path;
     loaded.warnings.extend(directory.warning.clone());
-    drain::check_not_held(&directory.path)?;
-    let Choice { image, store } = choose(&directory, &mut loaded)?;
-    let path = directory.path.display();
-    let refused;
-    (loaded.memory, refused) = image.memory(now);
-    (loaded.left, loaded.key) = (image.left, image.checkpoint.key);
+    drain::check_not_held(path)?;
+    let Recovered { image, store } = recovery::recover(&directory, loaded)?;
+    load_memory(&image, path, now, loaded);
     let stored_runs = image.runs();
+    // Writing the log needs as much memory again.
     drop(image.entries);
-    if image.is_intact && refused > 0 {
-        loaded.warnings.push(format!(
-            "skipped invalid entries in the snapshot {path}: {refused}"
-        ));
-    }
-    let mut owner = image.owner;
-    let is_foreign = !owner.node.is_empty() && owner.node != config.node;
-    loaded.is_foreign = is_foreign;
-    if is_foreign {
-        loaded.warnings.push(format!(
-            "the snapshot {path} was written by node '{}', but this node is '{}', so the disk may have been cloned: \
-             keeping its clocks, but discarding its members ({}); use -join to join a cluster",
-            owner.node,
-            config.node,
-            loaded.memory.members.len()
-        ));
-    }
-    let mut forgotten = Batch::default();
-    if is_foreign {
-        for name in loaded.memory.forget_members() {
-            forgotten.note(Record::ForgetMember(name));
-        }
-    }
-    let runs = Runs::new(own_runs(stored_runs, is_foreign, &mut forgotten, &mut loaded));
+
+    let mut changes = Batch::default();
+    let owner = take_ownership(image.owner, &config.node, path, &mut changes, loaded)?;
+    let runs = own_runs(stored_runs, &mut changes, loaded);
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
+        let path = path.display();
         loaded.warnings.push(format!(
             "dropping the queued handler runs in the snapshot {path}: an older version has used it in the meantime"
         ));
     }
-    let stays_away = loaded.left && config.forget_left_members;
-    forgotten.left = stays_away && !loaded.memory.members.is_empty();
-    forgotten.marks = loaded.memory.marks;
-    if is_foreign || owner.identity == 0 {
-        owner.identity = new_identity()?;
-    }
-    owner.node.clone_from(&config.node);
-    let time = worker::now();
+    let skips_rejoin = loaded.left && config.forget_left_members;
+    changes.left = skips_rejoin && !loaded.memory.members.is_empty();
+    changes.marks = loaded.memory.marks;
+
+    let written_at = worker::now();
     let disk = match store {
-        Ok(Some(store)) => Disk::resume(&directory, &owner, store, &forgotten, time),
+        Ok(Some(store)) => Disk::resume(&directory, &owner, store, &changes, written_at),
         Ok(None) => {
             let mut batch = Batch::of(loaded.memory.clone());
-            (batch.left, batch.key) = (forgotten.left, loaded.key);
+            batch.left = changes.left;
+            batch.key = loaded.key;
             runs.record_all(&mut batch);
-            Disk::create(&directory, &owner, &batch, time)
+            Disk::create(&directory, &owner, &batch, written_at)
         }
         Err(error) => Err(error),
     };
-    let parked = match stays_away {
-        true => std::mem::take(&mut loaded.memory.members),
-        false => Vec::new(),
+
+    let parked = if skips_rejoin {
+        mem::take(&mut loaded.memory.members)
+    } else {
+        Vec::new()
     };
     loaded.not_rejoined = parked
         .iter()
         .filter(|member| member.status != MemberStatus::Left)
         .count();
-    let (loaded, mut recorder) = begin(config, loaded, Some(directory), owner, disk, runs)?;
+    let mut recorder = spawn_worker(config, loaded, Some(directory), owner, disk, runs)?;
     recorder.park(parked);
-    Ok((loaded, recorder))
+    Ok(recorder)
 }
 
-/// The stored runs that this node continues. `forgotten` gets the removal of the others.
-fn own_runs(
-    stored: BTreeMap<RunId, Option<Run>>,
-    is_foreign: bool,
-    forgotten: &mut Batch,
+/// Decodes the node's state into `loaded`.
+fn load_memory(image: &Image, path: &Path, now: Time, loaded: &mut Loaded) {
+    let (memory, invalid) = image.memory(now);
+    loaded.memory = memory;
+    loaded.left = image.left;
+    loaded.key = image.checkpoint.key;
+    if image.is_intact && invalid > 0 {
+        let path = path.display();
+        loaded.warnings.push(format!(
+            "skipped invalid entries in the snapshot {path}: {invalid}"
+        ));
+    }
+}
+
+/// Makes `node` the owner. If the snapshot was another node's, its members are dropped, and `changes` gets their removal.
+fn take_ownership(
+    previous: Owner,
+    node: &str,
+    path: &Path,
+    changes: &mut Batch,
     loaded: &mut Loaded,
-) -> BTreeMap<RunId, Arc<Run>> {
-    let mut own = BTreeMap::new();
-    for (id, run) in stored {
-        match run.filter(|_| !is_foreign) {
-            Some(run) => drop(own.insert(id, Arc::new(run))),
-            None => drop(forgotten.runs.insert(id, None)),
+) -> Result<Owner, OpenError> {
+    loaded.is_foreign = !previous.node.is_empty() && previous.node != node;
+    if loaded.is_foreign {
+        let path = path.display();
+        loaded.warnings.push(format!(
+            "the snapshot {path} was written by node '{}', but this node is '{}', so the disk may have been cloned: \
+             keeping its clocks, but discarding its members ({}); use -join to join a cluster",
+            previous.node,
+            node,
+            loaded.memory.members.len()
+        ));
+        for name in loaded.memory.forget_members() {
+            changes.note(Record::ForgetMember(name));
         }
     }
-    if !forgotten.runs.is_empty() {
-        let why = if is_foreign {
+    let identity = if loaded.is_foreign || previous.identity == UNKNOWN_IDENTITY {
+        new_identity()?
+    } else {
+        previous.identity
+    };
+    Ok(Owner {
+        node: node.to_owned(),
+        identity,
+    })
+}
+
+/// The stored runs that this node continues. `changes` gets the removal of the others.
+fn own_runs(stored: BTreeMap<RunId, Option<Run>>, changes: &mut Batch, loaded: &mut Loaded) -> Runs {
+    let mut own = BTreeMap::new();
+    for (id, run) in stored {
+        if let Some(run) = run
+            && !loaded.is_foreign
+        {
+            own.insert(id, Arc::new(run));
+        } else {
+            changes.runs.insert(id, None);
+        }
+    }
+    if !changes.runs.is_empty() {
+        let why = if loaded.is_foreign {
             "belong to another node"
         } else {
             "are damaged"
         };
-        let count = forgotten.runs.len();
+        let count = changes.runs.len();
         loaded.warnings.push(format!(
             "dropping handler runs in the snapshot that {why}: {count}"
         ));
     }
-    own
+    Runs::new(own)
 }
 
 /// Starts the thread that writes the snapshot.
-fn begin(
+fn spawn_worker(
     config: SnapshotConfig,
-    loaded: Loaded,
+    loaded: &Loaded,
     directory: Option<SnapshotDirectory>,
     owner: Owner,
     disk: Result<Disk, StorageError>,
     runs: Runs,
-) -> Result<(Loaded, Recorder), OpenError> {
-    let mut begun = Progress::new(loaded.memory.marks);
+) -> Result<Recorder, OpenError> {
+    let mut progress = Progress::new(loaded.memory.marks);
     if let Err(error) = &disk {
-        begun.fail(error.to_string());
+        progress.fail(error.to_string());
     }
-    let (progress, view) = watch::channel(begun);
-    let (path, mailbox) = (config.path.clone(), Arc::new(Mailbox::new(runs)));
-    let mut recorder = Recorder::new(path.clone(), Arc::clone(&mailbox), view);
+    let (sender, receiver) = watch::channel(progress);
+    let path = config.path.clone();
+    let mailbox = Arc::new(Mailbox::new(runs));
+    let mut recorder = Recorder::new(path.clone(), Arc::clone(&mailbox), receiver);
     recorder.key = loaded.key;
     thread::Builder::new()
         .name("snapshot".to_owned())
-        .spawn(move || Worker::new(config, owner, directory, disk, mailbox, progress).run())
+        .spawn(move || Worker::new(config, owner, directory, disk, mailbox, sender).run())
         .map_err(OpenError::io("start a thread for", path))?;
-    Ok((loaded, recorder))
+    Ok(recorder)
 }
 
 fn new_identity() -> Result<u128, OpenError> {
@@ -183,124 +217,5 @@ fn new_identity() -> Result<u128, OpenError> {
         .try_fill_bytes(&mut bytes)
         .map_err(io::Error::other)
         .map_err(OpenError::io("open", "the system's random numbers"))?;
-    // 0 stands for an unknown identity.
-    Ok(u128::from_be_bytes(bytes).max(1))
-}
-
-/// The copy from which the node continues.
-struct Choice {
-    image: Image,
-    /// The store, if it counts. `None` if a new store must be written. An error if no store can be written for now.
-    store: Result<Option<Store>, StorageError>,
-}
-
-/// Reads both copies and decides which copy counts. A store that does not count is set aside.
-fn choose(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Choice, OpenError> {
-    let path = &directory.path;
-    let read_log = || log::read(path).map_err(|error| open_error(path, error));
-    let mut log = read_log()?;
-    if let Some(image) = &mut log.image {
-        // The entries take as much memory as those of the store, which nearly always counts.
-        image.entries.clear();
-    }
-    let log_is_whole = log.image.as_ref().is_some_and(|log| log.is_intact);
-    let (read, reason) = match Store::open(&directory.store) {
-        Err(StorageError::Newer(found)) => return Err(open_error(path, StorageError::Newer(found))),
-        Err(error) => (None, error),
-        Ok((store, image)) => {
-            let newest = match &log.image {
-                Some(log) if [0, log.owner.identity].contains(&image.owner.identity) => log.checkpoint.serial,
-                // A log with another identity belongs to another snapshot, and says nothing about this store.
-                _ => 0,
-            };
-            let behind = newest.saturating_sub(image.checkpoint.serial);
-            if image.is_intact && behind == 0 {
-                if log.exists && !log_is_whole && log.refusal.is_none() {
-                    loaded.warnings.push(format!(
-                        "the log of the snapshot {} is damaged and is being rewritten; nothing is lost",
-                        path.display()
-                    ));
-                }
-                let store = Ok(Some(store));
-                return Ok(Choice { image, store });
-            }
-            close(store);
-            let reason = match image.is_intact {
-                true => StorageError::Behind(behind),
-                false => StorageError::Damaged,
-            };
-            (Some(image), reason)
-        }
-    };
-    // If the disk is full or read-only, the store can only be read as a copy. Without a good log, as in snapshots of
-    // older versions, that copy is needed.
-    let read = match read {
-        None if is_refused(&reason) && (!log_is_whole || log.is_truncated) => {
-            store::read_copy(&directory.store).ok()
-        }
-        read => read,
-    };
-    let log = read_log()?;
-    if let Some(refusal) = log.refusal
-        && !is_refused(&reason)
-    {
-        // The store is unusable, so the log may be the only complete copy.
-        return Err(open_error(&path.join(log::FILE_NAME), refusal));
-    }
-    // A log without a store comes from a first start that was killed, or from an import.
-    let has_begun = log.image.as_ref().is_some_and(|log| log.entries.is_empty());
-    let is_new = !log.exists || has_begun || loaded.imported.is_some();
-    let is_new = is_new && matches!(reason, StorageError::Empty);
-    let image = match (log.image, read) {
-        (Some(log), Some(read)) if read.is_intact && read.checkpoint.serial >= log.checkpoint.serial => read,
-        (Some(log), Some(read)) if !log.is_intact => log.merge(read),
-        (Some(image), _) | (None, Some(image)) => image,
-        // The store may be undamaged and complete, so no new store may take its place.
-        (None, None) if is_refused(&reason) => {
-            return Err(open_error(&directory.store, reason));
-        }
-        (None, None) => Image::default(),
-    };
-    if is_refused(&reason) {
-        let store = Err(reason);
-        return Ok(Choice { image, store });
-    }
-    if !is_new {
-        let aside = (!is_missing(&directory.store)).then(|| directory.set_aside());
-        let aside = match aside {
-            None => String::new(),
-            Some(Err(error)) => format!(", and could not be moved aside: {}", StorageError::Io(error)),
-            Some(Ok(to)) => {
-                let text = format!(", and has been moved to {}", to.display());
-                loaded.set_aside = Some(to);
-                text
-            }
-        };
-        let entries = image.entries.len();
-        let saved = match (image.is_intact, log.is_truncated) {
-            (true, false) => format!("nothing is lost, because its log has all {entries} entries"),
-            (true, true) => format!("{entries} entries were recovered, and the last write may be missing"),
-            (false, _) => format!("its log is also damaged, and {entries} entries were recovered"),
-        };
-        let path = path.display();
-        let warning = format!("the store of the snapshot {path} is unusable ({reason}){aside}; {saved}");
-        loaded.warnings.push(warning);
-    }
-    let store = Ok(None);
-    Ok(Choice { image, store })
-}
-
-/// Converts an error of the store or the log into the error for the user.
-pub(super) fn open_error(path: &Path, error: StorageError) -> OpenError {
-    match error {
-        StorageError::Newer(found) => OpenError::Newer {
-            path: path.to_owned(),
-            found,
-            known: SCHEMA,
-        },
-        StorageError::Io(source) => OpenError::io("open", path)(source),
-        _ => OpenError::Damaged {
-            path: path.to_owned(),
-        },
-    }
+    Ok(u128::from_be_bytes(bytes).max(UNKNOWN_IDENTITY + 1))
 }
