@@ -35,7 +35,7 @@ pub(super) struct Runs {
 pub struct Edit<'a> {
     pub(super) runs: &'a mut Runs,
     pub(super) batch: &'a mut Batch,
-    pub(super) hurry: &'a mut bool,
+    pub(super) flush_now: &'a mut bool,
     pub(super) waiters: &'a mut Vec<oneshot::Sender<()>>,
 }
 
@@ -68,7 +68,7 @@ impl Edit<'_> {
     /// Replaces a run, which keeps its place in the order.
     pub fn replace(&mut self, id: RunId, run: Run) {
         // A crash repeats a script whose start is not on the disk yet. Queries are never resumed.
-        *self.hurry |= matches!(run.stage, Stage::Started(_)) && !run.is_query();
+        *self.flush_now |= matches!(run.stage, Stage::Started(_)) && !run.is_query();
         let run = Arc::new(run);
         self.runs.bytes += run.size();
         let old = self.runs.all.insert(id, Arc::clone(&run));
@@ -190,7 +190,7 @@ mod tests {
         test(Edit {
             runs: &mut Runs::default(),
             batch: &mut Batch::default(),
-            hurry: &mut false,
+            flush_now: &mut false,
             waiters: &mut Vec::new(),
         });
     }
@@ -213,9 +213,9 @@ mod tests {
     fn a_start_is_flushed_at_once_and_an_end_only_if_the_run_is_on_the_disk() {
         with_edit(|mut edit| {
             let written = edit.add(run(Stage::Waiting, 0)).unwrap();
-            assert!(!*edit.hurry);
+            assert!(!*edit.flush_now);
             edit.replace(written, run(Stage::Started(None), 0));
-            assert!(*edit.hurry);
+            assert!(*edit.flush_now);
             edit.runs.note_taken();
             let unwritten = edit.add(run(Stage::Waiting, 0)).unwrap();
             edit.remove(written);
@@ -234,7 +234,7 @@ mod tests {
                     ..run(Stage::Started(None), 0)
                 };
                 edit.add(started).unwrap();
-                assert_eq!(*edit.hurry, is_urgent, "{ltime} {name}");
+                assert_eq!(*edit.flush_now, is_urgent, "{ltime} {name}");
             });
         }
     }

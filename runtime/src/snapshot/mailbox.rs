@@ -12,8 +12,8 @@ use super::batch::Batch;
 
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
-    parcel: Mutex<Parcel>,
-    /// Locked only while `parcel` is.
+    pending: Mutex<PendingWrite>,
+    /// Locked only while `pending` is.
     runs: Mutex<Runs>,
     changed: Condvar,
 }
@@ -25,12 +25,12 @@ pub struct Backlog(pub(super) Arc<Mailbox>);
 impl Backlog {
     /// Changes runs. The snapshot's thread waits meanwhile, so `change` must not block.
     pub fn edit<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> T {
-        self.0.change_with_runs(|parcel, runs| {
+        self.0.change_with_runs(|pending, runs| {
             change(&mut Edit {
                 runs,
-                batch: &mut parcel.batch,
-                hurry: &mut parcel.hurry,
-                waiters: &mut parcel.waiters,
+                batch: &mut pending.batch,
+                flush_now: &mut pending.flush_now,
+                waiters: &mut pending.waiters,
             })
         })
     }
@@ -38,44 +38,47 @@ impl Backlog {
 
 /// The records of all waiting commits, combined into one.
 #[derive(Debug, Default)]
-pub(super) struct Parcel {
+pub(super) struct PendingWrite {
     pub batch: Batch,
-    /// The number of the last commit in the parcel.
-    pub number: u64,
-    /// True if the parcel has records that came after the last commit.
-    pub is_open: bool,
-    /// See [`Progress::beginning`](super::worker::Progress::beginning).
-    pub beginning: u64,
-    /// True if the parcel holds all records of the node and replaces the whole store.
-    pub is_whole: bool,
+    /// The number of the last commit in the write.
+    pub last_commit: u64,
+    /// True if the write has records that came after the last commit.
+    pub has_uncommitted: bool,
+    /// See [`Progress::epoch`](super::worker::Progress::epoch).
+    pub epoch: u64,
+    /// True if the write holds all records of the node and replaces the whole store.
+    pub replaces_store: bool,
     /// True if messages of the node wait until these records are on the disk.
-    pub hurry: bool,
-    /// Dropped with the parcel, after its write.
+    pub flush_now: bool,
+    /// Dropped once the write has ended, which wakes the receivers.
     pub waiters: Vec<oneshot::Sender<()>>,
     /// True if too many records waited and were dropped.
     pub overflowed: bool,
     /// The number of the last commit that the thread has taken.
-    pub taken: u64,
-    pub ends: bool,
+    pub taken_commit: u64,
+    /// True once the thread has been told to stop.
+    pub is_stopping: bool,
 }
 
 /// The next task of the thread.
-pub(super) enum Next {
-    Write(Box<Parcel>),
+pub(super) enum Task {
+    Write(Box<PendingWrite>),
     /// Ask the node for all its records.
-    Ask,
+    RequestFullState,
     /// Nothing is due until the given time.
-    Rest,
-    End,
+    Idle,
+    Stop,
 }
 
-impl Parcel {
+impl PendingWrite {
     fn is_ready(&self) -> bool {
-        (self.number > self.taken || !self.batch.runs.is_empty()) && !self.is_open && !self.overflowed
+        (self.last_commit > self.taken_commit || !self.batch.runs.is_empty())
+            && !self.has_uncommitted
+            && !self.overflowed
     }
 
     fn is_urgent(&self) -> bool {
-        self.ends || self.overflowed || (self.hurry && self.is_ready())
+        self.is_stopping || self.overflowed || (self.flush_now && self.is_ready())
     }
 }
 
@@ -91,63 +94,69 @@ impl Mailbox {
         self.runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Parcel> {
-        // The lock stays usable after a panic, because no panic can leave a half-changed parcel.
-        self.parcel.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, PendingWrite> {
+        // The lock stays usable after a panic, because no panic can leave a half-changed value.
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the parcel. Wakes the thread if the change gives it something to do.
-    pub fn change<T>(&self, change: impl FnOnce(&mut Parcel) -> T) -> T {
-        let mut parcel = self.lock();
-        let before = (parcel.is_ready(), parcel.is_urgent());
-        let result = change(&mut parcel);
-        if (parcel.is_ready(), parcel.is_urgent()) > before {
+    /// Changes the pending write. Wakes the thread if the change gives it something to do.
+    pub fn change<T>(&self, change: impl FnOnce(&mut PendingWrite) -> T) -> T {
+        let mut pending = self.lock();
+        let before = (pending.is_ready(), pending.is_urgent());
+        let result = change(&mut pending);
+        if (pending.is_ready(), pending.is_urgent()) > before {
             self.changed.notify_one();
         }
         result
     }
 
     /// Like [`Mailbox::change`], with the runs of event handlers.
-    pub fn change_with_runs<T>(&self, change: impl FnOnce(&mut Parcel, &mut Runs) -> T) -> T {
-        self.change(|parcel| change(parcel, &mut self.runs()))
+    pub fn change_with_runs<T>(&self, change: impl FnOnce(&mut PendingWrite, &mut Runs) -> T) -> T {
+        self.change(|pending| change(pending, &mut self.runs()))
     }
 
     /// Tells the thread to end. The thread first writes the commits that wait.
-    pub fn end(&self) {
-        self.change(|parcel| parcel.ends = true);
+    pub fn stop(&self) {
+        self.change(|pending| pending.is_stopping = true);
     }
 
-    /// Waits for the next task, but not beyond `until`. Parcels without hurry are written from `due` on.
-    pub fn next(&self, due: Instant, until: Instant) -> Next {
-        let mut parcel = self.lock();
+    /// Waits for the next task, but not beyond `deadline`. A write that is not urgent is due from `flush_at` on.
+    pub fn next_task(&self, flush_at: Instant, deadline: Instant) -> Task {
+        let mut pending = self.lock();
         loop {
             let now = Instant::now();
-            let (is_ready, is_urgent) = (parcel.is_ready(), parcel.is_urgent());
-            if mem::take(&mut parcel.overflowed) {
-                return Next::Ask;
+            let is_ready = pending.is_ready();
+            let is_urgent = pending.is_urgent();
+            if mem::take(&mut pending.overflowed) {
+                return Task::RequestFullState;
             }
-            if is_ready && (is_urgent || now >= due) {
-                let rest = Parcel {
-                    number: parcel.number,
-                    taken: parcel.number,
-                    beginning: parcel.beginning,
-                    ends: parcel.ends,
-                    ..Parcel::default()
+            if is_ready && (is_urgent || now >= flush_at) {
+                let rest = PendingWrite {
+                    last_commit: pending.last_commit,
+                    taken_commit: pending.last_commit,
+                    epoch: pending.epoch,
+                    is_stopping: pending.is_stopping,
+                    ..PendingWrite::default()
                 };
-                let taken = mem::replace(&mut *parcel, rest);
-                (parcel.batch.marks, parcel.batch.left) = (taken.batch.marks, taken.batch.left);
+                let taken = mem::replace(&mut *pending, rest);
+                pending.batch.marks = taken.batch.marks;
+                pending.batch.left = taken.batch.left;
                 self.runs().note_taken();
-                return Next::Write(Box::new(taken));
+                return Task::Write(Box::new(taken));
             }
-            if parcel.ends {
-                return Next::End;
+            if pending.is_stopping {
+                return Task::Stop;
             }
-            let until = if is_ready { due.min(until) } else { until };
-            if now >= until {
-                return Next::Rest;
+            let deadline = if is_ready {
+                flush_at.min(deadline)
+            } else {
+                deadline
+            };
+            if now >= deadline {
+                return Task::Idle;
             }
-            let waited = self.changed.wait_timeout(parcel, until - now);
-            parcel = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let waited = self.changed.wait_timeout(pending, deadline - now);
+            pending = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
@@ -160,21 +169,21 @@ mod tests {
     #[test]
     fn a_change_of_the_runs_is_written_without_a_commit() {
         let mailbox = Mailbox::default();
-        mailbox.change(|parcel| parcel.batch.runs.insert(RunId(0), None));
+        mailbox.change(|pending| pending.batch.runs.insert(RunId(0), None));
         let now = Instant::now();
-        assert!(matches!(mailbox.next(now, now), Next::Write(_)));
+        assert!(matches!(mailbox.next_task(now, now), Task::Write(_)));
     }
 
-    /// [`Mailbox::change`] wakes the thread when the parcel becomes urgent.
+    /// [`Mailbox::change`] wakes the thread when the write becomes urgent.
     #[test]
-    fn an_open_parcel_becomes_urgent_only_when_it_overflows() {
-        let mut parcel = Parcel {
-            is_open: true,
-            hurry: true,
-            ..Parcel::default()
+    fn an_uncommitted_write_becomes_urgent_only_when_it_overflows() {
+        let mut pending = PendingWrite {
+            has_uncommitted: true,
+            flush_now: true,
+            ..PendingWrite::default()
         };
-        assert!(!parcel.is_urgent());
-        parcel.overflowed = true;
-        assert!(parcel.is_urgent());
+        assert!(!pending.is_urgent());
+        pending.overflowed = true;
+        assert!(pending.is_urgent());
     }
 }

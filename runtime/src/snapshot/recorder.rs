@@ -111,8 +111,8 @@ pub struct Recorder {
     path: PathBuf,
     mailbox: Arc<Mailbox>,
     progress: watch::Receiver<Progress>,
-    /// See [`Progress::beginning`].
-    beginning: u64,
+    /// See [`Progress::epoch`].
+    epoch: u64,
     /// True if too many records waited and were dropped. The node must then send all its records again.
     overflowed: bool,
     /// The last news that the node got: the number of the last stored commit, and true if records are kept.
@@ -128,13 +128,13 @@ pub struct Recorder {
 
 impl Recorder {
     pub(super) fn new(path: PathBuf, mailbox: Arc<Mailbox>, progress: watch::Receiver<Progress>) -> Self {
-        let (durable, beginning) = (progress.borrow().durable, progress.borrow().beginning);
-        mailbox.change(|parcel| (parcel.batch.marks, parcel.beginning) = (durable, beginning));
+        let (durable, epoch) = (progress.borrow().durable, progress.borrow().epoch);
+        mailbox.change(|pending| (pending.batch.marks, pending.epoch) = (durable, epoch));
         Recorder {
             path,
             mailbox,
             progress,
-            beginning,
+            epoch,
             overflowed: false,
             told: (0, true),
             parked: Vec::new(),
@@ -146,7 +146,7 @@ impl Recorder {
     /// Keeps these members in the store although the node does not know them.
     pub(super) fn park(&mut self, members: Vec<MemberRecord>) {
         self.mailbox
-            .change(|parcel| parcel.batch.left = !members.is_empty());
+            .change(|pending| pending.batch.left = !members.is_empty());
         self.parked = members;
     }
 
@@ -172,14 +172,14 @@ impl Recorder {
         if self.is_lost() {
             return;
         }
-        self.overflowed = self.mailbox.change(|parcel| {
-            parcel.is_open = true;
-            parcel.batch.note(record);
-            parcel.overflowed = parcel.batch.len() > SNAPSHOT_PENDING;
-            if parcel.overflowed {
-                parcel.batch.take();
+        self.overflowed = self.mailbox.change(|pending| {
+            pending.has_uncommitted = true;
+            pending.batch.note(record);
+            pending.overflowed = pending.batch.len() > SNAPSHOT_PENDING;
+            if pending.overflowed {
+                pending.batch.take();
             }
-            parcel.overflowed
+            pending.overflowed
         });
     }
 
@@ -194,15 +194,15 @@ impl Recorder {
     pub fn commit(&mut self, commit: Commit) {
         let is_lost = self.is_lost();
         self.leaves |= commit.left;
-        self.mailbox.change(|parcel| {
-            parcel.batch.key = self.key;
-            parcel.batch.left = self.leaves || !self.parked.is_empty();
-            parcel.batch.marks = highest(parcel.batch.marks, commit.marks);
-            parcel.batch.marks.event_floor = commit.marks.event_floor;
+        self.mailbox.change(|pending| {
+            pending.batch.key = self.key;
+            pending.batch.left = self.leaves || !self.parked.is_empty();
+            pending.batch.marks = highest(pending.batch.marks, commit.marks);
+            pending.batch.marks.event_floor = commit.marks.event_floor;
             if !is_lost {
-                parcel.is_open = false;
-                parcel.number = commit.number;
-                parcel.hurry |= commit.hurry;
+                pending.has_uncommitted = false;
+                pending.last_commit = commit.number;
+                pending.flush_now |= commit.hurry;
             }
         });
     }
@@ -225,9 +225,9 @@ impl Recorder {
 
     fn take_news(&mut self) -> Option<StoreNews> {
         let is_lost = self.is_lost();
-        let (stored, beginning) = {
+        let (stored, epoch) = {
             let progress = self.progress.borrow_and_update();
-            (progress.stored, progress.beginning)
+            (progress.stored, progress.epoch)
         };
         if stored > self.told.0 {
             self.told.0 = stored;
@@ -237,17 +237,17 @@ impl Recorder {
             self.told.1 = false;
             return Some(StoreNews::Fails);
         }
-        if beginning > self.beginning {
-            self.beginning = beginning;
+        if epoch > self.epoch {
+            self.epoch = epoch;
             (self.overflowed, self.told.1) = (false, true);
-            self.mailbox.change_with_runs(|parcel, runs| {
-                parcel.batch.take();
-                runs.record_all(&mut parcel.batch);
+            self.mailbox.change_with_runs(|pending, runs| {
+                pending.batch.take();
+                runs.record_all(&mut pending.batch);
                 for member in &self.parked {
-                    parcel.batch.note(Record::Member(member.clone()));
+                    pending.batch.note(Record::Member(member.clone()));
                 }
-                // The thread takes this parcel once the node has sent all records.
-                (parcel.is_open, parcel.is_whole, parcel.beginning) = (true, true, beginning);
+                // The thread takes this write once the node has sent all records.
+                (pending.has_uncommitted, pending.replaces_store, pending.epoch) = (true, true, epoch);
             });
             return Some(StoreNews::WantsEverything);
         }
@@ -256,7 +256,7 @@ impl Recorder {
 
     /// True if records are dropped until the node sends all of them again.
     fn is_lost(&self) -> bool {
-        self.overflowed || self.progress.borrow().lost >= self.beginning
+        self.overflowed || self.progress.borrow().lost >= self.epoch
     }
 
     /// Returns access to the status for other tasks.
@@ -270,7 +270,7 @@ impl Recorder {
 
     /// Writes all commits, and waits until the thread has released the lock. Gives up after `max_wait`.
     pub async fn finish(mut self, max_wait: Duration) {
-        self.mailbox.end();
+        self.mailbox.stop();
         let ended = async { while self.progress.changed().await.is_ok() {} };
         let _ = timeout(max_wait, ended).await;
     }
@@ -278,7 +278,7 @@ impl Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
-        self.mailbox.end();
+        self.mailbox.stop();
     }
 }
 
@@ -286,7 +286,7 @@ impl Drop for Recorder {
 mod tests {
     use std::time::Instant;
 
-    use super::super::mailbox::{Next, Parcel};
+    use super::super::mailbox::{PendingWrite, Task};
     use super::*;
 
     struct Bench {
@@ -307,19 +307,19 @@ mod tests {
 
     impl Bench {
         /// What the thread would do now, if a flush is due or not.
-        fn next(&self, is_due: bool) -> Next {
+        fn next(&self, is_due: bool) -> Task {
             let now = Instant::now();
             let due = if is_due {
                 now
             } else {
                 now + Duration::from_secs(3600)
             };
-            self.mailbox.next(due, now)
+            self.mailbox.next_task(due, now)
         }
 
-        fn parcel(&self) -> Option<Parcel> {
+        fn pending(&self) -> Option<PendingWrite> {
             match self.next(true) {
-                Next::Write(parcel) => Some(*parcel),
+                Task::Write(pending) => Some(*pending),
                 _ => None,
             }
         }
@@ -336,36 +336,36 @@ mod tests {
     fn commits_gather_until_the_thread_takes_them() {
         let mut bench = bench();
         bench.recorder.note(Record::Query((1, 1)));
-        assert!(bench.parcel().is_none(), "no commit has closed it");
+        assert!(bench.pending().is_none(), "no commit has closed it");
         bench.recorder.commit(commit(1));
         bench.recorder.note(Record::ForgetQueries(1));
         bench.recorder.note(Record::Query((1, 9)));
-        assert!(bench.parcel().is_none(), "there are records behind the commit");
+        assert!(bench.pending().is_none(), "there are records behind the commit");
         bench.recorder.commit(commit(2));
-        let parcel = bench.parcel().unwrap();
-        let slot = &parcel.batch.queries[&1];
-        assert!(parcel.number == 2 && slot.forget && slot.seen.iter().eq([&9]));
-        assert!(bench.parcel().is_none());
+        let pending = bench.pending().unwrap();
+        let slot = &pending.batch.queries[&1];
+        assert!(pending.last_commit == 2 && slot.forget && slot.seen.iter().eq([&9]));
+        assert!(bench.pending().is_none());
         bench.recorder.commit(commit(2));
-        assert!(bench.parcel().is_none(), "the thread has that commit");
+        assert!(bench.pending().is_none(), "the thread has that commit");
     }
 
     #[test]
     fn only_a_hurry_or_the_end_makes_a_commit_due() {
         let mut bench = bench();
         bench.recorder.commit(commit(1));
-        assert!(matches!(bench.next(false), Next::Rest));
+        assert!(matches!(bench.next(false), Task::Idle));
         bench.recorder.commit(Commit {
             hurry: true,
             ..commit(1)
         });
-        assert!(matches!(bench.next(false), Next::Write(parcel) if parcel.number == 1));
+        assert!(matches!(bench.next(false), Task::Write(pending) if pending.last_commit == 1));
         bench.recorder.commit(commit(2));
         drop(bench.recorder);
         let next =
-            |mailbox: &Mailbox| mailbox.next(Instant::now() + Duration::from_secs(3600), Instant::now());
-        assert!(matches!(next(&bench.mailbox), Next::Write(parcel) if parcel.number == 2));
-        assert!(matches!(next(&bench.mailbox), Next::End));
+            |mailbox: &Mailbox| mailbox.next_task(Instant::now() + Duration::from_secs(3600), Instant::now());
+        assert!(matches!(next(&bench.mailbox), Task::Write(pending) if pending.last_commit == 2));
+        assert!(matches!(next(&bench.mailbox), Task::Stop));
     }
 
     #[tokio::test]
@@ -376,15 +376,15 @@ mod tests {
         }
         bench.recorder.commit(commit(1));
         assert_eq!(bench.recorder.news().await, StoreNews::Fails);
-        assert!(matches!(bench.next(true), Next::Ask));
-        assert!(matches!(bench.next(true), Next::Rest));
-        bench.progress.send_modify(|progress| progress.beginning += 1);
+        assert!(matches!(bench.next(true), Task::RequestFullState));
+        assert!(matches!(bench.next(true), Task::Idle));
+        bench.progress.send_modify(|progress| progress.epoch += 1);
         assert_eq!(bench.recorder.news().await, StoreNews::WantsEverything);
         assert_eq!(bench.recorder.take_news(), None);
         bench.recorder.note(Record::Query((2, 1)));
         bench.recorder.commit(commit(2));
-        let parcel = bench.parcel().unwrap();
-        assert!(parcel.is_whole && parcel.batch.len() == 1);
+        let pending = bench.pending().unwrap();
+        assert!(pending.replaces_store && pending.batch.len() == 1);
     }
 
     #[tokio::test]
@@ -399,12 +399,12 @@ mod tests {
         assert_eq!(bench.recorder.take_news(), None);
         bench.recorder.note(Record::Query((1, 1)));
         bench.recorder.commit(commit(1));
-        assert!(matches!(status(&bench), State::Degraded { .. }) && bench.parcel().is_none());
-        bench.progress.send_modify(|progress| progress.beginning += 1);
+        assert!(matches!(status(&bench), State::Degraded { .. }) && bench.pending().is_none());
+        bench.progress.send_modify(|progress| progress.epoch += 1);
         assert_eq!(bench.recorder.news().await, StoreNews::WantsEverything);
         bench.recorder.commit(commit(2));
-        let whole = bench.parcel().unwrap();
-        assert!(whole.is_whole && whole.beginning == 2 && whole.batch.len() == 0);
+        let whole = bench.pending().unwrap();
+        assert!(whole.replaces_store && whole.epoch == 2 && whole.batch.len() == 0);
         bench.progress.send_modify(|progress| progress.failure = None);
         assert_eq!(status(&bench), State::Recording);
         let long_ago = clock::now() - SNAPSHOT_STALL * 2;
@@ -424,11 +424,11 @@ mod tests {
             left: true,
             ..commit(1)
         });
-        assert!(bench.parcel().unwrap().batch.left);
-        bench.progress.send_modify(|progress| progress.beginning += 1);
+        assert!(bench.pending().unwrap().batch.left);
+        bench.progress.send_modify(|progress| progress.epoch += 1);
         assert_eq!(bench.recorder.take_news(), Some(StoreNews::WantsEverything));
         bench.recorder.commit(commit(2));
-        assert!(bench.parcel().unwrap().batch.left);
+        assert!(bench.pending().unwrap().batch.left);
     }
 
     #[test]
@@ -451,7 +451,7 @@ mod tests {
                 event_floor: at.into(),
                 ..all(5)
             };
-            assert_eq!(bench.parcel().unwrap().batch.marks, expected);
+            assert_eq!(bench.pending().unwrap().batch.marks, expected);
         }
     }
 }

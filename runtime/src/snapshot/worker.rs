@@ -17,7 +17,7 @@ use super::disk::Disk;
 use super::error::{StorageError, close};
 use super::image::Owner;
 use super::import::{self, Prepared};
-use super::mailbox::{Mailbox, Next, Parcel};
+use super::mailbox::{Mailbox, PendingWrite, Task};
 use crate::clock;
 use crate::pace::Pace;
 use fyrd_core::node::memory::Marks;
@@ -43,9 +43,9 @@ pub(super) struct Progress {
     pub durable: Marks,
     /// The number of the last commit that is on the disk, with all earlier ones.
     pub stored: u64,
-    /// The number of times that all records were requested. The start counts as the first.
-    pub beginning: u64,
-    /// Parcels that belong to this beginning or to an earlier beginning are dropped.
+    /// Starts at 1, and grows each time that the thread requests all records from the node.
+    pub epoch: u64,
+    /// The last epoch in which the disk failed. Writes of this or an earlier epoch are dropped.
     pub lost: u64,
     /// The time since which nothing is recorded, and the reason.
     pub failure: Option<(Time, String)>,
@@ -62,7 +62,7 @@ impl Progress {
     pub fn new(durable: Marks) -> Self {
         Progress {
             durable,
-            beginning: 1,
+            epoch: 1,
             ..Progress::default()
         }
     }
@@ -72,7 +72,7 @@ impl Progress {
         let since = self.failure.take().map(|(since, _)| since);
         self.failures += u64::from(since.is_none());
         self.failure = Some((since.unwrap_or_else(clock::now), reason));
-        self.lost = self.beginning;
+        self.lost = self.epoch;
         self.busy = None;
     }
 }
@@ -87,7 +87,7 @@ pub(super) struct Worker {
     retry: (Instant, Duration),
     /// True if all records have been requested but have not arrived yet.
     asked: bool,
-    /// The time from which a parcel without hurry can be written.
+    /// The time from which a write that is not urgent is due.
     due: Instant,
     /// The time of the next check of the files.
     next_look: Instant,
@@ -134,16 +134,16 @@ impl Worker {
         worker
     }
 
-    /// Writes parcels until the recorder ends.
+    /// Writes batches until the recorder ends.
     pub fn run(mut self) {
         loop {
             let fails = self.disk.is_none() && !self.asked;
             let until = if fails { self.retry.0 } else { self.next_look };
-            match self.mailbox.next(self.due, until) {
-                Next::Write(parcel) => self.write(&parcel),
-                Next::Ask => self.ask(),
-                Next::Rest => self.check_files(),
-                Next::End => break,
+            match self.mailbox.next_task(self.due, until) {
+                Task::Write(pending) => self.write(&pending),
+                Task::RequestFullState => self.ask(),
+                Task::Idle => self.check_files(),
+                Task::Stop => break,
             }
             self.follow_clock();
             self.retry();
@@ -151,13 +151,13 @@ impl Worker {
         close(self.disk.take());
     }
 
-    fn write(&mut self, parcel: &Parcel) {
-        if parcel.beginning <= self.progress.borrow().lost {
+    fn write(&mut self, pending: &PendingWrite) {
+        if pending.epoch <= self.progress.borrow().lost {
             return;
         }
         self.wait_for_disk();
-        let written = self.try_write(parcel).and_then(|()| {
-            self.settle(parcel);
+        let written = self.try_write(pending).and_then(|()| {
+            self.settle(pending);
             self.shrink()
         });
         if let Err(error) = written {
@@ -165,16 +165,16 @@ impl Worker {
         }
     }
 
-    fn try_write(&mut self, parcel: &Parcel) -> Result<(), StorageError> {
+    fn try_write(&mut self, pending: &PendingWrite) -> Result<(), StorageError> {
         let gone = || StorageError::Gone(self.config.path.clone());
         let directory = self.directory.as_ref().ok_or_else(gone)?;
-        if parcel.is_whole {
+        if pending.replaces_store {
             close(self.disk.take());
-            self.disk = Some(Disk::create(directory, &self.owner, &parcel.batch, now())?);
+            self.disk = Some(Disk::create(directory, &self.owner, &pending.batch, now())?);
             return Ok(());
         }
         let disk = self.disk.as_mut().ok_or_else(gone)?;
-        disk.write(directory, &parcel.batch, now())
+        disk.write(directory, &pending.batch, now())
     }
 
     /// Rewrites the store if sled's file has grown too much, because the file does not shrink by itself.
@@ -197,15 +197,15 @@ impl Worker {
         });
     }
 
-    /// Reports that a parcel is on the disk.
-    fn settle(&mut self, parcel: &Parcel) {
+    /// Reports that a write is on the disk.
+    fn settle(&mut self, pending: &PendingWrite) {
         let now = Instant::now();
         (self.due, self.next_look) = (now + SNAPSHOT_FLUSH, now + SNAPSHOT_LOOK);
         (self.retry.1, self.asked) = (SNAPSHOT_RETRY.0 / 2, false);
         let failure = self.progress.borrow().failure.clone();
         self.show(|progress| {
-            progress.durable = parcel.batch.marks;
-            progress.stored = parcel.number;
+            progress.durable = pending.batch.marks;
+            progress.stored = pending.last_commit;
             progress.failure = None;
             progress.flushes += 1;
             progress.last_flush = Some(clock::now());
@@ -278,7 +278,7 @@ impl Worker {
 
     fn ask(&mut self) {
         self.asked = true;
-        self.progress.send_modify(|progress| progress.beginning += 1);
+        self.progress.send_modify(|progress| progress.epoch += 1);
     }
 
     /// Makes sure that the directory exists and is locked, even if it was missing at the start or was removed since.
@@ -367,17 +367,17 @@ mod tests {
         }
     }
 
-    /// A parcel whose event clock is its number.
-    fn parcel(number: u64, beginning: u64) -> Parcel {
-        Parcel {
+    /// A write whose event clock is its number.
+    fn pending(number: u64, epoch: u64) -> PendingWrite {
+        PendingWrite {
             batch: Batch {
                 marks: marks(number),
                 ..Batch::default()
             },
-            number,
-            beginning,
-            is_whole: true,
-            ..Parcel::default()
+            last_commit: number,
+            epoch,
+            replaces_store: true,
+            ..PendingWrite::default()
         }
     }
 
@@ -386,13 +386,13 @@ mod tests {
     fn records_asked_for_before_the_last_failure_are_dropped() {
         let mut bench = Bench::new();
         bench.worker.fail(&full());
-        bench.worker.write(&parcel(1, 1));
+        bench.worker.write(&pending(1, 1));
         let seen = bench.progress();
         assert!(seen.failure.is_some());
         assert_eq!((seen.stored, seen.durable), (0, marks(0)));
         bench.retry();
-        assert_eq!(bench.progress().beginning, 2);
-        bench.worker.write(&parcel(2, 2));
+        assert_eq!(bench.progress().epoch, 2);
+        bench.worker.write(&pending(2, 2));
         let seen = bench.progress();
         assert!(seen.failure.is_none());
         assert_eq!((seen.stored, seen.durable, seen.failures), (2, marks(2), 1));
@@ -409,17 +409,17 @@ mod tests {
         fs::write(store, "").unwrap();
         let told = bench.worker.failure_logged.clone();
         let mut pause = SNAPSHOT_RETRY.0;
-        for beginning in 2..10 {
+        for epoch in 2..10 {
             assert_eq!(bench.worker.retry.1, pause);
             assert!(bench.worker.retry.0 >= failed + pause);
             // However slow this machine is, it is not due yet.
             bench.worker.retry.0 += Duration::from_secs(3600);
             bench.worker.retry();
-            assert_eq!(bench.progress().beginning, beginning - 1, "it was not due");
+            assert_eq!(bench.progress().epoch, epoch - 1, "it was not due");
             bench.retry();
-            assert_eq!(bench.progress().beginning, beginning);
+            assert_eq!(bench.progress().epoch, epoch);
             failed = Instant::now();
-            bench.worker.write(&parcel(beginning, beginning));
+            bench.worker.write(&pending(epoch, epoch));
             pause = (pause * 2).min(SNAPSHOT_RETRY.1);
         }
         assert_eq!(pause, SNAPSHOT_RETRY.1);
@@ -446,7 +446,7 @@ mod tests {
         let mut bench = Bench::new();
         bench.worker.wait_for_disk();
         assert!(bench.progress().busy.is_some());
-        bench.worker.write(&parcel(1, 1));
+        bench.worker.write(&pending(1, 1));
         assert_eq!(bench.progress().busy, None);
     }
 
@@ -456,7 +456,7 @@ mod tests {
         bench.worker.offset += 1;
         for _ in 0..2 {
             bench.worker.follow_clock();
-            assert_eq!(bench.progress().beginning, 2);
+            assert_eq!(bench.progress().epoch, 2);
         }
     }
 
@@ -465,7 +465,7 @@ mod tests {
     fn the_next_flush_and_the_next_check_wait_for_their_intervals() {
         let mut bench = Bench::new();
         let before = Instant::now();
-        bench.worker.write(&parcel(1, 1));
+        bench.worker.write(&pending(1, 1));
         assert!(bench.worker.due >= before + SNAPSHOT_FLUSH);
         assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
         bench.worker.check_files();
@@ -489,10 +489,10 @@ mod tests {
         bench.worker.fail(&full());
         bench.worker.offset += 1;
         bench.worker.follow_clock();
-        assert_eq!(bench.progress().beginning, 1);
+        assert_eq!(bench.progress().epoch, 1);
         for _ in 0..2 {
             bench.retry();
-            assert_eq!(bench.progress().beginning, 2);
+            assert_eq!(bench.progress().epoch, 2);
         }
     }
 
@@ -509,7 +509,7 @@ mod tests {
         let is_noticed = tokio::time::timeout(Duration::from_secs(60), failure)
             .await
             .is_ok();
-        mailbox.end();
+        mailbox.stop();
         thread.join().unwrap();
         assert!(is_noticed);
     }
