@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::batch::highest;
 use super::codec::key_tag;
 use super::mailbox::{Backlog, Mailbox};
-use super::worker::Progress;
+use super::worker::{Failure, Progress};
 use crate::clock;
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::StoreNews;
@@ -82,12 +82,15 @@ impl Watch {
     pub fn status(&self) -> Status {
         let progress = self.progress.borrow();
         let stalled = progress
-            .busy
+            .busy_since
             .filter(|since| clock::now().since(*since) > SNAPSHOT_STALL)
-            .map(|since| (since, "the disk is not responding".to_owned()));
+            .map(|since| Failure {
+                since,
+                reason: "the disk is not responding".to_owned(),
+            });
         let state = match progress.failure.clone().or(stalled) {
             None => State::Recording,
-            Some((since, reason)) => State::Degraded { since, reason },
+            Some(Failure { since, reason }) => State::Degraded { since, reason },
         };
         Status {
             path: self.path.clone(),
@@ -225,13 +228,13 @@ impl Recorder {
 
     fn take_news(&mut self) -> Option<StoreNews> {
         let is_lost = self.is_lost();
-        let (stored, epoch) = {
+        let (stored_commit, epoch) = {
             let progress = self.progress.borrow_and_update();
-            (progress.stored, progress.epoch)
+            (progress.stored_commit, progress.epoch)
         };
-        if stored > self.told.0 {
-            self.told.0 = stored;
-            return Some(StoreNews::Stored(stored));
+        if stored_commit > self.told.0 {
+            self.told.0 = stored_commit;
+            return Some(StoreNews::Stored(stored_commit));
         }
         if is_lost && self.told.1 {
             self.told.1 = false;
@@ -256,7 +259,7 @@ impl Recorder {
 
     /// True if records are dropped until the node sends all of them again.
     fn is_lost(&self) -> bool {
-        self.overflowed || self.progress.borrow().lost >= self.epoch
+        self.overflowed || self.progress.borrow().failed_epoch >= self.epoch
     }
 
     /// Returns access to the status for other tasks.
@@ -410,7 +413,7 @@ mod tests {
         let long_ago = clock::now() - SNAPSHOT_STALL * 2;
         bench
             .progress
-            .send_modify(|progress| progress.busy = Some(long_ago));
+            .send_modify(|progress| progress.busy_since = Some(long_ago));
         assert!(matches!(status(&bench), State::Degraded { .. }), "the disk hangs");
         drop(bench.progress);
         assert_eq!(bench.recorder.news().await, StoreNews::Fails);

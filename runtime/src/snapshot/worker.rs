@@ -1,6 +1,6 @@
 //! The thread that writes the snapshot.
 //!
-//! Between two flushes, at least [`SNAPSHOT_FLUSH`] passes, unless messages of the node wait for a flush. If
+//! Between two flushes, at least [`MIN_FLUSH_INTERVAL`] passes, unless messages of the node wait for a flush. If
 //! the disk fails, the thread closes the store, because sled stops working after an error. From time to time,
 //! the thread asks the driver for all records and tries to write a new store. Until that succeeds, the log
 //! keeps the last stored state.
@@ -24,17 +24,20 @@ use fyrd_core::node::memory::Marks;
 use fyrd_core::time::Time;
 
 /// The minimum time between two flushes while no message of the node waits for a flush.
-const SNAPSHOT_FLUSH: Duration = Duration::from_millis(100);
+const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The first and the longest pause before the thread tries a failed disk again.
-const SNAPSHOT_RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The first pause before the thread tries a failed disk again.
+const MIN_DISK_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The pause doubles with each failure, up to this limit.
+const MAX_DISK_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The minimum time between two log lines about the same failure.
-const SNAPSHOT_LOG: Duration = Duration::from_secs(60);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The interval at which the files are checked while nothing is written, so that the operator soon learns if they were
 /// removed. A check costs three system calls.
-const SNAPSHOT_LOOK: Duration = Duration::from_secs(10);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state that the thread shows to the recorder.
 #[derive(Clone, Debug, Default)]
@@ -42,20 +45,27 @@ pub(super) struct Progress {
     /// The clocks that are certainly on the disk.
     pub durable: Marks,
     /// The number of the last commit that is on the disk, with all earlier ones.
-    pub stored: u64,
+    pub stored_commit: u64,
     /// Starts at 1, and grows each time that the thread requests all records from the node.
     pub epoch: u64,
     /// The last epoch in which the disk failed. Writes of this or an earlier epoch are dropped.
-    pub lost: u64,
-    /// The time since which nothing is recorded, and the reason.
-    pub failure: Option<(Time, String)>,
+    pub failed_epoch: u64,
+    /// `None` while the disk works.
+    pub failure: Option<Failure>,
     /// The time since which the thread has been waiting for the disk.
-    pub busy: Option<Time>,
+    pub busy_since: Option<Time>,
     pub bytes: u64,
     pub records: u64,
     pub flushes: u64,
     pub failures: u64,
     pub last_flush: Option<Time>,
+}
+
+/// Since when nothing is recorded, and why.
+#[derive(Clone, Debug)]
+pub(super) struct Failure {
+    pub since: Time,
+    pub reason: String,
 }
 
 impl Progress {
@@ -69,11 +79,17 @@ impl Progress {
 
     /// Notes that nothing is recorded from now on.
     pub fn fail(&mut self, reason: String) {
-        let since = self.failure.take().map(|(since, _)| since);
-        self.failures += u64::from(since.is_none());
-        self.failure = Some((since.unwrap_or_else(clock::now), reason));
-        self.lost = self.epoch;
-        self.busy = None;
+        if let Some(failure) = &mut self.failure {
+            failure.reason = reason;
+        } else {
+            self.failures += 1;
+            self.failure = Some(Failure {
+                since: clock::now(),
+                reason,
+            });
+        }
+        self.failed_epoch = self.epoch;
+        self.busy_since = None;
     }
 }
 
@@ -83,17 +99,19 @@ pub(super) struct Worker {
     mailbox: Arc<Mailbox>,
     /// The open store and log; `None` after a failure.
     disk: Option<Disk>,
-    /// The time of the next attempt after a failure, and the pause before it.
-    retry: (Instant, Duration),
+    /// The time of the next attempt after a failure.
+    retry_at: Instant,
+    /// The pause before that attempt. Each failure doubles it first, so it starts at half the minimum.
+    backoff: Duration,
     /// True if all records have been requested but have not arrived yet.
-    asked: bool,
+    awaits_full_state: bool,
     /// The time from which a write that is not urgent is due.
-    due: Instant,
+    flush_at: Instant,
     /// The time of the next check of the files.
-    next_look: Instant,
+    check_files_at: Instant,
     /// The difference between the time of day and the agent's clock when the entries were written.
-    offset: i64,
-    failure_logged: Pace,
+    clock_offset: i64,
+    failure_log_limit: Pace,
     // Declared before `progress`, so that the lock is released before the recorder hears that the thread has ended.
     directory: Option<SnapshotDirectory>,
     progress: watch::Sender<Progress>,
@@ -115,19 +133,20 @@ impl Worker {
             owner,
             mailbox,
             disk: None,
-            retry: (now, SNAPSHOT_RETRY.0 / 2),
-            asked: false,
-            due: now,
-            next_look: now + SNAPSHOT_LOOK,
-            offset: clock::offset(),
-            failure_logged: Pace::new(SNAPSHOT_LOG),
+            retry_at: now,
+            backoff: MIN_DISK_BACKOFF / 2,
+            awaits_full_state: false,
+            flush_at: now,
+            check_files_at: now + FILE_CHECK_INTERVAL,
+            clock_offset: clock::offset(),
+            failure_log_limit: Pace::new(FAILURE_LOG_INTERVAL),
             directory,
             progress,
         };
         match disk {
             Ok(disk) => {
                 worker.disk = Some(disk);
-                worker.show(|_| {});
+                worker.publish(|_| {});
             }
             Err(error) => worker.fail(&error),
         }
@@ -137,28 +156,32 @@ impl Worker {
     /// Writes batches until the recorder ends.
     pub fn run(mut self) {
         loop {
-            let fails = self.disk.is_none() && !self.asked;
-            let until = if fails { self.retry.0 } else { self.next_look };
-            match self.mailbox.next_task(self.due, until) {
+            let awaits_retry = self.disk.is_none() && !self.awaits_full_state;
+            let deadline = if awaits_retry {
+                self.retry_at
+            } else {
+                self.check_files_at
+            };
+            match self.mailbox.next_task(self.flush_at, deadline) {
                 Task::Write(pending) => self.write(&pending),
-                Task::RequestFullState => self.ask(),
+                Task::RequestFullState => self.request_full_state(),
                 Task::Idle => self.check_files(),
                 Task::Stop => break,
             }
-            self.follow_clock();
+            self.check_clock();
             self.retry();
         }
         close(self.disk.take());
     }
 
     fn write(&mut self, pending: &PendingWrite) {
-        if pending.epoch <= self.progress.borrow().lost {
+        if pending.epoch <= self.progress.borrow().failed_epoch {
             return;
         }
-        self.wait_for_disk();
+        self.mark_busy();
         let written = self.try_write(pending).and_then(|()| {
-            self.settle(pending);
-            self.shrink()
+            self.report_stored(pending);
+            self.compact_if_needed()
         });
         if let Err(error) = written {
             self.fail(&error);
@@ -178,58 +201,62 @@ impl Worker {
     }
 
     /// Rewrites the store if sled's file has grown too much, because the file does not shrink by itself.
-    fn shrink(&mut self) -> Result<(), StorageError> {
+    fn compact_if_needed(&mut self) -> Result<(), StorageError> {
         if let Some(directory) = &self.directory
             && let Some(disk) = self.disk.take_if(|disk| disk.needs_compaction())
         {
-            self.wait_for_disk();
+            self.mark_busy();
             self.disk = Some(disk.compact(directory)?);
-            self.show(|_| {});
+            self.publish(|_| {});
         }
         Ok(())
     }
 
     /// Notes the time since which the thread waits for the disk. This wakes no task, because none waits for this value.
-    fn wait_for_disk(&self) {
+    fn mark_busy(&self) {
         self.progress.send_if_modified(|progress| {
-            progress.busy = Some(clock::now());
+            progress.busy_since = Some(clock::now());
             false
         });
     }
 
     /// Reports that a write is on the disk.
-    fn settle(&mut self, pending: &PendingWrite) {
+    fn report_stored(&mut self, pending: &PendingWrite) {
         let now = Instant::now();
-        (self.due, self.next_look) = (now + SNAPSHOT_FLUSH, now + SNAPSHOT_LOOK);
-        (self.retry.1, self.asked) = (SNAPSHOT_RETRY.0 / 2, false);
+        self.flush_at = now + MIN_FLUSH_INTERVAL;
+        self.check_files_at = now + FILE_CHECK_INTERVAL;
+        self.backoff = MIN_DISK_BACKOFF / 2;
+        self.awaits_full_state = false;
         let failure = self.progress.borrow().failure.clone();
-        self.show(|progress| {
+        self.publish(|progress| {
             progress.durable = pending.batch.marks;
-            progress.stored = pending.last_commit;
+            progress.stored_commit = pending.last_commit;
             progress.failure = None;
             progress.flushes += 1;
             progress.last_flush = Some(clock::now());
         });
-        if let Some((since, _)) = failure {
-            let lasted = clock::now().since(since).as_secs();
+        if let Some(failure) = failure {
+            let lasted = clock::now().since(failure.since).as_secs();
             info!(target: "serf", "snapshot: recording again after {lasted}s");
-            self.failure_logged.reset();
+            self.failure_log_limit.reset();
         }
     }
 
-    /// Changes the shown state, with the current size of the snapshot. The disk then no longer counts as busy.
-    fn show(&self, change: impl FnOnce(&mut Progress)) {
-        let size = self.disk.as_ref().map(|disk| (disk.bytes(), disk.entries()));
+    /// Publishes a change of the progress, with the current size of the snapshot. The disk then no longer counts as busy.
+    fn publish(&self, change: impl FnOnce(&mut Progress)) {
+        let bytes = self.disk.as_ref().map_or(0, Disk::bytes);
+        let records = self.disk.as_ref().map_or(0, Disk::entries);
         self.progress.send_modify(|progress| {
-            (progress.bytes, progress.records) = size.unwrap_or_default();
-            progress.busy = None;
+            progress.bytes = bytes;
+            progress.records = records;
+            progress.busy_since = None;
             change(progress);
         });
     }
 
     /// Checks the files while nothing is written.
     fn check_files(&mut self) {
-        self.next_look = Instant::now() + SNAPSHOT_LOOK;
+        self.check_files_at = Instant::now() + FILE_CHECK_INTERVAL;
         if let (Some(disk), Some(directory)) = (&self.disk, &self.directory)
             && let Err(error) = disk.check_files(directory)
         {
@@ -239,15 +266,16 @@ impl Worker {
 
     /// Closes the store, and sets the time at which the disk is tried again.
     fn fail(&mut self, error: &StorageError) {
-        let pause = (self.retry.1 * 2).min(SNAPSHOT_RETRY.1);
+        self.backoff = (self.backoff * 2).min(MAX_DISK_BACKOFF);
         // If only a file was removed, the disk may be fine, so the next attempt follows at once.
         let is_gone = matches!(error, StorageError::Gone(_)) && self.disk.is_some();
-        let wait = if is_gone { Duration::ZERO } else { pause };
-        (self.retry, self.asked) = ((Instant::now() + wait, pause), false);
+        let wait = if is_gone { Duration::ZERO } else { self.backoff };
+        self.retry_at = Instant::now() + wait;
+        self.awaits_full_state = false;
         close(self.disk.take());
         let reason = error.to_string();
         let path = self.config.path.display();
-        if self.failure_logged.allows(Instant::now()) {
+        if self.failure_log_limit.allows(Instant::now()) {
             warn!(
                 target: "serf",
                 "snapshot: {path} cannot be written: {reason}; the node keeps running and will retry"
@@ -258,31 +286,33 @@ impl Worker {
 
     /// Requests all records from the driver, if it is time to try the disk again.
     fn retry(&mut self) {
-        if self.disk.is_some() || self.asked || Instant::now() < self.retry.0 {
+        if self.disk.is_some() || self.awaits_full_state || Instant::now() < self.retry_at {
             return;
         }
-        match self.take_directory() {
-            Ok(()) => self.ask(),
+        match self.ensure_directory() {
+            Ok(()) => self.request_full_state(),
             Err(error) => self.fail(&error),
         }
     }
 
     /// Requests all records if the system's clock was set, because the entries hold times of day: since when a member
     /// is there or gone.
-    fn follow_clock(&mut self) {
+    fn check_clock(&mut self) {
         let offset = clock::offset();
-        if std::mem::replace(&mut self.offset, offset) != offset && self.disk.is_some() {
-            self.ask();
+        let was_set = offset != self.clock_offset;
+        self.clock_offset = offset;
+        if was_set && self.disk.is_some() {
+            self.request_full_state();
         }
     }
 
-    fn ask(&mut self) {
-        self.asked = true;
+    fn request_full_state(&mut self) {
+        self.awaits_full_state = true;
         self.progress.send_modify(|progress| progress.epoch += 1);
     }
 
     /// Makes sure that the directory exists and is locked, even if it was missing at the start or was removed since.
-    fn take_directory(&mut self) -> Result<(), StorageError> {
+    fn ensure_directory(&mut self) -> Result<(), StorageError> {
         if self
             .directory
             .as_ref()
@@ -355,7 +385,7 @@ mod tests {
 
         /// Has the disk tried at once.
         fn retry(&mut self) {
-            self.worker.retry.0 = Instant::now();
+            self.worker.retry_at = Instant::now();
             self.worker.retry();
         }
     }
@@ -389,13 +419,16 @@ mod tests {
         bench.worker.write(&pending(1, 1));
         let seen = bench.progress();
         assert!(seen.failure.is_some());
-        assert_eq!((seen.stored, seen.durable), (0, marks(0)));
+        assert_eq!((seen.stored_commit, seen.durable), (0, marks(0)));
         bench.retry();
         assert_eq!(bench.progress().epoch, 2);
         bench.worker.write(&pending(2, 2));
         let seen = bench.progress();
         assert!(seen.failure.is_none());
-        assert_eq!((seen.stored, seen.durable, seen.failures), (2, marks(2), 1));
+        assert_eq!(
+            (seen.stored_commit, seen.durable, seen.failures),
+            (2, marks(2), 1)
+        );
     }
 
     #[test]
@@ -407,23 +440,23 @@ mod tests {
         let store = bench.directory.path().join("gen-000001");
         fs::remove_dir_all(&store).unwrap();
         fs::write(store, "").unwrap();
-        let told = bench.worker.failure_logged.clone();
-        let mut pause = SNAPSHOT_RETRY.0;
+        let log_limit = bench.worker.failure_log_limit.clone();
+        let mut pause = MIN_DISK_BACKOFF;
         for epoch in 2..10 {
-            assert_eq!(bench.worker.retry.1, pause);
-            assert!(bench.worker.retry.0 >= failed + pause);
+            assert_eq!(bench.worker.backoff, pause);
+            assert!(bench.worker.retry_at >= failed + pause);
             // However slow this machine is, it is not due yet.
-            bench.worker.retry.0 += Duration::from_secs(3600);
+            bench.worker.retry_at += Duration::from_secs(3600);
             bench.worker.retry();
             assert_eq!(bench.progress().epoch, epoch - 1, "it was not due");
             bench.retry();
             assert_eq!(bench.progress().epoch, epoch);
             failed = Instant::now();
             bench.worker.write(&pending(epoch, epoch));
-            pause = (pause * 2).min(SNAPSHOT_RETRY.1);
+            pause = (pause * 2).min(MAX_DISK_BACKOFF);
         }
-        assert_eq!(pause, SNAPSHOT_RETRY.1);
-        assert_eq!(bench.worker.failure_logged, told);
+        assert_eq!(pause, MAX_DISK_BACKOFF);
+        assert_eq!(bench.worker.failure_log_limit, log_limit);
         assert_eq!(bench.progress().failures, 1);
     }
 
@@ -436,7 +469,7 @@ mod tests {
             .open(bench.directory.path().join(crate::snapshot::log::FILE_NAME));
         log.unwrap().set_len(10).unwrap();
         bench.worker.check_files();
-        let failure = bench.progress().failure.map(|(_, reason)| reason);
+        let failure = bench.progress().failure.map(|failure| failure.reason);
         assert!(failure.is_some_and(|reason| reason.contains(crate::snapshot::log::FILE_NAME)));
     }
 
@@ -444,18 +477,18 @@ mod tests {
     #[test]
     fn the_disk_is_busy_until_a_write_has_ended() {
         let mut bench = Bench::new();
-        bench.worker.wait_for_disk();
-        assert!(bench.progress().busy.is_some());
+        bench.worker.mark_busy();
+        assert!(bench.progress().busy_since.is_some());
         bench.worker.write(&pending(1, 1));
-        assert_eq!(bench.progress().busy, None);
+        assert_eq!(bench.progress().busy_since, None);
     }
 
     #[test]
     fn all_records_are_requested_once_after_the_clock_was_set() {
         let mut bench = Bench::new();
-        bench.worker.offset += 1;
+        bench.worker.clock_offset += 1;
         for _ in 0..2 {
-            bench.worker.follow_clock();
+            bench.worker.check_clock();
             assert_eq!(bench.progress().epoch, 2);
         }
     }
@@ -466,10 +499,10 @@ mod tests {
         let mut bench = Bench::new();
         let before = Instant::now();
         bench.worker.write(&pending(1, 1));
-        assert!(bench.worker.due >= before + SNAPSHOT_FLUSH);
-        assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
+        assert!(bench.worker.flush_at >= before + MIN_FLUSH_INTERVAL);
+        assert!(bench.worker.check_files_at >= before + FILE_CHECK_INTERVAL);
         bench.worker.check_files();
-        assert!(bench.worker.next_look >= before + SNAPSHOT_LOOK);
+        assert!(bench.worker.check_files_at >= before + FILE_CHECK_INTERVAL);
     }
 
     #[test]
@@ -478,17 +511,17 @@ mod tests {
         let gone = StorageError::Gone("log".into());
         bench.worker.fail(&gone);
         let now = Instant::now();
-        assert!(bench.worker.retry.0 <= now);
+        assert!(bench.worker.retry_at <= now);
         bench.worker.fail(&gone);
-        assert!(bench.worker.retry.0 >= now + SNAPSHOT_RETRY.0);
+        assert!(bench.worker.retry_at >= now + MIN_DISK_BACKOFF);
     }
 
     #[test]
     fn a_failed_disk_requests_all_records_once_and_not_before_its_retry() {
         let mut bench = Bench::new();
         bench.worker.fail(&full());
-        bench.worker.offset += 1;
-        bench.worker.follow_clock();
+        bench.worker.clock_offset += 1;
+        bench.worker.check_clock();
         assert_eq!(bench.progress().epoch, 1);
         for _ in 0..2 {
             bench.retry();
@@ -501,8 +534,8 @@ mod tests {
     async fn with_a_working_disk_the_thread_sleeps_until_the_next_check_of_the_files() {
         let mut bench = Bench::new();
         fs::remove_file(bench.directory.path().join(crate::snapshot::log::FILE_NAME)).unwrap();
-        bench.worker.next_look = Instant::now();
-        bench.worker.retry.0 += Duration::from_secs(3600);
+        bench.worker.check_files_at = Instant::now();
+        bench.worker.retry_at += Duration::from_secs(3600);
         let mailbox = Arc::clone(&bench.worker.mailbox);
         let thread = std::thread::spawn(move || bench.worker.run());
         let failure = bench.progress.wait_for(|progress| progress.failure.is_some());
