@@ -23,11 +23,11 @@ use fyrd_keys::Keyring;
 /// The maximum number of records that wait for the snapshot's thread. If there are more, all are dropped, and the store
 /// is rebuilt from the node's current state. The limit is twice the number of members, because the removal of a member
 /// is also a record.
-const SNAPSHOT_PENDING: usize = 2 * MAX_MEMBERS;
+const MAX_PENDING_RECORDS: usize = 2 * MAX_MEMBERS;
 
 /// The time that the node waits for a disk that does not answer. It is shorter than the shortest suspicion timeout, so
 /// that a slow disk does not make the node look dead.
-const SNAPSHOT_STALL: Duration = Duration::from_secs(2);
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tells whether the node's records reach the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl Watch {
         let progress = self.progress.borrow();
         let stalled = progress
             .busy_since
-            .filter(|since| clock::now().since(*since) > SNAPSHOT_STALL)
+            .filter(|since| clock::now().since(*since) > DISK_STALL_TIMEOUT)
             .map(|since| Failure {
                 since,
                 reason: "the disk is not responding".to_owned(),
@@ -118,30 +118,37 @@ pub struct Recorder {
     epoch: u64,
     /// True if too many records waited and were dropped. The node must then send all its records again.
     overflowed: bool,
-    /// The last news that the node got: the number of the last stored commit, and true if records are kept.
-    told: (u64, bool),
+    /// The last commit that was reported to the node as stored.
+    reported_commit: u64,
+    /// False from the report of a failure until the node is asked for all its records.
+    reported_healthy: bool,
     /// The members from before a graceful leave, which the node has started without. They stay in the store, and so
     /// does the leave, until the node meets a member. So a later start can still rejoin them.
     parked: Vec<MemberRecord>,
     /// True if the node has begun to leave in this run.
-    leaves: bool,
+    is_leaving: bool,
     /// Identifies the primary key in each commit. It is that of the last run until another one is noted.
     pub(super) key: Option<NonZeroU64>,
 }
 
 impl Recorder {
     pub(super) fn new(path: PathBuf, mailbox: Arc<Mailbox>, progress: watch::Receiver<Progress>) -> Self {
-        let (durable, epoch) = (progress.borrow().durable, progress.borrow().epoch);
-        mailbox.change(|pending| (pending.batch.marks, pending.epoch) = (durable, epoch));
+        let durable = progress.borrow().durable;
+        let epoch = progress.borrow().epoch;
+        mailbox.change(|pending| {
+            pending.batch.marks = durable;
+            pending.epoch = epoch;
+        });
         Recorder {
             path,
             mailbox,
             progress,
             epoch,
             overflowed: false,
-            told: (0, true),
+            reported_commit: 0,
+            reported_healthy: true,
             parked: Vec::new(),
-            leaves: false,
+            is_leaving: false,
             key: None,
         }
     }
@@ -172,13 +179,13 @@ impl Recorder {
                 self.note(Record::ForgetMember(Arc::clone(&member.facts.name)));
             }
         }
-        if self.is_lost() {
+        if self.drops_records() {
             return;
         }
         self.overflowed = self.mailbox.change(|pending| {
             pending.has_uncommitted = true;
             pending.batch.note(record);
-            pending.overflowed = pending.batch.len() > SNAPSHOT_PENDING;
+            pending.overflowed = pending.batch.len() > MAX_PENDING_RECORDS;
             if pending.overflowed {
                 pending.batch.take();
             }
@@ -195,14 +202,14 @@ impl Recorder {
     /// A commit in a hurry is flushed at once, together with all earlier commits. Other commits are flushed
     /// within 100 ms.
     pub fn commit(&mut self, commit: Commit) {
-        let is_lost = self.is_lost();
-        self.leaves |= commit.left;
+        let drops_records = self.drops_records();
+        self.is_leaving |= commit.left;
         self.mailbox.change(|pending| {
             pending.batch.key = self.key;
-            pending.batch.left = self.leaves || !self.parked.is_empty();
+            pending.batch.left = self.is_leaving || !self.parked.is_empty();
             pending.batch.marks = highest(pending.batch.marks, commit.marks);
             pending.batch.marks.event_floor = commit.marks.event_floor;
-            if !is_lost {
+            if !drops_records {
                 pending.has_uncommitted = false;
                 pending.last_commit = commit.number;
                 pending.flush_now |= commit.hurry;
@@ -218,7 +225,8 @@ impl Recorder {
             }
             // An error means that the thread has ended.
             if self.progress.changed().await.is_err() {
-                if std::mem::take(&mut self.told.1) {
+                if self.reported_healthy {
+                    self.reported_healthy = false;
                     return StoreNews::Fails;
                 }
                 return std::future::pending().await;
@@ -227,22 +235,23 @@ impl Recorder {
     }
 
     fn take_news(&mut self) -> Option<StoreNews> {
-        let is_lost = self.is_lost();
+        let drops_records = self.drops_records();
         let (stored_commit, epoch) = {
             let progress = self.progress.borrow_and_update();
             (progress.stored_commit, progress.epoch)
         };
-        if stored_commit > self.told.0 {
-            self.told.0 = stored_commit;
+        if stored_commit > self.reported_commit {
+            self.reported_commit = stored_commit;
             return Some(StoreNews::Stored(stored_commit));
         }
-        if is_lost && self.told.1 {
-            self.told.1 = false;
+        if drops_records && self.reported_healthy {
+            self.reported_healthy = false;
             return Some(StoreNews::Fails);
         }
         if epoch > self.epoch {
             self.epoch = epoch;
-            (self.overflowed, self.told.1) = (false, true);
+            self.overflowed = false;
+            self.reported_healthy = true;
             self.mailbox.change_with_runs(|pending, runs| {
                 pending.batch.take();
                 runs.record_all(&mut pending.batch);
@@ -250,7 +259,9 @@ impl Recorder {
                     pending.batch.note(Record::Member(member.clone()));
                 }
                 // The thread takes this write once the node has sent all records.
-                (pending.has_uncommitted, pending.replaces_store, pending.epoch) = (true, true, epoch);
+                pending.has_uncommitted = true;
+                pending.replaces_store = true;
+                pending.epoch = epoch;
             });
             return Some(StoreNews::WantsEverything);
         }
@@ -258,7 +269,7 @@ impl Recorder {
     }
 
     /// True if records are dropped until the node sends all of them again.
-    fn is_lost(&self) -> bool {
+    fn drops_records(&self) -> bool {
         self.overflowed || self.progress.borrow().failed_epoch >= self.epoch
     }
 
@@ -374,7 +385,7 @@ mod tests {
     #[tokio::test]
     async fn too_many_waiting_records_are_replaced_by_everything() {
         let mut bench = bench();
-        for name in 0..=SNAPSHOT_PENDING {
+        for name in 0..=MAX_PENDING_RECORDS {
             bench.recorder.note(Record::ForgetMember(name.to_string().into()));
         }
         bench.recorder.commit(commit(1));
@@ -410,7 +421,7 @@ mod tests {
         assert!(whole.replaces_store && whole.epoch == 2 && whole.batch.len() == 0);
         bench.progress.send_modify(|progress| progress.failure = None);
         assert_eq!(status(&bench), State::Recording);
-        let long_ago = clock::now() - SNAPSHOT_STALL * 2;
+        let long_ago = clock::now() - DISK_STALL_TIMEOUT * 2;
         bench
             .progress
             .send_modify(|progress| progress.busy_since = Some(long_ago));
