@@ -21,9 +21,9 @@ const STORED_RUNS_BYTES: usize = 32 << 20;
 pub(super) struct Runs {
     all: BTreeMap<RunId, Arc<Run>>,
     bytes: usize,
-    next: u64,
+    next_id: u64,
     /// The disk has no run from this number on.
-    unwritten: u64,
+    first_unwritten_id: u64,
     /// The events that the handlers have not matched yet, oldest first; `None` in a program without handlers.
     arrivals: Option<VecDeque<(Arc<Event>, RunId)>>,
     /// True if a run was refused since the backlog was last empty.
@@ -50,7 +50,8 @@ impl Edit<'_> {
     /// Stores a run after all others. `None` if the backlog is full.
     pub fn add(&mut self, run: Run) -> Option<RunId> {
         if self.runs.bytes + run.size() > STORED_RUNS_BYTES {
-            if !std::mem::replace(&mut self.runs.is_full, true) {
+            if !self.runs.is_full {
+                self.runs.is_full = true;
                 warn!(
                     target: "agent",
                     "{} MiB of events are queued for handlers; further events will not survive a restart",
@@ -59,8 +60,8 @@ impl Edit<'_> {
             }
             return None;
         }
-        let id = RunId(self.runs.next);
-        self.runs.next += 1;
+        let id = RunId(self.runs.next_id);
+        self.runs.next_id += 1;
         self.replace(id, run);
         Some(id)
     }
@@ -89,8 +90,10 @@ impl Edit<'_> {
             return;
         };
         self.runs.bytes -= old.size();
-        self.runs.is_full &= !self.runs.all.is_empty();
-        if id.0 < self.runs.unwritten {
+        if self.runs.all.is_empty() {
+            self.runs.is_full = false;
+        }
+        if id.0 < self.runs.first_unwritten_id {
             self.batch.runs.insert(id, None);
         } else {
             self.batch.runs.remove(&id);
@@ -100,10 +103,10 @@ impl Edit<'_> {
     /// Removes the driver's entry for this event. Older entries go with it: a full queue has dropped their events.
     pub fn remove_arrival(&mut self, event: &Arc<Event>) {
         let mut arrivals = self.runs.arrivals.iter().flatten();
-        let Some(place) = arrivals.position(|(arrived, _)| Arc::ptr_eq(arrived, event)) else {
+        let Some(index) = arrivals.position(|(arrived, _)| Arc::ptr_eq(arrived, event)) else {
             return;
         };
-        for _ in 0..=place {
+        for _ in 0..=index {
             if let Some((_, id)) = self.runs.arrivals.as_mut().and_then(VecDeque::pop_front) {
                 self.remove(id);
             }
@@ -150,12 +153,12 @@ impl Run {
 impl Runs {
     /// Continues with the runs of the last agent.
     pub fn new(all: BTreeMap<RunId, Arc<Run>>) -> Runs {
-        let next = all.keys().next_back().map_or(0, |last| last.0 + 1);
+        let next_id = all.keys().next_back().map_or(0, |last| last.0 + 1);
         Runs {
             bytes: all.values().map(|run| run.size()).sum(),
             all,
-            next,
-            unwritten: next,
+            next_id,
+            first_unwritten_id: next_id,
             ..Runs::default()
         }
     }
@@ -168,7 +171,7 @@ impl Runs {
 
     /// Call this when the thread takes a batch to write it.
     pub fn note_taken(&mut self) {
-        self.unwritten = self.next;
+        self.first_unwritten_id = self.next_id;
     }
 }
 

@@ -127,8 +127,8 @@ impl Run {
 
     /// The approximate size in the store.
     pub(super) fn size(&self) -> usize {
-        const OVERHEAD: usize = 192;
-        self.name.len() + self.payload.len() + OVERHEAD
+        const OVERHEAD_BYTES: usize = 192;
+        self.name.len() + self.payload.len() + OVERHEAD_BYTES
     }
 }
 
