@@ -45,10 +45,9 @@ impl Batch {
         let members = memory.members.into_iter().map(Record::Member);
         let events = memory.events.into_iter().map(Record::Event);
         let queries = memory.queries.into_iter().map(Record::Query);
-        members
-            .chain(events)
-            .chain(queries)
-            .for_each(|record| batch.note(record));
+        for record in members.chain(events).chain(queries) {
+            batch.note(record);
+        }
         batch
     }
 
@@ -94,7 +93,7 @@ impl Batch {
 }
 
 /// The higher value of each clock, because no clock runs backwards.
-pub(super) fn highest(a: Marks, b: Marks) -> Marks {
+pub(super) fn max_marks(a: Marks, b: Marks) -> Marks {
     Marks {
         incarnation: a.incarnation.max(b.incarnation),
         member: a.member.max(b.member),

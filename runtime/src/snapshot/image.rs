@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use sled::IVec;
 
-use super::batch::{Batch, highest};
+use super::batch::{Batch, max_marks};
 use super::codec::{self, Checkpoint, MEMBERS_TREE, RUNS_TREE, Sum};
 use super::runs::{Run, RunId};
 use fyrd_core::bounds::MAX_MEMBERS;
@@ -81,7 +81,7 @@ impl Image {
         };
         older.entries.extend(newer.entries);
         let checkpoint = Checkpoint {
-            marks: highest(newer.checkpoint.marks, older.checkpoint.marks),
+            marks: max_marks(newer.checkpoint.marks, older.checkpoint.marks),
             ..newer.checkpoint
         };
         Image::new(newer.owner, newer.left, checkpoint, older.entries)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::batch::highest;
+use super::batch::max_marks;
 use super::codec::key_tag;
 use super::mailbox::{Backlog, Mailbox};
 use super::worker::{Failure, Progress};
@@ -207,7 +207,7 @@ impl Recorder {
         self.mailbox.change(|pending| {
             pending.batch.key = self.key;
             pending.batch.left = self.is_leaving || !self.parked.is_empty();
-            pending.batch.marks = highest(pending.batch.marks, commit.marks);
+            pending.batch.marks = max_marks(pending.batch.marks, commit.marks);
             pending.batch.marks.event_floor = commit.marks.event_floor;
             if !drops_records {
                 pending.has_uncommitted = false;
