@@ -8,8 +8,12 @@ use std::time::{Duration, Instant};
 /// The time after which a flush may be stuck, and is repeated.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The store whose flush is under way, and the time at which that began.
-type Flushing = Option<(sled::Db, Instant)>;
+/// A flush that is under way.
+#[derive(Debug)]
+struct Flush {
+    db: sled::Db,
+    started: Instant,
+}
 
 /// Ends flushes that are stuck.
 ///
@@ -18,24 +22,28 @@ type Flushing = Option<(sled::Db, Instant)>;
 /// returns the error.
 #[derive(Debug)]
 pub(super) struct Watchdog {
-    flushing: Arc<Mutex<Flushing>>,
-    begun: SyncSender<()>,
+    flushing: Arc<Mutex<Option<Flush>>>,
+    wake: SyncSender<()>,
 }
 
 impl Watchdog {
     pub fn start() -> Watchdog {
-        let (flushing, (begun, begins)) = (Arc::default(), mpsc::sync_channel(1));
+        let flushing = Arc::default();
+        let (wake, wakeups) = mpsc::sync_channel(1);
         let watched = Arc::clone(&flushing);
         // If the system cannot start a thread, flushes work without this protection.
         let builder = thread::Builder::new().name("snapshot-watch".to_owned());
-        let _ = builder.spawn(move || watch(&watched, &begins));
-        Watchdog { flushing, begun }
+        let _ = builder.spawn(move || watch(&watched, &wakeups));
+        Watchdog { flushing, wake }
     }
 
     /// Makes sled write its buffers to the file.
     pub fn flush(&self, db: &sled::Db) -> Result<(), sled::Error> {
-        *lock(&self.flushing) = Some((db.clone(), Instant::now()));
-        let _ = self.begun.try_send(());
+        *lock(&self.flushing) = Some(Flush {
+            db: db.clone(),
+            started: Instant::now(),
+        });
+        let _ = self.wake.try_send(());
         let result = db.flush();
         *lock(&self.flushing) = None;
         result.map(drop)
@@ -50,21 +58,24 @@ impl Drop for Watchdog {
 }
 
 /// Sleeps through a series of flushes, and waits for the next one after it.
-fn watch(flushing: &Mutex<Flushing>, begins: &Receiver<()>) {
-    while begins.recv().is_ok() {
+fn watch(flushing: &Mutex<Option<Flush>>, wakeups: &Receiver<()>) {
+    while wakeups.recv().is_ok() {
         loop {
             thread::sleep(FLUSH_TIMEOUT);
             match &*lock(flushing) {
                 // A second flush that began before the failure would be stuck as well.
-                Some((_, begun)) if begun.elapsed() < FLUSH_TIMEOUT / 2 => {}
-                Some((db, _)) => drop(db.flush()),
+                Some(flush) if flush.started.elapsed() < FLUSH_TIMEOUT / 2 => {}
+                Some(flush) => {
+                    // The first flush returns the error.
+                    let _ = flush.db.flush();
+                }
                 None => break,
             }
         }
     }
 }
 
-fn lock(flushing: &Mutex<Flushing>) -> MutexGuard<'_, Flushing> {
+fn lock(flushing: &Mutex<Option<Flush>>) -> MutexGuard<'_, Option<Flush>> {
     flushing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -76,21 +87,22 @@ fn lock(flushing: &Mutex<Flushing>) -> MutexGuard<'_, Flushing> {
 #[cfg(target_os = "linux")]
 pub(super) fn start_pool() {
     /// About an hour in nanoseconds, or as much as a 32-bit system can express.
-    const SLACK: std::ffi::c_ulong = (u64::MAX >> 22) as _;
+    const TIMER_SLACK_NS: std::ffi::c_ulong = (u64::MAX >> 22) as _;
+    const POOL_START_TIMEOUT: Duration = Duration::from_secs(5);
     static STARTED: std::sync::Once = std::sync::Once::new();
 
     let flush_throwaway = || {
-        nix::sys::prctl::set_timerslack(SLACK).ok()?;
+        nix::sys::prctl::set_timerslack(TIMER_SLACK_NS).ok()?;
         let dir = super::files::scratch_directory().ok()?;
         let config = sled::Config::new().path(dir.path()).flush_every_ms(None);
         let db = config.segment_size(4096).open().ok()?;
         db.insert("key", "value").and_then(|_| db.flush()).ok()
     };
     STARTED.call_once(|| {
-        let (tell, hear) = mpsc::channel();
-        let _ = thread::Builder::new().spawn(move || tell.send(flush_throwaway()));
+        let (sender, receiver) = mpsc::channel();
+        let _ = thread::Builder::new().spawn(move || sender.send(flush_throwaway()));
         // After a failure or a timeout, the store starts the pool without the slack.
-        let _ = hear.recv_timeout(Duration::from_secs(5));
+        let _ = receiver.recv_timeout(POOL_START_TIMEOUT);
     });
 }
 
@@ -117,11 +129,15 @@ mod tests {
         db.insert("key", VALUE).unwrap();
         assert!(!is_written());
 
-        let (watchdog, begun) = (Watchdog::start(), Instant::now());
-        *lock(&watchdog.flushing) = Some((db.clone(), begun));
-        watchdog.begun.send(()).unwrap();
+        let watchdog = Watchdog::start();
+        let started = Instant::now();
+        *lock(&watchdog.flushing) = Some(Flush {
+            db: db.clone(),
+            started,
+        });
+        watchdog.wake.send(()).unwrap();
         while !is_written() {
-            assert!(begun.elapsed() < Duration::from_secs(60), "no second flush");
+            assert!(started.elapsed() < Duration::from_secs(60), "no second flush");
             thread::sleep(Duration::from_millis(100));
         }
     }
