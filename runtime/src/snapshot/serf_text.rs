@@ -25,14 +25,14 @@ use fyrd_core::wire::PEER_NAME_MAX;
 
 /// The maximum length of a line. Longer lines are skipped with a warning. The longest name with an address is far
 /// shorter.
-const SERF_SNAPSHOT_LINE: usize = 4 * 1024;
+const MAX_TEXT_LINE_BYTES: usize = 4 * 1024;
 
 /// The maximum number of warnings about lines. A file of another kind has nothing but such lines.
-pub const SNAPSHOT_WARNINGS: usize = 20;
+pub const MAX_LINE_WARNINGS: usize = 20;
 
 /// The number of bytes of a line that a warning shows. They suffice for the longest name that Serf accepts, with an
 /// address.
-pub const SNAPSHOT_LINE_SHOWN: usize = 256;
+pub const MAX_QUOTED_BYTES: usize = 256;
 
 /// The Serf protocol version for the tags of imported members. It decides how tags are encoded.
 const NEWEST_PROTOCOL: u8 = 5;
@@ -65,7 +65,7 @@ pub struct Imported {
 /// The first few warnings, and the number of further warnings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Warnings {
-    /// The texts of the warnings, at most [`SNAPSHOT_WARNINGS`].
+    /// The texts of the warnings, at most [`MAX_LINE_WARNINGS`].
     pub texts: Vec<String>,
     /// The number of warnings without a text.
     pub more: usize,
@@ -73,11 +73,11 @@ pub struct Warnings {
 
 impl Warnings {
     fn add(&mut self, what: &str, line: &[u8]) {
-        if self.texts.len() >= SNAPSHOT_WARNINGS {
+        if self.texts.len() >= MAX_LINE_WARNINGS {
             self.more += 1;
             return;
         }
-        let shown = line.get(..SNAPSHOT_LINE_SHOWN).unwrap_or(line);
+        let shown = line.get(..MAX_QUOTED_BYTES).unwrap_or(line);
         let cut = if shown.len() < line.len() { "..." } else { "" };
         self.texts.push(format!(
             "{what}: {}{cut}",
@@ -109,8 +109,8 @@ pub enum Unreadable {
 pub fn read(path: &Path, reading: Reading<'_>) -> Result<Imported, Unreadable> {
     let failed = |what| move |source| Unreadable::Io { what, source };
     let file = File::open(path).map_err(failed("open"))?;
-    let (imported, says_something) = read_lines(BufReader::new(file), reading).map_err(failed("read"))?;
-    if imported.known_lines == 0 && says_something {
+    let (imported, has_content) = read_lines(BufReader::new(file), reading).map_err(failed("read"))?;
+    if imported.known_lines == 0 && has_content {
         return Err(Unreadable::Foreign);
     }
     Ok(imported)
@@ -128,26 +128,26 @@ pub fn parse(text: &[u8], reading: Reading<'_>) -> Imported {
 fn read_lines(mut text: impl BufRead, reading: Reading<'_>) -> io::Result<(Imported, bool)> {
     let mut reader = Reader::default();
     let mut line = Vec::new();
-    let mut says_something = false;
+    let mut has_content = false;
     // True if the line so far consists of zeros.
     let mut is_blank = false;
     loop {
         line.clear();
         let read = (&mut text)
-            .take(SERF_SNAPSHOT_LINE as u64)
+            .take(MAX_TEXT_LINE_BYTES as u64)
             .read_until(b'\n', &mut line)?;
-        let is_whole = line.pop_if(|last| *last == b'\n').is_some();
+        let has_newline = line.pop_if(|last| *last == b'\n').is_some();
         let zeros = line.iter().take_while(|byte| **byte == 0).count();
         let rest = &line[zeros..];
         is_blank = rest.is_empty() && (is_blank || zeros > 0);
-        says_something |= !rest.is_empty() || (is_whole && !is_blank);
-        if is_whole {
+        has_content |= !rest.is_empty() || (has_newline && !is_blank);
+        if has_newline {
             if !is_blank {
                 reader.line(rest, reading);
             }
             is_blank = false;
-        } else if read < SERF_SNAPSHOT_LINE {
-            return Ok((reader.finish(reading), says_something));
+        } else if read < MAX_TEXT_LINE_BYTES {
+            return Ok((reader.finish(reading), has_content));
         } else if !rest.is_empty() && skip_line(&mut text)? {
             reader.out.warnings.add("Unrecognized snapshot line", rest);
         }
@@ -157,12 +157,12 @@ fn read_lines(mut text: impl BufRead, reading: Reading<'_>) -> io::Result<(Impor
 /// Skips the rest of a line. Returns false if the text ends before the line does.
 fn skip_line(text: &mut impl BufRead) -> io::Result<bool> {
     loop {
-        let some = text.fill_buf()?;
-        if some.is_empty() {
+        let buffered = text.fill_buf()?;
+        if buffered.is_empty() {
             return Ok(false);
         }
-        let end = some.iter().position(|byte| *byte == b'\n');
-        let skipped = end.map_or(some.len(), |end| end + 1);
+        let end = buffered.iter().position(|byte| *byte == b'\n');
+        let skipped = end.map_or(buffered.len(), |end| end + 1);
         text.consume(skipped);
         if end.is_some() {
             return Ok(true);
@@ -175,7 +175,7 @@ fn skip_line(text: &mut impl BufRead) -> io::Result<bool> {
 struct Reader {
     /// For each member, the number of the last line about it, and its address.
     alive: BTreeMap<Box<str>, (usize, SocketAddr)>,
-    places: usize,
+    alive_lines: usize,
     clock: u64,
     event_clock: u64,
     query_clock: u64,
@@ -194,7 +194,9 @@ impl Reader {
             self.alive(line, rest);
         } else if let Some(name) = line.strip_prefix(b"not-alive: ") {
             // No such member exists if the name is not UTF-8, because the reader has refused it.
-            std::str::from_utf8(name).ok().map(|name| self.alive.remove(name));
+            if let Ok(name) = std::str::from_utf8(name) {
+                self.alive.remove(name);
+            }
         } else if let Some(digits) = line.strip_prefix(b"clock: ") {
             time(&mut self.clock, digits, "clock");
         } else if let Some(digits) = line.strip_prefix(b"event-clock: ") {
@@ -205,7 +207,9 @@ impl Reader {
             self.out.left = true;
             if !reading.rejoin_after_leave {
                 self.alive.clear();
-                (self.clock, self.event_clock, self.query_clock) = (0, 0, 0);
+                self.clock = 0;
+                self.event_clock = 0;
+                self.query_clock = 0;
             }
         } else if line.starts_with(b"#") {
             return;
@@ -224,16 +228,19 @@ impl Reader {
             .ok()
             .and_then(|rest| rest.rsplit_once(' '));
         let Some((name, Ok(addr))) = pair.map(|(name, addr)| (name, addr.parse::<SocketAddr>())) else {
-            return self.out.warnings.add("Failed to parse address", line);
+            self.out.warnings.add("Failed to parse address", line);
+            return;
         };
         if name.is_empty() || name.len() > PEER_NAME_MAX || addr.port() == 0 {
-            return self.out.warnings.add("Not a joinable member", line);
+            self.out.warnings.add("Not a joinable member", line);
+            return;
         }
         if self.alive.len() >= MAX_MEMBERS && !self.alive.contains_key(name) {
-            return self.out.warnings.add("Too many members", line);
+            self.out.warnings.add("Too many members", line);
+            return;
         }
-        self.places += 1;
-        self.alive.insert(name.into(), (self.places, addr));
+        self.alive_lines += 1;
+        self.alive.insert(name.into(), (self.alive_lines, addr));
     }
 
     fn finish(mut self, reading: Reading<'_>) -> Imported {
@@ -276,8 +283,10 @@ impl Reader {
 /// Parses a Lamport time. Serf writes only digits, without a sign.
 fn ltime(digits: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(digits).ok()?;
-    let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().filter(|_| plain)
+    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    digits.parse().ok()
 }
 
 /// A node's memory as a text snapshot for Serf.
@@ -400,8 +409,8 @@ mod tests {
     fn zeros_and_overlong_lines_are_skipped() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("snapshot");
-        let long = "x".repeat(3 * SERF_SNAPSHOT_LINE);
-        let zeros = "\0".repeat(3 * SERF_SNAPSHOT_LINE);
+        let long = "x".repeat(3 * MAX_TEXT_LINE_BYTES);
+        let zeros = "\0".repeat(3 * MAX_TEXT_LINE_BYTES);
         for (text, known, warnings) in [
             (zeros.clone(), 0, 0),
             (format!("{zeros}\n"), 0, 0),
@@ -410,8 +419,8 @@ mod tests {
             (format!("{BY_SERF}{zeros}"), 8, 0),
             (format!("{long}\n{BY_SERF}"), 8, 1),
             (format!("{BY_SERF}{long}"), 8, 0),
-            (format!("{BY_SERF}{}\n", &long[..SERF_SNAPSHOT_LINE]), 8, 1),
-            (format!("{BY_SERF}{}\n", &long[..SERF_SNAPSHOT_LINE - 1]), 8, 1),
+            (format!("{BY_SERF}{}\n", &long[..MAX_TEXT_LINE_BYTES]), 8, 1),
+            (format!("{BY_SERF}{}\n", &long[..MAX_TEXT_LINE_BYTES - 1]), 8, 1),
         ] {
             std::fs::write(&path, &text).unwrap();
             let imported = read(&path, Reading::default()).unwrap();
@@ -474,7 +483,7 @@ mod tests {
 
     #[test]
     fn unknown_lines_are_skipped_with_a_warning() {
-        let long = "x".repeat(SNAPSHOT_LINE_SHOWN + 1);
+        let long = "x".repeat(MAX_QUOTED_BYTES + 1);
         let name = "n".repeat(PEER_NAME_MAX + 1);
         let beyond = format!("event-clock: {}", MAX_LTIME + 1);
         #[rustfmt::skip]
@@ -520,7 +529,7 @@ mod tests {
     #[test]
     fn a_flood_is_bounded() {
         let mut text = String::new();
-        for i in 0..MAX_MEMBERS + SNAPSHOT_WARNINGS + 5 {
+        for i in 0..MAX_MEMBERS + MAX_LINE_WARNINGS + 5 {
             text.push_str(&format!("alive: n{i} 1.2.3.4:5\n"));
         }
         // A known member can still move.
@@ -528,7 +537,7 @@ mod tests {
         let imported = parsed(&text, false);
         assert_eq!(imported.memory.members.len(), MAX_MEMBERS);
         assert_eq!(members(&imported)[0], "n0@9.9.9.9:9");
-        assert_eq!(imported.warnings.texts.len(), SNAPSHOT_WARNINGS);
+        assert_eq!(imported.warnings.texts.len(), MAX_LINE_WARNINGS);
         assert_eq!(imported.warnings.more, 5);
     }
 
@@ -638,7 +647,7 @@ mod tests {
     fn the_end_of_an_overlong_line_is_no_line_of_its_own() {
         let text = format!(
             "{}alive: b 10.0.0.2:1\nalive: c 10.0.0.3:1\n",
-            "x".repeat(SERF_SNAPSHOT_LINE)
+            "x".repeat(MAX_TEXT_LINE_BYTES)
         );
         assert_eq!(members(&parsed(&text, false)), ["c@10.0.0.3:1"]);
     }

@@ -12,7 +12,7 @@ use fyrd_core::time::Time;
 use fyrd_keys::{MAX_KEYS, file};
 use fyrd_runtime::snapshot;
 use fyrd_runtime::snapshot::serf_text::{
-    self, Imported, Reading, SNAPSHOT_LINE_SHOWN, SNAPSHOT_WARNINGS, Warnings,
+    self, Imported, MAX_LINE_WARNINGS, MAX_QUOTED_BYTES, Reading, Warnings,
 };
 
 use super::node::config_of;
@@ -157,10 +157,10 @@ fn with_checksums(log: &[u8]) -> Vec<u8> {
 fn check_imported(imported: &Imported, input: &[u8]) {
     let lines = input.split_inclusive(|byte| *byte == b'\n').count();
     assert!(imported.known_lines + imported.warnings.texts.len() <= 2 * lines);
-    assert!(imported.warnings.texts.len() <= SNAPSHOT_WARNINGS);
+    assert!(imported.warnings.texts.len() <= MAX_LINE_WARNINGS);
     for text in &imported.warnings.texts {
         assert!(
-            !text.contains('\n') && text.len() <= 16 * SNAPSHOT_LINE_SHOWN,
+            !text.contains('\n') && text.len() <= 16 * MAX_QUOTED_BYTES,
             "{text}"
         );
     }
