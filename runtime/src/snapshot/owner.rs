@@ -11,21 +11,22 @@ use std::path::Path;
 use fyrd_keys::replace;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
-/// Gives this thread the rights of the owner of `path`, or of its parent if `path` does not exist. This does
+/// Gives this thread the permissions of the owner of `path`, or of its parent if `path` does not exist. This does
 /// nothing unless the process is root and the owner is another user.
 pub(super) fn adopt(path: &Path) {
     if !Uid::effective().is_root() {
         return;
     }
     let parent = replace::parent(path);
-    let Ok(model) = fs::metadata(path).or_else(|_| fs::metadata(parent)) else {
+    let Ok(metadata) = fs::metadata(path).or_else(|_| fs::metadata(parent)) else {
         return;
     };
-    let (uid, gid) = (model.uid(), model.gid());
+    let uid = metadata.uid();
+    let gid = metadata.gid();
     if uid == 0 {
         return;
     }
-    give(path, uid, gid);
+    chown_from_root(path, uid, gid);
     setfsgid(Gid::from_raw(gid));
     setfsuid(Uid::from_raw(uid));
     if fs::read_dir(path).or_else(|_| fs::read_dir(parent)).is_err() {
@@ -37,7 +38,7 @@ pub(super) fn adopt(path: &Path) {
 
 /// Gives the owner the files that root has left in the directory. A file with a second hard link stays root's, because
 /// it may belong elsewhere.
-fn give(path: &Path, uid: u32, gid: u32) {
+fn chown_from_root(path: &Path, uid: u32, gid: u32) {
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return;
     };
@@ -46,7 +47,7 @@ fn give(path: &Path, uid: u32, gid: u32) {
     }
     if metadata.is_dir() {
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            give(&entry.path(), uid, gid);
+            chown_from_root(&entry.path(), uid, gid);
         }
     }
 }
@@ -73,7 +74,7 @@ mod tests {
         } else {
             [owner("store"); 4]
         };
-        give(directory.path(), SERVICE, SERVICE);
+        chown_from_root(directory.path(), SERVICE, SERVICE);
         assert_eq!(["store", "store/db", "linked", "foreign"].map(owner), expected);
     }
 }
