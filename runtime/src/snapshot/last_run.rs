@@ -53,8 +53,8 @@ impl Restored {
         for member in &mut loaded.memory.members {
             member.since = clock::from_unix(member.since);
         }
-        if let Some(kept) = &loaded.imported {
-            info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", kept.display());
+        if let Some(backup) = &loaded.imported {
+            info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", backup.display());
         }
         if loaded.not_rejoined > 0 {
             info!(
@@ -80,19 +80,20 @@ impl Restored {
 
     /// True if there are members to rejoin. After a leave, the memory has members only with `rejoin_after_leave`.
     pub fn remembers_living(&self) -> bool {
-        has_living(&self.memory)
+        has_live_members(&self.memory)
     }
 
     /// Predicts [`Restored::remembers_living`] without locking or changing the snapshot, which an agent may be using.
     pub fn would_remember_living(path: &Path, node: &NodeConfig) -> bool {
-        let (now, rejoin_after_leave) = (clock::to_unix(clock::now()), node.rejoin_after_leave);
+        let now = clock::to_unix(clock::now());
+        let rejoin_after_leave = node.rejoin_after_leave;
         if path.is_file() {
             let reading = Reading {
                 node: Some(&node.name),
                 rejoin_after_leave,
                 now,
             };
-            return serf_text::read(path, reading).is_ok_and(|text| has_living(&text.memory));
+            return serf_text::read(path, reading).is_ok_and(|text| has_live_members(&text.memory));
         }
         log::read(path)
             .ok()
@@ -100,7 +101,7 @@ impl Restored {
             .is_some_and(|image| {
                 image.owner.node == node.name
                     && (rejoin_after_leave || !image.left)
-                    && has_living(&image.memory(now).0)
+                    && has_live_members(&image.memory(now).0)
             })
     }
 
@@ -113,7 +114,7 @@ impl Restored {
     }
 }
 
-fn has_living(memory: &Memory) -> bool {
+fn has_live_members(memory: &Memory) -> bool {
     let mut members = memory.members.iter();
     members.any(|member| member.status == MemberStatus::Alive)
 }
