@@ -95,7 +95,7 @@ impl Keys {
             .await
             .unwrap_or_else(|error| Err(format!("saving the keyring: {error}").into()));
         if result.is_ok() {
-            info!(target: "serf", "{what}, {}", self.store.whereabouts());
+            info!(target: "serf", "{what}, {}", self.store.describe_location());
         }
         self.saving = None;
         match result {
@@ -138,8 +138,8 @@ impl Driver {
                 let (keys, primary) = (ring.len(), ring.primary().fingerprint());
                 let what = format!("{what} (keys in the keyring: {keys}, primary: {primary})");
                 // The changes of operators come before all others.
-                let is_by_hand = !self.keys.operators.is_empty();
-                let save = self.keys.store().save(old, *ring, is_by_hand);
+                let is_manual = !self.keys.operators.is_empty();
+                let save = self.keys.store().save(old, *ring, is_manual);
                 self.keys.saving = Some((tokio::spawn(save), what));
             }
             Output::Changed { id, result } => {

@@ -82,25 +82,27 @@ struct State {
     /// The key for the stored keyring, if a key is configured.
     storage_key: Option<StorageKey>,
     /// The signs that an agent without a key was meant to have one.
-    missing_key: Vec<String>,
+    missing_key_signs: Vec<String>,
     /// The key that the next start will find in its configuration.
     configured: Option<Fingerprint>,
     /// The content that the stored keyring must have; `None` before the first key change.
     content: Option<Content>,
     /// The keys in use, if an exclusive rotation could not write them to the keyring file.
-    unwritten: Option<Keyring>,
+    pending_keyring: Option<Keyring>,
     /// Why that content or those keys are not on the disk.
-    unsaved: Option<String>,
-    /// True once the log has told that it is not.
-    is_unsaved_logged: bool,
+    write_error: Option<String>,
+    /// True once a failed write or deletion has been logged.
+    is_error_logged: bool,
     /// Why the keyring in the snapshot directory does not apply, until it is deleted.
-    obsolete: Option<String>,
+    obsolete_reason: Option<String>,
     /// How the keyring file differs from the keys in use.
-    file_trouble: Option<String>,
+    file_mismatch: Option<String>,
     /// The result of the last attempt to write beside that file.
     cannot_save_file: bool,
-    /// The start of the current second, and the number of inspections in it.
-    inspections: Option<(Instant, u32)>,
+    /// The start of the second in which inspections are being counted.
+    inspections_since: Option<Instant>,
+    /// The number of inspections that were requested in that second.
+    inspections: u32,
 }
 
 impl State {
@@ -111,8 +113,10 @@ impl State {
     }
 
     /// The warning after a manual replacement of the key, until a start with the new key configured.
-    fn exposure(&self) -> Option<String> {
-        self.storage_key.as_ref().filter(|key| key.is_exposed)?;
+    fn exposure_warning(&self) -> Option<String> {
+        if !self.storage_key.as_ref()?.is_exposed {
+            return None;
+        }
         Some(format!(
             "The key was replaced with -here, but the old key still decrypts the stored keyring. Configure the \
              current key, {}, and restart the agent",
@@ -121,12 +125,15 @@ impl State {
     }
 
     fn may_inspect(&mut self, now: Instant) -> bool {
-        let current = self
-            .inspections
-            .filter(|(start, _)| now < *start + Duration::from_secs(1));
-        let (start, count) = current.unwrap_or((now, 0));
-        self.inspections = Some((start, count.saturating_add(1)));
-        count < INSPECTIONS_PER_SECOND
+        let is_new_second = self
+            .inspections_since
+            .is_none_or(|since| now >= since + Duration::from_secs(1));
+        if is_new_second {
+            self.inspections_since = Some(now);
+            self.inspections = 0;
+        }
+        self.inspections = self.inspections.saturating_add(1);
+        self.inspections <= INSPECTIONS_PER_SECOND
     }
 }
 
@@ -138,7 +145,11 @@ impl KeyStore {
         file: Option<PathBuf>,
         snapshot: Option<&Path>,
     ) -> Result<KeyStore, Problem> {
-        let configured = ring.as_ref().filter(|_| file.is_none()).map(Keyring::primary);
+        let configured = if file.is_none() {
+            ring.as_ref().map(Keyring::primary)
+        } else {
+            None
+        };
         let mut state = State {
             configured: configured.map(Key::fingerprint),
             storage_key: configured.map(StorageKey::derive),
@@ -150,7 +161,7 @@ impl KeyStore {
             restore(stored, configured.as_ref(), ring, &mut state)?;
         }
         state.keys = ring.as_ref().map(fingerprints).unwrap_or_default();
-        if let Some(warning) = state.exposure() {
+        if let Some(warning) = state.exposure_warning() {
             warn!(target: "agent", "{warning}");
         }
         Ok(KeyStore(Arc::new(Shared {
@@ -168,15 +179,15 @@ impl KeyStore {
 
     /// Logs a sign that this agent, which has no key, was meant to have one.
     pub fn warn_of_missing_key(&self, sign: &str) {
-        warn!(target: "agent", "{NO_KEY}: {sign}");
-        self.0.state().missing_key.push(sign.to_owned());
+        warn!(target: "agent", "{NO_KEY_WARNING}: {sign}");
+        self.0.state().missing_key_signs.push(sign.to_owned());
     }
 
     /// Explains a failed join, if the stored keyring and the configuration disagree about the primary key.
     pub fn join_hint(&self) -> Option<String> {
         let files = self.0.stored.as_ref()?.pattern();
         let state = self.0.state();
-        if let Some(why) = &state.obsolete {
+        if let Some(why) = &state.obsolete_reason {
             return Some(format!("The stored keyring {files} {why}."));
         }
         let primary = *state.keys.first()?;
@@ -191,43 +202,47 @@ impl KeyStore {
     }
 
     /// Saves a changed keyring. After an error, the change must not be made.
-    pub(super) async fn save(self, old: Keyring, new: Keyring, is_by_hand: bool) -> Result<(), Problem> {
+    pub(super) async fn save(self, old: Keyring, new: Keyring, is_manual: bool) -> Result<(), Problem> {
         if let Some(path) = self.0.file.clone() {
-            let is_exclusive = !is_by_hand && (old.holds_back() || new.holds_back());
-            let saved = self.on_disk(move |shared| {
-                let unsaved = match save_file(&path, &old, &new) {
+            let is_exclusive = !is_manual && (old.holds_back() || new.holds_back());
+            let saved = self.run_blocking(move |shared| {
+                let write_error = match save_file(&path, &old, &new) {
                     Err(problem) if !is_exclusive => return Err(problem),
                     saved => saved.err().map(|problem| problem.to_string()),
                 };
-                if let Some(reason) = &unsaved {
+                if let Some(reason) = &write_error {
                     warn!(target: "agent", "{}", unsaved_warning(path.display(), reason));
                     shared.changed.notify_one();
                 }
                 let mut state = shared.state();
                 state.note_keys(&new);
-                state.unwritten = unsaved.is_some().then_some(new);
-                (state.unsaved, state.file_trouble) = (unsaved, None);
+                state.pending_keyring = write_error.is_some().then_some(new);
+                state.write_error = write_error;
+                state.file_mismatch = None;
                 Ok(())
             });
             return saved.await?;
         }
-        if is_by_hand {
+        if is_manual {
             return self
-                .on_disk(move |shared| shared.store_or_fail(&old, &new))
+                .run_blocking(move |shared| shared.store_or_fail(&old, &new))
                 .await?;
         }
         // A disk that has kept the last change waiting does not delay this one.
-        let is_stuck = self.0.state().unsaved.is_some() && self.0.disk.try_lock().is_err();
+        let is_stuck = self.0.state().write_error.is_some() && self.0.disk.try_lock().is_err();
         {
             let mut state = self.0.state();
-            if let Some(key) = state.storage_key.as_mut().filter(|_| self.0.stored.is_some()) {
+            if self.0.stored.is_some()
+                && let Some(key) = &mut state.storage_key
+            {
                 let content = key.encrypt(&new).map_err(|error| go::os_error(&error))?;
-                (state.content, state.obsolete) = (Some(content), None);
-                state.unsaved = Some("the disk is not responding".to_owned());
+                state.content = Some(content);
+                state.obsolete_reason = None;
+                state.write_error = Some("the disk is not responding".to_owned());
             }
             state.note_keys(&new);
         }
-        let stored = self.on_disk(|shared| {
+        let stored = self.run_blocking(|shared| {
             shared.verify_stored();
             shared.verify_configured();
         });
@@ -240,15 +255,15 @@ impl KeyStore {
 
     /// True if the disk lacks the last change.
     pub(super) fn is_unsaved(&self) -> bool {
-        self.0.state().unsaved.is_some()
+        self.0.state().write_error.is_some()
     }
 
     /// Where the last change went, for the log.
-    pub(super) fn whereabouts(&self) -> String {
+    pub(super) fn describe_location(&self) -> String {
         let state = self.0.state();
         match (&self.0.file, &self.0.stored) {
-            (Some(file), _) if state.unsaved.is_none() => format!("saved to {}", file.display()),
-            (None, Some(stored)) if state.unsaved.is_none() => format!("saved to {}", stored.pattern()),
+            (Some(file), _) if state.write_error.is_none() => format!("saved to {}", file.display()),
+            (None, Some(stored)) if state.write_error.is_none() => format!("saved to {}", stored.pattern()),
             _ => "kept in memory only".to_owned(),
         }
     }
@@ -261,7 +276,7 @@ impl KeyStore {
 
     /// Like [`KeyStore::status`], but also reads the configured key again.
     pub async fn reload(&self) -> KeyStatus {
-        let read = self.on_disk(|shared| {
+        let read = self.run_blocking(|shared| {
             shared.verify_configured();
             shared.verify_file();
         });
@@ -273,7 +288,7 @@ impl KeyStore {
     pub async fn status(&self) -> KeyStatus {
         let has_files = self.0.file.is_some() || self.0.state().content.is_some();
         if has_files && self.0.state().may_inspect(Instant::now()) {
-            let verified = self.on_disk(|shared| {
+            let verified = self.run_blocking(|shared| {
                 shared.verify_file();
                 shared.verify_stored();
             });
@@ -284,9 +299,10 @@ impl KeyStore {
 
     /// True if no file can be written beside the keyring file, as on a disk that is full or read-only.
     pub(in crate::driver) async fn cannot_save_file(&self) -> bool {
-        let path = self.0.file.clone();
-        if let Some(path) = path.filter(|_| self.0.state().may_inspect(Instant::now())) {
-            let tried = self.on_disk(move |shared| {
+        if let Some(path) = self.0.file.clone()
+            && self.0.state().may_inspect(Instant::now())
+        {
+            let tried = self.run_blocking(move |shared| {
                 let staged = replace::stage(&path, Access::Owner, |file| file.write_all(b"\n"));
                 shared.state().cannot_save_file = staged.is_err();
             });
@@ -302,27 +318,28 @@ impl KeyStore {
         has_met: impl Fn() -> F,
     ) {
         while let Some(has_met) = has_met().await {
-            let (is_obsolete, is_stored, is_unwritten) = {
+            let (is_obsolete, is_stored, has_pending_keyring) = {
                 let state = self.0.state();
                 (
-                    state.obsolete.is_some(),
+                    state.obsolete_reason.is_some(),
                     state.content.is_some(),
-                    state.unwritten.is_some(),
+                    state.pending_keyring.is_some(),
                 )
             };
-            if is_unwritten {
-                let _ = self.on_disk(Shared::rewrite_file).await;
+            if has_pending_keyring {
+                let _ = self.run_blocking(Shared::rewrite_file).await;
             } else if is_stored {
-                let _ = self.on_disk(Shared::verify_stored).await;
+                let _ = self.run_blocking(Shared::verify_stored).await;
             } else if !is_obsolete {
                 self.0.changed.notified().await;
                 continue;
             } else if has_met {
-                let _ = self.on_disk(Shared::delete_obsolete).await;
+                let _ = self.run_blocking(Shared::delete_obsolete).await;
             }
-            let pause = match is_obsolete || self.0.state().unsaved.is_some() {
-                true => RETRY_INTERVAL,
-                false => VERIFY_INTERVAL,
+            let pause = if is_obsolete || self.0.state().write_error.is_some() {
+                RETRY_INTERVAL
+            } else {
+                VERIFY_INTERVAL
             };
             let _ = timeout(pause, self.0.changed.notified()).await;
         }
@@ -330,11 +347,12 @@ impl KeyStore {
 
     /// Runs a job on another thread, because a sync to disk would delay gossip. A job that has begun runs to its end,
     /// even if the caller stops waiting.
-    async fn on_disk<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Shared) -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let (shared, disk) = (Arc::clone(&self.0), Arc::clone(&self.0.disk).lock_owned().await);
+        let shared = Arc::clone(&self.0);
+        let disk = Arc::clone(&self.0.disk).lock_owned().await;
         let done = tokio::task::spawn_blocking(move || {
             let _disk = disk;
             job(&shared)
@@ -366,9 +384,11 @@ impl Shared {
         }
         let mut state = self.state();
         state.note_keys(new);
-        (state.storage_key, state.content) = (Some(key), Some(content));
-        (state.obsolete, state.unsaved) = (None, None);
-        if let Some(warning) = state.exposure().filter(|_| is_replaced) {
+        state.storage_key = Some(key);
+        state.content = Some(content);
+        state.obsolete_reason = None;
+        state.write_error = None;
+        if is_replaced && let Some(warning) = state.exposure_warning() {
             warn!(target: "agent", "{warning}");
         }
         self.changed.notify_one();
@@ -387,10 +407,10 @@ impl Shared {
             // The keys have changed again meanwhile.
             return;
         }
-        state.unsaved = result.err().map(|error| go::os_error(&error));
-        let was_logged = state.is_unsaved_logged;
-        state.is_unsaved_logged = state.unsaved.is_some();
-        match (&state.unsaved, was_logged) {
+        state.write_error = result.err().map(|error| go::os_error(&error));
+        let was_logged = state.is_error_logged;
+        state.is_error_logged = state.write_error.is_some();
+        match (&state.write_error, was_logged) {
             (Some(reason), false) => warn!(target: "agent", "{}", unsaved_warning(stored.pattern(), reason)),
             (None, true) => info!(target: "agent", "The keyring is now stored in {}", stored.pattern()),
             _ => {}
@@ -398,20 +418,24 @@ impl Shared {
     }
 
     fn rewrite_file(&self) {
-        let unwritten = self.state().unwritten.clone();
-        if let (Some(path), Some(ring)) = (&self.file, unwritten)
+        let pending_keyring = self.state().pending_keyring.clone();
+        if let (Some(path), Some(ring)) = (&self.file, pending_keyring)
             && file::save(path, &ring).is_ok()
         {
             let mut state = self.state();
-            (state.unwritten, state.unsaved, state.file_trouble) = (None, None, None);
+            state.pending_keyring = None;
+            state.write_error = None;
+            state.file_mismatch = None;
             info!(target: "agent", "The keyring is now stored in {}", path.display());
         }
     }
 
     fn verify_configured(&self) {
         let is_configured = self.state().storage_key.is_some();
-        let read = self.read_configured.get().filter(|_| is_configured);
-        if let Some(key) = read.and_then(|read| read()) {
+        if is_configured
+            && let Some(read) = self.read_configured.get()
+            && let Some(key) = read()
+        {
             self.state().configured = Some(key.fingerprint());
         }
     }
@@ -424,29 +448,34 @@ impl Shared {
         };
         let found = file::load(path).map(|ring| fingerprints(&ring));
         let mut state = self.state();
-        state.file_trouble = match found {
+        state.file_mismatch = match found {
             Ok(keys) if is_part_of(&keys, &state.keys) && keys.len() == state.keys.len() => None,
             Ok(keys) => Some(format!(
                 "has changed, so the next restart will use different keys: {} instead of {} (primary first)",
-                listed(&keys),
-                listed(&state.keys)
+                format_list(&keys),
+                format_list(&state.keys)
             )),
             Err(error) => Some(format!("cannot be read, so the next restart will fail: {error}")),
         };
     }
 
     fn delete_obsolete(&self) {
-        let Some(stored) = self.stored.as_ref().filter(|_| self.state().obsolete.is_some()) else {
+        let Some(stored) = &self.stored else {
             return;
         };
+        if self.state().obsolete_reason.is_none() {
+            return;
+        }
         let result = stored.delete();
-        let (files, mut state) = (stored.pattern(), self.state());
+        let files = stored.pattern();
+        let mut state = self.state();
         match result {
             Ok(()) => {
-                state.obsolete = None;
+                state.obsolete_reason = None;
                 info!(target: "agent", "Deleted the unused stored keyring {files}");
             }
-            Err(error) if !std::mem::replace(&mut state.is_unsaved_logged, true) => {
+            Err(error) if !state.is_error_logged => {
+                state.is_error_logged = true;
                 let reason = go::os_error(&error);
                 warn!(target: "agent", "Failed to delete the unused stored keyring {files}: {reason}; retrying");
             }
@@ -456,7 +485,7 @@ impl Shared {
 
     fn status(&self) -> KeyStatus {
         let state = self.state();
-        let (at_restart, warning) = match self.restart_trouble(&state) {
+        let (at_restart, warning) = match self.restart_warning(&state) {
             Some((at_restart, warning)) => (at_restart, Some(warning)),
             None => (KeysAtRestart::Kept, None),
         };
@@ -476,15 +505,15 @@ impl Shared {
                 }
                 (None, _) => "key changes since the start, in memory only".to_owned(),
             },
-            stored: match &state.obsolete {
-                Some(why) => Some(format!("{files} {why}; {DELETED_LATER}")),
+            stored: match &state.obsolete_reason {
+                Some(why) => Some(format!("{files} {why}; {DELETION_NOTICE}")),
                 None => is_stored.then(|| format!("to discard it, stop the agent and delete {files}")),
             },
             at_restart,
             warning,
-            danger: match state.missing_key.as_slice() {
-                [] => state.exposure(),
-                signs => Some(format!("{NO_KEY}: {}", signs.join("; "))),
+            danger: match state.missing_key_signs.as_slice() {
+                [] => state.exposure_warning(),
+                signs => Some(format!("{NO_KEY_WARNING}: {}", signs.join("; "))),
             },
             newest: state
                 .newest
@@ -493,33 +522,35 @@ impl Shared {
     }
 
     /// Why the next start will not have the keys in use, with a warning for the operator.
-    fn restart_trouble(&self, state: &State) -> Option<(KeysAtRestart, String)> {
+    fn restart_warning(&self, state: &State) -> Option<(KeysAtRestart, String)> {
         let primary = state.keys.first()?;
         if let Some(file) = &self.file {
-            if let Some(reason) = &state.unsaved {
+            if let Some(reason) = &state.write_error {
                 return Some((KeysAtRestart::Unsaved, unsaved_warning(file.display(), reason)));
             }
-            let (file, trouble) = (file.display(), state.file_trouble.as_ref()?);
+            let file = file.display();
+            let mismatch = state.file_mismatch.as_ref()?;
             let warning = format!(
-                "The keyring file {file} {trouble}. To rewrite it with the keys in use, run 'fyrd keys use {primary}'"
+                "The keyring file {file} {mismatch}. To rewrite it with the keys in use, run 'fyrd keys use {primary}'"
             );
             return Some((KeysAtRestart::FileChanged, warning));
         }
         let configured = state.configured?;
         let is_reconfigured = !state.storage_key.as_ref()?.opens_with(configured);
-        if let Some(stored) = self.stored.as_ref().filter(|_| !is_reconfigured) {
-            let warning = unsaved_warning(stored.pattern(), state.unsaved.as_ref()?);
+        if !is_reconfigured && let Some(stored) = &self.stored {
+            let warning = unsaved_warning(stored.pattern(), state.write_error.as_ref()?);
             return Some((KeysAtRestart::Unsaved, warning));
         }
-        let (at_restart, advice) = match is_reconfigured {
-            true => (
+        let (at_restart, advice) = if is_reconfigured {
+            (
                 KeysAtRestart::Reconfigured,
                 "Put the key in use into the configuration, then reload",
-            ),
-            false => (
+            )
+        } else {
+            (
                 KeysAtRestart::NoStorage,
                 "Put the key in use into the configuration; with a snapshot, later key changes survive a restart",
-            ),
+            )
         };
         let warning = format!(
             "The next restart will use the configured key {configured} instead of the key in use, {primary}. {advice}"
@@ -550,8 +581,8 @@ fn restore(
                 let sign = format!(
                     "the stored keyring {files} is not used; configure the key, or delete these files"
                 );
-                warn!(target: "agent", "{NO_KEY}: {sign}");
-                state.missing_key.push(sign);
+                warn!(target: "agent", "{NO_KEY_WARNING}: {sign}");
+                state.missing_key_signs.push(sign);
             }
             return Ok(());
         }
@@ -564,14 +595,17 @@ fn restore(
             content,
             is_only_copy,
         } => {
-            let (count, primary) = (keys.len(), keys.primary().fingerprint());
+            let count = keys.len();
+            let primary = keys.primary().fingerprint();
             if !keys.keys().eq(key) {
                 info!(target: "agent", "Using the stored keyring (keys: {count}, primary: {primary}) instead of {instead}");
             }
             if is_only_copy {
                 warn!(target: "agent", "One copy of the stored keyring is damaged or out of date; nothing is lost");
             }
-            (*ring, state.storage_key, state.content) = (Some(keys), Some(*storage_key), Some(content));
+            *ring = Some(keys);
+            state.storage_key = Some(*storage_key);
+            state.content = Some(content);
             return Ok(());
         }
         Found::OtherKey(fingerprint) => {
@@ -579,14 +613,14 @@ fn restore(
         }
         _ => "is not used, because both copies are damaged".to_owned(),
     };
-    warn!(target: "agent", "Using {instead}. The stored keyring {files} {why}; {DELETED_LATER}");
-    state.obsolete = Some(why);
+    warn!(target: "agent", "Using {instead}. The stored keyring {files} {why}; {DELETION_NOTICE}");
+    state.obsolete_reason = Some(why);
     Ok(())
 }
 
-const NO_KEY: &str = "This agent runs without a key";
+const NO_KEY_WARNING: &str = "This agent runs without a key";
 
-const DELETED_LATER: &str = "it will be deleted once this agent has reached another member";
+const DELETION_NOTICE: &str = "it will be deleted once this agent has reached another member";
 
 fn unsaved_warning(files: impl std::fmt::Display, reason: &str) -> String {
     format!(
@@ -604,7 +638,7 @@ fn is_part_of(some: &[Fingerprint], all: &[Fingerprint]) -> bool {
     some.first() == all.first() && some.iter().all(|key| all.contains(key))
 }
 
-fn listed(keys: &[Fingerprint]) -> String {
+fn format_list(keys: &[Fingerprint]) -> String {
     let keys: Vec<String> = keys.iter().map(Fingerprint::to_string).collect();
     keys.join(", ")
 }
@@ -646,7 +680,7 @@ mod tests {
     async fn change(store: &KeyStore, keys: &[u8]) -> KeysAtRestart {
         store.clone().save(ring(&[0]), ring(keys), false).await.unwrap();
         // On a busy machine, the write may outlast the wait in `save`.
-        store.on_disk(Shared::verify_stored).await.unwrap();
+        store.run_blocking(Shared::verify_stored).await.unwrap();
         store.status().await.at_restart
     }
 
@@ -694,7 +728,7 @@ mod tests {
         store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
         assert_eq!(store.status().await.at_restart, KeysAtRestart::Unsaved);
         drop(hanging);
-        store.on_disk(Shared::verify_stored).await.unwrap();
+        store.run_blocking(Shared::verify_stored).await.unwrap();
         assert_eq!(store.status().await.at_restart, KeysAtRestart::Kept);
         assert_eq!(start(1, Some(dir.path())).1, fingerprints(&ring(&[2])));
     }
@@ -706,7 +740,7 @@ mod tests {
         let (store, keys) = start(3, Some(dir.path()));
         assert_eq!(keys, fingerprints(&ring(&[3])));
         assert_eq!(change(&store, &[4]).await, KeysAtRestart::Kept);
-        store.on_disk(Shared::delete_obsolete).await.unwrap();
+        store.run_blocking(Shared::delete_obsolete).await.unwrap();
         assert_eq!(start(3, Some(dir.path())).1, fingerprints(&ring(&[4])));
         assert_eq!(start(1, Some(dir.path())).1, fingerprints(&ring(&[1])));
     }
