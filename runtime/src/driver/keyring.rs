@@ -55,13 +55,20 @@ pub(super) enum KeyRequest {
 /// The callers and tasks that the key management waits for.
 pub(super) struct Keys {
     store: KeyStore,
-    /// The task that saves a keyring, and the change for the log.
-    saving: Option<(JoinHandle<Result<(), Problem>>, String)>,
-    operators: HashMap<u64, oneshot::Sender<OwnKeys>>,
-    last_operator: u64,
+    saving: Option<PendingSave>,
+    /// The replies that operators wait for, by the ID of their change.
+    pending_replies: HashMap<u64, oneshot::Sender<OwnKeys>>,
+    last_change_id: u64,
     leads: HashMap<RotationId, mpsc::UnboundedSender<News>>,
     /// The task that has the keys of hosts.
     jobs: Option<mpsc::Sender<(JobId, Job)>>,
+}
+
+/// A keyring that is being saved.
+struct PendingSave {
+    task: JoinHandle<Result<(), Problem>>,
+    /// The change, for the log.
+    description: String,
 }
 
 impl Keys {
@@ -75,8 +82,8 @@ impl Keys {
                 snapshot.as_deref(),
             )?,
             saving: None,
-            operators: HashMap::new(),
-            last_operator: 0,
+            pending_replies: HashMap::new(),
+            last_change_id: 0,
             leads: HashMap::new(),
             jobs: None,
         })
@@ -88,14 +95,14 @@ impl Keys {
 
     /// Waits until the keyring is saved or has failed. Never completes if none is being saved.
     pub(super) async fn saved(&mut self) -> Input {
-        let Some((task, what)) = &mut self.saving else {
+        let Some(PendingSave { task, description }) = &mut self.saving else {
             return std::future::pending().await;
         };
         let result = task
             .await
             .unwrap_or_else(|error| Err(format!("saving the keyring: {error}").into()));
         if result.is_ok() {
-            info!(target: "serf", "{what}, {}", self.store.describe_location());
+            info!(target: "serf", "{description}, {}", self.store.describe_location());
         }
         self.saving = None;
         match result {
@@ -108,8 +115,14 @@ impl Keys {
 impl Driver {
     pub(super) fn request_about_keys(&mut self, request: KeyRequest) {
         let input = match request {
-            KeyRequest::Change(change, asker) => return self.change_own_keys(change, asker),
-            KeyRequest::SubscribeJobs(jobs) => return self.keys.jobs = Some(jobs),
+            KeyRequest::Change(change, reply) => {
+                self.change_own_keys(change, reply);
+                return;
+            }
+            KeyRequest::SubscribeJobs(jobs) => {
+                self.keys.jobs = Some(jobs);
+                return;
+            }
             KeyRequest::Start(id, plan, timeout, news) => {
                 self.keys.leads.insert(id, news);
                 Input::Start { id, plan, timeout }
@@ -135,21 +148,25 @@ impl Driver {
         match output {
             Output::Save { ring, what } => {
                 let old = self.endpoint.installed_keyring().unwrap_or(&ring).clone();
-                let (keys, primary) = (ring.len(), ring.primary().fingerprint());
-                let what = format!("{what} (keys in the keyring: {keys}, primary: {primary})");
+                let keys = ring.len();
+                let primary = ring.primary().fingerprint();
+                let description = format!("{what} (keys in the keyring: {keys}, primary: {primary})");
                 // The changes of operators come before all others.
-                let is_manual = !self.keys.operators.is_empty();
+                let is_manual = !self.keys.pending_replies.is_empty();
                 let save = self.keys.store().save(old, *ring, is_manual);
-                self.keys.saving = Some((tokio::spawn(save), what));
+                self.keys.saving = Some(PendingSave {
+                    task: tokio::spawn(save),
+                    description,
+                });
             }
             Output::Changed { id, result } => {
-                if let Some(asker) = self.keys.operators.remove(&id) {
+                if let Some(reply) = self.keys.pending_replies.remove(&id) {
                     // An error means that the operator's client is gone.
-                    let _ = asker.send(result.and_then(|()| own_keys(self.endpoint.keyring())));
+                    let _ = reply.send(result.and_then(|()| own_keys(self.endpoint.keyring())));
                 }
             }
             Output::Job { id, job } => {
-                let passed = match &job {
+                let is_delivered = match &job {
                     Job::Seal { rotation, .. } => {
                         let lead = self.keys.leads.get(rotation);
                         lead.is_some_and(|lead| lead.send(News::Job(id, job)).is_ok())
@@ -160,7 +177,7 @@ impl Driver {
                         .as_ref()
                         .is_some_and(|jobs| jobs.try_send((id, job)).is_ok()),
                 };
-                if !passed {
+                if !is_delivered {
                     let result = Err("cannot take part".to_owned());
                     self.endpoint
                         .handle_keys(clock::now(), Input::JobDone { id, result });
@@ -180,24 +197,26 @@ impl Driver {
         }
     }
 
-    fn change_own_keys(&mut self, change: Option<Change>, asker: oneshot::Sender<OwnKeys>) {
+    fn change_own_keys(&mut self, change: Option<Change>, reply: oneshot::Sender<OwnKeys>) {
         let keys = own_keys(self.endpoint.keyring());
         let Some(change) = change else {
-            return drop(asker.send(keys));
+            let _ = reply.send(keys);
+            return;
         };
         if !self.keys.store.can_save() {
-            return drop(asker.send(keys.and(Err(NO_STORAGE.to_owned()))));
+            let _ = reply.send(keys.and(Err(NO_STORAGE_ERROR.to_owned())));
+            return;
         }
-        self.keys.last_operator += 1;
-        let id = self.keys.last_operator;
-        self.keys.operators.insert(id, asker);
+        self.keys.last_change_id += 1;
+        let id = self.keys.last_change_id;
+        self.keys.pending_replies.insert(id, reply);
         self.feed_keys(Input::Change { id, change });
     }
 }
 
 /// The error for a change of this agent's own keys that a restart would undo.
-const NO_STORAGE: &str = "-here requires a snapshot or a keyring file, and this agent has neither: configure the new \
-    key and restart the agent instead";
+const NO_STORAGE_ERROR: &str = "-here requires a snapshot or a keyring file, and this agent has neither: configure \
+    the new key and restart the agent instead";
 
 fn own_keys(ring: Option<&Keyring>) -> OwnKeys {
     let ring =
@@ -318,7 +337,7 @@ mod tests {
             "{message}"
         );
         assert_eq!((report.errors, primary(&agent).await.0), (1, 1));
-        // The change succeeds once the folder exists.
+        // The change succeeds once the directory exists.
         std::fs::create_dir(dir.path().join("none")).unwrap();
         assert_eq!(ask(&agent, KeyOp::Install, wire(K2)).await.errors, 0);
         assert_eq!(
