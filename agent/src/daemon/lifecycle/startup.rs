@@ -54,17 +54,20 @@ use fyrd_runtime::seeds::Resolve;
 use fyrd_runtime::snapshot::Restored;
 
 /// The interval at which the name of the gateway is looked up.
-const GATEWAY_LOOK_UP: Duration = Duration::from_secs(60);
+const GATEWAY_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The same interval until the name has first led to an address.
-const GATEWAY_RETRY: Duration = Duration::from_secs(2);
+const GATEWAY_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time that other threads get to finish when the agent ends.
-const THREAD_TIMEOUT: Duration = Duration::from_secs(1);
+const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The interval at which summaries are tried while log lines are suppressed.
+const LOG_SUMMARY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the error of the first join if the snapshot has members.
-const USE_RETRY_JOIN: &str = "With -retry-join instead of -join (retry_join instead of start_join in a config file), \
-    the agent would keep running and rejoin the members in its snapshot.";
+const RETRY_JOIN_ADVICE: &str = "With -retry-join instead of -join (retry_join instead of start_join in a config \
+    file), the agent would keep running and rejoin the members in its snapshot.";
 
 /// Runs an agent and returns its exit code. The options come from the files at `paths` and from `flags`.
 pub fn run(paths: &[String], flags: Options) -> u8 {
@@ -76,15 +79,19 @@ pub fn run(paths: &[String], flags: Options) -> u8 {
 /// which is already printed on the console.
 pub fn run_on(console: Console, signals: Source, paths: &[String], flags: Options) -> Result<u8, Problem> {
     console.receive_log();
-    let ended = start(paths, flags, signals, &console);
-    let mut for_programs = String::new();
-    if let Err(problem) = &ended {
+    let outcome = configure_and_run(paths, flags, signals, &console);
+    let mut stderr_text = String::new();
+    if let Err(problem) = &outcome {
         console.error(&problem.to_string());
         let causes = problem.causes();
-        causes.iter().for_each(|cause| console.hint(cause));
-        problem.advice().iter().for_each(|advice| console.hint(advice));
+        for cause in causes {
+            console.hint(cause);
+        }
+        if let Some(advice) = problem.advice() {
+            console.hint(advice);
+        }
         if !console.is_for_people() {
-            for_programs = causes
+            stderr_text = causes
                 .iter()
                 .map(|cause| printable::lines(cause).into_owned() + "\n")
                 .collect();
@@ -93,14 +100,22 @@ pub fn run_on(console: Console, signals: Source, paths: &[String], flags: Option
     console.finish();
     // The causes go to standard error, because programs compare standard output with Serf's. They are written last and
     // in one piece, because both outputs may be the same file. If this fails, there is no other place for them.
-    let _ = io::stderr().write_all(for_programs.as_bytes());
-    ended
+    let _ = io::stderr().write_all(stderr_text.as_bytes());
+    outcome
 }
 
-fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -> Result<u8, Problem> {
+/// Reads the configuration, and runs the agent until it exits.
+fn configure_and_run(
+    paths: &[String],
+    flags: Options,
+    signals: Source,
+    console: &Console,
+) -> Result<u8, Problem> {
     let (mut options, sources) = files::read_options(paths, &flags)?;
     console.set_form(Form::parse(&options.log_format)?);
-    sources.remarks.iter().for_each(|remark| console.warning(remark));
+    for remark in &sources.remarks {
+        console.warning(remark);
+    }
     if matches!(signals, Source::Manager(_)) {
         sources.check_for_service()?;
         #[cfg(windows)]
@@ -112,13 +127,17 @@ fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -
     let explain = |problem: Problem| problem.with_causes(hidden.clone());
     let mut found = Findings::new(Occasion::Start);
     let reloadable = Reloadable::resolve(&mut options, &mut found);
-    found.warnings.iter().for_each(|warning| console.warning(warning));
+    for warning in &found.warnings {
+        console.warning(warning);
+    }
     found.verdict().map_err(explain)?;
     console.set_level(reloadable.level);
     setup::open_logs(&options, console).map_err(explain)?;
     setup::clean_up(&options);
     let setup = Setup::resolve(options.clone(), reloadable, &mut found);
-    found.headlines.iter().for_each(|line| console.headline(line));
+    for line in &found.headlines {
+        console.headline(line);
+    }
     let setup = setup.ok_or_else(|| explain(found.verdict().err().unwrap_or_default()))?;
     let reload = Reload::new(paths, sources, flags, options);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -126,29 +145,29 @@ fn start(paths: &[String], flags: Options, signals: Source, console: &Console) -
         // This runtime replaces a `LocalSet`, which costs two system calls each time that a task wakes up.
         .build_local(LocalOptions::default())
         .map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
-    let ended = runtime.block_on(async {
+    let outcome = runtime.block_on(async {
         // The start needs much memory. Boxing its future frees that memory before the agent begins its long life.
-        let started = Box::pin(begin(setup, reload, signals, console)).await?;
+        let started = Box::pin(start_agent(setup, reload, signals, console)).await?;
         match started {
-            Started::Runs(running) => Ok(shutdown::watch(*running, console).await),
-            Started::Ended(code) => Ok(code),
+            Started::Running(running) => Ok(shutdown::watch(*running, console).await),
+            Started::Exited(code) => Ok(code),
         }
     });
     // The timeout keeps the lookup of a name at silent servers from delaying the end. It cannot damage files, because
     // files are always replaced as a whole.
-    runtime.shutdown_timeout(THREAD_TIMEOUT);
-    ended
+    runtime.shutdown_timeout(THREAD_EXIT_TIMEOUT);
+    outcome
 }
 
 /// The result of a start.
 enum Started {
-    Runs(Box<Running>),
+    Running(Box<Running>),
     /// The agent has already ended with this exit code.
-    Ended(u8),
+    Exited(u8),
 }
 
 /// Starts all parts of the agent, in order.
-async fn begin(
+async fn start_agent(
     mut setup: Setup,
     reload: Reload,
     signals: Source,
@@ -158,13 +177,13 @@ async fn begin(
         Signals::new(signals).map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
     info!(target: "agent", "Serf agent starting");
     info!(target: "agent", "Fyrd version {}", env!("CARGO_PKG_VERSION"));
-    let Some(parts) = open(&mut setup, &reload, &mut signals, console).await? else {
-        return Ok(Started::Ended(FAILED));
+    let Some(parts) = open_parts(&mut setup, &reload, &mut signals, console).await? else {
+        return Ok(Started::Exited(FAILED));
     };
     let offline = Offline::detect(&mut setup);
-    let advice = parts.remembers_members.then(|| USE_RETRY_JOIN.to_owned());
-    let running = launch(parts, &mut setup, reload, signals, console).await?;
-    let joined = join(running, &setup, offline, console).await;
+    let advice = parts.remembers_members.then(|| RETRY_JOIN_ADVICE.to_owned());
+    let running = spawn_tasks(parts, &mut setup, reload, signals, console).await?;
+    let joined = finish_start(running, &setup, offline, console).await;
     // Unlike advice, a cause also reaches the log of a host that boots unattended.
     joined.map_err(|problem| problem.with_causes(advice))
 }
@@ -182,7 +201,7 @@ struct Parts {
 }
 
 /// Opens the snapshot and all sockets. Returns `None` if a signal has ended the start.
-async fn open(
+async fn open_parts(
     setup: &mut Setup,
     reload: &Reload,
     signals: &mut Signals,
@@ -204,7 +223,7 @@ async fn open(
     };
     let has_keys = setup.driver.keyring.is_some();
     let remembers_members = setup.driver.restored.remembers_living();
-    let instance = create(setup)
+    let instance = create_node(setup)
         .await
         .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
     let node = setup.node();
@@ -221,7 +240,7 @@ async fn open(
     .map_err(|problem| problem.about("Error starting RPC listener"))?;
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
-    let agent = make_agent(setup, &instance, has_keys, checks, console)?;
+    let agent = create_agent(setup, &instance, has_keys, checks, console)?;
     Ok(Some(Parts {
         agent,
         instance,
@@ -234,7 +253,7 @@ async fn open(
 }
 
 /// Starts the tasks of all parts, and tells the service manager that the agent serves.
-async fn launch(
+async fn spawn_tasks(
     parts: Parts,
     setup: &mut Setup,
     reload: Reload,
@@ -244,22 +263,22 @@ async fn launch(
     let agent = parts.agent;
     let handle = agent.0.driver.clone();
     agent.note_configuration(&reload.in_force());
-    let folder = &setup.options.handler_dir;
-    if !folder.is_empty() {
+    let handler_dir = &setup.options.handler_dir;
+    if !handler_dir.is_empty() {
         // The path must be absolute, because commands show it to users in other working directories.
-        let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.into());
+        let handler_dir = std::path::absolute(handler_dir).unwrap_or_else(|_| handler_dir.into());
         // The handlers are ready before the join, which causes the first events.
         let handlers = &agent.0.handlers;
-        handlers.take_directory(&folder, HandlerDirectory::read(&folder));
-        spawn_local(Rc::clone(handlers).follow(folder));
+        handlers.take_directory(&handler_dir, HandlerDirectory::read(&handler_dir));
+        spawn_local(Rc::clone(handlers).follow(handler_dir));
     }
-    let (events, finish_events) = start_listeners(&agent, setup).await?;
+    let (events, finish_events) = spawn_subscribers(&agent, setup).await?;
     #[cfg(target_os = "linux")]
     spawn_local(orphans::reap());
     reload.follow_configured_key(handle.key_store());
     let driver = parts.instance.start().await;
     console.headline("Starting Serf agent RPC...");
-    warn_of_strangers(&agent, &setup.options.rpc_addr);
+    log_rpc_exposure(&agent, &setup.options.rpc_addr);
     let rpc = spawn_local(server::serve(parts.rpc, agent.clone()));
     if let Some(http) = parts.http {
         http.serve(&agent);
@@ -270,12 +289,14 @@ async fn launch(
     if let Some(discovery) = parts.discovery {
         spawn_local(discovery.run(agent.clone()));
     }
-    banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
+    print_banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
     let joining = format!("Serving; joining {}", setup.options.start_join.join(", "));
-    service_manager::tell(News::Ready(match setup.options.start_join.len() {
-        0 => SERVING,
-        _ => &joining,
-    }));
+    let status = if setup.options.start_join.is_empty() {
+        SERVING
+    } else {
+        &joining
+    };
+    service_manager::tell(News::Ready(status));
     let templates = std::mem::take(&mut setup.reloadable.templates);
     agent.0.templates.replace(templates, &agent);
     agent.0.checks.tell(&agent);
@@ -294,18 +315,18 @@ async fn launch(
 }
 
 /// Performs the first join, and ends the start.
-async fn join(
+async fn finish_start(
     mut running: Running,
     setup: &Setup,
     offline: Option<Offline>,
     console: &Console,
 ) -> Result<Started, Problem> {
-    if let Some(ended) = first_join(setup, &mut running, console).await {
+    if let Some(outcome) = first_join(setup, &mut running, console).await {
         // A failed start prints no log, so the error has to say which key was used.
         let hint = running.agent.0.driver.key_store().join_hint();
         shutdown::close(running, Scripts::LetGo).await;
-        return ended
-            .map(Started::Ended)
+        return outcome
+            .map(Started::Exited)
             .map_err(|problem| problem.with_causes(hint));
     }
     console.plain("");
@@ -319,16 +340,16 @@ async fn join(
     }
     running.reload.seeds.send_replace(seeds(&setup.options));
     let seeds = running.reload.seeds.subscribe();
-    spawn_local(name_seeds(running.agent.0.driver.clone(), seeds, offline));
+    spawn_local(forward_seeds(running.agent.0.driver.clone(), seeds, offline));
     spawn_local(Rc::clone(&running.reload).serve(running.agent.clone(), console.clone()));
     spawn_local(event_loop::report_readiness(running.agent.clone()));
     spawn_local(summarise_log(console.clone()));
-    Ok(Started::Runs(Box::new(running)))
+    Ok(Started::Running(Box::new(running)))
 }
 
 /// Logs who else can command the agent. Access from other hosts causes a warning. Access for all users of this host is
 /// Serf's default, and only a remark.
-fn warn_of_strangers(agent: &Agent, rpc_addr: &str) {
+fn log_rpc_exposure(agent: &Agent, rpc_addr: &str) {
     let Some(warning) = &agent.0.rpc_warning else {
         return;
     };
@@ -345,13 +366,13 @@ async fn summarise_log(console: Console) {
     loop {
         held_back.notified().await;
         while console.summarise() {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::sleep(LOG_SUMMARY_POLL_INTERVAL).await;
         }
     }
 }
 
 /// Opens the gossip sockets and creates the node.
-async fn create(setup: &mut Setup) -> Result<Instance, Problem> {
+async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     // The address to announce is chosen first, so that no socket is opened if there is none.
     let bind = own_address::choose(setup, setup.driver.restored.remembers_living())?;
     let config = &mut setup.driver;
@@ -365,8 +386,9 @@ async fn create(setup: &mut Setup) -> Result<Instance, Problem> {
         warn!(target: "memberlist", "Binding to public address without encryption!");
     }
     if config.keyring.is_some() {
-        crate::daemon::encryption::warning(config.step)
-            .inspect(|warning| warn!(target: "agent", "{warning}"));
+        if let Some(warning) = crate::daemon::encryption::warning(config.step) {
+            warn!(target: "agent", "{warning}");
+        }
     } else {
         warn!(target: "agent", "Gossip is not encrypted: anyone who can reach this host can join, read and forge \
             messages (set -encrypt or -keyring-file)");
@@ -388,18 +410,23 @@ async fn create(setup: &mut Setup) -> Result<Instance, Problem> {
     let mut instance = Instance::create(sockets, config, port, resolve)?;
     instance.driver.queue_early_events(expects_join);
     if let NatMode::Guest(_) = config.nat_mode {
-        spawn_local(find_gateway(instance.handle.clone(), setup.options.via.clone()));
+        spawn_local(track_gateway_address(
+            instance.handle.clone(),
+            setup.options.via.clone(),
+        ));
     }
     Ok(instance)
 }
 
 /// Tells the node the address of its gateway, and later each new address to which the gateway's name leads.
 /// Ends with the node.
-async fn find_gateway(driver: Handle, gateway: String) {
-    let (mut known, mut is_missing) = (None, false);
+async fn track_gateway_address(driver: Handle, gateway: String) {
+    let mut known = None;
+    let mut is_missing = false;
     loop {
         let found = resolve_seed(&gateway, DEFAULT_PORT).await;
-        let was_missing = std::mem::replace(&mut is_missing, found.is_err());
+        let was_missing = is_missing;
+        is_missing = found.is_err();
         match found.map(|targets| targets.first().map(|target| target.addr)) {
             Ok(addr) if addr == known => {}
             Ok(addr) => {
@@ -413,12 +440,12 @@ async fn find_gateway(driver: Handle, gateway: String) {
             }
             Err(_) => {}
         }
-        tokio::time::sleep(if known.is_some() {
-            GATEWAY_LOOK_UP
+        let interval = if known.is_some() {
+            GATEWAY_LOOKUP_INTERVAL
         } else {
-            GATEWAY_RETRY
-        })
-        .await;
+            GATEWAY_RETRY_INTERVAL
+        };
+        tokio::time::sleep(interval).await;
     }
 }
 
@@ -438,14 +465,15 @@ fn forbid_core_dumps() {
 #[cfg(not(unix))]
 fn forbid_core_dumps() {}
 
-fn make_agent(
+fn create_agent(
     setup: &mut Setup,
     instance: &Instance,
     has_keys: bool,
     checks: Checks,
     console: &Console,
 ) -> Result<Agent, Problem> {
-    let (options, driver) = (&setup.options, &instance.handle);
+    let options = &setup.options;
+    let driver = &instance.handle;
     let watch = setup.driver.restored.watch.clone();
     let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let token = admin_socket::socket(options).map(|_| admin_socket::make_token());
@@ -501,7 +529,7 @@ fn make_agent(
 
 /// Starts the subscribers of the node's events. Call this before the driver runs, because the first event is the node's
 /// own join. Returns the event loop, and the sender that ends it.
-async fn start_listeners(
+async fn spawn_subscribers(
     agent: &Agent,
     setup: &Setup,
 ) -> Result<(JoinHandle<()>, oneshot::Sender<()>), Problem> {
@@ -520,7 +548,7 @@ async fn start_listeners(
 }
 
 /// Gives the node its seeds once the host has an address, and again when a reload changes them.
-async fn name_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offline: Option<Offline>) {
+async fn forward_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offline: Option<Offline>) {
     if let Some(offline) = offline {
         offline.wait().await;
     }
@@ -596,7 +624,7 @@ async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<D
     })
 }
 
-fn banner(setup: &Setup, encrypted: bool, console: &Console) {
+fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
     console.headline("Serf agent running!");
     let node = setup.node();
     console.detail(&format!("                  Node name: '{}'", node.name));
