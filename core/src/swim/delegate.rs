@@ -1,6 +1,5 @@
-//! The connection between the SWIM layer and the layer above it. memberlist has delegates for the same
-//! purpose. The SWIM layer sends packets, reports changes and asks for data through [`Delegate`], and knows
-//! nothing else of Serf.
+//! The interface between the SWIM layer and the layer above it, which is called the delegate, as in memberlist. The
+//! SWIM layer sends packets, reports changes and asks for data through [`Delegate`], and knows nothing else of Serf.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ pub struct Contact {
     pub name: Option<Arc<str>>,
 }
 
-/// Identifies a join until it ends. The layer above chooses the id.
+/// Identifies a join until it ends. The delegate chooses the id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JoinId(pub u64);
 
@@ -54,32 +53,31 @@ pub trait Delegate {
     /// Called when all targets of a join have answered or failed. `contacted` is the number of those that
     /// have answered.
     fn join_ended(&mut self, now: Time, id: JoinId, contacted: usize, errors: Vec<(SocketAddr, Failure)>);
-    /// Called when a node has appeared that was unknown, dead or left. `is_news` is true if its incarnation
+    /// Called when a node has appeared that was unknown, dead or left. `is_restarted` is true if its incarnation
     /// is higher than any in which it was listed before.
     ///
-    /// Returns true if the node has to prove that it is there. If so, [`Delegate::member_answered`] follows
-    /// once it has answered, unless it is gone before.
-    fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_news: bool) -> bool;
-    /// Called when a node that had to prove that it is there has answered, or was not suspected for long
-    /// enough.
+    /// Returns true if the node has to prove that it is reachable. If so, [`Delegate::member_answered`] follows once
+    /// it has answered, unless it is gone before.
+    fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_restarted: bool) -> bool;
+    /// Called when a node that had to prove that it is reachable has answered, or was not suspected for long enough.
     fn member_answered(&mut self, now: Time, facts: &Arc<Facts>);
     /// Called when a node was declared dead, or has left. For a node that was declared dead, a second call
     /// may report that it has left.
     fn member_gone(&mut self, now: Time, facts: &Arc<Facts>, gone: State);
-    /// Called when a living node has changed its metadata.
+    /// Called when a live node has changed its metadata.
     fn member_updated(&mut self, now: Time, facts: &Arc<Facts>);
-    /// Called when a living node has raised its incarnation.
+    /// Called when a live node has raised its incarnation.
     fn incarnation_raised(&mut self, _facts: &Facts) {}
     /// Called when another node at this address claims the name of `known`.
     fn name_conflict(&mut self, now: Time, known: &Facts, addr: RawAddr, port: u16);
-    /// Called when this node seems to be cut off, alone or with a few others, and again when the cut is over.
+    /// Called when this node seems to be isolated, alone or with a few others, and again when the partition is over.
     fn isolation_changed(&mut self, now: Time, isolated: bool);
     /// Called when a member answers after a probe has got no ack. Gossip since `last_contact` may have been lost.
     #[doc(hidden)]
     fn contact_regained(&mut self, _last_contact: Time) {}
-    /// The members that have failed at `at` or later, and have not returned. Called after a cut.
+    /// The members that have failed at `at` or later, and have not returned. Called after a partition.
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
-    /// The nodes that the layer above tries to join by their names: failed members, and those of the last run.
+    /// The nodes that the delegate tries to join by their names: failed members, and those of the last run.
     fn sought(&self) -> Vec<Arc<Facts>>;
     /// Returns true if this is the address of a seed, and this node accepts only encrypted streams.
     #[doc(hidden)]
@@ -103,7 +101,7 @@ pub trait Delegate {
     fn probed(&mut self, _now: Time, _facts: &Facts) {}
     /// The user payload for an ack.
     fn ack_payload(&self) -> Vec<u8>;
-    /// Appends a digest of the state of the layer above. Each ack carries the digest.
+    /// Appends a digest of the state of the delegate. Each ack carries the digest.
     fn write_digest(&self, out: &mut Vec<u8>);
     /// Returns true if a peer with this digest has the same state as this node, as far as the digest shows.
     fn agrees(&self, digest: &[u8]) -> bool;
@@ -113,9 +111,9 @@ pub trait Delegate {
     fn round_trip(&self, node: &str) -> Option<Duration>;
     /// Called for each user message from a peer.
     fn user_message(&mut self, now: Time, bytes: &[u8]);
-    /// Returns true if the layer above has no broadcast to send.
+    /// Returns true if the delegate has no broadcast to send.
     fn is_quiet(&self) -> bool;
-    /// Returns true if the layer above has a broadcast that may be sent at this pace.
+    /// Returns true if the delegate has a broadcast that may be sent at this pace.
     fn has_due(&self, pace: Pace) -> bool;
     /// Like [`Delegate::has_due`], for the broadcasts that updates about members must not delay.
     fn has_urgent(&self, _pace: Pace) -> bool {
@@ -126,28 +124,27 @@ pub trait Delegate {
     fn has_pressing(&self, _pace: Pace) -> bool {
         false
     }
-    /// Fills the rest of a packet with broadcasts of the layer above. Returns true if a broadcast did not
-    /// fit.
+    /// Fills the rest of a packet with broadcasts of the delegate. Returns true if a broadcast did not fit.
     fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool;
     /// Returns true if this node should exchange states with the next Fyrd member that answers, because it
     /// may have missed events that will soon be too old. After a true result, the next result is false.
     fn is_exchange_due(&mut self) -> bool;
-    /// Identifies the first missing event for which the layer above holds later ones. While the same gap lasts, this
+    /// Identifies the first missing event for which the delegate holds later ones. While the same gap lasts, this
     /// node exchanges states with peers.
     fn gap(&self) -> Option<u64> {
         None
     }
     /// Returns true if the sender of this part of a push/pull wants older events in the answer.
     fn wants_older_events(&self, state: &[u8]) -> bool;
-    /// The layer above ignores events before this Lamport time.
+    /// The delegate ignores events before this Lamport time.
     fn event_floor(&self) -> u64 {
         0
     }
-    /// Returns true if the layer above takes the next state that it merges for all that the peer knows.
+    /// Returns true if the delegate treats the next state that it merges as all that the peer knows.
     fn needs_full_state(&self) -> bool {
         true
     }
-    /// The state of the layer above, for a push/pull.
+    /// The state of the delegate, for a push/pull.
     fn local_state(&self, with_older_events: bool) -> Vec<u8>;
     /// Called with the peer's part of a push/pull. `ignore_old` is true if the push/pull is a join of this
     /// node that ignores older events.
@@ -159,19 +156,19 @@ pub trait Delegate {
     }
     /// The push/pull whose state is merged next lists a suspect that this node does not know, and will not list.
     fn unknown_suspect(&mut self, _facts: Facts) {}
-    /// Called when this node has joined a peer that took it for gone, or did not know it.
+    /// Called when this node has joined a peer that listed it as gone, or did not know it.
     fn came_back(&mut self);
 }
 
 /// A delegate that records its calls, for tests of the SWIM layer alone.
 #[cfg(test)]
 #[derive(Debug, Default)]
-pub(crate) struct Silent {
+pub(crate) struct RecordingDelegate {
     pub joined: Vec<String>,
-    /// True if each node has to prove that it is there.
-    pub doubts: bool,
-    /// For each reported join, the value of `is_news`.
-    pub news: Vec<bool>,
+    /// True if each node has to prove that it is reachable.
+    pub requires_ack: bool,
+    /// For each reported join, the value of `is_restarted`.
+    pub restarted: Vec<bool>,
     pub answered: Vec<String>,
     pub gone: Vec<String>,
     pub updated: Vec<String>,
@@ -184,19 +181,19 @@ pub(crate) struct Silent {
     pub round_trip: Option<Duration>,
     /// The reports of isolation.
     pub isolation: Vec<bool>,
-    /// The digest of the layer above.
+    /// The digest of the delegate.
     pub digest: Vec<u8>,
     pub gap: Option<u64>,
     /// The members that have failed, with the times of their failure.
     pub failed: Vec<(Time, Arc<Facts>)>,
     /// The nodes that have pinged this node by its name.
     pub pingers: Vec<String>,
-    /// True if the layer above wants a push/pull.
+    /// True if the delegate wants a push/pull.
     pub is_exchange_due: bool,
 }
 
 #[cfg(test)]
-impl Delegate for Silent {
+impl Delegate for RecordingDelegate {
     fn send(&mut self, to: SocketAddr, plain: Vec<u8>, _: bool) {
         self.sent.push(to);
         self.packets.push(plain);
@@ -204,10 +201,10 @@ impl Delegate for Silent {
     fn exchange(&mut self, _: ExchangeId, _: SocketAddr, _: Vec<u8>, _: bool, _: Duration) {}
     fn reply(&mut self, _: StreamId, _: Vec<u8>) {}
     fn join_ended(&mut self, _: Time, _: JoinId, _: usize, _: Vec<(SocketAddr, Failure)>) {}
-    fn member_joined(&mut self, _: Time, facts: &Arc<Facts>, is_news: bool) -> bool {
-        self.news.push(is_news);
+    fn member_joined(&mut self, _: Time, facts: &Arc<Facts>, is_restarted: bool) -> bool {
+        self.restarted.push(is_restarted);
         self.joined.push(facts.name.to_string());
-        self.doubts
+        self.requires_ack
     }
     fn member_answered(&mut self, _: Time, facts: &Arc<Facts>) {
         self.answered.push(facts.name.to_string());

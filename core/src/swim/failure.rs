@@ -12,7 +12,7 @@ pub enum Cause {
     Refused,
     /// No connection was established in time.
     Unanswered,
-    /// The network says that there is no way to the host.
+    /// The network says that there is no route to the host.
     Unreachable,
     /// The connection was established, but then nothing arrived in time.
     Stalled,

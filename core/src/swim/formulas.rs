@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// The largest cluster that uses the base push/pull interval. It is a power of two.
+const PUSH_PULL_SCALE_MEMBERS: usize = 32;
+
 /// The shortest and the longest time that a suspect has to refute (docs/internals/protocol.md#a16-suspicion).
 ///
 /// `n` counts every listed node, including dead nodes that are still listed. The logarithm is truncated to three
@@ -47,10 +50,10 @@ pub fn retransmit_limit(mult: u32, n: usize) -> u32 {
 /// The interval between push/pulls. A push/pull costs more the more nodes there are, so the interval grows
 /// above 32 nodes (docs/internals/protocol.md#a21-pushpull-timer).
 pub fn push_pull_interval(base: Duration, n: usize) -> Duration {
-    if n <= 32 {
+    if n <= PUSH_PULL_SCALE_MEMBERS {
         return base;
     }
-    let steps = ((n as f64).log2() - 5.0).ceil() as u32 + 1;
+    let steps = ((n as f64).log2() - f64::from(PUSH_PULL_SCALE_MEMBERS.ilog2())).ceil() as u32 + 1;
     base.saturating_mul(steps)
 }
 

@@ -16,10 +16,10 @@ use super::local_health::accusations::Accusations;
 use super::local_health::cut_off::{self, CutOff};
 use super::members::near::is_same_host;
 use super::members::{Facts, Members, NodeId, Record, State, may_accuse, may_claim};
-use super::questions::Answer;
+use super::questions::StreamPingResult;
 use super::timers::Timer;
 use super::view::{View, refuse_incarnation};
-use super::{Context, Trouble, encoded};
+use super::{Context, PeerError, encoded};
 use crate::bounds::MAX_MEMBERS;
 use crate::swim::exchange::after_outage::AfterOutage;
 use crate::swim::members::claim::Claim;
@@ -137,7 +137,7 @@ impl Liveness {
         // With memberlist, a new record begins with incarnation 0, and only a higher incarnation makes the
         // node alive.
         if incarnation == 0 || !may_claim(0, incarnation) || members.len() >= MAX_MEMBERS {
-            cx.troubles.refused += 1;
+            cx.peer_errors.refused += 1;
             return;
         }
         let facts = cx.config.pool.share(claim.to_facts());
@@ -148,7 +148,7 @@ impl Liveness {
         if !self.is_catching_up {
             self.view.broadcast_alive(id, false);
         }
-        if cx.above.member_joined(cx.now, &facts, is_news) {
+        if cx.delegate.member_joined(cx.now, &facts, is_news) {
             self.returns.begin(cx, &self.view.members, id);
         }
     }
@@ -247,11 +247,11 @@ impl Liveness {
         }
         self.view.broadcast_alive(id, is_pressing);
         if is_back {
-            if cx.above.member_joined(cx.now, &facts, true) {
+            if cx.delegate.member_joined(cx.now, &facts, true) {
                 self.returns.begin(cx, &self.view.members, id);
             }
         } else if updated {
-            cx.above.member_updated(cx.now, &facts);
+            cx.delegate.member_updated(cx.now, &facts);
         }
     }
 
@@ -333,14 +333,14 @@ impl Liveness {
         let is_old = members
             .own()
             .is_some_and(|me| suspect.incarnation < me.incarnation);
-        if cx.is_me(suspect.node) && is_old && cx.minds_evidence() {
+        if cx.is_me(suspect.node) && is_old && cx.uses_refusals() {
             if !self.has_left() && !members.is_withdrawn {
                 evidence::repeat_refutation(cx, members, source, suspect.from);
             }
             return;
         }
         let passed_on = self.accuse(cx, suspect);
-        if !cx.minds_evidence() || cx.is_me(suspect.from) {
+        if !cx.uses_refusals() || cx.is_me(suspect.from) {
             return;
         }
         let members = &self.view.members;
@@ -456,8 +456,8 @@ impl Liveness {
     fn start_suspicion(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32, from: &str) {
         let (profile, n) = (&cx.config.profile, self.view.members.len());
         let k = expected_confirmations(profile.suspicion_mult, n);
-        // On hosts that are short of processor time, a refutation takes longer as well. Without probes,
-        // suspicions have no time at all.
+        // On hosts that are short of CPU time, a refutation takes longer as well. Without probes, suspicions have no
+        // time at all.
         let interval = match profile.probe_interval {
             Duration::ZERO => Duration::ZERO,
             interval => interval.saturating_add(cx.slowness.slack()),
@@ -558,7 +558,7 @@ impl Liveness {
         }
         let facts = Arc::clone(&record.facts);
         self.cut_off.note_gone(facts.socket());
-        cx.above.member_gone(cx.now, &facts, gone);
+        cx.delegate.member_gone(cx.now, &facts, gone);
     }
 
     fn note_outage(&mut self, cx: &Context<'_>, id: NodeId, gone: State) {
@@ -614,7 +614,13 @@ impl Liveness {
     }
 
     /// Handles the end of a stream that this node has opened to a neighbour of a suspect.
-    pub fn neighbour_ended(&mut self, cx: &mut Context<'_>, id: NodeId, round: u32, answer: &Answer) {
+    pub fn neighbour_ended(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: NodeId,
+        round: u32,
+        answer: &StreamPingResult,
+    ) {
         let members = &self.view.members;
         if self.suspects.neighbour_ended(cx, members, id, round, answer) {
             self.declare_failed(cx, id);
@@ -670,7 +676,7 @@ impl Liveness {
     /// seems to be isolated.
     pub fn note_silence(&mut self, cx: &mut Context<'_>, target: NodeId) {
         if self.cut_off.note_silent(cx.now, &self.view.members, target) && !self.view.members.is_withdrawn {
-            cx.above.isolation_changed(cx.now, true);
+            cx.delegate.isolation_changed(cx.now, true);
         }
     }
 
@@ -694,7 +700,7 @@ impl Liveness {
     /// enough time.
     fn end_cut(&mut self, cx: &mut Context<'_>, is_over: bool) {
         if is_over && self.cut_off.end() && !self.view.members.is_withdrawn {
-            cx.above.isolation_changed(cx.now, false);
+            cx.delegate.isolation_changed(cx.now, false);
         }
     }
 
@@ -714,7 +720,7 @@ impl Liveness {
             return;
         };
         // The ping only has to make the member send something, so nothing waits for its ack.
-        let seq_no = cx.questions.next();
+        let seq_no = cx.questions.next_seq_no();
         self.view.ping(cx, &facts, seq_no);
     }
 }
@@ -736,9 +742,9 @@ fn judge_address(cx: &mut Context<'_>, facts: &Facts) {
     let Facts { name, addr, port, .. } = facts;
     let is_mine = facts.socket() == cx.config.facts.socket();
     if !is_mine && !addr.ip().is_unspecified() {
-        return cx.troubles.repeats.over(Trouble::Address, name);
+        return cx.peer_errors.repeats.over(PeerError::Address, name);
     }
-    if !cx.troubles.repeats.first(Trouble::Address, name) {
+    if !cx.peer_errors.repeats.first(PeerError::Address, name) {
         return;
     }
     if is_mine {

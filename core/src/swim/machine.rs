@@ -36,7 +36,8 @@ impl Swim {
     /// Starts the SWIM layer of a node that is alive and alone. `gone` has the members that were gone at the
     /// end of the last run. The node's own alive message is queued.
     pub fn new(cx: &mut Context<'_>, gone: Vec<Record>) -> Self {
-        let (mut detector, mut path) = (Detector::new(cx, gone), Path::default());
+        let mut detector = Detector::new(cx, gone);
+        let mut path = Path::default();
         path.note_own_tags(cx, &mut detector);
         Swim { detector, path }
     }
@@ -82,7 +83,7 @@ impl Swim {
         id: ExchangeId,
         result: Result<Option<&StreamMessage<'_>>, Failure>,
     ) {
-        let exchange = cx.questions.hang_up(id);
+        let exchange = cx.questions.close_exchange(id);
         // A survey may have reached a stranger, whose answers must not keep dead members under suspicion.
         if matches!(result, Ok(Some(_))) && !matches!(exchange, Some(Exchange::Survey(_))) {
             self.detector.liveness.hear(cx, None);
@@ -91,18 +92,23 @@ impl Swim {
             Ok(Some(StreamMessage::PushPull(list))) => Some(list),
             _ => None,
         };
-        let (path, detector) = (&mut self.path, &mut self.detector);
+        let path = &mut self.path;
+        let detector = &mut self.detector;
         match (exchange, list) {
             (Some(Exchange::Ranges(open)), Some(list)) => {
                 let (exchange, request) = *open;
-                let (reply, mut state) = (request.read(list), Vec::new());
+                let reply = request.read(list);
+                let mut state = Vec::new();
                 let restored = reply.as_ref().map(|reply| request.restore(reply, &mut state));
                 let restored = restored.map(StreamMessage::PushPull);
                 let result = restored.as_ref().map_or(result, |list| Ok(Some(list)));
                 path.handle_exchange(cx, detector, exchange, result);
                 request.follow_up(cx, detector.members(), reply.as_ref());
             }
-            (Some(Exchange::Ranges(open)), None) => path.handle_exchange(cx, detector, open.0, result),
+            (Some(Exchange::Ranges(open)), None) => {
+                let (exchange, _) = *open;
+                path.handle_exchange(cx, detector, exchange, result);
+            }
             (Some(exchange), _) => path.handle_exchange(cx, detector, exchange, result),
             (None, _) => {}
         }
@@ -110,7 +116,8 @@ impl Swim {
 
     /// Call this when the operating system has refused to send a datagram to this address.
     pub fn handle_send_failed(&mut self, cx: &mut Context<'_>, to: SocketAddr, reason: &str) {
-        let (to, detector) = (self.path.nearby.addressee(to), &mut self.detector);
+        let to = self.path.nearby.addressee(to);
+        let detector = &mut self.detector;
         detector
             .prober
             .handle_send_failed(cx, &mut detector.liveness, to, reason);
@@ -148,13 +155,13 @@ impl Swim {
         self.path.address.is_missing()
     }
 
-    /// This node finds out at its next join whether it needs a gateway. If it knows one from its last run, it tells nothing
-    /// until then to members that have just failed.
+    /// This node finds out at its next join whether it needs a gateway. If it knows one from its last run, it sends
+    /// nothing until then to members that have just failed.
     pub fn doubt_address(&mut self, knows_gateway: bool) {
         self.path.address.begin_check(knows_gateway);
     }
 
-    /// The way over a gateway, if this node needs one.
+    /// The path through a gateway, if this node needs one.
     pub fn via(&self) -> Option<&Via> {
         self.path.address.via()
     }
@@ -220,9 +227,9 @@ impl Swim {
         &mut self.path.gateway
     }
 
-    /// Stops repeating to other sites the messages of the layer above for which `stays` returns false.
-    pub(crate) fn retain_repeats(&mut self, stays: impl Fn(&[u8]) -> bool) {
-        self.detector.liveness.view.sender.crossing.retain(stays);
+    /// Stops repeating to other sites the messages of the delegate for which `keep` returns false.
+    pub(crate) fn retain_repeats(&mut self, keep: impl Fn(&[u8]) -> bool) {
+        self.detector.liveness.view.sender.crossing.retain(keep);
     }
 
     /// The addresses of members that only hosts near them can use.
@@ -244,17 +251,15 @@ impl Swim {
     /// [`Delegate::join_ended`](super::delegate::Delegate::join_ended) is called.
     pub fn join(&mut self, cx: &mut Context<'_>, id: JoinId, targets: Vec<Contact>, ignore_old: bool) {
         self.path.address.note_join(cx, &targets);
-        let (members, mode) = (
-            &self.detector.liveness.view.members,
-            self.path.address.join_mode(),
-        );
+        let members = &self.detector.liveness.view.members;
+        let mode = self.path.address.join_mode();
         self.detector
             .joins
             .begin(cx, members, id, targets, ignore_old, mode);
     }
 
-    /// Gives a message a second way to a member that this node may not reach. Call this after the message was
-    /// sent to the member itself.
+    /// Relays a copy of a message to a member that this node may not reach. Call this after the message was sent to
+    /// the member itself.
     ///
     /// If another member is known to reach `to`, `relay` goes to that member, which passes the message on.
     /// `relay` is `None` if the message is too long for that.
@@ -262,7 +267,7 @@ impl Swim {
         self.detector.send_through_helper(cx, to, relay);
     }
 
-    /// Sends a message of the layer above over a stream of its own.
+    /// Sends a message of the delegate over a stream of its own.
     pub fn send_stream(&mut self, cx: &mut Context<'_>, to: SocketAddr, bytes: &[u8]) {
         self.detector.send_stream(cx, to, bytes);
     }
@@ -293,8 +298,8 @@ impl Swim {
 
     /// Announces the address that is in the configuration, and begins the joins that have waited for it.
     pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>) {
-        let left = self.own_record().map(|me| me.facts.socket());
-        let old_answers = left.is_some_and(|left| self.path.address.is_local(left));
+        let old_addr = self.own_record().map(|me| me.facts.socket());
+        let old_answers = old_addr.is_some_and(|old_addr| self.path.address.is_local(old_addr));
         self.detector.announce_address(cx, meta, old_answers);
         self.path.note_own_tags(cx, &mut self.detector);
         self.path.address.note_announced(cx, &mut self.detector);
@@ -354,7 +359,10 @@ impl Swim {
     /// The last node that could not be joined because its encryption differs, if this node sees no other
     /// member.
     pub fn mismatch(&self) -> Option<(SocketAddr, Mismatch)> {
-        self.detector.joins.mismatch.filter(|_| !self.has_peers())
+        if self.has_peers() {
+            return None;
+        }
+        self.detector.joins.mismatch
     }
 
     /// Returns true if this node seems to be isolated, alone or with a few other members, or if no member reaches it.

@@ -72,15 +72,13 @@ impl Tally {
     /// The standard deviation of the measurements, taken as a sample.
     pub fn deviation(&self) -> f64 {
         let count = self.count as f64;
-        let (above, below) = (
-            count * self.sum_squares - self.sum * self.sum,
-            count * (count - 1.0),
-        );
+        let numerator = count * self.sum_squares - self.sum * self.sum;
+        let denominator = count * (count - 1.0);
         // Rounding can make this difference slightly negative.
-        if below <= 0.0 || above <= 0.0 {
+        if denominator <= 0.0 || numerator <= 0.0 {
             return 0.0;
         }
-        (above / below).sqrt()
+        (numerator / denominator).sqrt()
     }
 }
 

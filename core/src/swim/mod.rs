@@ -104,15 +104,15 @@ pub struct SwimConfig {
     pub seed: u64,
 }
 
-/// Counts the mistakes of peers, and limits the log lines about them.
+/// Counts the errors of peers, and limits the log lines about them.
 #[derive(Debug, Default)]
-struct Troubles {
+struct PeerErrors {
     /// The number of refused messages.
     refused: u64,
     /// The number of push/pulls that had nodes which this node cannot list.
-    unheld: u64,
-    /// The number of times that each trouble has occurred.
-    repeats: Repeats<Trouble>,
+    lists_with_refused_nodes: u64,
+    /// The number of times that each error has occurred.
+    repeats: Repeats<PeerError>,
 }
 
 /// A datagram that tests one path to a member. It shows no clock, so it does not wait for the disk.
@@ -143,7 +143,7 @@ pub struct Shared {
     timers: Timers,
     questions: Questions,
     slowness: Slowness,
-    troubles: Troubles,
+    peer_errors: PeerErrors,
     measures: SwimMeasures,
     /// The number of push/pulls that this node has started.
     syncs: BTreeMap<SyncReason, u64>,
@@ -159,7 +159,7 @@ impl Shared {
             timers: Timers::default(),
             questions: Questions::default(),
             slowness: Slowness::default(),
-            troubles: Troubles::default(),
+            peer_errors: PeerErrors::default(),
             measures: SwimMeasures::default(),
             syncs: BTreeMap::new(),
             path_tests: Outbox::default(),
@@ -167,7 +167,7 @@ impl Shared {
     }
 
     /// Makes the context for an input that arrives at `now`.
-    pub fn at<'a>(&'a mut self, now: Time, above: &'a mut dyn Delegate) -> Context<'a> {
+    pub fn at<'a>(&'a mut self, now: Time, delegate: &'a mut dyn Delegate) -> Context<'a> {
         Context {
             now,
             config: &self.config,
@@ -175,18 +175,19 @@ impl Shared {
             timers: &mut self.timers,
             questions: &mut self.questions,
             slowness: &mut self.slowness,
-            troubles: &mut self.troubles,
+            peer_errors: &mut self.peer_errors,
             measures: &mut self.measures,
             syncs: &mut self.syncs,
             path_tests: &mut self.path_tests,
-            above,
+            delegate,
         }
     }
 
     /// Changes the address that this node announces.
     pub fn move_to(&mut self, (addr, port): Home) {
         let facts = &mut self.config.facts;
-        (facts.addr, facts.port) = (addr, port);
+        facts.addr = addr;
+        facts.port = port;
     }
 
     /// The time at which [`Swim::handle_tick`] must be called.
@@ -196,7 +197,7 @@ impl Shared {
 
     /// The number of refused messages.
     pub fn refused(&self) -> u64 {
-        self.troubles.refused
+        self.peer_errors.refused
     }
 
     /// The local health score; 0 is healthy.
@@ -218,7 +219,7 @@ impl Shared {
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let own = [
             ("swim timers", self.timers.len()),
-            ("troubles", self.troubles.repeats.remembered()),
+            ("troubles", self.peer_errors.repeats.remembered()),
         ];
         own.into_iter().chain(self.questions.lengths())
     }
@@ -233,12 +234,12 @@ pub struct Context<'a> {
     timers: &'a mut Timers,
     questions: &'a mut Questions,
     slowness: &'a mut Slowness,
-    troubles: &'a mut Troubles,
+    peer_errors: &'a mut PeerErrors,
     measures: &'a mut SwimMeasures,
     syncs: &'a mut BTreeMap<SyncReason, u64>,
     path_tests: &'a mut Outbox<PathTest>,
     /// The layer above SWIM. Packets are sent through it.
-    above: &'a mut dyn Delegate,
+    delegate: &'a mut dyn Delegate,
 }
 
 impl Context<'_> {
@@ -248,35 +249,35 @@ impl Context<'_> {
     }
 
     /// Returns true if refused connections count as evidence of a failure. The profile can turn this off.
-    fn minds_evidence(&self) -> bool {
+    fn uses_refusals(&self) -> bool {
         !self.config.profile.evidence_pause.is_zero()
     }
 
     /// The time after which an ack of this member is late.
-    fn ack_time(&self, facts: &Facts) -> Duration {
+    fn ack_timeout(&self, facts: &Facts) -> Duration {
         let late = self.slowness.late_after(self, facts);
         late.unwrap_or(self.config.profile.probe_timeout)
     }
 
     /// Counts and logs a message that is refused. The peer gets no answer.
     fn refuse(&mut self, what: std::fmt::Arguments<'_>) {
-        self.troubles.refused += 1;
-        warn!(target: "memberlist", "Refused {what} ({} refused in total)", self.troubles.refused);
+        self.peer_errors.refused += 1;
+        warn!(target: "memberlist", "Refused {what} ({} refused in total)", self.peer_errors.refused);
     }
 
-    /// Counts a trouble that a peer has caused. Returns true if the trouble is worth another log line. All
-    /// names of unknown nodes share one count, because a peer can invent such names.
-    fn is_news(&mut self, members: &Members, trouble: Trouble, name: &str) -> bool {
+    /// Counts an error that a peer has caused. Returns true if the error is worth another log line. All names of
+    /// unknown nodes share one count, because a peer can invent such names.
+    fn should_log(&mut self, members: &Members, error: PeerError, name: &str) -> bool {
         let is_known = members.find(name).is_some();
-        self.troubles
+        self.peer_errors
             .repeats
-            .again(trouble, if is_known { name } else { "" })
+            .again(error, if is_known { name } else { "" })
     }
 
     /// Pings a node, without gossip.
     fn ping(&mut self, to: &Facts, seq_no: u32) {
         let plain = encoded(|out| self.config.facts.ping(&to.name, seq_no).encode(out));
-        self.above.send(to.socket(), plain, false);
+        self.delegate.send(to.socket(), plain, false);
     }
 
     /// Pings a suspect. The same packet tells the suspect of the suspicion, so that it can refute at once.
@@ -306,8 +307,8 @@ impl Context<'_> {
             exchange,
             Exchange::UserMessage(_) | Exchange::PortCheck(_) | Exchange::FollowUp
         );
-        let id = self.questions.dial(exchange);
-        self.above.exchange(id, to, plain, expect_reply, timeout);
+        let id = self.questions.open_exchange(exchange);
+        self.delegate.exchange(id, to, plain, expect_reply, timeout);
     }
 
     /// Sends a datagram to exactly this address, even if its member answers at another one.
@@ -317,7 +318,7 @@ impl Context<'_> {
 
     /// Sends a datagram of gossip to a member, with a checksum if the member understands it.
     fn send(&mut self, to: &Facts, plain: Vec<u8>) {
-        self.above.send(to.socket(), plain, to.takes_crc());
+        self.delegate.send(to.socket(), plain, to.takes_crc());
     }
 }
 
@@ -348,9 +349,9 @@ enum SyncReason {
     Reachable,
 }
 
-/// A kind of trouble that a peer can cause again and again.
+/// A kind of error that a peer can cause again and again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Trouble {
+enum PeerError {
     /// A member announces an address that cannot be its own.
     Address,
     /// A member answers on streams, but not by datagram.
@@ -385,7 +386,7 @@ fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 pub(crate) mod testing {
     use std::ops::{Deref, DerefMut};
 
-    use super::delegate::Silent;
+    use super::delegate::RecordingDelegate;
     use std::sync::Arc;
 
     use super::*;
@@ -393,28 +394,28 @@ pub(crate) mod testing {
     use crate::swim::members::{Record, State};
     use crate::wire::message::Alive;
 
-    /// What a [`Swim`] needs in tests: the shared state, and a layer above that records its calls.
+    /// What a [`Swim`] needs in tests: the shared state, and a delegate that records its calls.
     pub(crate) struct Lab {
         pub shared: Shared,
-        pub above: Silent,
+        pub delegate: RecordingDelegate,
     }
 
     impl Lab {
         pub fn at(&mut self, now: Time) -> Context<'_> {
-            self.shared.at(now, &mut self.above)
+            self.shared.at(now, &mut self.delegate)
         }
     }
 
     impl Deref for Lab {
-        type Target = Silent;
-        fn deref(&self) -> &Silent {
-            &self.above
+        type Target = RecordingDelegate;
+        fn deref(&self) -> &RecordingDelegate {
+            &self.delegate
         }
     }
 
     impl DerefMut for Lab {
-        fn deref_mut(&mut self) -> &mut Silent {
-            &mut self.above
+        fn deref_mut(&mut self) -> &mut RecordingDelegate {
+            &mut self.delegate
         }
     }
 
@@ -436,8 +437,8 @@ pub(crate) mod testing {
             incarnation: 1,
             seed,
         };
-        let (shared, above) = (Shared::new(config), Silent::default());
-        let mut lab = Lab { shared, above };
+        let (shared, delegate) = (Shared::new(config), RecordingDelegate::default());
+        let mut lab = Lab { shared, delegate };
         (Swim::new(&mut lab.at(Time::ZERO), Vec::new()), lab)
     }
 
@@ -448,11 +449,13 @@ pub(crate) mod testing {
         for i in 1..=others {
             detector.liveness.handle_alive(cx, &alive(&format!("n{i}"), i, 1));
         }
-        (0..timers).for_each(|_| detector.note_late_timer(cx, Duration::from_millis(300)));
+        for _ in 0..timers {
+            detector.note_late_timer(cx, Duration::from_millis(300));
+        }
         (swim, lab)
     }
 
-    /// The record of a living member with the name "n`number`".
+    /// The record of a live member with the name "n`number`".
     pub fn record(number: usize) -> Record {
         Record {
             facts: Arc::new(Facts {

@@ -1,5 +1,5 @@
-//! The questions that this node has asked: pings by their sequence numbers, and exchanges over streams. They
-//! show which part of the SWIM layer waits for an answer.
+//! The requests that wait for a response, called questions: pings by their sequence numbers, and exchanges over
+//! streams. They show which part of the SWIM layer waits for an answer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,12 +11,12 @@ use super::members::{Facts, NodeId};
 use super::range_request::Request;
 
 /// A ping without an answer is forgotten after this number of newer pings, at the latest.
-const KEPT: u32 = 10_000;
+const MAX_OPEN_PINGS: u32 = 10_000;
 
 /// The question behind a ping that this node has sent, or that it has asked other members to send.
 #[derive(Clone, Debug)]
 pub enum Purpose {
-    /// Does the target of the present probe answer?
+    /// Does the target of the current probe answer?
     Probe,
     /// Does the target of a peer's indirect ping answer?
     Relay(RelayedPing),
@@ -62,11 +62,11 @@ pub struct RelayedPing {
 
 /// The result of a ping over a stream.
 #[derive(Debug)]
-pub enum Answer {
+pub enum StreamPingResult {
     /// The node has answered to its name.
     Ack,
     /// The connection was established, but no ack came.
-    Other,
+    NoAck,
     Failed(Failure),
 }
 
@@ -83,7 +83,7 @@ pub enum Exchange {
     Ranges(Box<(Exchange, Request)>),
     /// The entries that the peer of such a push/pull lacks. It has no answer.
     FollowUp,
-    /// A message of the layer above, which has no answer.
+    /// A message of the delegate, which has no answer.
     UserMessage(SocketAddr),
     /// A push/pull with this address, as part of a join.
     Join(JoinId, SocketAddr),
@@ -109,7 +109,7 @@ pub enum Exchange {
 /// All questions that wait for an answer.
 #[derive(Debug, Default)]
 pub struct Questions {
-    last: u32,
+    last_seq_no: u32,
     open: BTreeMap<u32, Purpose>,
     /// The number of open questions that are relays.
     relays: usize,
@@ -119,15 +119,15 @@ pub struct Questions {
 
 impl Questions {
     /// The sequence number for a ping whose answer does not matter.
-    pub fn next(&mut self) -> u32 {
-        self.last = self.last.wrapping_add(1);
-        self.close(self.last.wrapping_sub(KEPT));
-        self.last
+    pub fn next_seq_no(&mut self) -> u32 {
+        self.last_seq_no = self.last_seq_no.wrapping_add(1);
+        self.close(self.last_seq_no.wrapping_sub(MAX_OPEN_PINGS));
+        self.last_seq_no
     }
 
     /// Opens a question. Returns the sequence number for its pings.
-    pub fn ask(&mut self, purpose: Purpose) -> u32 {
-        let seq_no = self.next();
+    pub fn open(&mut self, purpose: Purpose) -> u32 {
+        let seq_no = self.next_seq_no();
         self.relays += usize::from(matches!(purpose, Purpose::Relay(_)));
         self.open.insert(seq_no, purpose);
         seq_no
@@ -157,7 +157,7 @@ impl Questions {
     }
 
     /// Notes an exchange over a stream that begins. Returns its id.
-    pub fn dial(&mut self, exchange: Exchange) -> ExchangeId {
+    pub fn open_exchange(&mut self, exchange: Exchange) -> ExchangeId {
         self.last_exchange += 1;
         let id = ExchangeId(self.last_exchange);
         self.exchanges.insert(id, exchange);
@@ -165,7 +165,7 @@ impl Questions {
     }
 
     /// Notes that an exchange has ended. Returns its purpose.
-    pub fn hang_up(&mut self, id: ExchangeId) -> Option<Exchange> {
+    pub fn close_exchange(&mut self, id: ExchangeId) -> Option<Exchange> {
         self.exchanges.remove(&id)
     }
 

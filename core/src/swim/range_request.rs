@@ -20,7 +20,7 @@ pub struct Request {
 #[derive(Debug)]
 pub(super) struct List {
     pub(super) nodes: Vec<Record>,
-    /// The encoded state of the layer above.
+    /// The encoded state of the delegate.
     pub(super) state: Vec<u8>,
     /// The members of the last run that this node has not met, each with the Lamport time of its last intent.
     pub(super) unmet: Vec<(Record, u64)>,

@@ -9,13 +9,13 @@ use super::members::NodeId;
 pub enum Timer {
     /// Probe the next member.
     Probe,
-    /// The time for the direct ping with this sequence number is over: ask other members to ping the target.
+    /// The direct ping with this sequence number has timed out: ask other members to ping the target.
     ProbeTimeout(u32),
-    /// The time for the probe with this sequence number is over: end the probe.
+    /// The probe with this sequence number has reached its deadline: end it.
     ProbeDeadline(u32),
-    /// The time for the ping with this sequence number, which a peer has asked for, is over: send a nack.
+    /// The ping with this sequence number, which a peer has requested, has timed out: send a nack.
     Relay(u32),
-    /// The time to refute may be over for this suspect: declare the member failed.
+    /// The suspicion may have timed out: declare the member failed.
     Suspicion(NodeId),
     /// The ack of the ping with this sequence number is late: ping the target over a stream as well.
     LateAck(u32),
@@ -55,7 +55,7 @@ pub enum Timer {
     Neighbour,
     /// Repeat the broadcasts to other sites that have not come back from there.
     Crossing,
-    /// The pings to the two addresses of the member that announces this one have had their time.
+    /// The pings to the two addresses of the member that announces this one have timed out.
     Nearby(SocketAddr),
 }
 

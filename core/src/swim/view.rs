@@ -69,7 +69,7 @@ impl View {
         record.incarnation = incarnation;
         let state = record.state;
         if !state.is_gone() {
-            cx.above.incarnation_raised(&record.facts);
+            cx.delegate.incarnation_raised(&record.facts);
         }
         if state != State::Alive {
             record.state = State::Alive;
@@ -112,7 +112,7 @@ impl View {
             });
     }
 
-    /// Broadcasts that this node has left, in its present incarnation.
+    /// Broadcasts that this node has left, in its current incarnation.
     pub fn declare_own_death(&mut self, cx: &mut Context<'_>, token: Token) {
         let me = self.members.me();
         let Some(record) = self.members.get_mut(me) else {
@@ -129,7 +129,7 @@ impl View {
         };
         self.sender
             .broadcast(Subject::Member(me), Some(token), |out| message.encode(out));
-        cx.above.member_gone(cx.now, &facts, State::Left);
+        cx.delegate.member_gone(cx.now, &facts, State::Left);
     }
 
     /// Broadcasts the record of a live member. Call this after the record has changed.

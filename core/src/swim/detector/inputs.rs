@@ -10,8 +10,8 @@ use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::exchange::{full_list, push_pull, ranges};
 use crate::swim::failure::Failure;
 use crate::swim::probe::answers;
-use crate::swim::questions::{Answer, Exchange, Purpose};
-use crate::swim::{Context, SyncReason, Trouble};
+use crate::swim::questions::{Exchange, Purpose, StreamPingResult};
+use crate::swim::{Context, PeerError, SyncReason};
 use crate::wire::message::{Ack, Message, StreamMessage};
 use crate::wire::ranges::Ranges;
 
@@ -68,7 +68,7 @@ impl Detector {
             Message::User(bytes) => {
                 view.sender.crossing.note(speaker, bytes);
                 self.gaps.note_gossip(speaker);
-                cx.above.user_message(cx.now, bytes);
+                cx.delegate.user_message(cx.now, bytes);
             }
         }
     }
@@ -112,7 +112,7 @@ impl Detector {
         needs_full_list: bool,
     ) {
         let members = &self.liveness.view.members;
-        let accepts_ranges = ranges::are_on(cx) && !needs_full_list && !cx.above.needs_full_state();
+        let accepts_ranges = ranges::are_on(cx) && !needs_full_list && !cx.delegate.needs_full_state();
         match message {
             StreamMessage::PushPull(remote) => {
                 let request = Ranges::of(remote.user_state);
@@ -120,7 +120,7 @@ impl Detector {
                     let plain = accepts_ranges.then(|| ranges::answer(cx, members, remote, &request));
                     let plain = plain.flatten();
                     let plain = plain.unwrap_or_else(|| self.state_answers.answer(cx, members, remote));
-                    cx.above.reply(stream, plain);
+                    cx.delegate.reply(stream, plain);
                 }
                 // This node may have restarted since its ack. Its full list then makes the peer send its own.
                 let is_full = request == Ranges::default();
@@ -137,7 +137,7 @@ impl Detector {
                     self.calls.note_ping(cx, members, ping.source_node);
                 }
             }
-            StreamMessage::User(bytes) => cx.above.user_message(cx.now, bytes),
+            StreamMessage::User(bytes) => cx.delegate.user_message(cx.now, bytes),
             StreamMessage::Ack(_) | StreamMessage::Err(_) => {
                 cx.refuse(format_args!("an unsolicited response from={from}"))
             }
@@ -155,9 +155,9 @@ impl Detector {
             Exchange::Ping(seq_no) => {
                 let accepts_ranges = ranges::are_accepted(&result);
                 let answer = match result {
-                    Ok(Some(StreamMessage::Ack(ack))) if ack.seq_no == seq_no => Answer::Ack,
-                    Ok(_) => Answer::Other,
-                    Err(failure) => Answer::Failed(failure),
+                    Ok(Some(StreamMessage::Ack(ack))) if ack.seq_no == seq_no => StreamPingResult::Ack,
+                    Ok(_) => StreamPingResult::NoAck,
+                    Err(failure) => StreamPingResult::Failed(failure),
                 };
                 self.end_stream_ping(cx, seq_no, answer, accepts_ranges);
             }
@@ -176,10 +176,10 @@ impl Detector {
             }
             Exchange::PushPull(peer) => match push_pull::merge_reply(cx, &mut self.liveness, result, false) {
                 Ok(()) => {
-                    cx.troubles.repeats.over(Trouble::PushPull, &peer.name);
+                    cx.peer_errors.repeats.over(PeerError::PushPull, &peer.name);
                     self.liveness.answered_at(cx, peer.socket());
                 }
-                Err(reason) if cx.troubles.repeats.again(Trouble::PushPull, &peer.name) => {
+                Err(reason) if cx.peer_errors.repeats.again(PeerError::PushPull, &peer.name) => {
                     error!(target: "memberlist", "Push/Pull with {} failed: {reason}", peer.name);
                 }
                 Err(_) => {}
@@ -192,7 +192,7 @@ impl Detector {
                 let merged = push_pull::merge_reply(cx, &mut self.liveness, result, ignore_old);
                 if merged.is_ok() {
                     if !lists_me {
-                        cx.above.came_back();
+                        cx.delegate.came_back();
                     }
                     self.liveness.answered_at(cx, to);
                     // Another target's members were not broadcast, and this target may be in another cluster.
@@ -229,7 +229,13 @@ impl Detector {
     }
 
     /// Handles the end of a ping over a stream. For some questions, an ack by datagram may still arrive.
-    fn end_stream_ping(&mut self, cx: &mut Context<'_>, seq_no: u32, answer: Answer, accepts_ranges: bool) {
+    fn end_stream_ping(
+        &mut self,
+        cx: &mut Context<'_>,
+        seq_no: u32,
+        answer: StreamPingResult,
+        accepts_ranges: bool,
+    ) {
         let liveness = &mut self.liveness;
         match cx.questions.get(seq_no) {
             Some(Purpose::Probe) => self.prober.stream_ping_ended(cx, liveness, seq_no, answer),
@@ -238,7 +244,7 @@ impl Detector {
                 cx.questions.close(seq_no);
                 liveness.neighbour_ended(cx, id, round, &answer);
             }
-            Some(Purpose::Address(id)) if matches!(answer, Answer::Ack) => {
+            Some(Purpose::Address(id)) if matches!(answer, StreamPingResult::Ack) => {
                 liveness.disputes.answered(cx, &liveness.view.members, id);
             }
             Some(Purpose::Join(id, to, name)) => {

@@ -65,7 +65,7 @@ impl Detector {
             gaps: Gaps::default(),
         };
         detector.liveness.view.announce_self(cx, None);
-        cx.above.member_joined(now, &facts, true);
+        cx.delegate.member_joined(now, &facts, true);
         start_timers(cx);
         detector
     }
@@ -111,7 +111,7 @@ impl Detector {
             return zeroize::Zeroize::zeroize(&mut { relay });
         };
         match relay {
-            Some(relay) => cx.above.send(helper.socket(), relay, false),
+            Some(relay) => cx.delegate.send(helper.socket(), relay, false),
             None => warn!(
                 target: "memberlist",
                 "A response to {to} is too large for {} to relay, and may be lost: this host may have no direct path \
@@ -121,7 +121,7 @@ impl Detector {
         }
     }
 
-    /// Sends a message of the layer above over a stream of its own.
+    /// Sends a message of the delegate over a stream of its own.
     pub fn send_stream(&mut self, cx: &mut Context<'_>, to: SocketAddr, bytes: &[u8]) {
         let plain = encoded(|out| StreamMessage::User(bytes).encode(out));
         let timeout = cx.config.profile.tcp_timeout;
@@ -145,7 +145,7 @@ impl Detector {
         record.facts = Arc::clone(&facts);
         record.incarnation = record.incarnation.saturating_add(1);
         self.liveness.view.announce_self(cx, token);
-        cx.above.member_updated(cx.now, &facts);
+        cx.delegate.member_updated(cx.now, &facts);
     }
 
     /// Replaces the list of members by that of a cluster that formed without messages. All broadcasts count

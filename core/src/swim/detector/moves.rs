@@ -102,7 +102,7 @@ impl Detector {
         if list.nodes.is_empty() || names.clone().any(|name| self.members().find(name).is_some()) {
             return true;
         }
-        let sought = cx.above.sought();
+        let sought = cx.delegate.sought();
         let sought: BTreeSet<&str> = sought.iter().map(|facts| &*facts.name).collect();
         names.any(|name| sought.contains(name))
     }

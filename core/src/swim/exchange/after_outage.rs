@@ -84,7 +84,7 @@ impl AfterOutage {
         let Some(peer) = peer.map(|record| Arc::clone(&record.facts)) else {
             return;
         };
-        let seq_no = cx.questions.ask(Purpose::AfterOutage);
+        let seq_no = cx.questions.open(Purpose::AfterOutage);
         cx.ping(&peer, seq_no);
         if let Some(unanswered) = self.check.replace(Check {
             seq_no,
@@ -103,7 +103,7 @@ impl AfterOutage {
         cx.questions.close(check.seq_no);
         self.is_check_due = false;
         // Equal digests do not spare this: the member may be the only one to have got the events, by a push/pull.
-        cx.above.contact_regained(self.last_contact);
+        cx.delegate.contact_regained(self.last_contact);
         if events_differ(cx, ack.digest) {
             view.repair.note_exchange(cx, view.members.len());
             sync(

@@ -15,10 +15,10 @@ pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
     cx.dial(exchange, peer.socket(), plain, cx.config.profile.tcp_timeout);
 }
 
-/// Encodes the state of this node: all listed nodes, itself included, and the state of the layer above. Older
-/// events are added only for a peer that wants them.
+/// Encodes the state of this node: all listed nodes, itself included, and the state of the delegate. Older events are
+/// added only for a peer that wants them.
 pub fn encode_state(cx: &Context<'_>, members: &Members, join: bool, with_older_events: bool) -> Vec<u8> {
-    let user_state = cx.above.local_state(with_older_events);
+    let user_state = cx.delegate.local_state(with_older_events);
     let message = PushPull {
         join,
         nodes: listed(members).map(wire_node).collect(),

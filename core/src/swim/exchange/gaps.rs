@@ -27,7 +27,7 @@ pub struct Gaps {
 }
 
 impl Gaps {
-    /// Call this for each message of the layer above.
+    /// Call this for each message of the delegate.
     pub fn note_gossip(&mut self, from: SocketAddr) {
         self.gossiper = Some(from);
     }
@@ -35,13 +35,13 @@ impl Gaps {
     /// Sets the timer if a gap has opened. Call this after each input.
     pub fn watch(&mut self, cx: &mut Context<'_>) {
         // The pause after failed attempts can outlast their gap, and must not delay the next one.
-        if self.attempts > 1 && cx.above.gap() != self.watched {
+        if self.attempts > 1 && cx.delegate.gap() != self.watched {
             self.watched = None;
         }
         if self.watched.is_some() || cx.config.profile.behaves_as_serf() {
             return;
         }
-        let Some(gap) = cx.above.gap() else { return };
+        let Some(gap) = cx.delegate.gap() else { return };
         (self.watched, self.attempts, self.witness) = (Some(gap), 0, self.gossiper);
         // The first member that fetches the event gossips it, so the jitter saves most others their push/pull.
         let interval = cx.config.profile.gossip_interval;
@@ -51,7 +51,7 @@ impl Gaps {
 
     /// Starts a push/pull if the gap is still open and the rate limit allows one.
     pub fn handle_timeout(&mut self, cx: &mut Context<'_>, members: &Members, repair: &mut Repair) {
-        if self.watched.is_none() || cx.above.gap() != self.watched {
+        if self.watched.is_none() || cx.delegate.gap() != self.watched {
             self.watched = None;
             return self.watch(cx);
         }

@@ -16,9 +16,9 @@ use crate::swim::exchange::full_list::encode_state;
 use crate::swim::exchange::ranges;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::{Members, State};
-use crate::swim::questions::{Answer, Exchange, Purpose};
+use crate::swim::questions::{Exchange, Purpose, StreamPingResult};
 use crate::swim::timers::Timer;
-use crate::swim::{Context, Trouble, encoded};
+use crate::swim::{Context, PeerError, encoded};
 use crate::wire::message::{PushPull, StreamMessage};
 
 /// The steps that joins may take.
@@ -156,7 +156,7 @@ impl Joins {
             )
         };
         let errors = join.waiting.iter().map(|contact| (contact.addr, failure()));
-        cx.above.join_ended(cx.now, id, 0, errors.collect());
+        cx.delegate.join_ended(cx.now, id, 0, errors.collect());
     }
 
     /// Contacts the next targets, or ends the join if none is left.
@@ -178,10 +178,10 @@ impl Joins {
             join.running += 1;
             let timeout = cx.config.profile.tcp_timeout;
             if let Some(name) = name {
-                let seq_no = cx.questions.ask(Purpose::Join(id, to, name.clone()));
+                let seq_no = cx.questions.open(Purpose::Join(id, to, name.clone()));
                 cx.ping_over_stream(to, &name, seq_no, timeout);
             } else if ranges::are_worthwhile(cx, members) {
-                let seq_no = cx.questions.ask(Purpose::Join(id, to, Arc::default()));
+                let seq_no = cx.questions.open(Purpose::Join(id, to, Arc::default()));
                 cx.dial(
                     Exchange::Ping(seq_no),
                     to,
@@ -196,7 +196,7 @@ impl Joins {
             && join.waiting.is_empty()
             && let Some(join) = self.open.remove(&id)
         {
-            cx.above.join_ended(cx.now, id, join.contacted, join.errors);
+            cx.delegate.join_ended(cx.now, id, join.contacted, join.errors);
         }
     }
 
@@ -208,18 +208,18 @@ impl Joins {
         members: &Members,
         (id, to): (JoinId, SocketAddr),
         name: &str,
-        (answer, accepts_ranges): (Answer, bool),
+        (answer, accepts_ranges): (StreamPingResult, bool),
     ) {
         let failure = match answer {
-            Answer::Ack if accepts_ranges && ranges::are_worthwhile(cx, members) => {
+            StreamPingResult::Ack if accepts_ranges && ranges::are_worthwhile(cx, members) => {
                 let exchange = exchange_for(id, to, self.mode);
                 return ranges::request(cx, members, exchange, to);
             }
-            Answer::Failed(failure) if name.is_empty() => failure,
-            Answer::Ack => return dial(cx, members, id, to, self.mode),
-            Answer::Other if name.is_empty() => return dial(cx, members, id, to, self.mode),
+            StreamPingResult::Failed(failure) if name.is_empty() => failure,
+            StreamPingResult::Ack => return dial(cx, members, id, to, self.mode),
+            StreamPingResult::NoAck if name.is_empty() => return dial(cx, members, id, to, self.mode),
             // Such a failure says nothing about which node is at the address.
-            Answer::Failed(failure)
+            StreamPingResult::Failed(failure)
                 if failure.reached_nobody() || matches!(failure.cause, Cause::Encryption(_)) =>
             {
                 failure
@@ -246,10 +246,10 @@ impl Joins {
         name: &str,
         list: Option<&PushPull<'_>>,
     ) {
-        let sought = cx.above.sought();
+        let sought = cx.delegate.sought();
         let nodes = list.into_iter().flat_map(|list| &list.nodes);
         let live = nodes.clone().filter(|node| node.state < State::Dead.code());
-        let is_lone_seed = live.count() == 1 && cx.above.is_encrypted_seed(to);
+        let is_lone_seed = live.count() == 1 && cx.delegate.is_encrypted_seed(to);
         let mut there = nodes.filter(|node| {
             let addr = RawAddr::from_bytes(node.addr).map(|addr| addr.socket(node.port));
             node.state == State::Alive.code() && addr == Some(to)
@@ -337,16 +337,16 @@ pub fn empty_state() -> Vec<u8> {
     encoded(|out| StreamMessage::PushPull(nothing).encode(out))
 }
 
-/// Returns true if no living member has this address, and a missing member or a renamed seed may be there.
+/// Returns true if no live member has this address, and a missing member or a renamed seed may be there.
 fn is_worth_identifying(cx: &Context<'_>, members: &Members, addr: SocketAddr) -> bool {
     let mut living = members.iter().filter(|record| !record.state.is_gone());
     !living.any(|record| record.facts.socket() == addr)
-        && (cx.above.is_encrypted_seed(addr) || !cx.above.sought().is_empty())
+        && (cx.delegate.is_encrypted_seed(addr) || !cx.delegate.sought().is_empty())
 }
 
 /// Logs that a target is not the expected member, and returns that as a failure.
 fn stranger(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
-    if cx.troubles.repeats.again(Trouble::Stranger, name) {
+    if cx.peer_errors.repeats.again(PeerError::Stranger, name) {
         warn!(target: "memberlist", "The node at {to} is not named {name}; not joining it");
     }
     Failure::protocol(format!("the node at that address is not named {name}"))
@@ -355,7 +355,7 @@ fn stranger(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
 /// Like [`stranger`], for a target that has not told its name. A node with another label answers nothing.
 fn unidentified(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
     let reason = format!("does not answer as {name}, so its -label or its name may differ");
-    if cx.troubles.repeats.again(Trouble::Stranger, name) {
+    if cx.peer_errors.repeats.again(PeerError::Stranger, name) {
         warn!(target: "memberlist", "The node at {to} {reason}; not joining it");
     }
     Failure::protocol(format!("the node at that address {reason}"))

@@ -14,7 +14,7 @@ use crate::swim::liveness::Liveness;
 use crate::swim::members::version::{self, Speaker};
 use crate::swim::members::{Facts, Members, State};
 use crate::swim::timers::Timer;
-use crate::swim::{Context, Trouble};
+use crate::swim::{Context, PeerError};
 use crate::time::Time;
 use crate::wire::deflate;
 use crate::wire::message::{Alive, PushNodeState, PushPull, RefusedNodes, StreamMessage};
@@ -33,11 +33,11 @@ const SETTLING: u32 = 3;
 
 /// An answer to a push/pull that may be used again.
 #[derive(Debug)]
-struct Answer {
+struct CachedReply {
     made: Time,
     join: bool,
     older_events: bool,
-    /// The digest of the layer above at the time of the answer.
+    /// The digest of the delegate at the time of the answer.
     digest: Vec<u8>,
     plain: Vec<u8>,
 }
@@ -46,7 +46,7 @@ struct Answer {
 /// time get the same answer.
 #[derive(Debug, Default)]
 pub struct StateAnswers {
-    last: Option<Answer>,
+    last: Option<CachedReply>,
 }
 
 impl StateAnswers {
@@ -57,10 +57,11 @@ impl StateAnswers {
     pub fn answer(&mut self, cx: &Context<'_>, members: &Members, asked: &PushPull<'_>) -> Vec<u8> {
         self.forget_old(cx, members);
         let mut digest = Vec::new();
-        cx.above.write_digest(&mut digest);
-        let (join, older_events) = (asked.join, cx.above.wants_older_events(asked.user_state));
-        let is_good =
-            |last: &&Answer| last.join == join && last.older_events == older_events && last.digest == digest;
+        cx.delegate.write_digest(&mut digest);
+        let (join, older_events) = (asked.join, cx.delegate.wants_older_events(asked.user_state));
+        let is_good = |last: &&CachedReply| {
+            last.join == join && last.older_events == older_events && last.digest == digest
+        };
         if let Some(last) = self.last.as_ref().filter(is_good) {
             return last.plain.clone();
         }
@@ -70,7 +71,7 @@ impl StateAnswers {
         } else {
             state
         };
-        self.last = Some(Answer {
+        self.last = Some(CachedReply {
             made: cx.now,
             join,
             older_events,
@@ -130,8 +131,8 @@ pub fn state_in<'a>(
 pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: SocketAddr, remote: &PushPull<'_>) {
     let peer = from.ip().to_string();
     match merge(cx, liveness, remote, Side::Request) {
-        Ok(()) => cx.troubles.repeats.over(Trouble::PushPull, &peer),
-        Err(reason) if cx.troubles.repeats.again(Trouble::PushPull, &peer) => {
+        Ok(()) => cx.peer_errors.repeats.over(PeerError::PushPull, &peer),
+        Err(reason) if cx.peer_errors.repeats.again(PeerError::PushPull, &peer) => {
             error!(target: "memberlist", "Failed push/pull merge: {reason} from={from}");
         }
         Err(_) => {}
@@ -166,7 +167,7 @@ fn merge(
     liveness.is_catching_up = is_only_behind(cx, &liveness.view.members, remote);
     // Updates that are spreading now may miss both this list and this node, which few members know yet. A restarted node
     // asks several members anyway.
-    if liveness.is_catching_up && cx.above.unmet().is_empty() {
+    if liveness.is_catching_up && cx.delegate.unmet().is_empty() {
         let at = cx.now + cx.config.profile.gossip_interval * SETTLING;
         cx.timers.set(at, Timer::AfterJoin);
     }
@@ -176,8 +177,8 @@ fn merge(
     liveness.is_catching_up = false;
     match side {
         _ if remote.user_state.is_empty() => {}
-        Side::Request => cx.above.merge_request(cx.now, remote.user_state),
-        Side::Reply { ignore_old } => cx.above.merge_state(cx.now, remote.user_state, ignore_old),
+        Side::Request => cx.delegate.merge_request(cx.now, remote.user_state),
+        Side::Reply { ignore_old } => cx.delegate.merge_state(cx.now, remote.user_state, ignore_old),
     }
     Ok(())
 }
@@ -197,7 +198,7 @@ fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) ->
         return false;
     }
     let unlisted = unlisted(cx, members, remote);
-    unlisted.len() < RANGES_FROM && unlisted.iter().all(|name| cx.above.remembers(name))
+    unlisted.len() < RANGES_FROM && unlisted.iter().all(|name| cx.delegate.remembers(name))
 }
 
 /// Returns true if the answer to a push/pull lacks so many live members that they may have been merged without a
@@ -251,7 +252,7 @@ fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeStat
                 && liveness.view.members.find(node.name).is_none()
                 && let Some(addr) = RawAddr::from_bytes(node.addr)
             {
-                cx.above.unknown_suspect(Facts {
+                cx.delegate.unknown_suspect(Facts {
                     name: node.name.into(),
                     addr,
                     port: node.port,
@@ -278,9 +279,9 @@ fn note_refused_nodes(cx: &mut Context<'_>, nodes: &RefusedNodes<'_>) {
     let Some((name, reason)) = &nodes.first else {
         return;
     };
-    cx.troubles.refused += nodes.count;
-    cx.troubles.unheld += 1;
-    if cx.troubles.unheld.is_power_of_two() {
+    cx.peer_errors.refused += nodes.count;
+    cx.peer_errors.lists_with_refused_nodes += 1;
+    if cx.peer_errors.lists_with_refused_nodes.is_power_of_two() {
         // If the name is not text, only the reason is logged.
         let name = match name.is_empty() {
             true => String::new(),

@@ -34,8 +34,8 @@ impl List {
     fn expected(cx: &Context<'_>, members: &Members) -> List {
         List {
             nodes: listed(members).cloned().collect(),
-            state: cx.above.local_state(false),
-            unmet: cx.above.unmet(),
+            state: cx.delegate.local_state(false),
+            unmet: cx.delegate.unmet(),
         }
     }
 
@@ -59,7 +59,7 @@ pub fn are_on(cx: &Context<'_>) -> bool {
 
 /// Returns true if this node knows enough members for digests to save anything.
 pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
-    are_on(cx) && (members.len() >= RANGES_FROM || members.len() + cx.above.unmet().len() >= RANGES_FROM)
+    are_on(cx) && (members.len() >= RANGES_FROM || members.len() + cx.delegate.unmet().len() >= RANGES_FROM)
 }
 
 /// A ping that any node answers, and that tells it nothing about this node.
@@ -91,7 +91,7 @@ pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: 
 
 fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr, round: u32) {
     let is_read_only = matches!(exchange, Exchange::Look(..));
-    let (me, event_floor) = (Subject::member(&cx.config.facts.name), cx.above.event_floor());
+    let (me, event_floor) = (Subject::member(&cx.config.facts.name), cx.delegate.event_floor());
     let expected = List::expected(cx, members);
     let mut contents = expected.contents();
     contents.retain_events(|ltime| ltime >= event_floor);
@@ -135,8 +135,8 @@ pub fn answer(
 ) -> Option<Vec<u8>> {
     let layout = Layout::of(request).filter(|_| are_on(cx))?;
     let state = cx
-        .above
-        .local_state(cx.above.wants_older_events(asked.user_state));
+        .delegate
+        .local_state(cx.delegate.wants_older_events(asked.user_state));
     let mut contents = contents_of(listed(members), &state);
     contents.retain_events(|ltime| ltime >= request.event_floor);
     let summaries = contents.summaries(layout);
@@ -151,7 +151,7 @@ pub fn answer(
     contents.retain(|subject| verdicts[layout.range(subject)] == SENT);
     let ranges = Ranges {
         verdicts: &verdicts,
-        event_floor: cx.above.event_floor(),
+        event_floor: cx.delegate.event_floor(),
         ..Ranges::default()
     };
     Some(encode(contents, asked.join, ranges))
@@ -191,7 +191,7 @@ impl Request {
         })
     }
 
-    /// The peer's list, without the deferred ranges. `state` receives the state of the layer above.
+    /// The peer's list, without the deferred ranges. `state` receives the state of the delegate.
     pub fn restore<'a>(&'a self, reply: &Reply<'a>, state: &'a mut Vec<u8>) -> PushPull<'a> {
         let mut same = self.expected.contents();
         same.retain_hashed();
@@ -220,7 +220,7 @@ impl Request {
     }
 
     fn push_missing(&self, cx: &mut Context<'_>, members: &Members, reply: &Reply<'_>, announced: u64) {
-        let (layout, state) = (self.layout, cx.above.local_state(false));
+        let (layout, state) = (self.layout, cx.delegate.local_state(false));
         let mut contents = contents_of(listed(members), &state);
         contents.retain(|subject| reply.ranges.verdicts[layout.range(subject)] == SENT);
         contents.retain_events(|ltime| ltime >= reply.ranges.event_floor);

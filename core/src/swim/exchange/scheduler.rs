@@ -44,15 +44,15 @@ pub fn sync(cx: &mut Context<'_>, members: &Members, reason: SyncReason, peer: P
     if !ranges::are_worthwhile(cx, members) {
         return full_list::start(cx, members, &peer);
     }
-    let plain = ranges::anonymous_ping(cx.questions.next());
+    let plain = ranges::anonymous_ping(cx.questions.next_seq_no());
     cx.dial(Exchange::Offer(peer), to, plain, cx.config.profile.tcp_timeout);
 }
 
 fn choose(cx: &mut Context<'_>, members: &Members, peer: Peer<'_>) -> Option<Arc<Facts>> {
     match peer {
         Peer::Member(facts) => Some(Arc::clone(facts)),
-        Peer::At(addr) if members.has_others() || !cx.above.sought().is_empty() => {
-            let sought = cx.above.sought();
+        Peer::At(addr) if members.has_others() || !cx.delegate.sought().is_empty() => {
+            let sought = cx.delegate.sought();
             let mut known = members.iter().map(|record| &record.facts).chain(&sought);
             let facts = known.find(|facts| facts.socket() == addr && !cx.is_me(&facts.name));
             Some(facts.cloned().unwrap_or_else(|| full_list::stand_in(cx, addr)))

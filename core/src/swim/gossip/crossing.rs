@@ -105,13 +105,13 @@ impl Crossing {
         self.elsewhere.contains(id) && self.unwatched.as_ref().is_some_and(is_watched)
     }
 
-    /// Returns true if a packet to this address may carry broadcasts of the layer above. New messages have to cross
+    /// Returns true if a packet to this address may carry broadcasts of the delegate. New messages have to cross
     /// before they go into other packets, because only their first send crosses.
     pub fn may_tell(&self, cx: &Context<'_>, to: SocketAddr) -> bool {
-        self.sites.is_empty() || (self.is_split || self.home.has_address(to)) && !cx.above.has_due(NEW)
+        self.sites.is_empty() || (self.is_split || self.home.has_address(to)) && !cx.delegate.has_due(NEW)
     }
 
-    /// Notes a message of the layer above that has arrived from this address.
+    /// Notes a message of the delegate that has arrived from this address.
     pub fn note(&mut self, from: SocketAddr, message: &[u8]) {
         if self.sites.is_empty() {
             return;
@@ -124,7 +124,7 @@ impl Crossing {
         self.links.note(from, hash);
     }
 
-    /// Stops repeating the messages of the layer above for which `stays` returns false.
+    /// Stops repeating the messages of the delegate for which `stays` returns false.
     pub(crate) fn retain(&mut self, stays: impl Fn(&[u8]) -> bool) {
         self.links.retain(stays);
     }
@@ -173,14 +173,14 @@ impl Crossing {
     /// Makes the first send of each new message: to the next host of this site, as without sites, and to the other
     /// sites that get it from this node. Returns the number of packets, without their copies.
     pub fn send_new(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) -> usize {
-        if self.sites.is_empty() || !cx.above.has_due(NEW) {
+        if self.sites.is_empty() || !cx.delegate.has_due(NEW) {
             return 0;
         }
         let next = self.ring_at_home(members, relays, 1);
         let mut packets = 0;
-        while cx.above.has_due(NEW) {
+        while cx.delegate.has_due(NEW) {
             let mut packet = new_packet(cx);
-            cx.above.fill(&mut packet, NEW);
+            cx.delegate.fill(&mut packet, NEW);
             if packet.is_empty() {
                 break;
             }

@@ -29,8 +29,8 @@ use queue::{GossipQueue, Pace, Subject, Token};
 use stretch::Stretch;
 use waves::Waves;
 
-/// In one packet of this number, the broadcasts of the layer above come first. So a storm of membership
-/// messages does not delay them.
+/// In one packet of this number, the broadcasts of the delegate come first. So a storm of membership messages does
+/// not delay them.
 const ABOVE_FIRST_EVERY: u32 = 4;
 
 /// The default number of neighbours on the ring that take turns as one target of each round.
@@ -65,8 +65,8 @@ pub struct Sender {
     waves: Waves,
     /// True while the time between rounds is shorter, because this node leaves.
     hurries: bool,
-    /// The number of packets that were filled. It determines whether the broadcasts of this layer or those of
-    /// the layer above come first in a packet.
+    /// The number of packets that were filled. It determines whether the broadcasts of this layer or those of the
+    /// delegate come first in a packet.
     packets: u32,
 }
 
@@ -201,7 +201,7 @@ impl Sender {
             Layers::Swim
         };
         self.fill(cx, members, &mut packet, Pace { part, lane: None }, layers);
-        cx.above.send(to, packet.finish(), false);
+        cx.delegate.send(to, packet.finish(), false);
     }
 
     /// Pings a member, and fills the packet with gossip.
@@ -210,8 +210,7 @@ impl Sender {
         self.send(cx, members, to.socket(), |out| ping.encode(out));
     }
 
-    /// Fills a packet with broadcasts of the SWIM layer and the layer above. Returns true if a due message
-    /// did not fit.
+    /// Fills a packet with broadcasts of the SWIM layer and the delegate. Returns true if a due message did not fit.
     fn fill(
         &mut self,
         cx: &mut Context<'_>,
@@ -224,15 +223,15 @@ impl Sender {
         match layers {
             Layers::Both => {}
             Layers::Swim => return self.queue.fill(packet, limit, pace),
-            Layers::Above => return cx.above.fill(packet, pace),
+            Layers::Above => return cx.delegate.fill(packet, pace),
         }
         self.packets = self.packets.wrapping_add(1);
         if self.packets.is_multiple_of(ABOVE_FIRST_EVERY) {
-            let is_short = cx.above.fill(packet, pace);
+            let is_short = cx.delegate.fill(packet, pace);
             self.queue.fill(packet, limit, pace) | is_short
         } else {
             let is_short = self.queue.fill(packet, limit, pace);
-            cx.above.fill(packet, pace) | is_short
+            cx.delegate.fill(packet, pace) | is_short
         }
     }
 }

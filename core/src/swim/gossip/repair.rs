@@ -23,7 +23,7 @@ const AGREEING: u32 = 3;
 /// While all acks agree, only one of this number of push/pulls may go to another site.
 const FAR_PUSH_PULLS: u32 = 4;
 
-/// The length of the members' digest in bytes. The digest of the layer above follows.
+/// The length of the members' digest in bytes. The digest of the delegate follows.
 const MEMBERS_DIGEST: usize = 4;
 
 /// Decides from the digests in acks whether this node should exchange states with a peer.
@@ -96,7 +96,7 @@ impl Repair {
     /// as well, while this node has learned nothing in between. A node that has just started does not wait for this,
     /// because its neighbours may be just as new.
     pub fn compare(&mut self, cx: &Context<'_>, members: &mut Members, theirs: &[u8]) -> bool {
-        let Some((digest, above)) = theirs.split_first_chunk::<MEMBERS_DIGEST>() else {
+        let Some((digest, delegate_digest)) = theirs.split_first_chunk::<MEMBERS_DIGEST>() else {
             // Serf sends no digest. Its members get their repairs from regular push/pulls.
             self.agreed = None;
             return false;
@@ -105,7 +105,7 @@ impl Repair {
         if profile.behaves_as_serf() {
             return false;
         }
-        if u32::from_be_bytes(*digest) == members.digest() && cx.above.agrees(above) {
+        if u32::from_be_bytes(*digest) == members.digest() && cx.delegate.agrees(delegate_digest) {
             self.differed = None;
             self.pause = Duration::ZERO;
             self.agreed = self.agreed.map(|acks| acks.saturating_add(1));
@@ -157,7 +157,7 @@ impl Repair {
 pub fn events_differ(cx: &Context<'_>, theirs: &[u8]) -> bool {
     theirs
         .get(MEMBERS_DIGEST..)
-        .is_some_and(|events| !cx.above.agrees(events))
+        .is_some_and(|events| !cx.delegate.agrees(events))
 }
 
 /// The digest of all that this node knows, for an ack. It is empty if repair is off.
@@ -166,7 +166,7 @@ pub fn own_digest(cx: &Context<'_>, members: &mut Members) -> Vec<u8> {
         return Vec::new();
     }
     let mut digest = members.digest().to_be_bytes().to_vec();
-    cx.above.write_digest(&mut digest);
+    cx.delegate.write_digest(&mut digest);
     digest
 }
 

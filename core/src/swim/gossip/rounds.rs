@@ -32,17 +32,17 @@ impl Sender {
         self.waves.schedule(cx, members, self.waiting(cx, members));
     }
 
-    /// Returns true if a broadcast of the SWIM layer or of the layer above waits.
+    /// Returns true if a broadcast of the SWIM layer or of the delegate waits.
     fn has_news(&self, cx: &Context<'_>) -> bool {
-        !self.queue.is_empty() || !cx.above.is_quiet()
+        !self.queue.is_empty() || !cx.delegate.is_quiet()
     }
 
     /// Returns true if all queued messages are routine updates, and this node is not leaving.
     fn has_only_routine(&self, cx: &Context<'_>, members: &Members) -> bool {
         let (part, limit) = (Part::All, self.retransmit_limit(cx, members));
         let pace = Pace { part, lane: None };
-        let has_pressing = self.queue.has_pressing(pace, limit) || cx.above.has_pressing(pace);
-        !(has_pressing || cx.above.has_urgent(pace) || self.hurries)
+        let has_pressing = self.queue.has_pressing(pace, limit) || cx.delegate.has_pressing(pace);
+        !(has_pressing || cx.delegate.has_urgent(pace) || self.hurries)
     }
 
     /// The messages that may be sent in a wave.
@@ -55,12 +55,12 @@ impl Sender {
             })
         };
         let limit = self.retransmit_limit(cx, members);
-        let any = find(&|pace| self.queue.has_due(pace, limit) || cx.above.has_due(pace));
-        let has_pressing = |pace| self.queue.has_pressing(pace, limit) || cx.above.has_pressing(pace);
+        let any = find(&|pace| self.queue.has_due(pace, limit) || cx.delegate.has_due(pace));
+        let has_pressing = |pace| self.queue.has_pressing(pace, limit) || cx.delegate.has_pressing(pace);
         Waiting {
             any,
             pressing: any.and_then(|_| find(&has_pressing)),
-            urgent: any.and_then(|_| find(&|pace| cx.above.has_urgent(pace))),
+            urgent: any.and_then(|_| find(&|pace| cx.delegate.has_urgent(pace))),
         }
     }
 
@@ -75,8 +75,7 @@ impl Sender {
             id != me && !relays.is_far(id) && matches!(record.state, State::Alive | State::Suspect)
         });
         if targets.is_empty() {
-            // There is no living member that this node reaches, so the next wave waits for one gossip
-            // interval.
+            // There is no live member that this node reaches, so the next wave waits for one gossip interval.
             return self.waves.postpone(cx.now + cx.config.profile.gossip_interval);
         }
         let part = Part::Early(waves::share(cx, members, is_repeated));

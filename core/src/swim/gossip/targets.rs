@@ -21,9 +21,9 @@ pub(super) struct Sent {
 }
 
 impl Sender {
-    /// Sends the due messages to these targets. If the cluster has sites, only the messages of the SWIM layer
-    /// go to these targets. The messages of the layer above go to members of this site, and their first send
-    /// crosses to the other sites.
+    /// Sends the due messages to these targets. If the cluster has sites, only the messages of the SWIM layer go to
+    /// these targets. The messages of the delegate go to members of this site, and their first send crosses to the
+    /// other sites.
     pub(super) fn spread(
         &mut self,
         cx: &mut Context<'_>,
@@ -42,15 +42,15 @@ impl Sender {
         };
         let mut sent = self.tell(cx, members, ring, targets, part, layers);
         sent.packets += crossed;
-        if layers == Layers::Swim && !cx.above.is_quiet() {
-            let above = self.tell_site(cx, members, relays, !ring.is_empty(), part);
-            sent.packets += above.packets;
-            sent.is_short |= above.is_short;
+        if layers == Layers::Swim && !cx.delegate.is_quiet() {
+            let at_site = self.tell_site(cx, members, relays, !ring.is_empty(), part);
+            sent.packets += at_site.packets;
+            sent.is_short |= at_site.is_short;
         }
         sent
     }
 
-    /// Sends the due messages of the layer above to hosts of this node's site.
+    /// Sends the due messages of the delegate to hosts of this node's site.
     fn tell_site(
         &mut self,
         cx: &mut Context<'_>,
@@ -74,7 +74,7 @@ impl Sender {
         let mut sent = Sent::default();
         for _ in 0..profile.gossip_nodes {
             let mut packet = crossing::new_packet(cx);
-            sent.is_short |= cx.above.fill(&mut packet, Pace { part, lane: None });
+            sent.is_short |= cx.delegate.fill(&mut packet, Pace { part, lane: None });
             sent.packets += usize::from(!packet.is_empty());
         }
         sent

@@ -264,12 +264,12 @@ fn an_address_is_judged_again_when_its_member_is_back() {
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 1));
-    lab.shared.troubles.repeats.over(Trouble::Address, "b");
+    lab.shared.peer_errors.repeats.over(PeerError::Address, "b");
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 2));
     assert_eq!(
-        lab.shared.troubles.repeats.remembered(),
+        lab.shared.peer_errors.repeats.remembered(),
         0,
         "nothing is new about it"
     );
@@ -277,7 +277,7 @@ fn an_address_is_judged_again_when_its_member_is_back() {
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 3));
-    assert_eq!(lab.shared.troubles.repeats.remembered(), 1);
+    assert_eq!(lab.shared.peer_errors.repeats.remembered(), 1);
 }
 
 fn bytes(alive: Alive<'_>) -> Vec<u8> {

@@ -18,14 +18,14 @@ impl Liveness {
             }
         }
         if !self.cut_off.is_told() {
-            cx.above.isolation_changed(cx.now, true);
+            cx.delegate.isolation_changed(cx.now, true);
         }
     }
 
     /// Ends a withdrawal. The caller must announce this node.
     pub fn end_withdrawal(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.view.members.is_withdrawn) && !self.cut_off.is_told() {
-            cx.above.isolation_changed(cx.now, false);
+            cx.delegate.isolation_changed(cx.now, false);
         }
     }
 

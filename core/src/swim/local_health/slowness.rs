@@ -152,7 +152,7 @@ impl Slowness {
         if profile.late_ack_max.is_zero() {
             return None;
         }
-        let usual = cx.above.round_trip(&facts.name);
+        let usual = cx.delegate.round_trip(&facts.name);
         let usual = usual.or_else(|| self.round_trips.longest());
         let late = usual.map_or(profile.late_ack_max, |rtt| {
             rtt.saturating_mul(profile.late_ack_mult)

@@ -41,7 +41,7 @@ pub struct Facts {
     pub addr: RawAddr,
     /// The node's gossip port.
     pub port: u16,
-    /// The node's metadata. Only the layer above reads it: Serf's tags.
+    /// The node's metadata. Only the delegate reads it: Serf's tags.
     pub meta: Box<[u8]>,
     /// The protocol versions: minimum, maximum and current version of memberlist, then of Serf.
     pub vsn: [u8; 6],
@@ -177,8 +177,8 @@ pub struct Members {
     /// The members on the ring with their places. Members in `changed` may be missing here, or may be here
     /// although they are gone.
     ring: Arc<Vec<(Place, NodeId)>>,
-    /// Members that may have changed since `sum` and `ring` were updated. While a cluster of a thousand
-    /// forms, updating both after each change would take a fifth and an eighth of the processor time.
+    /// Members that may have changed since `sum` and `ring` were updated. While a cluster of a thousand forms,
+    /// updating both after each change would take a fifth and an eighth of the CPU time.
     changed: IdSet<Record>,
     /// `None` until [`Members::update_sites`] is called.
     census: Option<Census>,

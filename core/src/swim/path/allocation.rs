@@ -13,7 +13,7 @@ use super::server::{datagram, tell};
 use super::tunnel::Tunnel;
 use crate::addr::RawAddr;
 use crate::swim::questions::{Exchange, Purpose};
-use crate::swim::{Context, Trouble, encoded};
+use crate::swim::{Context, PeerError, encoded};
 use crate::time::Time;
 use crate::timers::Backoff;
 use crate::wire::ext::{GuestMessage, Visit, Welcome};
@@ -220,7 +220,7 @@ impl Allocation {
         }
         if self.unanswered > 0 && !self.is_pinged {
             // An answer tells a host that is no gateway from one that is not there.
-            let seq_no = cx.questions.ask(Purpose::Gateway);
+            let seq_no = cx.questions.open(Purpose::Gateway);
             let plain = encoded(|out| {
                 let ping = crate::wire::Ping {
                     seq_no,
@@ -230,7 +230,7 @@ impl Allocation {
                 };
                 ping.encode(out)
             });
-            cx.above.send(self.gateway, plain, false);
+            cx.delegate.send(self.gateway, plain, false);
         }
         if let Some(given) = self.given {
             self.check_port(cx, given, &refresh);
@@ -289,9 +289,9 @@ impl Allocation {
         let is_own = self.number.wrapping_sub(refresh.number) < UNDER_WAY && self.given.is_some();
         if is_own {
             (self.port_checks, self.is_open) = (0, true);
-            cx.troubles
+            cx.peer_errors
                 .repeats
-                .over(Trouble::Gateway, &self.gateway.to_string());
+                .over(PeerError::Gateway, &self.gateway.to_string());
         }
     }
 
@@ -348,5 +348,5 @@ impl Allocation {
 /// Returns true if a trouble with this gateway is worth a log line. A gateway that is no help is tried again and again.
 fn is_news(cx: &mut Context<'_>, gateway: SocketAddr) -> bool {
     let gateway = gateway.to_string();
-    cx.troubles.repeats.again(Trouble::Gateway, &gateway)
+    cx.peer_errors.repeats.again(PeerError::Gateway, &gateway)
 }

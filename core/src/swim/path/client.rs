@@ -425,7 +425,7 @@ impl Via {
         let distance = |gateway: &SocketAddr| {
             let member = members.iter().find(|record| record.facts.socket() == *gateway);
             member
-                .and_then(|record| cx.above.round_trip(&record.facts.name))
+                .and_then(|record| cx.delegate.round_trip(&record.facts.name))
                 .unwrap_or(Duration::MAX)
         };
         if let Some(gateway) = first.or_else(|| others.into_iter().min_by_key(distance)) {
@@ -559,7 +559,7 @@ impl Via {
         reply: &[u8],
     ) -> Option<(ExchangeId, SocketAddr, Vec<u8>)> {
         let gateway = self.gateway().filter(|_| stream.0 & RELAYED != 0)?;
-        let id = questions.dial(Exchange::UserMessage(gateway));
+        let id = questions.open_exchange(Exchange::UserMessage(gateway));
         Some((id, gateway, relayed_stream(stream.0 & !RELAYED, reply)))
     }
 }

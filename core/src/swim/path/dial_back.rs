@@ -92,7 +92,7 @@ impl DialBacks {
                 reached,
                 ..DialBack::default()
             };
-            cx.above.reply(stream, on_stream(answer));
+            cx.delegate.reply(stream, on_stream(answer));
         }
     }
 

@@ -105,7 +105,7 @@ impl Path {
         if let Some(Ok(GuestMessage::DialBack(dial_back))) = &own
             && let Some(answer) = self.address.recognise(dial_back)
         {
-            return cx.above.reply(stream, answer);
+            return cx.delegate.reply(stream, answer);
         }
         if self.address.is_missing() {
             return;

@@ -90,7 +90,7 @@ impl Nearby {
             record.is_some_and(|record| !record.state.is_gone() && record.facts.socket() == at)
         };
         let sought =
-            LazyCell::new(|| BTreeSet::from_iter(cx.above.sought().iter().map(|facts| facts.socket())));
+            LazyCell::new(|| BTreeSet::from_iter(cx.delegate.sought().iter().map(|facts| facts.socket())));
         let routes = self.routes.iter().filter(|(at, route)| match route.is_living() {
             true => !lives_at(&route.name, **at),
             false => !sought.contains(at),
@@ -109,7 +109,7 @@ impl Nearby {
     fn find_at(&mut self, cx: &mut Context<'_>, members: &Members, counts: impl Fn(&SocketAddr) -> bool) {
         self.successors.retain(|at, _| !counts(at));
         let mut known = BTreeMap::new();
-        let sought = cx.above.sought();
+        let sought = cx.delegate.sought();
         let living = members.iter().filter(|record| !record.state.is_gone());
         // A living member comes last, because it may have the address of a failed one.
         let all = sought.iter().map(|facts| (facts, false));

@@ -24,7 +24,7 @@ use crate::hash::stable_hash;
 use crate::swim::delegate::StreamId;
 use crate::swim::members::{Members, State};
 use crate::swim::timers::Timer;
-use crate::swim::{Context, Trouble, encoded};
+use crate::swim::{Context, PeerError, encoded};
 use crate::time::Time;
 use crate::wire::ext::{DialBack, GuestMessage, Parcel, Visit, Welcome};
 use crate::wire::message::{Message, StreamMessage};
@@ -351,7 +351,7 @@ impl Gateway {
             .port_of(request.node)
             .or_else(|| self.keep_port(cx, members, request))
         else {
-            if cx.troubles.repeats.again(Trouble::Guest, request.node) {
+            if cx.peer_errors.repeats.again(PeerError::Guest, request.node) {
                 warn!(target: "memberlist", "No free port for the guest {}: ports {first} to {last} are all \
                     allocated; widen gateway_ports", request.node);
             }
@@ -376,7 +376,7 @@ impl Gateway {
                 }
                 Verdict::Waits(pass) => return answer(cx, from, request.number, Ok(0), pass, ends),
                 Verdict::IsAnother => {
-                    if cx.troubles.repeats.again(Trouble::Conflict, request.node) {
+                    if cx.peer_errors.repeats.again(PeerError::Conflict, request.node) {
                         warn!(target: "memberlist", "Two guests are named {}: the one at {:?} keeps the port, and \
                             the one at {from} is refused", request.node, guest.route);
                     }
@@ -397,7 +397,7 @@ impl Gateway {
             return answer(cx, from, request.number, Ok(0), 0, ends);
         }
         for (is_closed, transport) in [(request.closed_udp, "UDP"), (request.closed_tcp, "TCP")] {
-            if is_closed && cx.troubles.repeats.again(Trouble::Guest, request.node) {
+            if is_closed && cx.peer_errors.repeats.again(PeerError::Guest, request.node) {
                 warn!(target: "memberlist", "The guest {} cannot reach its port {port} on this gateway over \
                     {transport}: open ports {first} to {last} (gateway_ports) in the firewall", request.node);
             }
@@ -483,7 +483,7 @@ impl Gateway {
             let answered = waiting.stream;
             self.waiting.remove(&relayed.id);
             if let Some(stream) = answered {
-                cx.above.reply(stream, relayed.message.to_vec());
+                cx.delegate.reply(stream, relayed.message.to_vec());
             }
             return;
         }
@@ -496,7 +496,7 @@ impl Gateway {
             message: &std::mem::take(&mut waiting.message),
         };
         let inner = encoded(|out| relayed.encode(out));
-        cx.above
+        cx.delegate
             .reply(stream, encoded(|out| StreamMessage::User(&inner).encode(out)));
         if is_over {
             self.waiting.remove(&relayed.id);
@@ -630,7 +630,7 @@ fn call(cx: &mut Context<'_>, to: SocketAddr, id: u64) {
 
 /// Sends one of these messages by datagram.
 pub(super) fn tell(cx: &mut Context<'_>, to: SocketAddr, message: &GuestMessage<'_>) {
-    cx.above.send(to, datagram(message), false);
+    cx.delegate.send(to, datagram(message), false);
 }
 
 pub(super) fn datagram(message: &GuestMessage<'_>) -> Vec<u8> {

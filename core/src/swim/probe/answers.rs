@@ -14,7 +14,7 @@ use crate::swim::probe::amplification::AnswerLimits;
 use crate::swim::questions::{Purpose, RelayedPing};
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
-use crate::swim::{Context, Trouble, encoded};
+use crate::swim::{Context, PeerError, encoded};
 use crate::wire::message::{Ack, IndirectPing, Nack, Ping};
 use crate::wire::ranges::ACCEPTS_RANGES;
 
@@ -52,7 +52,7 @@ impl Answers {
         if is_at(&view.members, ping.source_node, to) {
             let ack = Ack {
                 seq_no,
-                payload: &cx.above.ack_payload(),
+                payload: &cx.delegate.ack_payload(),
                 digest: &repair::own_digest(cx, &mut view.members),
                 turn,
             };
@@ -60,7 +60,7 @@ impl Answers {
         }
         let plain = encoded(|out| bare_ack(seq_no).encode(out));
         if self.may_send(cx, to, plain.len()) {
-            cx.above.send(to, plain, false);
+            cx.delegate.send(to, plain, false);
         }
     }
 
@@ -94,7 +94,7 @@ impl Answers {
         if !is_member && !self.may_send(cx, reply_to, LONGEST_RELAYED) {
             return;
         }
-        let seq_no = cx.questions.ask(Purpose::Relay(RelayedPing {
+        let seq_no = cx.questions.open(Purpose::Relay(RelayedPing {
             is_member,
             reply_to,
             seq_no: ping.seq_no,
@@ -116,7 +116,7 @@ impl Answers {
         let View { members, sender, .. } = view;
         if let Some(record) = members.by_name(ping.node).filter(is_wanted) {
             sender.ping(cx, members, &record.facts, seq_no);
-        } else if cx.is_news(members, Trouble::Relay, ping.node) {
+        } else if cx.should_log(members, PeerError::Relay, ping.node) {
             error!(target: "memberlist", "Did not ping '{}' for {from}: no such member at that address", ping.node);
         }
     }
@@ -135,7 +135,7 @@ pub fn end_relay(cx: &mut Context<'_>, view: &mut View, seq_no: u32, is_ack: boo
     if relay.is_member {
         view.send(cx, relay.reply_to, |out| out.extend_from_slice(&plain));
     } else {
-        cx.above.send(relay.reply_to, plain, false);
+        cx.delegate.send(relay.reply_to, plain, false);
     }
 }
 
@@ -153,7 +153,7 @@ pub fn answer_stream_ping(
         ..bare_ack(ping.seq_no)
     };
     let plain = encoded(|out| ack.encode(out));
-    cx.above.reply(stream, plain);
+    cx.delegate.reply(stream, plain);
 }
 
 /// Returns true if a ping is for this node. If the ping has another name, its sender lists another member at
@@ -161,8 +161,8 @@ pub fn answer_stream_ping(
 pub fn is_for_me(cx: &mut Context<'_>, members: &Members, from: SocketAddr, ping: &Ping<'_>) -> bool {
     let is_mine = ping.node.is_empty() || cx.is_me(ping.node);
     if !is_mine {
-        cx.troubles.refused += 1;
-        if cx.is_news(members, Trouble::Ping, ping.node) {
+        cx.peer_errors.refused += 1;
+        if cx.should_log(members, PeerError::Ping, ping.node) {
             warn!(target: "memberlist", "Got ping for unexpected node '{}' from={from}", ping.node);
         }
     }
@@ -181,7 +181,7 @@ pub fn is_from_itself(cx: &Context<'_>, ping: &Ping<'_>) -> bool {
 fn note_pinger(cx: &mut Context<'_>, to: SocketAddr, ping: &Ping<'_>) {
     let pinger = ping.source_node;
     if cx.is_me(ping.node) && !pinger.is_empty() && !cx.is_me(pinger) {
-        cx.above.pinged(cx.now, pinger, to);
+        cx.delegate.pinged(cx.now, pinger, to);
     }
 }
 

@@ -21,13 +21,13 @@ use super::failure::Cause;
 use super::liveness::Liveness;
 use super::local_health::slowness::OVERLOAD_INTERVAL;
 use super::members::{Facts, NodeId, State};
-use super::questions::{Answer, Purpose};
+use super::questions::{Purpose, StreamPingResult};
 use super::timers::Timer;
 use super::view::View;
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::probe::turns::Turns;
 use crate::swim::suspects::suspicion::Asked;
-use crate::swim::{Context, SyncReason, Trouble};
+use crate::swim::{Context, PeerError, SyncReason};
 use crate::time::Time;
 use crate::wire::message::{Ack, Suspect};
 
@@ -194,7 +194,7 @@ impl Prober {
             return;
         };
         let (facts, state, incarnation) = (Arc::clone(&record.facts), record.state, record.incarnation);
-        let seq_no = cx.questions.ask(Purpose::Probe);
+        let seq_no = cx.questions.open(Purpose::Probe);
         let health = cx.slowness.health_score();
         cx.measures.degraded_probes += u64::from(health > 0);
         let interval = pace.interval.saturating_mul(health + 1);
@@ -227,7 +227,7 @@ impl Prober {
         }
         if state == State::Alive || !cx.config.profile.refinements.buddy {
             view.ping(cx, &facts, seq_no);
-            cx.above.probed(cx.now, &facts);
+            cx.delegate.probed(cx.now, &facts);
         } else {
             cx.ping_suspect(&facts, incarnation, seq_no);
         }
@@ -373,21 +373,23 @@ impl Prober {
         cx: &mut Context<'_>,
         liveness: &mut Liveness,
         seq_no: u32,
-        answer: Answer,
+        answer: StreamPingResult,
     ) {
         let Some(probe) = self.probe(seq_no) else { return };
         probe.stream = StreamPing::Idle;
         match answer {
-            Answer::Ack => {
+            StreamPingResult::Ack => {
                 probe.stream = StreamPing::Answered;
                 liveness.note_heard(cx, probe.facts.socket());
             }
-            Answer::Other => debug!(target: "memberlist", "Fallback ping of {} got no ack", probe.facts.name),
-            Answer::Failed(failure) => {
+            StreamPingResult::NoAck => {
+                debug!(target: "memberlist", "Fallback ping of {} got no ack", probe.facts.name)
+            }
+            StreamPingResult::Failed(failure) => {
                 debug!(target: "memberlist", "Failed fallback ping: {failure}");
                 // If this host's system refused to send the ping, the same system may have refused the
                 // connection.
-                if failure.cause == Cause::Refused && !probe.unsent && cx.minds_evidence() {
+                if failure.cause == Cause::Refused && !probe.unsent && cx.uses_refusals() {
                     probe.refused = Some(cx.now);
                     self.hurry(cx, &mut liveness.view, seq_no);
                 }
@@ -400,7 +402,7 @@ impl Prober {
     fn hurry(&mut self, cx: &mut Context<'_>, view: &mut View, seq_no: u32) {
         self.ping_indirectly(cx, view, seq_no);
         if let Some(probe) = self.probe(seq_no) {
-            let late = cx.ack_time(&probe.facts);
+            let late = cx.ack_timeout(&probe.facts);
             probe.ends_at = probe.ends_at.min(cx.now + late * 2);
             cx.timers.set(probe.ends_at, Timer::ProbeDeadline(seq_no));
         }
@@ -426,7 +428,7 @@ impl Prober {
             // The many probes of neighbours would hide how far away the other members are.
             if probe.circle == Circle::All {
                 cx.slowness.round_trips.note(round_trip);
-                cx.above
+                cx.delegate
                     .ping_answered(cx.now, &probe.facts, round_trip, ack.payload);
             }
         }
@@ -439,7 +441,7 @@ impl Prober {
             let differs = view.repair.compare(cx, &mut view.members, ack.digest);
             // During a burst of events, all digests differ, so they do not show whether events are missing.
             // That is why this node also starts a push/pull when it may have missed events.
-            if differs || (ack.is_from_fyrd() && cx.above.is_exchange_due()) {
+            if differs || (ack.is_from_fyrd() && cx.delegate.is_exchange_due()) {
                 debug!(target: "memberlist", "The state of {} differs from this node's", probe.facts.name);
                 let reason = if differs {
                     SyncReason::Digest
@@ -449,7 +451,9 @@ impl Prober {
                 sync(cx, &view.members, reason, Peer::Member(&probe.facts));
             }
         }
-        cx.troubles.repeats.over(Trouble::Datagrams, &probe.facts.name);
+        cx.peer_errors
+            .repeats
+            .over(PeerError::Datagrams, &probe.facts.name);
         let target = (probe.target, &*probe.facts);
         let is_near = probe.stream == StreamPing::Answered;
         let View {
@@ -492,7 +496,7 @@ impl Prober {
         cx.questions.close(probe.seq_no);
         let name = &probe.facts.name;
         if probe.stream == StreamPing::Answered {
-            if cx.troubles.repeats.again(Trouble::Datagrams, name) {
+            if cx.peer_errors.repeats.again(PeerError::Datagrams, name) {
                 warn!(target: "memberlist", "Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured");
             }
             liveness.answered(cx, probe.target);
@@ -693,7 +697,7 @@ mod tests {
         }
         let sent = swim.detector.prober.all.probe.as_ref().unwrap().sent;
         let ack = Ack {
-            seq_no: lab.shared.questions.next() - 1,
+            seq_no: lab.shared.questions.next_seq_no() - 1,
             ..Ack::default()
         };
         for (from, answered) in [("10.0.0.1:7946", false), ("10.0.0.2:7946", true)] {

@@ -83,7 +83,7 @@ impl AfterCut {
         since: Time,
         others: Vec<Arc<Facts>>,
     ) -> bool {
-        let mut members = cx.above.failed_since(since);
+        let mut members = cx.delegate.failed_since(since);
         members.extend(others);
         if members.is_empty() || self.round == ROUNDS {
             *self = AfterCut::default();
@@ -93,7 +93,7 @@ impl AfterCut {
         self.begun = cx.now;
         let ask = |facts| Asked {
             facts,
-            seq_no: cx.questions.ask(Purpose::AfterCut),
+            seq_no: cx.questions.open(Purpose::AfterCut),
             due: cx.now,
             answered: false,
         };
@@ -222,7 +222,7 @@ mod tests {
             swim.detector.liveness.dead(&mut lab.at(at(9000)), name, 1, "me");
         }
         assert!(swim.is_isolated());
-        lab.doubts = true;
+        lab.requires_ack = true;
         lab.sent.clear();
         lab.shared.timers = Default::default();
         swim.detector
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn members_that_say_that_they_live_are_asked_as_well() {
         let (mut swim, mut lab) = start(1);
-        lab.doubts = true;
+        lab.requires_ack = true;
         for (host, name) in [(2, "n2"), (3, "n3")] {
             swim.detector
                 .liveness

@@ -52,7 +52,7 @@ impl Returns {
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let returned = Return {
             since: cx.now,
-            seq_no: cx.questions.ask(Purpose::Return(id)),
+            seq_no: cx.questions.open(Purpose::Return(id)),
             pings: 0,
             askers: ASKERS,
         };
@@ -119,7 +119,7 @@ impl Returns {
         cx.questions.close(returned.seq_no);
         cx.timers.stop(Timer::Return(id));
         if let Some(record) = members.get(id) {
-            cx.above.member_answered(cx.now, &record.facts);
+            cx.delegate.member_answered(cx.now, &record.facts);
         }
         true
     }
@@ -180,7 +180,7 @@ mod tests {
     /// A node that has just been told by "b", which was failed, that it lives; only that is of interest.
     fn returned() -> (Swim, Lab, NodeId) {
         let (mut swim, mut lab) = start(1);
-        lab.doubts = true;
+        lab.requires_ack = true;
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 1));
@@ -279,7 +279,7 @@ mod tests {
         let first_asks: Vec<u64> = (1..=200)
             .map(|seed| {
                 let (mut swim, mut lab) = start(seed);
-                lab.doubts = true;
+                lab.requires_ack = true;
                 for host in 2..=MEMBERS {
                     swim.detector
                         .liveness

@@ -23,7 +23,7 @@ use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::questions::Purpose;
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
-use crate::swim::{Context, Trouble, encoded};
+use crate::swim::{Context, PeerError, encoded};
 use crate::time::Time;
 
 /// The number of pings in one dispute. On a lossy network, a single ping tells little.
@@ -102,11 +102,11 @@ impl Disputes {
         } else {
             (*record.facts).clone()
         };
-        if cx.troubles.repeats.again(Trouble::Claim, &claimed.name) {
+        if cx.peer_errors.repeats.again(PeerError::Claim, &claimed.name) {
             info!(target: "memberlist", "{} is listed at {}:{}, but reported at {}:{}; probing {}",
                 claimed.name, record.facts.addr, record.facts.port, claimed.addr, claimed.port, asked.socket());
         }
-        let seq_no = cx.questions.ask(Purpose::Address(id));
+        let seq_no = cx.questions.open(Purpose::Address(id));
         if asked.takes_stream_pings() && !cx.config.profile.disable_tcp_pings {
             // The stream must end a little earlier than the dispute, so that its result counts.
             let timeout = cx.config.profile.probe_timeout * 3 / 4;
@@ -164,14 +164,14 @@ impl Disputes {
         let (addr, port) = (dispute.claimed.addr, dispute.claimed.port);
         let Some(record) = members.get(id) else { return };
         let (known, state) = (Arc::clone(&record.facts), record.state);
-        let is_news = cx.troubles.repeats.again(Trouble::Conflict, &known.name);
+        let is_news = cx.peer_errors.repeats.again(PeerError::Conflict, &known.name);
         if is_news {
             error!(target: "memberlist", "Conflicting address for {}. Mine: {}:{} Theirs: {addr}:{port} Old state: {state:?}",
                 known.name, known.addr, known.port);
         }
         // This node can only report a conflict between two other nodes.
         if is_news || id == members.me() {
-            cx.above.name_conflict(cx.now, &known, addr, port);
+            cx.delegate.name_conflict(cx.now, &known, addr, port);
         }
         // Members that list one of the two nodes send no gossip to the other node. But both nodes must hear
         // of the conflict. Otherwise only one of them asks for votes, and if the votes are evenly split, both
@@ -255,7 +255,7 @@ fn tell_by_chance(cx: &mut Context<'_>, members: &Members, to: SocketAddr, facts
     let chance = TELLERS / members.len() as f64;
     if cx.rng.random::<f64>() < chance {
         let plain = encoded(|out| facts.alive(incarnation).encode(out));
-        cx.above.send(to, plain, false);
+        cx.delegate.send(to, plain, false);
     }
 }
 
@@ -487,7 +487,7 @@ mod tests {
                 (
                     swim.detector.liveness.disputes.open.len(),
                     lab.sent.len(),
-                    lab.shared.troubles.refused
+                    lab.shared.peer_errors.refused
                 ),
                 (0, 0, 1)
             );

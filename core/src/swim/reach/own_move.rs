@@ -100,7 +100,7 @@ impl Calls {
             (self.asks, self.until) = (true, cx.now + MOVE_TIMEOUT);
             let (sent, due) = (0, cx.now);
             self.open
-                .insert(cx.questions.ask(Purpose::Call), Call { facts, sent, due });
+                .insert(cx.questions.open(Purpose::Call), Call { facts, sent, due });
             self.tick(cx, members);
         }
     }
@@ -146,7 +146,7 @@ impl Calls {
                 sent: 0,
                 due: cx.now,
             };
-            self.open.insert(cx.questions.ask(Purpose::Call), call);
+            self.open.insert(cx.questions.open(Purpose::Call), call);
         }
         self.tick(cx, members);
     }
@@ -248,8 +248,9 @@ impl Calls {
     }
 }
 
-/// A push/pull that lists this node as left, and in its present incarnation as alive. With `revived`, it first lists this
-/// node as alive at that old address. Otherwise it adds an update, which after a failure would hide the join from handlers.
+/// A push/pull that lists this node as left, and in its current incarnation as alive. With `revived`, it first lists
+/// this node as alive at that old address. Otherwise it adds an update, which after a failure would hide the join
+/// from handlers.
 fn move_list(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
     let before = me.incarnation.saturating_sub(1);
     // Serf compares the bytes of metadata, and reads nothing behind the tags.

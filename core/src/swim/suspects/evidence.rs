@@ -28,7 +28,7 @@ use tracing::{debug, info};
 use crate::bounds::MAX_WITNESSES;
 use crate::swim::failure::Cause;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
-use crate::swim::questions::{Answer, Purpose};
+use crate::swim::questions::{Purpose, StreamPingResult};
 use crate::swim::sites::fast_time::FastTime;
 use crate::swim::suspects::observers::Observers;
 use crate::swim::suspects::suspicion::{Asked, Evidence, Neighbours, Recheck, Suspicion};
@@ -121,8 +121,8 @@ impl Suspects {
         }
     }
 
-    /// Handles an accusation against a suspect in its present incarnation. The accusation may report a
-    /// refusal. `passed_on` is true if the accusation was broadcast already.
+    /// Handles an accusation against a suspect in its current incarnation. The accusation may report a refusal.
+    /// `passed_on` is true if the accusation was broadcast already.
     pub fn hear(
         &mut self,
         cx: &mut Context<'_>,
@@ -156,7 +156,7 @@ impl Suspects {
     /// ([`repeat_death`]). If there are many suspects, a partition has probably just healed. Then most of
     /// them are alive, and this node checks none.
     pub fn check_death(&mut self, cx: &mut Context<'_>, view: &mut View, name: &str) {
-        if !cx.minds_evidence() || self.open.len() > CROWD {
+        if !cx.uses_refusals() || self.open.len() > CROWD {
             return;
         }
         let Some(id) = view.members.find(name) else {
@@ -206,8 +206,8 @@ impl Suspects {
         if !facts.takes_stream_pings() || cx.config.profile.disable_tcp_pings {
             return;
         }
-        let late = cx.ack_time(facts);
-        let seq_no = cx.questions.ask(Purpose::Suspect(id));
+        let late = cx.ack_timeout(facts);
+        let seq_no = cx.questions.open(Purpose::Suspect(id));
         let Some(evidence) = self.evidence(id) else { return };
         evidence.looks += 1;
         evidence.due = None;
@@ -222,19 +222,25 @@ impl Suspects {
     }
 
     /// Called when the stream of a check has ended.
-    pub fn recheck_ended(&mut self, cx: &mut Context<'_>, id: NodeId, seq_no: u32, answer: &Answer) {
+    pub fn recheck_ended(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: NodeId,
+        seq_no: u32,
+        answer: &StreamPingResult,
+    ) {
         let Some(evidence) = self.evidence(id) else { return };
         let Some(look) = evidence.look.as_mut().filter(|look| look.seq_no == seq_no) else {
             return;
         };
         match answer {
-            Answer::Failed(failure) if failure.cause == Cause::Refused => {
+            StreamPingResult::Failed(failure) if failure.cause == Cause::Refused => {
                 look.refused = Some(cx.now);
                 let due = look.patient_until.max(cx.now);
                 evidence.due = Some(due);
                 cx.timers.set(due, Timer::Evidence(id));
             }
-            Answer::Ack => self.note_life(id),
+            StreamPingResult::Ack => self.note_life(id),
             // Any other result is not a refusal. The suspect then gets as much time as with Serf.
             _ => {
                 evidence.look = None;
@@ -352,7 +358,7 @@ impl Suspects {
         // Answers to earlier indirect pings may still arrive, so their sequence number is used again.
         let asked = self.evidence(id).and_then(|evidence| evidence.asked.as_ref());
         let seq_no = asked.map(|asked| asked.seq_no);
-        let seq_no = seq_no.unwrap_or_else(|| cx.questions.ask(Purpose::Suspect(id)));
+        let seq_no = seq_no.unwrap_or_else(|| cx.questions.open(Purpose::Suspect(id)));
         let (peers, _) = view.ask_relays(cx, id, &facts, seq_no);
         if let Some(evidence) = self.evidence(id) {
             let new = || Asked {
@@ -423,7 +429,7 @@ impl Suspects {
             left: Some(others.len()),
         };
         for facts in others {
-            let seq_no = cx.questions.ask(Purpose::Neighbour(id, round));
+            let seq_no = cx.questions.open(Purpose::Neighbour(id, round));
             let timeout = cx.config.profile.evidence_pause;
             cx.ping_over_stream(facts.socket(), &facts.name, seq_no, timeout);
         }
@@ -437,14 +443,14 @@ impl Suspects {
         members: &Members,
         id: NodeId,
         round: u32,
-        answer: &Answer,
+        answer: &StreamPingResult,
     ) -> bool {
         let evidence = self.evidence(id);
         let Some(evidence) = evidence.filter(|evidence| evidence.neighbours.round == round) else {
             return false;
         };
         let left = &mut evidence.neighbours.left;
-        let is_reached = !matches!(answer, Answer::Failed(failure) if failure.reached_nobody());
+        let is_reached = !matches!(answer, StreamPingResult::Failed(failure) if failure.reached_nobody());
         *left = left.filter(|_| is_reached).map(|left| left.saturating_sub(1));
         self.weigh(cx, members, id)
     }

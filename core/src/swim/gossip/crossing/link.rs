@@ -203,6 +203,6 @@ impl RingLinks {
 
 /// The time within which a message comes back from another site: there and back, and the time in which it spreads.
 fn reply_timeout(cx: &Context<'_>, host: &Facts) -> Duration {
-    let round_trip = cx.above.round_trip(&host.name).unwrap_or(ROUND_TRIP);
+    let round_trip = cx.delegate.round_trip(&host.name).unwrap_or(ROUND_TRIP);
     round_trip * 2 + cx.config.profile.gossip_interval
 }

@@ -207,13 +207,13 @@ fn a_member_that_advertises_the_wildcard_address_is_reported() {
         ..alive("b", 2, 1)
     };
     swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
-    assert!(!lab.shared.troubles.repeats.first(Trouble::Address, "b"));
+    assert!(!lab.shared.peer_errors.repeats.first(PeerError::Address, "b"));
 }
 
 #[test]
 fn an_answer_from_before_a_suspicion_does_not_announce_a_returned_member() {
     let (mut swim, mut lab) = among(&["b"]);
-    lab.doubts = true;
+    lab.requires_ack = true;
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     liveness.dead(cx, "b", 1, "c");
     liveness.handle_alive(cx, &alive("b", 2, 2));

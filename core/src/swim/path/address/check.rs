@@ -98,7 +98,7 @@ impl Check {
                 home: (addr, port),
                 standard,
                 id,
-                seq_no: cx.questions.ask(Purpose::Echo),
+                seq_no: cx.questions.open(Purpose::Echo),
                 open: gateways.len(),
                 yes: 0,
                 no: 0,
@@ -153,7 +153,7 @@ impl Check {
                     cx.test_path(Egress::Source(addr.ip()), to, plain.clone());
                 }
                 if !is_retest {
-                    cx.above.send(to, plain.clone(), false);
+                    cx.delegate.send(to, plain.clone(), false);
                 }
             }
         }

@@ -210,7 +210,7 @@ impl Watch {
             let open = self
                 .ping
                 .filter(|(seq_no, _)| cx.questions.get(*seq_no).is_some());
-            let seq_no = open.map_or_else(|| cx.questions.ask(Purpose::Watch), |(seq_no, _)| seq_no);
+            let seq_no = open.map_or_else(|| cx.questions.open(Purpose::Watch), |(seq_no, _)| seq_no);
             self.ping = Some((seq_no, cx.now));
             cx.ping(&witness, seq_no);
         }
@@ -268,7 +268,7 @@ impl Watch {
             // After an outage, the members that this node lists as alive may be the wrong ones.
             let is_sought_due = live.is_none() || self.unread > UNREAD_MAX && self.unread.is_multiple_of(2);
             let sought = if is_sought_due {
-                cx.above.sought()
+                cx.delegate.sought()
             } else {
                 Vec::new()
             };

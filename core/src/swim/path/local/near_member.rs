@@ -152,7 +152,7 @@ impl NearMember {
         follows_silence: bool,
     ) -> impl Iterator<Item = (SocketAddr, u32)> + use<> {
         self.close(cx);
-        let mut ask = || cx.questions.ask(Purpose::Nearby(announced));
+        let mut ask = || cx.questions.open(Purpose::Nearby(announced));
         let (near, far) = (ask(), self.takes_gossip.then(ask));
         if self.takes_gossip {
             cx.timers.set(cx.now + PING_TIMEOUT, Timer::Nearby(announced));

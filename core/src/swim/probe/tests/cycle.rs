@@ -113,7 +113,7 @@ impl Bench {
         self.prober.end_direct_ping(cx, &mut self.liveness, seq_no);
     }
 
-    fn end_stream(&mut self, answer: Answer) {
+    fn end_stream(&mut self, answer: StreamPingResult) {
         let seq_no = self.probe().seq_no;
         let cx = &mut self.lab.at(self.now);
         self.prober
@@ -121,7 +121,7 @@ impl Bench {
     }
 
     fn fail_stream(&mut self, cause: Cause) {
-        self.end_stream(Answer::Failed(Failure::new(cause, "failed")));
+        self.end_stream(StreamPingResult::Failed(Failure::new(cause, "failed")));
     }
 
     fn ack(&mut self, mut ack: Ack<'_>) {
@@ -242,7 +242,7 @@ fn probes_of_another_site_are_skipped_only_with_faster_site_timing_and_no_suspec
         for _ in 0..TURNS {
             bench.start(Circle::All);
         }
-        bench.lab.above.sent
+        bench.lab.delegate.sent
     };
     let count_far = |hosts: &[SocketAddr]| {
         let first_far = SocketAddr::from(([10, 0, 0, 5], 7946));
@@ -269,7 +269,7 @@ fn a_stream_ping_is_not_repeated_after_an_ack_or_a_refusal() {
     let table: [(_, Step, _); 3] = [
         ("reset", |bench| bench.fail_stream(Cause::Reset), 1),
         ("refused", |bench| bench.fail_stream(Cause::Refused), 0),
-        ("answered", |bench| bench.end_stream(Answer::Ack), 0),
+        ("answered", |bench| bench.end_stream(StreamPingResult::Ack), 0),
     ];
     for (what, step, streams) in table {
         let mut bench = Bench::probing(2);
@@ -298,7 +298,7 @@ fn a_target_is_silent_from_the_probe_timeout_until_it_answers_over_a_stream() {
     assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
     bench.now += TIMEOUT;
     assert!(bench.prober.silent_target(bench.now, seq_no).is_some());
-    bench.end_stream(Answer::Ack);
+    bench.end_stream(StreamPingResult::Ack);
     assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
 }
 
@@ -380,7 +380,7 @@ fn an_overloaded_node_extends_a_probe_only_while_its_target_may_be_restarting() 
     let table: [(_, Step, _); 3] = [
         ("silent", |_| {}, true),
         ("silent for a minute", |bench| bench.now += INTERVAL * 60, false),
-        ("answered", |bench| bench.end_stream(Answer::Ack), false),
+        ("answered", |bench| bench.end_stream(StreamPingResult::Ack), false),
     ];
     for (what, step, is_extended) in table {
         let mut bench = Bench::probing(100);
