@@ -28,7 +28,7 @@ use crate::swim::reach::after_failure::Returns;
 use crate::swim::reach::new_address::Disputes;
 use crate::swim::suspects::evidence::{self, Suspects};
 use crate::swim::suspects::outages::{DetectionTimes, Outages};
-use crate::swim::suspects::suspicion::{Asked, Suspicion};
+use crate::swim::suspects::suspicion::{IndirectProbe, Suspicion};
 use crate::time::Time;
 use crate::wire::message::{Alive, Dead, Suspect};
 
@@ -339,7 +339,7 @@ impl Liveness {
             }
             return;
         }
-        let passed_on = self.accuse(cx, suspect);
+        let was_broadcast = self.accuse(cx, suspect);
         if !cx.uses_refusals() || cx.is_me(suspect.from) {
             return;
         }
@@ -350,7 +350,9 @@ impl Liveness {
             record.is_some_and(|record| record.incarnation == suspect.incarnation)
         };
         if let Some(id) = members.find(suspect.node).filter(is_current)
-            && self.suspects.hear(cx, &mut self.view, id, suspect, passed_on)
+            && self
+                .suspects
+                .handle_accusation(cx, &mut self.view, id, suspect, was_broadcast)
         {
             self.declare_failed(cx, id);
         }
@@ -496,7 +498,7 @@ impl Liveness {
             return;
         }
         let confirmations = suspicion.confirmations();
-        cx.measures.degraded_timeouts += u64::from(confirmations < suspicion.hoped_for());
+        cx.measures.degraded_timeouts += u64::from(confirmations < suspicion.expected_confirmations());
         if let Some(record) = self.view.members.get(id) {
             let name = &record.facts.name;
             info!(target: "memberlist", "Marking {name} as failed, suspect timeout reached ({confirmations} peer confirmations)");
@@ -596,25 +598,29 @@ impl Liveness {
         cx: &mut Context<'_>,
         id: NodeId,
         at: Time,
-        asked: Asked,
+        asked: IndirectProbe,
         nacks: &[SocketAddr],
     ) {
         let (suspects, view) = (&mut self.suspects, &mut self.view);
-        if suspects.keep_asked(cx, &view.members, id, asked, nacks) || suspects.note_refusal(cx, view, id, at)
+        if suspects.adopt_indirect_probe(cx, &view.members, id, asked, nacks)
+            || suspects.note_refusal(cx, view, id, at)
         {
             self.declare_failed(cx, id);
         }
     }
 
     /// Handles a nack about a suspect: a member that was asked to ping the suspect got no answer either.
-    pub fn hear_nack(&mut self, cx: &mut Context<'_>, id: NodeId, from: SocketAddr, seq_no: u32) {
-        if self.suspects.hear_nack(cx, &self.view.members, id, from, seq_no) {
+    pub fn handle_nack(&mut self, cx: &mut Context<'_>, id: NodeId, from: SocketAddr, seq_no: u32) {
+        if self
+            .suspects
+            .handle_nack(cx, &self.view.members, id, from, seq_no)
+        {
             self.declare_failed(cx, id);
         }
     }
 
-    /// Handles the end of a stream that this node has opened to a neighbour of a suspect.
-    pub fn neighbour_ended(
+    /// Handles the end of a control ping, which tests the network path to a suspect.
+    pub fn handle_control_result(
         &mut self,
         cx: &mut Context<'_>,
         id: NodeId,
@@ -622,7 +628,10 @@ impl Liveness {
         answer: &StreamPingResult,
     ) {
         let members = &self.view.members;
-        if self.suspects.neighbour_ended(cx, members, id, round, answer) {
+        if self
+            .suspects
+            .handle_control_result(cx, members, id, round, answer)
+        {
             self.declare_failed(cx, id);
         }
     }
@@ -647,7 +656,7 @@ impl Liveness {
         warn!(target: "memberlist", "No packets from any member for {silence:?}; extending suspicion timeouts");
         let now = cx.now;
         self.suspects
-            .postpone(cx, |suspicion| suspicion.hold_up(now, silence));
+            .postpone(cx, |suspicion| suspicion.extend_after_silence(now, silence));
     }
 
     /// Call this after a pause of this process. Suspicions are extended by the time that it takes to read the
@@ -658,7 +667,7 @@ impl Liveness {
         self.disputes.extend(cx);
         let (now, grace) = (cx.now, cx.config.profile.probe_timeout);
         self.suspects
-            .postpone(cx, |suspicion| suspicion.resume(now, pause, grace));
+            .postpone(cx, |suspicion| suspicion.extend_after_pause(now, pause, grace));
     }
 
     /// Notes that this node or a peer has heard from a member at this address. If that ends a partition, the members

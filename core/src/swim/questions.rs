@@ -22,8 +22,8 @@ pub enum Purpose {
     Relay(RelayedPing),
     /// Is this suspect alive?
     Suspect(NodeId),
-    /// Can a neighbour of this suspect be reached? The number counts how often the neighbours were asked.
-    Neighbour(NodeId, u32),
+    /// Can other members be reached while this suspect refuses connections? The number is the round of control pings.
+    Control(NodeId, u32),
     /// Does this member answer at an address that another node claims?
     Address(NodeId),
     /// Is this member, which had failed, back?

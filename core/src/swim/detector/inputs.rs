@@ -52,7 +52,7 @@ impl Detector {
                 if !self.prober.handle_nack(speaker, nack.seq_no)
                     && let Some(Purpose::Suspect(id)) = cx.questions.get(nack.seq_no)
                 {
-                    liveness.hear_nack(cx, id, speaker, nack.seq_no);
+                    liveness.handle_nack(cx, id, speaker, nack.seq_no);
                 }
             }
             Message::Suspect(suspect) => {
@@ -83,7 +83,7 @@ impl Detector {
             _ if is_own => {}
             Some(Purpose::Probe) => self.prober.handle_ack(cx, liveness, from, ack),
             Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut liveness.view, ack.seq_no, true),
-            Some(Purpose::Suspect(id)) => liveness.suspects.recheck_answered(id, ack.seq_no),
+            Some(Purpose::Suspect(id)) => liveness.suspects.handle_ack(id, ack.seq_no),
             Some(Purpose::Address(id)) => liveness.disputes.answered(cx, &liveness.view.members, id),
             Some(Purpose::Return(id)) => liveness.answered(cx, id),
             Some(Purpose::AfterCut) => {
@@ -95,7 +95,7 @@ impl Detector {
             Some(Purpose::AfterOutage) => liveness.after_outage.handle_ack(cx, &mut liveness.view, ack),
             Some(Purpose::Call) => self.calls.handle_ack(cx, &liveness.view.members, ack),
             // These pings are sent over streams, and so are their answers.
-            Some(Purpose::Neighbour(..) | Purpose::Join(..)) => {}
+            Some(Purpose::Control(..) | Purpose::Join(..)) => {}
             // The path layer takes these.
             Some(Purpose::Gateway | Purpose::Nearby(_) | Purpose::Watch | Purpose::Echo) | None => {}
         }
@@ -239,10 +239,10 @@ impl Detector {
         let liveness = &mut self.liveness;
         match cx.questions.get(seq_no) {
             Some(Purpose::Probe) => self.prober.stream_ping_ended(cx, liveness, seq_no, answer),
-            Some(Purpose::Suspect(id)) => liveness.suspects.recheck_ended(cx, id, seq_no, &answer),
-            Some(Purpose::Neighbour(id, round)) => {
+            Some(Purpose::Suspect(id)) => liveness.suspects.handle_check_result(cx, id, seq_no, &answer),
+            Some(Purpose::Control(id, round)) => {
                 cx.questions.close(seq_no);
-                liveness.neighbour_ended(cx, id, round, &answer);
+                liveness.handle_control_result(cx, id, round, &answer);
             }
             Some(Purpose::Address(id)) if matches!(answer, StreamPingResult::Ack) => {
                 liveness.disputes.answered(cx, &liveness.view.members, id);

@@ -166,7 +166,7 @@ impl Detector {
     pub fn is_among_fyrd(&self) -> bool {
         let living = self.members().iter().filter(|record| !record.state.is_gone());
         let others = living.count().saturating_sub(1);
-        self.liveness.suspects.observers.are_all_of(others)
+        self.liveness.suspects.checkers.are_all_of(others)
     }
 
     /// Every table and queue by name, with its length.

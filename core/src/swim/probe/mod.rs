@@ -26,7 +26,7 @@ use super::timers::Timer;
 use super::view::View;
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::probe::turns::Turns;
-use crate::swim::suspects::suspicion::Asked;
+use crate::swim::suspects::suspicion::IndirectProbe;
 use crate::swim::{Context, PeerError, SyncReason};
 use crate::time::Time;
 use crate::wire::message::{Ack, Suspect};
@@ -436,7 +436,7 @@ impl Prober {
         // An ack that another member has relayed does not tell what the target knows.
         if !probe.indirect_sent {
             liveness.after_outage.note_contact(probe.sent);
-            liveness.suspects.observers.note(ack);
+            liveness.suspects.checkers.note(ack);
             self.turns.hear(ack.turn);
             let differs = view.repair.compare(cx, &mut view.members, ack.digest);
             // During a burst of events, all digests differ, so they do not show whether events are missing.
@@ -581,7 +581,7 @@ fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
     };
     liveness.accuse_silent(cx, probe.target, &suspect, probe.seq_no);
     if let Some(at) = probe.refused {
-        let asked = Asked {
+        let asked = IndirectProbe {
             seq_no: probe.seq_no,
             peers: probe.asked.clone(),
         };

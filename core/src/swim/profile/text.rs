@@ -50,8 +50,8 @@ fn mechanisms() -> Profile {
         eager_rate: waves::RATE,
         eager_burst: waves::BURST,
         late_ack_mult: slowness::LATE_AFTER,
-        evidence_looks: evidence::LOOKS,
-        evidence_confirmations: evidence::CONFIRMATIONS,
+        evidence_looks: evidence::MEAN_CHECKERS,
+        evidence_confirmations: evidence::REQUIRED_WITNESSES,
         ..Profile::blank()
     }
 }

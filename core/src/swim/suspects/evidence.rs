@@ -15,8 +15,8 @@
 //!
 //! - any sign of life of the suspect
 //! - many members whose hosts refuse at the same time
-//! - a neighbour of the suspect that cannot be reached either: then a device on the path may be the one that
-//!   refuses
+//! - a control (a member with a similar address, or a random one) that cannot be reached either: then a
+//!   device on the path may be the one that refuses
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -30,8 +30,8 @@ use crate::swim::failure::Cause;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::questions::{Purpose, StreamPingResult};
 use crate::swim::sites::fast_time::FastTime;
-use crate::swim::suspects::observers::Observers;
-use crate::swim::suspects::suspicion::{Asked, Evidence, Neighbours, Recheck, Suspicion};
+use crate::swim::suspects::checkers::Checkers;
+use crate::swim::suspects::suspicion::{Check, ControlPings, Evidence, IndirectProbe, Refusals, Suspicion};
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::swim::{Context, encoded};
@@ -41,25 +41,28 @@ use crate::wire::message::{Dead, Suspect};
 
 /// The average number of members that check a suspect themselves. More than two are needed, because some of
 /// them check later.
-pub const LOOKS: usize = 5;
+pub const MEAN_CHECKERS: usize = 5;
 
 /// The number of other members that must have been refused as well.
-pub const CONFIRMATIONS: usize = 2;
+pub const REQUIRED_WITNESSES: usize = 2;
 
-/// The members that this node pings to find out whether the network works: those with the addresses nearest
-/// to the suspect's, and random ones. If half of the cluster is cut off, some of the random ones are most
-/// likely on the other side.
-const NEIGHBOURS: usize = 2;
-const STRANGERS: usize = 6;
+/// The controls, which this node pings to find out whether the network works: those with the addresses nearest to the
+/// suspect's, and random ones. If half of the cluster is behind a partition, some of the random ones are most likely
+/// on the other side.
+const NEAREST_CONTROLS: usize = 2;
+const RANDOM_CONTROLS: usize = 6;
 
-/// At most this number of members may refuse at the same time, or 1/`CROWD_SHARE` of the members in a larger
+/// At most this number of members may refuse at the same time, or 1/`MEMBERS_PER_REFUSAL` of the members in a larger
 /// cluster. If more members refuse, the network is the likely cause.
-const CROWD: usize = 2;
-const CROWD_SHARE: usize = 10;
+const MAX_SIMULTANEOUS_REFUSALS: usize = 2;
+const MEMBERS_PER_REFUSAL: usize = 10;
 
 /// The number of further draws by which this node decides whether to check a suspect, while there are too few
 /// witnesses. Each draw has twice the chance of the last one.
-const DRAWS: u32 = 3;
+const MAX_REDRAWS: u32 = 3;
+
+/// The pause between two checks grows to this multiple of the profile's `evidence_pause`.
+const MAX_CHECK_PAUSE_MULT: u32 = 16;
 
 /// All suspicions, with the evidence about each suspect.
 ///
@@ -69,7 +72,7 @@ const DRAWS: u32 = 3;
 pub struct Suspects {
     open: BTreeMap<NodeId, Suspicion>,
     /// Estimates how many members check suspects themselves.
-    pub observers: Observers,
+    pub checkers: Checkers,
 }
 
 impl Suspects {
@@ -122,30 +125,30 @@ impl Suspects {
     }
 
     /// Handles an accusation against a suspect in its current incarnation. The accusation may report a refusal.
-    /// `passed_on` is true if the accusation was broadcast already.
-    pub fn hear(
+    /// `was_broadcast` is true if the accusation was broadcast already.
+    pub fn handle_accusation(
         &mut self,
         cx: &mut Context<'_>,
         view: &mut View,
         id: NodeId,
         suspect: &Suspect<'_>,
-        passed_on: bool,
+        was_broadcast: bool,
     ) -> bool {
         let Some(evidence) = self.evidence(id) else {
             return false;
         };
         if suspect.refused && evidence.add_witness(suspect.from) {
-            if !passed_on {
+            if !was_broadcast {
                 view.broadcast_suspect(id, suspect);
             }
             if evidence.is_first_hand() {
                 // The queue keeps only the newest message about a member, so gossip could lose a witness.
                 // That is why the witnesses also tell each other directly.
-                testify_to(cx, &view.members, id, suspect.from);
+                send_refusal(cx, &view.members, id, suspect.from);
             }
         }
-        self.draw(cx, &mut view.members, id);
-        self.weigh(cx, &view.members, id)
+        self.check_at_random(cx, &mut view.members, id);
+        self.evaluate(cx, &view.members, id)
     }
 
     /// Call this when a peer lists a member as failed in a push/pull. For this node, that is only a
@@ -156,7 +159,7 @@ impl Suspects {
     /// ([`repeat_death`]). If there are many suspects, a partition has probably just healed. Then most of
     /// them are alive, and this node checks none.
     pub fn check_death(&mut self, cx: &mut Context<'_>, view: &mut View, name: &str) {
-        if !cx.uses_refusals() || self.open.len() > CROWD {
+        if !cx.uses_refusals() || self.open.len() > MAX_SIMULTANEOUS_REFUSALS {
             return;
         }
         let Some(id) = view.members.find(name) else {
@@ -165,16 +168,17 @@ impl Suspects {
         match self.evidence(id) {
             // This node has reported a refusal already, but no peer knew of the death then. So it reports the
             // refusal again.
-            Some(evidence) if evidence.is_first_hand() => self.testify(cx, view, id),
-            Some(evidence) if evidence.look.is_none() => self.recheck(cx, &view.members, id),
+            Some(evidence) if evidence.is_first_hand() => self.broadcast_refusal(cx, view, id),
+            Some(evidence) if evidence.check.is_none() => self.start_check(cx, &view.members, id),
             _ => {}
         }
     }
 
-    /// Decides by chance whether this node checks a suspect. On average, [`LOOKS`] members do.
-    fn draw(&mut self, cx: &mut Context<'_>, members: &mut Members, id: NodeId) {
+    /// Decides at random whether this node checks a suspect. On average, [`MEAN_CHECKERS`] members do.
+    fn check_at_random(&mut self, cx: &mut Context<'_>, members: &mut Members, id: NodeId) {
         let profile = &cx.config.profile;
-        let (looks, pause) = (profile.evidence_looks, profile.evidence_pause);
+        let wanted_checkers = profile.evidence_looks;
+        let pause = profile.evidence_pause;
         let suspects = self.open.len();
         let Some(evidence) = self.open.get_mut(&id).map(|suspicion| &mut suspicion.evidence) else {
             return;
@@ -182,25 +186,26 @@ impl Suspects {
         let known = evidence.witnesses.len();
         let is_first = evidence.draws == 0;
         let is_next =
-            evidence.due.is_none() && evidence.draws <= DRAWS && (1..MAX_WITNESSES).contains(&known);
-        if evidence.looks > 0 || evidence.is_first_hand() || !(is_first || is_next) {
+            evidence.due.is_none() && evidence.draws <= MAX_REDRAWS && (1..MAX_WITNESSES).contains(&known);
+        if evidence.checks > 0 || evidence.is_first_hand() || !(is_first || is_next) {
             return;
         }
         let [behind, before] = members.ring_from(members.me());
         let others = (behind.len() + before.len()).saturating_sub(suspects);
-        let observers = self.observers.among(others).max(1);
-        let chance = looks as f64 * f64::from(1 << evidence.draws) / observers as f64;
+        let checkers = self.checkers.among(others).max(1);
+        let chance = wanted_checkers as f64 * f64::from(1 << evidence.draws) / checkers as f64;
         evidence.draws += 1;
         if cx.rng.random::<f64>() < chance {
-            return self.recheck(cx, members, id);
+            self.start_check(cx, members, id);
+            return;
         }
-        let again = cx.now + pause / 2;
-        evidence.due = Some(again);
-        cx.timers.set(again, Timer::Evidence(id));
+        let due = cx.now + pause / 2;
+        evidence.due = Some(due);
+        cx.timers.set(due, Timer::Evidence(id));
     }
 
     /// Checks a suspect: pings it by datagram and over a stream.
-    fn recheck(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
+    fn start_check(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let Some(record) = members.get(id) else { return };
         let facts = &record.facts;
         if !facts.takes_stream_pings() || cx.config.profile.disable_tcp_pings {
@@ -209,11 +214,11 @@ impl Suspects {
         let late = cx.ack_timeout(facts);
         let seq_no = cx.questions.open(Purpose::Suspect(id));
         let Some(evidence) = self.evidence(id) else { return };
-        evidence.looks += 1;
+        evidence.checks += 1;
         evidence.due = None;
-        evidence.look = Some(Recheck {
+        evidence.check = Some(Check {
             seq_no,
-            patient_until: cx.now + late,
+            ack_deadline: cx.now + late,
             refused: None,
         });
         cx.ping_suspect(facts, record.incarnation, seq_no);
@@ -222,7 +227,7 @@ impl Suspects {
     }
 
     /// Called when the stream of a check has ended.
-    pub fn recheck_ended(
+    pub fn handle_check_result(
         &mut self,
         cx: &mut Context<'_>,
         id: NodeId,
@@ -230,37 +235,41 @@ impl Suspects {
         answer: &StreamPingResult,
     ) {
         let Some(evidence) = self.evidence(id) else { return };
-        let Some(look) = evidence.look.as_mut().filter(|look| look.seq_no == seq_no) else {
+        let Some(check) = evidence.check.as_mut().filter(|check| check.seq_no == seq_no) else {
             return;
         };
         match answer {
             StreamPingResult::Failed(failure) if failure.cause == Cause::Refused => {
-                look.refused = Some(cx.now);
-                let due = look.patient_until.max(cx.now);
+                check.refused = Some(cx.now);
+                let due = check.ack_deadline.max(cx.now);
                 evidence.due = Some(due);
                 cx.timers.set(due, Timer::Evidence(id));
             }
             StreamPingResult::Ack => self.note_life(id),
             // Any other result is not a refusal. The suspect then gets as much time as with Serf.
             _ => {
-                evidence.look = None;
+                evidence.check = None;
                 evidence.refused = None;
             }
         }
     }
 
     /// Called when a suspect has answered this node, or a member that was asked to ping it.
-    pub fn recheck_answered(&mut self, id: NodeId, seq_no: u32) {
+    pub fn handle_ack(&mut self, id: NodeId, seq_no: u32) {
         let suspicion = self.open.get_mut(&id);
-        let asks = |suspicion: &&mut Suspicion| {
+        let awaits_ack = |suspicion: &&mut Suspicion| {
             let fast = suspicion.fast.as_ref();
-            suspicion.evidence.asks(seq_no) || fast.is_some_and(|fast| fast.asks(seq_no))
+            suspicion.evidence.awaits_ack(seq_no) || fast.is_some_and(|fast| fast.asks(seq_no))
         };
-        suspicion.filter(asks).into_iter().for_each(Suspicion::note_life);
+        if let Some(suspicion) = suspicion.filter(awaits_ack) {
+            suspicion.note_life();
+        }
     }
 
     fn note_life(&mut self, id: NodeId) {
-        self.get_mut(id).into_iter().for_each(Suspicion::note_life);
+        if let Some(suspicion) = self.get_mut(id) {
+            suspicion.note_life();
+        }
     }
 
     /// An accused neighbour that this node has not probed since the accusation.
@@ -289,14 +298,14 @@ impl Suspects {
             return false;
         }
         evidence.due = None;
-        if let Some(at) = evidence.look.take().and_then(|look| look.refused) {
+        if let Some(at) = evidence.check.take().and_then(|check| check.refused) {
             return self.note_refusal(cx, view, id, at);
         }
         if evidence.is_first_hand() {
-            self.recheck(cx, &view.members, id);
-            self.ask_neighbours(cx, &view.members, id);
+            self.start_check(cx, &view.members, id);
+            self.ping_controls(cx, &view.members, id);
         } else {
-            self.draw(cx, &mut view.members, id);
+            self.check_at_random(cx, &mut view.members, id);
         }
         false
     }
@@ -314,28 +323,29 @@ impl Suspects {
         // already.
         if is_first || evidence.due.is_none() {
             // While there are not enough witnesses, the pauses between checks grow.
-            let pause = Backoff::new(profile.evidence_pause, profile.evidence_pause.saturating_mul(16))
-                .pause(evidence.looks / 2);
-            let again = (at + pause).max(cx.now);
-            evidence.due = Some(again);
-            cx.timers.set(again, Timer::Evidence(id));
+            let max_pause = profile.evidence_pause.saturating_mul(MAX_CHECK_PAUSE_MULT);
+            let pause = Backoff::new(profile.evidence_pause, max_pause).pause(evidence.checks / 2);
+            let due = (at + pause).max(cx.now);
+            evidence.due = Some(due);
+            cx.timers.set(due, Timer::Evidence(id));
         }
         // At the first refusal, the probe of the suspect may have asked other members already.
-        let asks = match is_first {
-            true => evidence.asked.is_none(),
-            false => evidence.witnesses.len() < profile.evidence_confirmations,
+        let needs_indirect_ping = if is_first {
+            evidence.indirect.is_none()
+        } else {
+            evidence.witnesses.len() < profile.evidence_confirmations
         };
         if is_first {
-            self.testify(cx, view, id);
+            self.broadcast_refusal(cx, view, id);
         }
-        if asks {
-            self.ask_others(cx, view, id);
+        if needs_indirect_ping {
+            self.ping_indirectly(cx, view, id);
         }
-        self.weigh(cx, &view.members, id)
+        self.evaluate(cx, &view.members, id)
     }
 
     /// Broadcasts that this node was refused, and tells the other witnesses directly.
-    fn testify(&self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
+    fn broadcast_refusal(&self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
         let Some(record) = view.members.get(id) else {
             return;
         };
@@ -344,53 +354,56 @@ impl Suspects {
         view.broadcast_suspect(id, &suspect);
         let witnesses = self.open.get(&id).map(|suspicion| &suspicion.evidence.witnesses);
         for witness in witnesses.into_iter().flatten() {
-            testify_to(cx, &view.members, id, witness);
+            send_refusal(cx, &view.members, id, witness);
         }
     }
 
     /// Asks some members to ping a suspect whose host has refused this node. This is not necessary if all
     /// members check suspects themselves.
-    fn ask_others(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
-        let Some(record) = view.members.get(id).filter(|_| !self.observers.are_all()) else {
+    fn ping_indirectly(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
+        if self.checkers.are_all() {
+            return;
+        }
+        let Some(record) = view.members.get(id) else {
             return;
         };
         let facts = Arc::clone(&record.facts);
         // Answers to earlier indirect pings may still arrive, so their sequence number is used again.
-        let asked = self.evidence(id).and_then(|evidence| evidence.asked.as_ref());
-        let seq_no = asked.map(|asked| asked.seq_no);
+        let indirect = self.evidence(id).and_then(|evidence| evidence.indirect.as_ref());
+        let seq_no = indirect.map(|indirect| indirect.seq_no);
         let seq_no = seq_no.unwrap_or_else(|| cx.questions.open(Purpose::Suspect(id)));
         let (peers, _) = view.ask_relays(cx, id, &facts, seq_no);
         if let Some(evidence) = self.evidence(id) {
-            let new = || Asked {
+            let new = || IndirectProbe {
                 seq_no,
                 peers: Vec::new(),
             };
-            evidence.asked.get_or_insert_with(new).peers.extend(peers);
+            evidence.indirect.get_or_insert_with(new).peers.extend(peers);
         }
     }
 
     /// Notes which members the probe of a suspect has asked, and counts the nacks that have arrived. Call
     /// this when a probe ends with a refusal.
-    pub fn keep_asked(
+    pub fn adopt_indirect_probe(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
         id: NodeId,
-        asked: Asked,
+        indirect: IndirectProbe,
         nacks: &[SocketAddr],
     ) -> bool {
-        let seq_no = asked.seq_no;
+        let seq_no = indirect.seq_no;
         if let Some(evidence) = self.evidence(id) {
-            evidence.asked = Some(asked);
+            evidence.indirect = Some(indirect);
             cx.questions.keep_for_suspect(seq_no, id);
         }
         nacks
             .iter()
-            .any(|&from| self.hear_nack(cx, members, id, from, seq_no))
+            .any(|&from| self.handle_nack(cx, members, id, from, seq_no))
     }
 
     /// Handles a nack: a member that was asked to ping a suspect got no answer either.
-    pub fn hear_nack(
+    pub fn handle_nack(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -399,15 +412,15 @@ impl Suspects {
         seq_no: u32,
     ) -> bool {
         let evidence = self.evidence(id);
-        evidence.is_some_and(|evidence| evidence.hear_nack(from, seq_no)) && self.weigh(cx, members, id)
+        evidence.is_some_and(|evidence| evidence.handle_nack(from, seq_no)) && self.evaluate(cx, members, id)
     }
 
-    /// Checks whether the members nearest to a suspect, and some random ones, can be reached. Neighbours that
-    /// are suspects themselves are included: if they do not answer either, the path to all of them may be
-    /// broken.
-    fn ask_neighbours(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
+    /// Checks whether the members nearest to a suspect, and some random ones, can be reached. Those that are suspects
+    /// themselves are included: if they do not answer either, the path to all of them may be broken.
+    fn ping_controls(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let Some(record) = members.get(id) else { return };
-        let (suspect, me) = (&record.facts, members.me());
+        let suspect = &record.facts;
+        let me = members.me();
         let mut others: Vec<Arc<Facts>> = members
             .iter()
             .filter(|record| {
@@ -416,28 +429,33 @@ impl Suspects {
             })
             .map(|record| Arc::clone(&record.facts))
             .collect();
-        others.sort_by_cached_key(|facts| (apart(facts.socket(), suspect.socket()), Arc::clone(&facts.name)));
-        others.truncate(NEIGHBOURS);
-        others.extend(members.pick(cx.rng, STRANGERS, |other, record| {
-            // Suspects are included: behind a cut link, they are the members on the other side.
+        others.sort_by_cached_key(|facts| {
+            (
+                address_distance(facts.socket(), suspect.socket()),
+                Arc::clone(&facts.name),
+            )
+        });
+        others.truncate(NEAREST_CONTROLS);
+        others.extend(members.pick(cx.rng, RANDOM_CONTROLS, |other, record| {
+            // Suspects are included: in a partition, they are the members on the other side.
             other != me && other != id && !record.state.is_gone()
         }));
         let Some(evidence) = self.evidence(id) else { return };
-        let round = evidence.neighbours.round + 1;
-        evidence.neighbours = Neighbours {
+        let round = evidence.controls.round + 1;
+        evidence.controls = ControlPings {
             round,
-            left: Some(others.len()),
+            outstanding: Some(others.len()),
         };
         for facts in others {
-            let seq_no = cx.questions.open(Purpose::Neighbour(id, round));
+            let seq_no = cx.questions.open(Purpose::Control(id, round));
             let timeout = cx.config.profile.evidence_pause;
             cx.ping_over_stream(facts.socket(), &facts.name, seq_no, timeout);
         }
     }
 
-    /// Called when the stream to a neighbour of a suspect has ended. A neighbour whose process is frozen
-    /// counts as reached, because its system has accepted the connection.
-    pub fn neighbour_ended(
+    /// Called when the stream to a control has ended. A control whose process is frozen counts as reached, because
+    /// its system has accepted the connection.
+    pub fn handle_control_result(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -446,33 +464,37 @@ impl Suspects {
         answer: &StreamPingResult,
     ) -> bool {
         let evidence = self.evidence(id);
-        let Some(evidence) = evidence.filter(|evidence| evidence.neighbours.round == round) else {
+        let Some(evidence) = evidence.filter(|evidence| evidence.controls.round == round) else {
             return false;
         };
-        let left = &mut evidence.neighbours.left;
+        let outstanding = &mut evidence.controls.outstanding;
         let is_reached = !matches!(answer, StreamPingResult::Failed(failure) if failure.reached_nobody());
-        *left = left.filter(|_| is_reached).map(|left| left.saturating_sub(1));
-        self.weigh(cx, members, id)
+        *outstanding = if is_reached {
+            outstanding.map(|count| count.saturating_sub(1))
+        } else {
+            None
+        };
+        self.evaluate(cx, members, id)
     }
 
     /// Decides whether the evidence against a suspect is enough. If the evidence is out of date, the suspect
     /// is checked again.
-    fn weigh(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) -> bool {
+    fn evaluate(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) -> bool {
         let profile = &cx.config.profile;
         let Some(evidence) = self.evidence(id) else {
             return false;
         };
-        let Some((first, last)) = evidence.refused else {
+        let Some(Refusals { first, last }) = evidence.refused else {
             return false;
         };
-        let twice = last.since(first) >= profile.evidence_pause;
-        if !twice || evidence.neighbours.left != Some(0) || evidence.look.is_some() {
+        let is_refused_twice = last.since(first) >= profile.evidence_pause;
+        if !is_refused_twice || evidence.controls.outstanding != Some(0) || evidence.check.is_some() {
             return false;
         }
         let Some(record) = members.get(id) else {
             return false;
         };
-        let present = |name: &str| {
+        let is_alive = |name: &str| {
             let member = members.by_name(name);
             member.is_some_and(|member| member.state == State::Alive)
         };
@@ -480,7 +502,7 @@ impl Suspects {
         // This node and the suspect cannot be witnesses.
         let wanted = others.skip(2).take(profile.evidence_confirmations).count();
         let witnesses = evidence.witnesses.iter();
-        let witnesses = witnesses.filter(|witness| present(witness)).count();
+        let witnesses = witnesses.filter(|witness| is_alive(witness)).count();
         if witnesses < wanted {
             return false;
         }
@@ -489,14 +511,14 @@ impl Suspects {
             .open
             .values()
             .filter(|suspicion| suspicion.evidence.is_refused());
-        if refusing.count() > CROWD.max(members.len() / CROWD_SHARE) {
+        if refusing.count() > MAX_SIMULTANEOUS_REFUSALS.max(members.len() / MEMBERS_PER_REFUSAL) {
             debug!(target: "memberlist", "{name} refuses connections, but so do many other members; not marking it \
                 as failed yet");
             return false;
         }
         if cx.now.since(last) >= profile.evidence_pause / 2 {
-            self.recheck(cx, members, id);
-            self.ask_neighbours(cx, members, id);
+            self.start_check(cx, members, id);
+            self.ping_controls(cx, members, id);
             return false;
         }
         info!(target: "memberlist", "Marking {name} as failed, its host refuses connections ({witnesses} peer \
@@ -524,7 +546,7 @@ fn refusal<'a>(own: &'a Facts, facts: &'a Facts, incarnation: u32) -> Suspect<'a
 }
 
 /// Tells another witness that the suspect's host has refused this node, too.
-fn testify_to(cx: &mut Context<'_>, members: &Members, id: NodeId, witness: &str) {
+fn send_refusal(cx: &mut Context<'_>, members: &Members, id: NodeId, witness: &str) {
     if let (Some(record), Some(witness)) = (members.get(id), members.by_name(witness)) {
         let suspect = refusal(&cx.config.facts, &record.facts, record.incarnation);
         let plain = encoded(|out| suspect.encode(out));
@@ -540,7 +562,7 @@ fn testify_to(cx: &mut Context<'_>, members: &Members, id: NodeId, witness: &str
 pub fn repeat_refutation(cx: &mut Context<'_>, members: &Members, source: SocketAddr, accuser: &str) {
     if let Some(me) = members.own() {
         let plain = encoded(|out| me.facts.alive(me.incarnation).encode(out));
-        tell_accuser(cx, members, source, accuser, plain);
+        reply_to_accuser(cx, members, source, accuser, plain);
     }
 }
 
@@ -550,7 +572,10 @@ pub fn repeat_refutation(cx: &mut Context<'_>, members: &Members, source: Socket
 /// The other members do not suspect the dead member any more, so they confirm nothing. Without this answer,
 /// the peer would wait as long as for a silent host.
 pub fn repeat_death(cx: &mut Context<'_>, members: &Members, source: SocketAddr, suspect: &Suspect<'_>) {
-    let known = members.by_name(suspect.node).filter(|_| suspect.refused);
+    if !suspect.refused {
+        return;
+    }
+    let known = members.by_name(suspect.node);
     let is_dead = |record: &&Record| record.state == State::Dead && record.incarnation >= suspect.incarnation;
     if let Some(record) = known.filter(is_dead) {
         let dead = Dead {
@@ -559,12 +584,18 @@ pub fn repeat_death(cx: &mut Context<'_>, members: &Members, source: SocketAddr,
             from: &cx.config.facts.name,
         };
         let plain = encoded(|out| dead.encode(out));
-        tell_accuser(cx, members, source, suspect.from, plain);
+        reply_to_accuser(cx, members, source, suspect.from, plain);
     }
 }
 
 /// Sends `plain` to the accuser, if the accusation comes from the accuser itself.
-fn tell_accuser(cx: &mut Context<'_>, members: &Members, source: SocketAddr, accuser: &str, plain: Vec<u8>) {
+fn reply_to_accuser(
+    cx: &mut Context<'_>,
+    members: &Members,
+    source: SocketAddr,
+    accuser: &str,
+    plain: Vec<u8>,
+) {
     let accuser = members.by_name(accuser).map(|record| &record.facts);
     if let Some(accuser) = accuser.filter(|accuser| accuser.socket() == source) {
         cx.send(accuser, plain);
@@ -572,7 +603,7 @@ fn tell_accuser(cx: &mut Context<'_>, members: &Members, source: SocketAddr, acc
 }
 
 /// The distance between two addresses. Addresses that begin with the same bits are near.
-fn apart(a: SocketAddr, b: SocketAddr) -> (u128, u16) {
+fn address_distance(a: SocketAddr, b: SocketAddr) -> (u128, u16) {
     let bits = |addr: SocketAddr| match addr.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
         IpAddr::V6(ip) => ip.to_bits(),

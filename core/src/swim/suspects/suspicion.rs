@@ -54,13 +54,15 @@ impl Suspicion {
     /// Notes a sign of life of the suspect.
     pub fn note_life(&mut self) {
         self.evidence.note_life();
-        self.fast.iter_mut().for_each(FastTime::note_life);
+        if let Some(fast) = &mut self.fast {
+            fast.note_life();
+        }
     }
 
     /// Extends the suspicion after a pause of this process, which ended `now`. A refutation may have arrived
     /// during the pause, and this process has to read it first. So the suspicion is extended by up to
     /// `grace`, and ends no earlier than `grace` after the pause.
-    pub fn resume(&mut self, now: Time, pause: Duration, grace: Duration) {
+    pub fn extend_after_pause(&mut self, now: Time, pause: Duration, grace: Duration) {
         self.postpone(now, pause.min(grace));
         let short_by = (now + grace).since(self.deadline());
         self.started += short_by;
@@ -80,7 +82,7 @@ impl Suspicion {
 
     /// Extends the suspicion after a silence, which ended `now`. Other members are heard again, so the cause
     /// was this node or its network. This holds for each further silence, too.
-    pub fn hold_up(&mut self, now: Time, by: Duration) {
+    pub fn extend_after_silence(&mut self, now: Time, by: Duration) {
         self.postpone(now, by.min(self.max_delay()));
     }
 
@@ -96,7 +98,7 @@ impl Suspicion {
     }
 
     /// The number of confirmations after which the timeout is shortest.
-    pub fn hoped_for(&self) -> u32 {
+    pub fn expected_confirmations(&self) -> u32 {
         self.k
     }
 
@@ -116,42 +118,48 @@ pub struct Evidence {
     /// The other members that were refused, or that got no answer from the suspect.
     pub witnesses: Vec<Box<str>>,
     /// The times of the first and the last refusal of this node, since the last sign of life.
-    pub refused: Option<(Time, Time)>,
+    pub refused: Option<Refusals>,
     /// The check that is under way.
-    pub look: Option<Recheck>,
+    pub check: Option<Check>,
     /// The time of the next step. A timer that fires earlier is outdated.
     pub due: Option<Time>,
     /// The number of times that this node has checked the suspect.
-    pub looks: u32,
+    pub checks: u32,
     /// The number of draws by which this node has decided whether to check the suspect.
     pub draws: u32,
-    pub neighbours: Neighbours,
+    pub controls: ControlPings,
     /// The members that were asked to ping the suspect as well.
-    pub asked: Option<Asked>,
+    pub indirect: Option<IndirectProbe>,
 }
 
-/// The result of asking the neighbours of a suspect, which shows whether the path to the suspect works.
+/// When a suspect's host has refused connections from this node.
+#[derive(Clone, Copy, Debug)]
+pub struct Refusals {
+    pub first: Time,
+    pub last: Time,
+}
+
+/// The pings of other members, called controls, which show whether the network path to a suspect works.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Neighbours {
-    /// The number of times that neighbours were asked.
+pub struct ControlPings {
+    /// The number of times that controls were pinged.
     pub round: u32,
-    /// The number of neighbours whose answer is missing. `None` if none was asked, or if one could not be
-    /// reached.
-    pub left: Option<usize>,
+    /// The number of controls whose answer is missing. `None` if none was asked, or if one could not be reached.
+    pub outstanding: Option<usize>,
 }
 
 /// A check of a suspect by this node: a ping by datagram, and one over a stream.
 #[derive(Debug)]
-pub struct Recheck {
+pub struct Check {
     pub seq_no: u32,
     /// The time until which the ping by datagram may still be answered.
-    pub patient_until: Time,
+    pub ack_deadline: Time,
     pub refused: Option<Time>,
 }
 
 /// The members that were asked to ping a suspect, with the sequence number of the ping.
 #[derive(Debug)]
-pub struct Asked {
+pub struct IndirectProbe {
     pub seq_no: u32,
     pub peers: Vec<Arc<Facts>>,
 }
@@ -168,10 +176,10 @@ impl Evidence {
     }
 
     /// Returns true if an ack with this sequence number is a sign of life of the suspect.
-    pub fn asks(&self, seq_no: u32) -> bool {
-        let look = self.look.as_ref().map(|look| look.seq_no);
-        let asked = self.asked.as_ref().map(|asked| asked.seq_no);
-        [look, asked].contains(&Some(seq_no))
+    pub fn awaits_ack(&self, seq_no: u32) -> bool {
+        let check = self.check.as_ref().map(|check| check.seq_no);
+        let indirect = self.indirect.as_ref().map(|indirect| indirect.seq_no);
+        [check, indirect].contains(&Some(seq_no))
     }
 
     /// Notes that another member was refused as well, or got no answer. Returns true if the member was not a
@@ -186,9 +194,12 @@ impl Evidence {
     }
 
     /// Handles a nack from this address. Returns true if the nack comes from a new witness.
-    pub fn hear_nack(&mut self, from: SocketAddr, seq_no: u32) -> bool {
-        let asked = self.asked.as_ref().filter(|asked| asked.seq_no == seq_no);
-        let peer = asked.and_then(|asked| asked.peers.iter().find(|peer| peer.socket() == from));
+    pub fn handle_nack(&mut self, from: SocketAddr, seq_no: u32) -> bool {
+        let indirect = self
+            .indirect
+            .as_ref()
+            .filter(|indirect| indirect.seq_no == seq_no);
+        let peer = indirect.and_then(|indirect| indirect.peers.iter().find(|peer| peer.socket() == from));
         let name = peer.map(|peer| Arc::clone(&peer.name));
         name.is_some_and(|name| self.add_witness(&name))
     }
@@ -196,7 +207,7 @@ impl Evidence {
     /// Drops all evidence, because there is a sign of life.
     pub fn note_life(&mut self) {
         *self = Evidence {
-            looks: self.looks,
+            checks: self.checks,
             draws: self.draws,
             ..Evidence::default()
         };
@@ -204,8 +215,8 @@ impl Evidence {
 
     /// Notes that this node was refused at the time `at`.
     pub fn note_refusal(&mut self, at: Time) {
-        let first = self.refused.map_or(at, |(first, _)| first);
-        self.refused = Some((first, at));
+        let first = self.refused.map_or(at, |refusals| refusals.first);
+        self.refused = Some(Refusals { first, last: at });
     }
 }
 
@@ -250,7 +261,7 @@ mod tests {
         ] {
             let mut suspicion = Suspicion::new(at(began), 2, min, max, "a");
             assert_eq!(suspicion.deadline(), at(before));
-            suspicion.resume(at(now), Duration::from_millis(pause), grace);
+            suspicion.extend_after_pause(at(now), Duration::from_millis(pause), grace);
             assert_eq!(suspicion.deadline(), at(after), "{began} {pause} {now}");
         }
     }
@@ -263,7 +274,7 @@ mod tests {
         // Until when and for how long nothing was received, and when the suspicion would have begun without
         // that.
         for (until, silent, began) in [(8, 10, 8), (20, 10, 18), (100, 30, 42), (200, 30, 66)] {
-            suspicion.hold_up(at(until), Duration::from_secs(silent));
+            suspicion.extend_after_silence(at(until), Duration::from_secs(silent));
             assert_eq!(suspicion.deadline(), at(began) + max, "until {until}");
         }
     }

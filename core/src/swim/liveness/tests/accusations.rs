@@ -135,7 +135,7 @@ fn a_node_that_hears_nothing_declares_a_failure_on_time_only_if_that_host_and_an
         for name in refusing {
             liveness.suspect(cx, name, 1, "me");
             let id = liveness.view.members.find(name).expect("a member");
-            let asked = Asked {
+            let asked = IndirectProbe {
                 seq_no: 1,
                 peers: Vec::new(),
             };
@@ -156,7 +156,7 @@ fn the_nacks_of_a_refused_probe_count_as_witnesses() {
     let members = &liveness.view.members;
     let id = members.find("b").expect("a member");
     let peers = vec![Arc::clone(&members.by_name("c").expect("a member").facts)];
-    liveness.hear_refusal(cx, id, T, Asked { seq_no: 1, peers }, &[addr(3)]);
+    liveness.hear_refusal(cx, id, T, IndirectProbe { seq_no: 1, peers }, &[addr(3)]);
     let evidence = &liveness.suspects.get(id).expect("a suspicion").evidence;
     assert_eq!(evidence.witnesses, ["c".into()]);
 }
@@ -194,7 +194,7 @@ fn a_late_ack_of_a_neighbour_restores_the_full_suspicion_timeout() {
         let full = liveness.suspects.deadlines();
         liveness.suspect(&mut lab.at(T), "b", 1, "c");
         liveness.accuse_silent(&mut lab.at(T), id, &accusation("b", "me"), 7);
-        liveness.suspects.recheck_answered(id, seq_no);
+        liveness.suspects.handle_ack(id, seq_no);
         assert_eq!(liveness.suspects.deadlines() == full, is_restored);
     }
 }

@@ -13,16 +13,16 @@ use crate::wire::message::{Ack, Message, Nack, Ping, StreamMessage};
 /// A test of a node that has five others, b to f, of which b is suspected.
 #[derive(Clone, Copy, Debug)]
 struct Case {
-    /// Why each look of its own fails.
+    /// Why each check of its own fails.
     cause: Cause,
     /// The members that say that b has refused them as well.
     witnesses: &'static [&'static str],
     /// Whether those it asks as neighbours answer.
-    neighbours: bool,
+    controls: bool,
     /// Whether b says something after the first refusal.
     life: bool,
     /// The other members that refuse.
-    crowd: &'static [&'static str],
+    also_refusing: &'static [&'static str],
     /// Whether b is declared failed before any suspicion runs out.
     fails: bool,
 }
@@ -30,9 +30,9 @@ struct Case {
 const GOOD: Case = Case {
     cause: Cause::Refused,
     witnesses: &["c", "d"],
-    neighbours: true,
+    controls: true,
     life: false,
-    crowd: &[],
+    also_refusing: &[],
     fails: true,
 };
 
@@ -56,7 +56,7 @@ fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
     });
     for (id, seq_no) in pings.collect::<Vec<_>>() {
         let (seq_no, answers) = match lab.shared.questions.get(seq_no) {
-            Some(Purpose::Neighbour(..)) => (0, case.neighbours),
+            Some(Purpose::Control(..)) => (0, case.controls),
             Some(Purpose::Suspect(_)) => (seq_no, false),
             _ => continue,
         };
@@ -66,15 +66,16 @@ fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
             digest: &[],
             turn: 0,
         });
-        let result = match answers {
-            true => Ok(Some(&ack)),
-            false => Err(Failure::new(case.cause, "refused, or not")),
+        let result = if answers {
+            Ok(Some(&ack))
+        } else {
+            Err(Failure::new(case.cause, "refused, or not"))
         };
         swim.handle_exchange(&mut lab.at(now), id, result);
     }
 }
 
-/// When b is declared failed, in milliseconds after the first look at it.
+/// When b is declared failed, in milliseconds after the first check of it.
 fn declared(case: Case, pause: Duration) -> Option<u64> {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
@@ -82,7 +83,7 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
     }
-    // Nothing else is of interest; all look.
+    // Nothing else is of interest; all check.
     lab.shared.timers = Default::default();
     lab.shared.config.profile.evidence_looks = 1000;
     lab.shared.config.profile.evidence_pause = pause;
@@ -93,7 +94,7 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
         swim.handle_tick(&mut lab.at(now));
         end_streams(&mut swim, now, case, &mut lab);
         if tenth == 5 {
-            for other in case.crowd {
+            for other in case.also_refusing {
                 accuse(&mut swim, now, other, "e", true, &mut lab);
             }
             for witness in case.witnesses {
@@ -156,7 +157,7 @@ fn only_two_refusals_with_witnesses_and_nothing_against_them_are_enough() {
             ..GOOD
         },
         Case {
-            neighbours: false,
+            controls: false,
             fails: false,
             ..GOOD
         },
@@ -166,11 +167,11 @@ fn only_two_refusals_with_witnesses_and_nothing_against_them_are_enough() {
             ..GOOD
         },
         Case {
-            crowd: &["f"],
+            also_refusing: &["f"],
             ..GOOD
         },
         Case {
-            crowd: &["e", "f"],
+            also_refusing: &["e", "f"],
             fails: false,
             ..GOOD
         },
@@ -206,9 +207,9 @@ fn an_accuser_that_has_missed_the_refutation_is_told_again_if_it_speaks_for_itse
 }
 
 #[test]
-fn so_many_look_on_average_however_many_hear() {
+fn the_mean_number_of_checkers_does_not_depend_on_the_cluster_size() {
     for members in [5_u8, 40, 200] {
-        let mut looks = 0;
+        let mut checks = 0;
         for seed in 0..200 {
             let (mut swim, mut lab) = start(seed);
             for host in 2..2 + members {
@@ -217,11 +218,11 @@ fn so_many_look_on_average_however_many_hear() {
                     .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
             }
             accuse(&mut swim, Time::ZERO, "n2", "n3", false, &mut lab);
-            looks += lab.shared.questions.exchanges().len();
+            checks += lab.shared.questions.exchanges().len();
         }
         // All of them hear of it, but the suspect and its accuser.
-        let observers = looks as f64 / 200.0 * f64::from(members - 1);
-        assert!((3.0..7.0).contains(&observers), "{members}: {observers}");
+        let checkers = checks as f64 / 200.0 * f64::from(members - 1);
+        assert!((3.0..7.0).contains(&checkers), "{members}: {checkers}");
     }
 }
 
@@ -250,7 +251,7 @@ fn a_nack_of_a_member_that_was_asked_confirms_a_refusal_and_an_ack_refutes_it() 
     };
     let asked = swim.detector.liveness.suspects.open[&b]
         .evidence
-        .asked
+        .indirect
         .as_ref()
         .unwrap();
     let (seq_no, peers) = (asked.seq_no, asked.peers.clone());

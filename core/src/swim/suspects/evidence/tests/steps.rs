@@ -39,7 +39,7 @@ impl Bench {
         let evidence = bench.evidence();
         evidence.note_refusal(T);
         evidence.add_witness("c");
-        evidence.neighbours.left = Some(0);
+        evidence.controls.outstanding = Some(0);
         bench
     }
 
@@ -67,7 +67,7 @@ impl Bench {
         } else {
             Vec::new()
         };
-        let asked = Asked {
+        let asked = IndirectProbe {
             seq_no: 99,
             peers: vec![Arc::clone(relay)],
         };
@@ -109,7 +109,7 @@ fn failures_from_a_push_pull_are_checked_only_while_there_are_few_suspects() {
     for name in ["b", "c", "d", "e"] {
         bench.hear_of_failure(name);
     }
-    assert_eq!(bench.streams(), CROWD);
+    assert_eq!(bench.streams(), MAX_SIMULTANEOUS_REFUSALS);
 }
 
 #[test]
@@ -139,9 +139,13 @@ fn a_node_draws_again_only_while_a_reported_refusal_needs_it_as_a_witness() {
     let table: [(_, Change, _); 6] = [
         ("needed", |_| {}, 1),
         ("not due", |bench| bench.evidence().due = Some(T + PAUSE), 0),
-        ("no draw left", |bench| bench.evidence().draws = DRAWS + 1, 0),
+        (
+            "no draw left",
+            |bench| bench.evidence().draws = MAX_REDRAWS + 1,
+            0,
+        ),
         ("no refusal", |bench| bench.evidence().witnesses.clear(), 0),
-        ("has checked", |bench| bench.evidence().looks = 1, 0),
+        ("has checked", |bench| bench.evidence().checks = 1, 0),
         ("was refused", |bench| bench.evidence().note_refusal(T), 0),
     ];
     for (what, change, checks) in table {
@@ -150,7 +154,7 @@ fn a_node_draws_again_only_while_a_reported_refusal_needs_it_as_a_witness() {
         bench.evidence().add_witness("c");
         change(&mut bench);
         let Liveness { suspects, view, .. } = &mut bench.liveness;
-        suspects.draw(&mut bench.lab.at(T), &mut view.members, bench.suspect);
+        suspects.check_at_random(&mut bench.lab.at(T), &mut view.members, bench.suspect);
         assert_eq!(bench.streams(), checks, "{what}");
     }
 }
@@ -181,7 +185,7 @@ fn a_second_refusal_is_enough_only_after_the_pause_and_with_no_check_under_way()
         bench.evidence().add_witness("d");
         if is_checking {
             let Liveness { suspects, view, .. } = &mut bench.liveness;
-            suspects.recheck(&mut bench.lab.at(T), &view.members, bench.suspect);
+            suspects.start_check(&mut bench.lab.at(T), &view.members, bench.suspect);
         }
         bench.end_refused_probe(T + after, false);
         assert_eq!(bench.has_failed(), fails, "{after:?} {is_checking}");
@@ -205,7 +209,7 @@ fn a_nack_from_a_stranger_decides_nothing() {
     bench.evidence().add_witness("d");
     let stranger = ([10, 0, 0, 99], 7946).into();
     let cx = &mut bench.lab.at(T + PAUSE);
-    bench.liveness.hear_nack(cx, bench.suspect, stranger, 99);
+    bench.liveness.handle_nack(cx, bench.suspect, stranger, 99);
     assert!(!bench.has_failed());
 }
 
@@ -217,6 +221,6 @@ fn the_network_check_skips_this_node_the_suspect_and_failed_members() {
         bench.liveness.dead(cx, name, 1, "me");
     }
     let Liveness { suspects, view, .. } = &mut bench.liveness;
-    suspects.ask_neighbours(cx, &view.members, bench.suspect);
+    suspects.ping_controls(cx, &view.members, bench.suspect);
     assert_eq!(bench.streams(), 2, "c is both the nearest and the random member");
 }
