@@ -13,7 +13,7 @@ use super::formulas::{expected_confirmations, suspicion_bounds};
 use super::gossip::Recognised;
 use super::gossip::queue::Subject;
 use super::local_health::accusations::Accusations;
-use super::local_health::cut_off::{self, CutOff};
+use super::local_health::isolation::{self, Isolation};
 use super::members::near::is_same_host;
 use super::members::{Facts, Members, NodeId, Record, State, may_accuse, may_claim};
 use super::questions::StreamPingResult;
@@ -44,7 +44,7 @@ pub struct Liveness {
     pub disputes: Disputes,
     pub returns: Returns,
     pub accusations: Accusations,
-    pub cut_off: CutOff,
+    pub isolation: Isolation,
     pub after_cut: AfterCut,
     pub after_outage: AfterOutage,
     /// An address at which members list this node, and no agent answers to its name. The path layer takes it.
@@ -62,7 +62,7 @@ impl Liveness {
             disputes: Disputes::default(),
             returns: Returns::default(),
             accusations: Accusations::default(),
-            cut_off: CutOff::new(cx.now),
+            isolation: Isolation::new(cx.now),
             after_cut: AfterCut::default(),
             after_outage: AfterOutage::new(cx.now),
             vacated: None,
@@ -492,7 +492,12 @@ impl Liveness {
         let delay_ends = suspicion.deadline() + suspicion.max_delay();
         let interval = self.view.sites.pace(cx.config).interval;
         let is_refused = suspicion.evidence.is_first_hand() && self.suspects.is_refused_by_several();
-        if cx.now < delay_ends && self.cut_off.is_deaf(cx, interval, &self.view.members) && !is_refused {
+        if cx.now < delay_ends
+            && self
+                .isolation
+                .hears_no_live_member(cx, interval, &self.view.members)
+            && !is_refused
+        {
             let look_again = cx.now + interval;
             cx.timers.set(look_again.min(delay_ends), Timer::Suspicion(id));
             return;
@@ -559,7 +564,7 @@ impl Liveness {
             record.changed = cx.now;
         }
         let facts = Arc::clone(&record.facts);
-        self.cut_off.note_gone(facts.socket());
+        self.isolation.note_gone(facts.socket());
         cx.delegate.member_gone(cx.now, &facts, gone);
     }
 
@@ -641,7 +646,7 @@ impl Liveness {
     /// After a long silence, each suspicion is extended by the length of the silence, in which no refutation
     /// could arrive.
     pub fn hear(&mut self, cx: &mut Context<'_>, from: Option<SocketAddr>) {
-        let silence = self.cut_off.hear(cx.now, from);
+        let silence = self.isolation.note_message(cx.now, from);
         self.after_outage.note_silence(cx, silence);
         if let Some(from) = from {
             self.note_heard(cx, from);
@@ -650,7 +655,7 @@ impl Liveness {
             }
         }
         let interval = self.view.sites.pace(cx.config).interval;
-        if self.suspects.is_empty() || !cut_off::is_long(cx, interval, silence) {
+        if self.suspects.is_empty() || !isolation::is_long_silence(cx, interval, silence) {
             return;
         }
         warn!(target: "memberlist", "No packets from any member for {silence:?}; extending suspicion timeouts");
@@ -663,7 +668,7 @@ impl Liveness {
     /// waiting messages, but not by the whole pause: otherwise a host that pauses again and again would never
     /// notice which members have died.
     pub fn resume(&mut self, cx: &mut Context<'_>, pause: Duration) {
-        self.cut_off.excuse(cx.now, pause);
+        self.isolation.discount_pause(cx.now, pause);
         self.disputes.extend(cx);
         let (now, grace) = (cx.now, cx.config.profile.probe_timeout);
         self.suspects
@@ -674,7 +679,7 @@ impl Liveness {
     /// that failed during the partition are pinged first.
     pub fn note_heard(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
         let is_judging = !self.suspects.is_empty();
-        if let Some(since) = self.cut_off.note_heard(cx.now, from, is_judging)
+        if let Some(since) = self.isolation.note_heard(cx.now, from, is_judging)
             && self.after_cut.len() == 0
         {
             self.begin_recall(cx, since);
@@ -684,7 +689,7 @@ impl Liveness {
     /// Call this when a direct ping to this member has brought no ack in time. After several such members, this node
     /// seems to be isolated.
     pub fn note_silence(&mut self, cx: &mut Context<'_>, target: NodeId) {
-        if self.cut_off.note_silent(cx.now, &self.view.members, target) && !self.view.members.is_withdrawn {
+        if self.isolation.note_silent(cx.now, &self.view.members, target) && !self.view.members.is_withdrawn {
             cx.delegate.isolation_changed(cx.now, true);
         }
     }
@@ -708,7 +713,7 @@ impl Liveness {
     /// Ends the cut if `is_over` is true: each member that failed during the cut has answered, or has had
     /// enough time.
     fn end_cut(&mut self, cx: &mut Context<'_>, is_over: bool) {
-        if is_over && self.cut_off.end() && !self.view.members.is_withdrawn {
+        if is_over && self.isolation.end() && !self.view.members.is_withdrawn {
             cx.delegate.isolation_changed(cx.now, false);
         }
     }
@@ -719,7 +724,7 @@ impl Liveness {
     /// A node that has lost most of its cluster hears little from the other members, because their probes go
     /// to the dead. This must not count as silence. Two of these pings may be lost before a silence is long.
     pub fn ask_last_heard(&mut self, cx: &mut Context<'_>, interval: Duration) {
-        let quiet = self.cut_off.quiet_since(cx, interval);
+        let quiet = self.isolation.last_sender_if_quiet(cx, interval);
         let Some(last) = quiet.filter(|_| !self.suspects.is_empty()) else {
             return;
         };

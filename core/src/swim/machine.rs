@@ -367,7 +367,7 @@ impl Swim {
 
     /// Returns true if this node seems to be isolated, alone or with a few other members, or if no member reaches it.
     pub fn is_isolated(&self) -> bool {
-        self.detector.liveness.cut_off.is_told() || self.path.address.is_unreachable()
+        self.detector.liveness.isolation.is_isolated() || self.path.address.is_unreachable()
     }
 
     pub(crate) fn outages_after(&self, number: u64) -> Vec<super::Outage> {
@@ -376,13 +376,13 @@ impl Swim {
 
     /// Returns true if this node is isolated together with at least one other member.
     pub(crate) fn is_in_minority(&self, now: Time, interval: Duration) -> bool {
-        self.detector.liveness.cut_off.is_in_minority(now, interval) && !self.path.address.is_unreachable()
+        self.detector.liveness.isolation.is_in_minority(now, interval) && !self.path.address.is_unreachable()
     }
 
     /// The number of recent accusations by other members that this node does not answer. It is 0 if there are
     /// too few to matter.
     pub fn accused(&self) -> usize {
-        let heard = self.detector.liveness.cut_off.heard();
+        let heard = self.detector.liveness.isolation.last_heard();
         self.detector
             .liveness
             .accusations

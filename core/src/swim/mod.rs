@@ -255,7 +255,7 @@ impl Context<'_> {
 
     /// The time after which an ack of this member is late.
     fn ack_timeout(&self, facts: &Facts) -> Duration {
-        let late = self.slowness.late_after(self, facts);
+        let late = self.slowness.late_ack_timeout(self, facts);
         late.unwrap_or(self.config.profile.probe_timeout)
     }
 

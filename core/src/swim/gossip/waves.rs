@@ -280,7 +280,7 @@ impl Throttle {
         let (now, profile) = (cx.now, &cx.config.profile);
         self.bucket.take(cx, Limit::of(cx), packets);
         if now >= self.repeats && !is_short {
-            let round_trip = cx.slowness.round_trips.usual();
+            let round_trip = cx.slowness.round_trips.smoothed();
             self.repeats = now + round_trip.min(profile.gossip_interval).max(profile.eager_repeat);
         }
         let goes_on = now < self.next + self.pause;

@@ -172,7 +172,7 @@ fn what_a_node_sends_to_itself_ends_no_silence() {
         assert_eq!(
             swim.detector
                 .liveness
-                .cut_off
+                .isolation
                 .is_silent(&lab.at(now), Duration::from_secs(1)),
             is_silent,
             "{from}"

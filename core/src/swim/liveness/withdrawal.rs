@@ -17,14 +17,14 @@ impl Liveness {
                 record.state = State::Alive;
             }
         }
-        if !self.cut_off.is_told() {
+        if !self.isolation.is_isolated() {
             cx.delegate.isolation_changed(cx.now, true);
         }
     }
 
     /// Ends a withdrawal. The caller must announce this node.
     pub fn end_withdrawal(&mut self, cx: &mut Context<'_>) {
-        if std::mem::take(&mut self.view.members.is_withdrawn) && !self.cut_off.is_told() {
+        if std::mem::take(&mut self.view.members.is_withdrawn) && !self.isolation.is_isolated() {
             cx.delegate.isolation_changed(cx.now, false);
         }
     }

@@ -13,34 +13,34 @@ use crate::time::Time;
 /// The highest number of accusations against this node that are remembered. Three are enough for a warning.
 const MAX_ACCUSATIONS: usize = 64;
 
-/// The least time between two log lines about the same trouble.
-const TELL_INTERVAL: Duration = Duration::from_secs(60);
+/// The least time between two log lines about the same problem.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decides whether a repeated trouble is worth another log line.
+/// Decides whether a repeated problem is worth another log line.
 #[derive(Debug, Default)]
-struct Reminder {
-    told: Option<Time>,
-    /// The number of times that the trouble has occurred since the last log line.
-    untold: u32,
+struct LogThrottle {
+    logged: Option<Time>,
+    /// The number of times that the problem has occurred since the last log line.
+    suppressed: u32,
 }
 
-impl Reminder {
-    /// Counts the trouble. If it is to be logged, returns how often it occurred since the last log line.
-    fn came(&mut self, now: Time) -> Option<u32> {
-        if self.told.is_some_and(|at| now.since(at) < TELL_INTERVAL) {
-            self.untold = self.untold.saturating_add(1);
+impl LogThrottle {
+    /// Counts the problem. If it is to be logged, returns how often it occurred since the last log line.
+    fn admit(&mut self, now: Time) -> Option<u32> {
+        if self.logged.is_some_and(|at| now.since(at) < WARNING_INTERVAL) {
+            self.suppressed = self.suppressed.saturating_add(1);
             return None;
         }
-        self.told = Some(now);
-        Some(std::mem::take(&mut self.untold))
+        self.logged = Some(now);
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
 /// The time for which an accusation counts.
-const ACCUSED_FOR: Duration = Duration::from_secs(180);
+const ACCUSATION_WINDOW: Duration = Duration::from_secs(180);
 
 /// The number of accusations that suggests a fault of this host, if they come from several members.
-const ENOUGH: usize = 3;
+const MIN_ACCUSATIONS: usize = 3;
 
 /// Collects the accusations against this node. They can show a fault that this node does not notice itself:
 /// other members get no answers from it.
@@ -48,20 +48,20 @@ const ENOUGH: usize = 3;
 pub struct Accusations {
     /// The time of each accusation, and the accuser. `None` stands for an accusation from a push/pull, which
     /// does not name the accuser.
-    heard: VecDeque<(Time, Option<Box<str>>)>,
-    trouble: Reminder,
-    refused_sends: Reminder,
+    received: VecDeque<(Time, Option<Box<str>>)>,
+    accusation_log: LogThrottle,
+    send_error_log: LogThrottle,
 }
 
 impl Accusations {
     /// Adds an accusation, and forgets those that no longer count.
     pub fn add(&mut self, now: Time, from: Option<&str>) {
-        while self.heard.len() >= MAX_ACCUSATIONS
-            || self.heard.front().is_some_and(|(at, _)| is_over(*at, now))
+        while self.received.len() >= MAX_ACCUSATIONS
+            || self.received.front().is_some_and(|(at, _)| is_expired(*at, now))
         {
-            self.heard.pop_front();
+            self.received.pop_front();
         }
-        self.heard.push_back((now, from.map(Box::from)));
+        self.received.push_back((now, from.map(Box::from)));
     }
 
     /// Call this for each accusation against this node. This node has received the accusation, so it is not isolated.
@@ -69,7 +69,7 @@ impl Accusations {
     pub fn note(&mut self, cx: &Context<'_>, others: usize, from: &str) {
         self.add(cx.now, Some(from).filter(|from| !cx.is_me(from)));
         let count = self.count(cx.now, others);
-        if count > 0 && self.trouble.came(cx.now).is_some() {
+        if count > 0 && self.accusation_log.admit(cx.now).is_some() {
             let addr = cx.config.facts.socket();
             warn!(target: "memberlist", "Other members get no answers from this host at {addr} ({count} times in the \
                 last 3 minutes), although it receives their packets. Check that the address is correct and \
@@ -78,8 +78,8 @@ impl Accusations {
     }
 
     /// Call this when this host's system has refused to send a ping.
-    pub fn note_refused_send(&mut self, now: Time, name: &str, to: SocketAddr, reason: &str) {
-        if let Some(more) = self.refused_sends.came(now) {
+    pub fn note_send_error(&mut self, now: Time, name: &str, to: SocketAddr, reason: &str) {
+        if let Some(more) = self.send_error_log.admit(now) {
             warn!(target: "memberlist", "This host cannot send to {name} at {to}: {reason}. This is a local error, \
                 not a failure of {name}: check this host's routes and firewall (similar errors since the last \
                 warning: {more})");
@@ -87,22 +87,22 @@ impl Accusations {
     }
 
     /// The number of recent accusations, or 0 if they do not show a fault of this host. That is so if there
-    /// are fewer than `ENOUGH`, or if all come from one of several members: then that member may be at fault.
+    /// are fewer than `MIN_ACCUSATIONS`, or if all come from one of several members: then that member may be at fault.
     pub fn count(&self, now: Time, others: usize) -> usize {
-        let recent = self.heard.iter().filter(|(at, _)| !is_over(*at, now));
+        let recent = self.received.iter().filter(|(at, _)| !is_expired(*at, now));
         let accusers: Vec<Option<&str>> = recent.map(|(_, from)| from.as_deref()).collect();
         let names: BTreeSet<&str> = accusers.iter().copied().flatten().collect();
-        let nameless = accusers.iter().filter(|from| from.is_none()).count();
-        let several = names.len() > 1 || nameless >= ENOUGH || others == 1;
+        let anonymous = accusers.iter().filter(|from| from.is_none()).count();
+        let several = names.len() > 1 || anonymous >= MIN_ACCUSATIONS || others == 1;
         match accusers.len() {
-            count if count >= ENOUGH && several => count,
+            count if count >= MIN_ACCUSATIONS && several => count,
             _ => 0,
         }
     }
 }
 
-fn is_over(at: Time, now: Time) -> bool {
-    now.since(at) >= ACCUSED_FOR
+fn is_expired(at: Time, now: Time) -> bool {
+    now.since(at) >= ACCUSATION_WINDOW
 }
 
 #[cfg(test)]
@@ -135,18 +135,18 @@ mod tests {
         for _ in 0..1000 {
             accusations.add(at(1), Some("a"));
         }
-        assert_eq!(accusations.heard.len(), MAX_ACCUSATIONS);
+        assert_eq!(accusations.received.len(), MAX_ACCUSATIONS);
     }
 
     #[test]
-    fn a_trouble_that_lasts_is_told_once_a_minute_with_a_count() {
-        let mut trouble = Reminder::default();
-        let told: Vec<(u64, u32)> = (0..130)
+    fn a_lasting_problem_is_logged_once_a_minute_with_a_count() {
+        let mut accusation_log = LogThrottle::default();
+        let logged: Vec<(u64, u32)> = (0..130)
             .filter_map(|second| {
                 let now = Time::ZERO + Duration::from_secs(second);
-                trouble.came(now).map(|untold| (second, untold))
+                accusation_log.admit(now).map(|suppressed| (second, suppressed))
             })
             .collect();
-        assert_eq!(told, [(0, 0), (60, 59), (120, 59)]);
+        assert_eq!(logged, [(0, 0), (60, 59), (120, 59)]);
     }
 }

@@ -2,6 +2,6 @@
 //! say nothing about other members.
 
 pub mod accusations;
-pub mod cut_off;
+pub mod isolation;
 pub mod round_trips;
 pub mod slowness;

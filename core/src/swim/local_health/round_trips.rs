@@ -2,48 +2,48 @@
 
 use std::time::Duration;
 
-/// A new round trip has a weight of 1/`AVERAGED` in the average.
-const AVERAGED: u32 = 8;
+/// A new round trip has a weight of 1/`SMOOTHING_DIVISOR` in the average.
+const SMOOTHING_DIVISOR: u32 = 8;
 
-/// With each probe, the longest round trip shrinks by 1/`REMEMBERED`. It takes about twenty probes to halve,
+/// With each probe, the longest round trip shrinks by 1/`PEAK_DECAY_DIVISOR`. It takes about twenty probes to halve,
 /// so even a few members at a far site keep it high.
-const REMEMBERED: u32 = 32;
+const PEAK_DECAY_DIVISOR: u32 = 32;
 
-/// The usual and the longest round trip of the last probes.
+/// The smoothed and the longest round trip of the last probes.
 #[derive(Debug, Default)]
 pub struct RoundTrips {
-    known: Option<Known>,
+    estimate: Option<Estimate>,
 }
 
 /// The values after the first measured round trip.
 #[derive(Clone, Copy, Debug)]
-struct Known {
-    usual: Duration,
+struct Estimate {
+    smoothed: Duration,
     longest: Duration,
 }
 
 impl RoundTrips {
     /// Notes the round trip of a direct ping.
     pub fn note(&mut self, measured: Duration) {
-        let known = self.known.unwrap_or(Known {
-            usual: measured,
+        let estimate = self.estimate.unwrap_or(Estimate {
+            smoothed: measured,
             longest: measured,
         });
-        self.known = Some(Known {
-            usual: (known.usual * (AVERAGED - 1) + measured) / AVERAGED,
-            longest: measured.max(known.longest * (REMEMBERED - 1) / REMEMBERED),
+        self.estimate = Some(Estimate {
+            smoothed: (estimate.smoothed * (SMOOTHING_DIVISOR - 1) + measured) / SMOOTHING_DIVISOR,
+            longest: measured.max(estimate.longest * (PEAK_DECAY_DIVISOR - 1) / PEAK_DECAY_DIVISOR),
         });
     }
 
     /// The average of the last round trips, or zero before the first.
-    pub fn usual(&self) -> Duration {
-        self.known.map_or(Duration::ZERO, |known| known.usual)
+    pub fn smoothed(&self) -> Duration {
+        self.estimate.map_or(Duration::ZERO, |estimate| estimate.smoothed)
     }
 
     /// The longest of the last round trips, which is the estimate for a member that was never probed. `None`
     /// before the first.
     pub fn longest(&self) -> Option<Duration> {
-        self.known.map(|known| known.longest)
+        self.estimate.map(|estimate| estimate.longest)
     }
 }
 
@@ -55,21 +55,23 @@ mod tests {
     fn the_usual_one_follows_slowly_and_the_longest_is_remembered_for_some_probes() {
         let ms = Duration::from_millis;
         let mut round_trips = RoundTrips::default();
-        assert_eq!((round_trips.usual(), round_trips.longest()), (ms(0), None));
+        assert_eq!((round_trips.smoothed(), round_trips.longest()), (ms(0), None));
         round_trips.note(ms(40));
         assert_eq!(
-            (round_trips.usual(), round_trips.longest()),
+            (round_trips.smoothed(), round_trips.longest()),
             (ms(40), Some(ms(40)))
         );
         round_trips.note(ms(120));
         assert_eq!(
-            (round_trips.usual(), round_trips.longest()),
+            (round_trips.smoothed(), round_trips.longest()),
             (ms(50), Some(ms(120)))
         );
         let longest_after = |probes: usize| {
             let mut round_trips = RoundTrips::default();
             round_trips.note(ms(120));
-            (0..probes).for_each(|_| round_trips.note(ms(40)));
+            for _ in 0..probes {
+                round_trips.note(ms(40));
+            }
             round_trips.longest().unwrap_or_default()
         };
         assert!(

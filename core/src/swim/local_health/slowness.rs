@@ -15,23 +15,23 @@ use crate::time::Time;
 
 /// The ack of a direct ping is late after this multiple of the member's usual round trip. A busy host may
 /// double the round trip. If the packet was lost, a longer wait does not help.
-pub const LATE_AFTER: u32 = 4;
+pub const LATE_ACK_RTT_MULT: u32 = 4;
 
 /// The least time between two log lines about pauses of this process.
 const PAUSE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The newest timer has a weight of 1/`AVERAGED` in the average delay.
-const AVERAGED: u32 = 8;
+/// The newest timer has a weight of 1/`LAG_SMOOTHING_DIVISOR` in the average delay.
+const LAG_SMOOTHING_DIVISOR: u32 = 8;
 
 /// If timers are late here, other members get this multiple of the delay as extra time, because their hosts
 /// may be as slow.
-const LAGS: u32 = 2;
+const LAG_MULT: u32 = 2;
 
-/// A longer pause raises the expected longest pause by 1/`RISE` of the difference. Each timer that is less
-/// late lowers it by 1/`FALL` of the difference. Without pauses, it returns to nearly zero within a minute or
-/// two.
-const RISE: u32 = 2;
-const FALL: u32 = 128;
+/// A longer pause raises the expected longest pause by 1/`PEAK_RISE_DIVISOR` of the difference. Each timer that is
+/// less late lowers it by 1/`PEAK_DECAY_DIVISOR` of the difference. Without pauses, it returns to nearly zero within
+/// a minute or two.
+const PEAK_RISE_DIVISOR: u32 = 2;
+const PEAK_DECAY_DIVISOR: u32 = 128;
 
 /// A host is overloaded while its timers are later than this, and for `OVERLOAD_HOLD` after that. The 16 ms ticks of
 /// Windows stay below it. Without the hold, the first relief would bring the full traffic back.
@@ -45,8 +45,8 @@ const OVERLOAD_MEMBERS: usize = 100;
 pub const OVERLOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An answer waits for the CPU once, but a starting agent about this often. The limit bounds the detection of a failure.
-const RESTART_WAITS: u32 = 100;
-const RESTART_MAX: Duration = Duration::from_secs(30);
+const RESTART_LAG_MULT: u32 = 100;
+const MAX_RESTART_TIME: Duration = Duration::from_secs(30);
 
 /// Measures how slow this host is, and so how much extra time the other members get for an answer.
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ pub struct Slowness {
     /// The average delay of the last timers.
     lag: Duration,
     /// The longest pause to expect.
-    longest: Duration,
+    peak_lag: Duration,
     overloaded_until: Time,
     pub round_trips: RoundTrips,
     /// The local health score (Lifeguard). 0 means healthy; a higher score makes probes longer.
@@ -62,7 +62,8 @@ pub struct Slowness {
     /// When a pause was last logged.
     logged: Option<Time>,
     /// The number of pauses since the last log line, and their sum.
-    unlogged: (u32, Duration),
+    unlogged_pauses: u32,
+    unlogged_time: Duration,
 }
 
 impl Slowness {
@@ -76,11 +77,11 @@ impl Slowness {
         if self.lag.min(late) > OVERLOAD_LAG {
             self.overloaded_until = now + OVERLOAD_HOLD;
         }
-        let counted = |known: Duration| late.min(known.saturating_add(profile.probe_interval));
-        self.lag = (self.lag * (AVERAGED - 1) + counted(self.lag)) / AVERAGED;
-        self.longest = match counted(self.longest).checked_sub(self.longest) {
-            Some(more) => self.longest + more / RISE,
-            None => self.longest - (self.longest - late) / FALL,
+        let capped = |known: Duration| late.min(known.saturating_add(profile.probe_interval));
+        self.lag = (self.lag * (LAG_SMOOTHING_DIVISOR - 1) + capped(self.lag)) / LAG_SMOOTHING_DIVISOR;
+        self.peak_lag = match capped(self.peak_lag).checked_sub(self.peak_lag) {
+            Some(more) => self.peak_lag + more / PEAK_RISE_DIVISOR,
+            None => self.peak_lag - (self.peak_lag - late) / PEAK_DECAY_DIVISOR,
         };
     }
 
@@ -105,49 +106,51 @@ impl Slowness {
     /// Changes the local health score. Call this when a probe has ended, or when this node refutes an
     /// accusation.
     pub fn change_health(&mut self, config: &SwimConfig, change: i32) {
-        let top = config.profile.awareness_max_multiplier.saturating_sub(1);
-        self.health = self.health.saturating_add_signed(change).min(top);
+        let max_score = config.profile.awareness_max_multiplier.saturating_sub(1);
+        self.health = self.health.saturating_add_signed(change).min(max_score);
     }
 
     /// Logs a pause of this process, unless another pause was logged within the last minute. An overloaded
     /// host pauses every few seconds.
     pub fn log_pause(&mut self, now: Time, pause: Duration) {
         if self.logged.is_some_and(|at| now.since(at) < PAUSE_LOG_INTERVAL) {
-            self.unlogged = (self.unlogged.0 + 1, self.unlogged.1 + pause);
+            self.unlogged_pauses += 1;
+            self.unlogged_time += pause;
             return;
         }
         self.logged = Some(now);
-        match std::mem::take(&mut self.unlogged) {
-            (0, _) => {
-                warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded?")
-            }
-            (count, sum) => {
-                warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded? (other \
-                    stalls since the last warning: {count}, {sum:?} in total)")
-            }
+        let count = std::mem::take(&mut self.unlogged_pauses);
+        let sum = std::mem::take(&mut self.unlogged_time);
+        if count == 0 {
+            warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded?");
+        } else {
+            warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded? (other \
+                stalls since the last warning: {count}, {sum:?} in total)");
         }
     }
 
     /// The average extra time for an answer, if the other hosts are as slow as this one.
     pub fn slack(&self) -> Duration {
-        self.lag * LAGS
+        self.lag * LAG_MULT
     }
 
     /// The longest extra time for an answer, if the other hosts are as slow as this one. Probes wait this long, because
     /// all members hear of each suspicion and its refutation. If one ping in a thousand caused a suspicion, thousands
     /// of nodes on a few CPUs would be busy with suspicions alone.
     pub fn extra_timeout(&self) -> Duration {
-        self.longest * LAGS
+        self.peak_lag * LAG_MULT
     }
 
     /// The time that an agent needs to restart, if its host is as slow as this one.
     pub fn restart_time(&self) -> Duration {
-        self.longest.saturating_mul(RESTART_WAITS).min(RESTART_MAX)
+        self.peak_lag
+            .saturating_mul(RESTART_LAG_MULT)
+            .min(MAX_RESTART_TIME)
     }
 
     /// The time after which an ack of this member is late. `None` if the profile has no such time. Then an
     /// ack is late only after the probe timeout.
-    pub fn late_after(&self, cx: &Context<'_>, facts: &Facts) -> Option<Duration> {
+    pub fn late_ack_timeout(&self, cx: &Context<'_>, facts: &Facts) -> Option<Duration> {
         let profile = &cx.config.profile;
         if profile.late_ack_max.is_zero() {
             return None;
@@ -257,11 +260,11 @@ mod tests {
             "{:?}",
             lab.shared.slowness.extra_timeout()
         );
-        // The host has its processors back.
-        (0..1000).for_each(|_| {
+        // The host has its CPUs back.
+        for _ in 0..1000 {
             swim.detector
-                .note_late_timer(&mut lab.at(Time::ZERO), Duration::ZERO)
-        });
+                .note_late_timer(&mut lab.at(Time::ZERO), Duration::ZERO);
+        }
         assert!(
             lab.shared.slowness.extra_timeout() < ms(3),
             "{:?}",
@@ -274,9 +277,9 @@ mod tests {
         let (_, mut lab) = start(1);
         let facts = lab.shared.config.facts.clone();
         let ms = Duration::from_millis;
-        let late_after = |lab: &mut Lab| {
+        let late_ack_timeout = |lab: &mut Lab| {
             let cx = lab.at(Time::ZERO);
-            cx.slowness.late_after(&cx, &facts)
+            cx.slowness.late_ack_timeout(&cx, &facts)
         };
         for (round_trip, late) in [
             (None, 250),
@@ -285,16 +288,16 @@ mod tests {
             (Some(ms(500)), 250),
         ] {
             lab.round_trip = round_trip;
-            assert_eq!(late_after(&mut lab), Some(ms(late)), "{round_trip:?}");
+            assert_eq!(late_ack_timeout(&mut lab), Some(ms(late)), "{round_trip:?}");
         }
         // Where it is not known, those of the others tell.
         lab.round_trip = None;
         for (measured, late) in [(ms(1), 100), (ms(40), 160), (ms(1), 155), (ms(500), 250)] {
             lab.shared.slowness.round_trips.note(measured);
-            assert_eq!(late_after(&mut lab), Some(ms(late)), "{measured:?}");
+            assert_eq!(late_ack_timeout(&mut lab), Some(ms(late)), "{measured:?}");
         }
         lab.shared.config.profile.late_ack_max = Duration::ZERO;
-        assert_eq!(late_after(&mut lab), None, "as with Serf");
+        assert_eq!(late_ack_timeout(&mut lab), None, "as with Serf");
     }
 
     #[test]

@@ -221,7 +221,7 @@ impl Prober {
             refused: None,
             paused: false,
         });
-        if let Some(late) = cx.slowness.late_after(cx, &facts) {
+        if let Some(late) = cx.slowness.late_ack_timeout(cx, &facts) {
             let late = cx.now + late + cx.slowness.slack();
             cx.timers.set(late, Timer::LateAck(seq_no));
         }
@@ -349,7 +349,7 @@ impl Prober {
             probe.unsent = true;
             let seq_no = probe.seq_no;
             let accusations = &mut liveness.accusations;
-            accusations.note_refused_send(cx.now, &probe.facts.name, to, reason);
+            accusations.note_send_error(cx.now, &probe.facts.name, to, reason);
             self.ping_indirectly(cx, &mut liveness.view, seq_no);
         }
     }
@@ -514,7 +514,7 @@ impl Prober {
             cx.slowness.change_health(cx.config, missed as i32);
         }
         let interval = liveness.view.sites.pace(cx.config).interval;
-        if probe.is_evidence(liveness.cut_off.is_silent(cx, interval)) {
+        if probe.is_evidence(liveness.isolation.is_silent(cx, interval)) {
             info!(target: "memberlist", "Suspect {name} has failed, no acks received");
             accuse(cx, liveness, &probe);
         } else {

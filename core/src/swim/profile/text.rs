@@ -49,7 +49,7 @@ fn mechanisms() -> Profile {
         eager_share: waves::SHARE,
         eager_rate: waves::RATE,
         eager_burst: waves::BURST,
-        late_ack_mult: slowness::LATE_AFTER,
+        late_ack_mult: slowness::LATE_ACK_RTT_MULT,
         evidence_looks: evidence::MEAN_CHECKERS,
         evidence_confirmations: evidence::REQUIRED_WITNESSES,
         ..Profile::blank()

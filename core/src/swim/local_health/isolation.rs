@@ -14,149 +14,167 @@ use crate::swim::Context;
 use crate::swim::members::{Members, NodeId, State};
 use crate::time::Time;
 
-/// The number of members that must have missed a direct ping before this node counts as cut off.
-const MEMBERS: usize = 3;
+/// The number of members that must have missed a direct ping before this node counts as isolated.
+const MIN_SILENT_MEMBERS: usize = 3;
 
 /// The number of silent members, and of heard members, that are remembered and compared. The latest count.
-const WEIGHED: usize = 8;
+const MAX_RECENT_ADDRS: usize = 8;
 
 /// The number of probe intervals without a message after which an isolated node has lost its last contact.
-const CONTACT: u32 = 3;
+const CONTACT_TIMEOUT_INTERVALS: u32 = 3;
+
+/// A silence of more than this number of probe intervals suggests a fault of this node's own connection.
+const LONG_SILENCE_INTERVALS: u32 = 2;
 
 /// Detects whether this node is isolated.
 #[derive(Debug)]
-pub struct CutOff {
+pub struct Isolation {
     /// When the last message was received.
-    heard: Time,
+    last_heard: Time,
     /// The sender of the last datagram.
-    heard_from: Option<SocketAddr>,
-    isolation: Isolation,
+    last_sender: Option<SocketAddr>,
+    signs: Signs,
 }
 
-/// The signs for and against a cut.
+/// The signs for and against a partition.
 #[derive(Debug, Default)]
-struct Isolation {
+struct Signs {
     /// Members that have missed a direct ping, and were not heard since.
-    silent: Latest,
+    silent: RecentAddrs,
     /// Members that were heard since the first silent member missed its ping.
-    heard: Latest,
-    /// The time when the present cut began. `None` if the operator was not told of a cut.
-    told: Option<Time>,
+    heard: RecentAddrs,
+    /// The time when the current partition began. `None` unless this node has reported that it is isolated.
+    isolated_since: Option<Time>,
 }
 
 /// The last addresses for which something happened, each with its time. The latest is last.
 #[derive(Debug, Default)]
-struct Latest(VecDeque<(SocketAddr, Time)>);
+struct RecentAddrs {
+    entries: VecDeque<(SocketAddr, Time)>,
+}
 
-impl Latest {
+impl RecentAddrs {
     /// Notes an address. Returns true if the address is new.
     fn note(&mut self, addr: SocketAddr, now: Time) -> bool {
         let new = !self.forget(addr);
-        if self.0.len() == WEIGHED {
-            self.0.pop_front();
+        if self.entries.len() == MAX_RECENT_ADDRS {
+            self.entries.pop_front();
         }
-        self.0.push_back((addr, now));
+        self.entries.push_back((addr, now));
         new
     }
 
     /// Removes an address. Returns true if the address was there.
     fn forget(&mut self, addr: SocketAddr) -> bool {
-        let before = self.0.len();
-        self.0.retain(|(known, _)| *known != addr);
-        self.0.len() < before
+        let before = self.entries.len();
+        self.entries.retain(|(known, _)| *known != addr);
+        self.entries.len() < before
     }
 
     fn len(&self) -> usize {
-        self.0.len()
+        self.entries.len()
     }
 
     /// The number of addresses that were noted after this time.
     fn since(&self, at: Time) -> usize {
-        self.0.iter().filter(|(_, noted)| *noted > at).count()
+        self.entries.iter().filter(|(_, noted)| *noted > at).count()
+    }
+}
+
+impl Signs {
+    /// Finds a time since which more members were silent than were heard. If no member was heard since then,
+    /// `min_silent` silent members are sufficient.
+    fn find_isolation(&self, min_silent: usize) -> Option<Time> {
+        let latest_first = self.silent.entries.iter().rev();
+        let if_outnumbered = |(silent, since)| {
+            let heard = self.heard.since(since);
+            let threshold = if heard == 0 {
+                min_silent
+            } else {
+                MIN_SILENT_MEMBERS
+            };
+            (silent >= threshold && silent > heard).then_some(since)
+        };
+        (1..)
+            .zip(latest_first.map(|(_, since)| *since))
+            .find_map(if_outnumbered)
+    }
+
+    /// Notes that the partition began at `since`, and keeps only the signs that matter for its end.
+    fn begin(&mut self, since: Time) {
+        self.isolated_since = Some(since);
+        let Signs { silent, heard, .. } = self;
+        silent.entries.retain(|(_, at)| *at >= since);
+        heard
+            .entries
+            .retain(|(addr, at)| *at > since && !silent.entries.iter().any(|(silent, _)| silent == addr));
     }
 }
 
 impl Isolation {
-    /// Finds a time since which more members were silent than were heard. If no member was heard since then,
-    /// `enough` silent members are sufficient.
-    fn cut_off_since(&self, enough: usize) -> Option<Time> {
-        let latest_first = self.silent.0.iter().rev();
-        let weighed = |(silent, since)| {
-            let heard = self.heard.since(since);
-            let least = if heard == 0 { enough } else { MEMBERS };
-            (silent >= least && silent > heard).then_some(since)
-        };
-        (1..).zip(latest_first.map(|(_, since)| *since)).find_map(weighed)
-    }
-
-    /// Notes that the cut began at `since`, and keeps only the signs that matter for its end.
-    fn begin(&mut self, since: Time) {
-        self.told = Some(since);
-        let Isolation { silent, heard, .. } = self;
-        silent.0.retain(|(_, at)| *at >= since);
-        heard
-            .0
-            .retain(|(addr, at)| *at > since && !silent.0.iter().any(|(silent, _)| silent == addr));
-    }
-}
-
-impl CutOff {
-    pub fn new(now: Time) -> CutOff {
-        CutOff {
-            heard: now,
-            heard_from: None,
-            isolation: Isolation::default(),
+    pub fn new(now: Time) -> Isolation {
+        Isolation {
+            last_heard: now,
+            last_sender: None,
+            signs: Signs::default(),
         }
     }
 
-    /// Returns true while this node seems to be isolated, and the operator was told so.
-    pub fn is_told(&self) -> bool {
-        self.isolation.told.is_some()
+    /// Returns true while this node seems to be isolated, and has reported that.
+    pub fn is_isolated(&self) -> bool {
+        self.signs.isolated_since.is_some()
     }
 
     /// Notes that a message was received. Call this for each message. Returns the time since the last
     /// message.
-    pub fn hear(&mut self, now: Time, from: Option<SocketAddr>) -> Duration {
-        let silence = now.since(self.heard);
-        self.heard = now;
-        self.heard_from = from.or(self.heard_from);
+    pub fn note_message(&mut self, now: Time, from: Option<SocketAddr>) -> Duration {
+        let silence = now.since(self.last_heard);
+        self.last_heard = now;
+        self.last_sender = from.or(self.last_sender);
         silence
     }
 
     /// When the last message was received.
-    pub fn heard(&self) -> Time {
-        self.heard
+    pub fn last_heard(&self) -> Time {
+        self.last_heard
     }
 
     /// Subtracts a pause of this process from the silence, because the pause says nothing about the network.
-    pub fn excuse(&mut self, now: Time, pause: Duration) {
-        self.heard = (self.heard + pause).min(now);
+    pub fn discount_pause(&mut self, now: Time, pause: Duration) {
+        self.last_heard = (self.last_heard + pause).min(now);
     }
 
     /// Returns true if no message has arrived for more than two intervals. In each probe interval, a node
     /// usually gets one ack and one ping.
     pub fn is_silent(&self, cx: &Context<'_>, interval: Duration) -> bool {
-        is_long(cx, interval, cx.now.since(self.heard))
+        is_long_silence(cx, interval, cx.now.since(self.last_heard))
     }
 
     /// Returns true if this node seems to be isolated, but still hears a member. The survivors of a mass failure do.
     pub fn is_in_minority(&self, now: Time, interval: Duration) -> bool {
-        let is_in_contact = now.since(self.heard) <= CONTACT * interval;
-        is_in_contact && self.isolation.told.is_some_and(|since| self.heard > since)
+        let is_in_contact = now.since(self.last_heard) <= CONTACT_TIMEOUT_INTERVALS * interval;
+        is_in_contact
+            && self
+                .signs
+                .isolated_since
+                .is_some_and(|since| self.last_heard > since)
     }
 
     /// Returns true if no message arrives although another member is listed as alive.
-    pub fn is_deaf(&self, cx: &Context<'_>, interval: Duration, members: &Members) -> bool {
+    pub fn hears_no_live_member(&self, cx: &Context<'_>, interval: Duration, members: &Members) -> bool {
         let is_other = |name: &str| !cx.is_me(name);
         let mut alive = members.iter().filter(|record| record.state == State::Alive);
         self.is_silent(cx, interval) && alive.any(|record| is_other(&record.facts.name))
     }
 
     /// The sender of the last datagram, if no message has arrived for half a probe interval.
-    pub fn quiet_since(&self, cx: &Context<'_>, interval: Duration) -> Option<SocketAddr> {
-        let is_quiet = cx.now.since(self.heard) > interval / 2;
-        self.heard_from
-            .filter(|_| is_quiet && cx.config.profile.refinements.minds_silence)
+    pub fn last_sender_if_quiet(&self, cx: &Context<'_>, interval: Duration) -> Option<SocketAddr> {
+        let is_quiet = cx.now.since(self.last_heard) > interval / 2;
+        if is_quiet && cx.config.profile.refinements.minds_silence {
+            self.last_sender
+        } else {
+            None
+        }
     }
 
     /// Notes that this member has not answered a direct ping in time. Returns true if this node now seems to be
@@ -167,44 +185,44 @@ impl CutOff {
         let Some(addr) = target.map(|record| record.facts.socket()) else {
             return false;
         };
-        self.isolation.silent.note(addr, now);
-        if self.is_told() {
+        self.signs.silent.note(addr, now);
+        if self.is_isolated() {
             return false;
         }
         let others = members.iter().filter(|member| !member.state.is_gone());
         // If only one other member is left, its silence says nothing about this node.
-        let enough = others.skip(1).take(MEMBERS).count().max(2);
-        let since = self.isolation.cut_off_since(enough);
+        let min_silent = others.skip(1).take(MIN_SILENT_MEMBERS).count().max(2);
+        let since = self.signs.find_isolation(min_silent);
         if let Some(since) = since {
-            self.isolation.begin(since);
+            self.signs.begin(since);
         }
         since.is_some()
     }
 
-    /// Notes that this node or a peer has heard a member at this address. `is_judging` is true while any member is
+    /// Notes that this node or a peer has heard a member at this address. `has_suspects` is true while any member is
     /// suspected. If the partition seems to be over, returns the time when it began.
-    pub fn note_heard(&mut self, now: Time, from: SocketAddr, is_judging: bool) -> Option<Time> {
-        let isolation = &mut self.isolation;
-        if isolation.silent.len() == 0 && isolation.told.is_none() {
+    pub fn note_heard(&mut self, now: Time, from: SocketAddr, has_suspects: bool) -> Option<Time> {
+        let signs = &mut self.signs;
+        if signs.silent.len() == 0 && signs.isolated_since.is_none() {
             return None;
         }
-        let answers = isolation.silent.forget(from);
-        let is_news = isolation.heard.note(from, now) || answers;
-        let are_enough = isolation.heard.len() >= isolation.silent.len();
-        let is_empty = isolation.silent.len() == 0;
-        // A member that was heard during the cut does not show that the cut is over, unless no member is
+        let was_silent = signs.silent.forget(from);
+        let is_new_contact = signs.heard.note(from, now) || was_silent;
+        let are_enough = signs.heard.len() >= signs.silent.len();
+        let is_empty = signs.silent.len() == 0;
+        // A member that was heard during the partition does not show that the partition is over, unless no member is
         // silent or suspected any more.
-        let is_over = (is_empty && !is_judging) || (is_news && are_enough);
-        let told = isolation.told;
-        if told.is_some() && is_over {
-            *isolation = Isolation {
-                told,
-                ..Isolation::default()
+        let is_over = (is_empty && !has_suspects) || (is_new_contact && are_enough);
+        let isolated_since = signs.isolated_since;
+        if isolated_since.is_some() && is_over {
+            *signs = Signs {
+                isolated_since,
+                ..Signs::default()
             };
-            return told;
+            return isolated_since;
         }
-        if told.is_none() && is_empty {
-            isolation.heard = Latest::default();
+        if isolated_since.is_none() && is_empty {
+            signs.heard = RecentAddrs::default();
         }
         None
     }
@@ -212,19 +230,19 @@ impl CutOff {
     /// Notes that the member at this address is listed as gone, so the operator knows of its silence. This alone does
     /// not end a partition: if this node hears no other member, the member may be alive.
     pub fn note_gone(&mut self, addr: SocketAddr) {
-        self.isolation.silent.forget(addr);
+        self.signs.silent.forget(addr);
     }
 
     /// Ends the isolation. Returns true if this node was isolated.
     pub fn end(&mut self) -> bool {
-        std::mem::take(&mut self.isolation).told.is_some()
+        std::mem::take(&mut self.signs).isolated_since.is_some()
     }
 }
 
 /// Returns true if a silence of this length is a reason to doubt this node's own connection. `interval` is
 /// the time between two of its probes.
-pub fn is_long(cx: &Context<'_>, interval: Duration, silence: Duration) -> bool {
-    cx.config.profile.refinements.minds_silence && silence > 2 * interval
+pub fn is_long_silence(cx: &Context<'_>, interval: Duration, silence: Duration) -> bool {
+    cx.config.profile.refinements.minds_silence && silence > LONG_SILENCE_INTERVALS * interval
 }
 
 #[cfg(test)]
@@ -232,16 +250,16 @@ mod tests {
     use super::*;
     use crate::swim::testing::{alive, start};
 
-    /// Says of hosts, by the last number of their address, in which second they are silent, heard or gone,
-    /// and whether this node then takes itself for cut off.
-    enum Say {
+    /// Says of hosts, by the last number of their address, in which second they are silent, heard or gone, and
+    /// whether this node then considers itself isolated.
+    enum Step {
         Silent(u8, u64, bool),
         Heard(u8, u64, bool),
         Gone(u8, u64, bool),
     }
 
     /// A node with so many others, and after each step whether it is isolated.
-    fn check(others: u8, steps: &[Say]) {
+    fn check(others: u8, steps: &[Step]) {
         let (mut swim, mut lab) = start(1);
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
         for (host, name) in (2..).zip(&names) {
@@ -249,25 +267,25 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
         }
-        let mut told = Vec::new();
+        let mut reports = Vec::new();
         for (number, step) in steps.iter().enumerate() {
             let place = |host: u8, at: u64| {
                 let addr = SocketAddr::from(([10, 0, 0, host], 7946));
                 (addr, Time::ZERO + std::time::Duration::from_secs(at))
             };
             let isolated = match *step {
-                Say::Silent(host, at, isolated) => {
+                Step::Silent(host, at, isolated) => {
                     let (_, now) = place(host, at);
                     let id = swim.members().find(&format!("n{host}")).expect("a member");
                     swim.detector.liveness.note_silence(&mut lab.at(now), id);
                     isolated
                 }
-                Say::Heard(host, at, isolated) => {
+                Step::Heard(host, at, isolated) => {
                     let (addr, now) = place(host, at);
                     swim.detector.liveness.note_heard(&mut lab.at(now), addr);
                     isolated
                 }
-                Say::Gone(host, at, isolated) => {
+                Step::Gone(host, at, isolated) => {
                     let (_, now) = place(host, at);
                     swim.detector
                         .liveness
@@ -276,17 +294,17 @@ mod tests {
                 }
             };
             assert_eq!(swim.is_isolated(), isolated, "{others} others, step {number}");
-            if told.last().copied().unwrap_or(false) != isolated {
-                told.push(isolated);
+            if reports.last().copied().unwrap_or(false) != isolated {
+                reports.push(isolated);
             }
-            assert_eq!(lab.isolation, told, "{others} others, step {number}");
+            assert_eq!(lab.isolation, reports, "{others} others, step {number}");
         }
     }
 
-    use Say::{Gone, Heard, Silent};
+    use Step::{Gone, Heard, Silent};
 
     #[test]
-    fn several_silent_members_are_told_once_while_no_other_is_heard() {
+    fn isolation_is_reported_once_if_several_members_are_silent_and_none_is_heard() {
         check(
             1,
             &[Silent(2, 1, false), Silent(2, 2, false), Silent(2, 3, false)],
@@ -303,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hears_fewer_than_are_silent_is_cut_off_with_them() {
+    fn a_node_that_hears_fewer_members_than_are_silent_is_isolated() {
         let two_of_ten = [
             Silent(2, 1, false),
             Heard(9, 1, false),
@@ -384,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_are_weighed() {
+    fn only_the_latest_addresses_are_kept() {
         let (mut swim, mut lab) = start(1);
         for host in 2..200 {
             let name = format!("n{host}");
@@ -396,7 +414,7 @@ mod tests {
             let other = SocketAddr::from(([10, 0, 1, host], 7946));
             swim.detector.liveness.note_heard(&mut lab.at(Time::ZERO), other);
         }
-        let isolation = &swim.detector.liveness.cut_off.isolation;
-        assert!(isolation.silent.len() <= WEIGHED && isolation.heard.len() <= WEIGHED);
+        let signs = &swim.detector.liveness.isolation.signs;
+        assert!(signs.silent.len() <= MAX_RECENT_ADDRS && signs.heard.len() <= MAX_RECENT_ADDRS);
     }
 }
