@@ -81,7 +81,7 @@ impl Liveness {
     pub fn recognise(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
         let recognised = self.view.sender.recognise(cx, &self.view.members, message);
         if let Recognised::Raised(id, incarnation) = recognised
-            && self.raise(cx, id, incarnation) == Some(State::Suspect)
+            && self.raise_incarnation(cx, id, incarnation) == Some(State::Suspect)
         {
             self.view.mark_pressing(id);
         }
@@ -98,42 +98,43 @@ impl Liveness {
             return;
         };
         match self.view.members.find(claim.name) {
-            Some(id) => self.alive_known(cx, id, &claim),
-            None => self.alive_new(cx, &claim),
+            Some(id) => self.update_member(cx, id, &claim),
+            None => self.add_member(cx, &claim),
         }
         if alive.reached {
-            self.hear_of_answer(cx, alive.node, alive.incarnation);
+            self.handle_reached(cx, alive.node, alive.incarnation);
         }
     }
 
-    /// Handles the news from a peer that a member has answered in this incarnation.
-    fn hear_of_answer(&mut self, cx: &mut Context<'_>, name: &str, incarnation: u32) {
+    /// Handles a peer's report that a member has answered in this incarnation.
+    fn handle_reached(&mut self, cx: &mut Context<'_>, name: &str, incarnation: u32) {
         let members = &self.view.members;
-        let is_meant = |id: &NodeId| {
+        let is_current = |id: &NodeId| {
             let record = members.get(*id);
             record.is_some_and(|record| record.incarnation == incarnation && record.state == State::Alive)
         };
-        if let Some(id) = members.find(name).filter(is_meant) {
-            self.answered(cx, id);
+        if let Some(id) = members.find(name).filter(is_current) {
+            self.note_reached(cx, id);
         }
     }
 
     /// Call this when a member has answered this node or a peer. If the member had failed and returned,
     /// listeners are told of its return.
-    pub fn answered(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        self.returns.answered(cx, &mut self.view, id);
+    pub fn note_reached(&mut self, cx: &mut Context<'_>, id: NodeId) {
+        self.returns.note_reached(cx, &mut self.view, id);
     }
 
     /// Call this when a node has answered on a stream that this node opened to `addr`.
-    pub fn answered_at(&mut self, cx: &mut Context<'_>, addr: SocketAddr) {
+    pub fn note_reached_at(&mut self, cx: &mut Context<'_>, addr: SocketAddr) {
         if let Some(id) = self.returns.at(&self.view.members, addr) {
-            self.answered(cx, id);
+            self.note_reached(cx, id);
         }
     }
 
     /// Lists a node that is not known yet, and reports its join.
-    fn alive_new(&mut self, cx: &mut Context<'_>, claim: &Claim<'_>) {
-        let (incarnation, members) = (claim.incarnation, &self.view.members);
+    fn add_member(&mut self, cx: &mut Context<'_>, claim: &Claim<'_>) {
+        let incarnation = claim.incarnation;
+        let members = &self.view.members;
         // With memberlist, a new record begins with incarnation 0, and only a higher incarnation makes the
         // node alive.
         if incarnation == 0 || !may_claim(0, incarnation) || members.len() >= MAX_MEMBERS {
@@ -141,20 +142,20 @@ impl Liveness {
             return;
         }
         let facts = cx.config.pool.share(claim.to_facts());
-        judge_address(cx, &facts);
-        let is_news = members.is_restarted(claim.name, incarnation);
-        let id = self.view.list(cx, &facts, incarnation);
+        warn_if_unreachable(cx, &facts);
+        let is_restarted = members.is_restarted(claim.name, incarnation);
+        let id = self.view.add_member(cx, &facts, incarnation);
         cx.measures.alive += 1;
         if !self.is_catching_up {
             self.view.broadcast_alive(id, false);
         }
-        if cx.delegate.member_joined(cx.now, &facts, is_news) {
+        if cx.delegate.member_joined(cx.now, &facts, is_restarted) {
             self.returns.begin(cx, &self.view.members, id);
         }
     }
 
     /// Compares a claim about a listed member with its record, and accepts, refutes or ignores the claim.
-    fn alive_known(&mut self, cx: &mut Context<'_>, id: NodeId, claim: &Claim<'_>) {
+    fn update_member(&mut self, cx: &mut Context<'_>, id: NodeId, claim: &Claim<'_>) {
         let me = self.view.members.me();
         let Some(record) = self.view.members.get(id) else {
             return;
@@ -165,28 +166,35 @@ impl Liveness {
                 return;
             }
             if claim.says(&record.facts) {
-                return self.view.note_copy(cx, id);
+                self.view.note_duplicate(cx, id);
+                return;
             }
             // The member has restarted and used an incarnation twice. Digests do not show that, and only the member
             // knows which tags are right. It refutes this node's record if that is the wrong one.
             let plain = encoded(|out| record.facts.alive(record.incarnation).encode(out));
-            return cx.send(&record.facts, plain);
+            cx.send(&record.facts, plain);
+            return;
         }
-        let (known, current, incarnation) = (&record.facts, record.incarnation, claim.incarnation);
+        let known = &record.facts;
+        let current = record.incarnation;
+        let incarnation = claim.incarnation;
         let mut reclaimed = false;
         let is_elsewhere = known.socket() != claim.socket();
-        let own = self.view.members.own().filter(|_| is_elsewhere && id != me);
-        let has_moved = own.is_some_and(|own| is_same_host(&own.facts, known, claim.meta));
+        let own = self.view.members.own();
+        let has_moved =
+            is_elsewhere && id != me && own.is_some_and(|own| is_same_host(&own.facts, known, claim.meta));
         if is_elsewhere && (!has_moved || may_reclaim(cx, record)) {
             reclaimed = may_reclaim(cx, record);
             if !reclaimed {
                 // If the incarnation is too high, the member could not refute the claim, so the address is
                 // not checked.
                 if !may_claim(current, incarnation) {
-                    return refuse_incarnation(cx, claim.name, current, incarnation);
+                    refuse_incarnation(cx, claim.name, current, incarnation);
+                    return;
                 }
                 let claimed = claim.to_facts();
-                return self.disputes.claim(cx, &mut self.view, id, claimed, incarnation);
+                self.disputes.claim(cx, &mut self.view, id, claimed, incarnation);
+                return;
             }
             info!(target: "memberlist", "Updating address for left or failed node {} from {}:{} to {}:{}",
                 known.name, known.addr, known.port, claim.addr, claim.port);
@@ -201,9 +209,10 @@ impl Liveness {
             return;
         }
         if !may_claim(if reclaimed { 0 } else { current }, incarnation) {
-            return refuse_incarnation(cx, claim.name, current, incarnation);
+            refuse_incarnation(cx, claim.name, current, incarnation);
+            return;
         }
-        let news = (!claim.says(known)).then(|| cx.config.pool.share(claim.to_facts()));
+        let new_facts = (!claim.says(known)).then(|| cx.config.pool.share(claim.to_facts()));
         let updated = has_moved || *known.meta != *claim.meta;
         if has_moved && !reclaimed {
             info!(target: "memberlist", "Updating address for {} from {}:{} to {}:{}; its site-local address is \
@@ -211,38 +220,39 @@ impl Liveness {
                 known.name, known.addr, known.port, claim.addr, claim.port);
             self.disputes.note_move(cx.now, id, known.socket());
         }
-        self.accept_alive(cx, id, news, incarnation, updated);
+        self.accept_alive(cx, id, new_facts, incarnation, updated);
     }
 
-    /// Accepts an alive message and broadcasts it. `news` has the new facts; most messages bring only a
-    /// higher incarnation.
+    /// Accepts an alive message and broadcasts it. `new_facts` is `None` for most messages, which bring only a higher
+    /// incarnation.
     fn accept_alive(
         &mut self,
         cx: &mut Context<'_>,
         id: NodeId,
-        news: Option<Arc<Facts>>,
+        new_facts: Option<Arc<Facts>>,
         incarnation: u32,
         updated: bool,
     ) {
-        let Some(state) = self.raise(cx, id, incarnation) else {
+        let Some(state) = self.raise_incarnation(cx, id, incarnation) else {
             return;
         };
         let is_back = state.is_gone();
         // A restart is routine, unlike a refutation, or a change of tags or address.
-        let is_pressing = matches!(state, State::Suspect | State::Dead) || news.is_some() && !is_back;
-        if news.is_none() && !is_back {
-            return self.view.broadcast_alive(id, is_pressing);
+        let is_pressing = matches!(state, State::Suspect | State::Dead) || new_facts.is_some() && !is_back;
+        if new_facts.is_none() && !is_back {
+            self.view.broadcast_alive(id, is_pressing);
+            return;
         }
         let Some(record) = self.view.members.get_mut(id) else {
             return;
         };
-        let facts = news.unwrap_or_else(|| Arc::clone(&record.facts));
+        let facts = new_facts.unwrap_or_else(|| Arc::clone(&record.facts));
         let known = std::mem::replace(&mut record.facts, Arc::clone(&facts));
-        judge_address(cx, &facts);
+        warn_if_unreachable(cx, &facts);
         self.view.changed.push_back(Arc::clone(&facts));
         if *known != *facts {
-            // The member may return to the facts that it announced before. Messages with these facts must
-            // then count as news.
+            // The member may return to the facts that it announced before. Messages with these facts must then count
+            // as updates.
             self.view.sender.forget(&known);
         }
         self.view.broadcast_alive(id, is_pressing);
@@ -257,9 +267,9 @@ impl Liveness {
 
     /// Accepts a higher incarnation of a member, which makes it alive and ends its suspicion. Returns the
     /// member's former state.
-    fn raise(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32) -> Option<State> {
+    fn raise_incarnation(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32) -> Option<State> {
         self.suspects.remove(id);
-        self.view.raise(cx, id, incarnation)
+        self.view.raise_incarnation(cx, id, incarnation)
     }
 
     /// Continues the check of an address that another node claims for this member. If no node with the name
@@ -298,7 +308,9 @@ impl Liveness {
     /// answers there. So this node announces that it has left there, and its name may move.
     pub fn leave_old_address(&mut self, cx: &mut Context<'_>) {
         let me = self.view.members.me();
-        if let Some(incarnation) = self.disputes.claimed(me).filter(|_| !self.has_left()) {
+        if let Some(incarnation) = self.disputes.claimed(me)
+            && !self.has_left()
+        {
             let name = &cx.config.facts.name;
             let left = Dead {
                 incarnation,
@@ -328,7 +340,7 @@ impl Liveness {
 
     /// Handles an accusation from a datagram. The accusation may show more than a suspicion: the accuser was
     /// refused a connection, or has missed a refutation or a death.
-    pub fn hear_accusation(&mut self, cx: &mut Context<'_>, source: SocketAddr, suspect: &Suspect<'_>) {
+    pub fn handle_suspect(&mut self, cx: &mut Context<'_>, source: SocketAddr, suspect: &Suspect<'_>) {
         let members = &self.view.members;
         let is_old = members
             .own()
@@ -384,7 +396,7 @@ impl Liveness {
         let Some((id, state)) = self.accused_member(cx, node, incarnation) else {
             return false;
         };
-        let is_from_neighbour = !cx.is_me(from) && self.hurry(cx, id, from);
+        let is_from_neighbour = !cx.is_me(from) && self.apply_site_timeout(cx, id, from);
         if let Some(suspicion) = self.suspects.get_mut(id) {
             if suspicion.confirm(from) || is_from_neighbour {
                 // The new deadline may have passed already. A timer in the past would look like a pause of
@@ -394,7 +406,7 @@ impl Liveness {
                 self.view.broadcast_suspect(id, suspect);
                 return true;
             }
-            self.view.note_copy(cx, id);
+            self.view.note_duplicate(cx, id);
             return false;
         }
         if state != State::Alive {
@@ -408,14 +420,14 @@ impl Liveness {
         self.view.broadcast_suspect(id, suspect);
         self.start_suspicion(cx, id, incarnation, from);
         if !cx.is_me(from) {
-            self.hurry(cx, id, from);
+            self.apply_site_timeout(cx, id, from);
         }
         true
     }
 
-    /// Shortens the time of a suspect to that of its site, if both the suspect and the accuser belong to this
-    /// node's site. Returns true if the other neighbours need to know of the accusation.
-    fn hurry(&mut self, cx: &Context<'_>, id: NodeId, from: &str) -> bool {
+    /// Shortens the suspicion timeout to that of the site, if both the suspect and the accuser belong to this node's
+    /// site. Returns true if the other neighbours need to know of the accusation.
+    fn apply_site_timeout(&mut self, cx: &Context<'_>, id: NodeId, from: &str) -> bool {
         let Some(suspicion) = self.suspects.get_mut(id) else {
             return false;
         };
@@ -427,9 +439,15 @@ impl Liveness {
     }
 
     /// Accuses a member that has not answered the probe of this node with the number `seq_no`.
-    pub fn accuse_silent(&mut self, cx: &mut Context<'_>, id: NodeId, suspect: &Suspect<'_>, seq_no: u32) {
-        let is_told = self.accuse(cx, suspect);
-        let is_news = self.hurry(cx, id, suspect.from);
+    pub fn accuse_after_probe(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: NodeId,
+        suspect: &Suspect<'_>,
+        seq_no: u32,
+    ) {
+        let was_broadcast = self.accuse(cx, suspect);
+        let is_new_at_site = self.apply_site_timeout(cx, id, suspect.from);
         let Some(suspicion) = self.suspects.get_mut(id) else {
             return;
         };
@@ -440,7 +458,7 @@ impl Liveness {
         cx.questions.keep_for_suspect(seq_no, id);
         cx.timers
             .set(suspicion.deadline().max(cx.now), Timer::Suspicion(id));
-        if is_news && !is_told {
+        if is_new_at_site && !was_broadcast {
             self.view.broadcast_suspect(id, suspect);
         }
     }
@@ -456,7 +474,8 @@ impl Liveness {
 
     /// Begins a suspicion of a member, which from then on has limited time to refute.
     fn start_suspicion(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32, from: &str) {
-        let (profile, n) = (&cx.config.profile, self.view.members.len());
+        let profile = &cx.config.profile;
+        let n = self.view.members.len();
         let k = expected_confirmations(profile.suspicion_mult, n);
         // On hosts that are short of CPU time, a refutation takes longer as well. Without probes, suspicions have no
         // time at all.
@@ -480,14 +499,15 @@ impl Liveness {
         }
     }
 
-    /// Declares a suspect failed if its time is over. Called when the timer of the suspicion fires.
-    pub fn end_suspicion(&mut self, cx: &mut Context<'_>, id: NodeId) {
+    /// Declares a suspect failed if its suspicion has timed out. Called when the timer of the suspicion fires.
+    pub fn handle_suspicion_timeout(&mut self, cx: &mut Context<'_>, id: NodeId) {
         let Some(suspicion) = self.suspects.get(id) else {
             return;
         };
         // A sign of life takes back the shorter timeout within a site.
         if cx.now < suspicion.deadline() {
-            return cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
+            cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
+            return;
         }
         let delay_ends = suspicion.deadline() + suspicion.max_delay();
         let interval = self.view.sites.pace(cx.config).interval;
@@ -498,8 +518,8 @@ impl Liveness {
                 .hears_no_live_member(cx, interval, &self.view.members)
             && !is_refused
         {
-            let look_again = cx.now + interval;
-            cx.timers.set(look_again.min(delay_ends), Timer::Suspicion(id));
+            let retry_at = cx.now + interval;
+            cx.timers.set(retry_at.min(delay_ends), Timer::Suspicion(id));
             return;
         }
         let confirmations = suspicion.confirmations();
@@ -514,19 +534,21 @@ impl Liveness {
     /// Declares a member failed in its current incarnation.
     fn declare_failed(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if let Some(record) = self.view.members.get(id) {
-            let (name, incarnation) = (Arc::clone(&record.facts.name), record.incarnation);
-            self.dead(cx, &name, incarnation, &cx.config.facts.name);
+            let name = Arc::clone(&record.facts.name);
+            let incarnation = record.incarnation;
+            self.handle_dead(cx, &name, incarnation, &cx.config.facts.name);
         }
     }
 
     /// Handles a dead message: the member is listed as failed, or as left if it says so itself. If this
     /// node is declared dead, it refutes.
-    pub fn dead(&mut self, cx: &mut Context<'_>, node: &str, incarnation: u32, from: &str) {
+    pub fn handle_dead(&mut self, cx: &mut Context<'_>, node: &str, incarnation: u32, from: &str) {
         let Some((id, state)) = self.accused_member(cx, node, incarnation) else {
             return;
         };
         if id == self.view.members.me() {
-            return self.refute_accusation(cx, "dead", incarnation, from);
+            self.refute_accusation(cx, "dead", incarnation, from);
+            return;
         }
         self.suspects.remove(id);
         self.returns.forget(cx, id);
@@ -536,7 +558,7 @@ impl Liveness {
         if state.is_gone() && !is_late {
             // The member is gone already. Its record gets the incarnation of this death, so that no older
             // alive message brings it back.
-            self.view.note_copy(cx, id);
+            self.view.note_duplicate(cx, id);
             if let Some(record) = self.view.members.get_mut(id) {
                 record.incarnation = incarnation;
             }
@@ -596,18 +618,19 @@ impl Liveness {
         }
     }
 
-    /// Call this when the target of a probe has refused a connection at the time `at`. `asked` are the
-    /// members that were asked to ping the target as well, and `nacks` has those that got no answer.
-    pub fn hear_refusal(
+    /// Call this when the target of a probe has refused a connection at the time `at`. `indirect` has the members
+    /// that were asked to ping the target as well, and `nacks` has those that got no answer.
+    pub fn handle_refusal(
         &mut self,
         cx: &mut Context<'_>,
         id: NodeId,
         at: Time,
-        asked: IndirectProbe,
+        indirect: IndirectProbe,
         nacks: &[SocketAddr],
     ) {
-        let (suspects, view) = (&mut self.suspects, &mut self.view);
-        if suspects.adopt_indirect_probe(cx, &view.members, id, asked, nacks)
+        let suspects = &mut self.suspects;
+        let view = &mut self.view;
+        if suspects.adopt_indirect_probe(cx, &view.members, id, indirect, nacks)
             || suspects.note_refusal(cx, view, id, at)
         {
             self.declare_failed(cx, id);
@@ -645,7 +668,7 @@ impl Liveness {
     ///
     /// After a long silence, each suspicion is extended by the length of the silence, in which no refutation
     /// could arrive.
-    pub fn hear(&mut self, cx: &mut Context<'_>, from: Option<SocketAddr>) {
+    pub fn note_message(&mut self, cx: &mut Context<'_>, from: Option<SocketAddr>) {
         let silence = self.isolation.note_message(cx.now, from);
         self.after_outage.note_silence(cx, silence);
         if let Some(from) = from {
@@ -670,7 +693,8 @@ impl Liveness {
     pub fn resume(&mut self, cx: &mut Context<'_>, pause: Duration) {
         self.isolation.discount_pause(cx.now, pause);
         self.disputes.extend(cx);
-        let (now, grace) = (cx.now, cx.config.profile.probe_timeout);
+        let now = cx.now;
+        let grace = cx.config.profile.probe_timeout;
         self.suspects
             .postpone(cx, |suspicion| suspicion.extend_after_pause(now, pause, grace));
     }
@@ -678,11 +702,11 @@ impl Liveness {
     /// Notes that this node or a peer has heard from a member at this address. If that ends a partition, the members
     /// that failed during the partition are pinged first.
     pub fn note_heard(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
-        let is_judging = !self.suspects.is_empty();
-        if let Some(since) = self.isolation.note_heard(cx.now, from, is_judging)
+        let has_suspects = !self.suspects.is_empty();
+        if let Some(since) = self.isolation.note_heard(cx.now, from, has_suspects)
             && self.after_cut.len() == 0
         {
-            self.begin_recall(cx, since);
+            self.begin_recovery(cx, since);
         }
     }
 
@@ -694,26 +718,30 @@ impl Liveness {
         }
     }
 
-    /// Begins to ping the members that failed during a cut, and those that are about to be declared failed.
-    fn begin_recall(&mut self, cx: &mut Context<'_>, since: Time) {
-        let judged = self.suspects.ids().chain(self.returns.ids());
-        let judged = judged.filter_map(|id| self.view.members.get(id));
-        let judged = judged.map(|record| Arc::clone(&record.facts)).collect();
-        let (view, returns) = (&mut self.view, &mut self.returns);
-        let is_over = self.after_cut.begin(cx, view, returns, since, judged);
-        self.end_cut(cx, is_over);
+    /// Begins to ping the members that failed during a partition, and those that are about to be declared failed.
+    fn begin_recovery(&mut self, cx: &mut Context<'_>, since: Time) {
+        let unconfirmed = self.suspects.ids().chain(self.returns.ids());
+        let unconfirmed = unconfirmed.filter_map(|id| self.view.members.get(id));
+        let unconfirmed = unconfirmed.map(|record| Arc::clone(&record.facts)).collect();
+        let view = &mut self.view;
+        let returns = &mut self.returns;
+        let is_over = self.after_cut.begin(cx, view, returns, since, unconfirmed);
+        if is_over {
+            self.end_isolation(cx);
+        }
     }
 
     /// Continues to ping the members that failed during a partition. Called when the timer for it fires.
-    pub fn tick_recall(&mut self, cx: &mut Context<'_>) {
+    pub fn tick_recovery(&mut self, cx: &mut Context<'_>) {
         let is_over = self.after_cut.tick(cx, &mut self.view, &mut self.returns);
-        self.end_cut(cx, is_over);
+        if is_over {
+            self.end_isolation(cx);
+        }
     }
 
-    /// Ends the cut if `is_over` is true: each member that failed during the cut has answered, or has had
-    /// enough time.
-    fn end_cut(&mut self, cx: &mut Context<'_>, is_over: bool) {
-        if is_over && self.isolation.end() && !self.view.members.is_withdrawn {
+    /// Call this when each member that failed during the partition has answered, or has had enough time.
+    fn end_isolation(&mut self, cx: &mut Context<'_>) {
+        if self.isolation.end() && !self.view.members.is_withdrawn {
             cx.delegate.isolation_changed(cx.now, false);
         }
     }
@@ -723,9 +751,11 @@ impl Liveness {
     ///
     /// A node that has lost most of its cluster hears little from the other members, because their probes go
     /// to the dead. This must not count as silence. Two of these pings may be lost before a silence is long.
-    pub fn ask_last_heard(&mut self, cx: &mut Context<'_>, interval: Duration) {
-        let quiet = self.isolation.last_sender_if_quiet(cx, interval);
-        let Some(last) = quiet.filter(|_| !self.suspects.is_empty()) else {
+    pub fn ping_last_sender(&mut self, cx: &mut Context<'_>, interval: Duration) {
+        if self.suspects.is_empty() {
+            return;
+        }
+        let Some(last) = self.isolation.last_sender_if_quiet(cx, interval) else {
             return;
         };
         let is_last = |record: &&Record| !record.state.is_gone() && record.facts.socket() == last;
@@ -752,11 +782,12 @@ fn may_reclaim(cx: &Context<'_>, record: &Record) -> bool {
 
 /// Logs once that a member cannot be reached at the address that it announces. A common cause is the bridge
 /// of a container engine, which has the same address on every host.
-fn judge_address(cx: &mut Context<'_>, facts: &Facts) {
+fn warn_if_unreachable(cx: &mut Context<'_>, facts: &Facts) {
     let Facts { name, addr, port, .. } = facts;
     let is_mine = facts.socket() == cx.config.facts.socket();
     if !is_mine && !addr.ip().is_unspecified() {
-        return cx.peer_errors.repeats.over(PeerError::Address, name);
+        cx.peer_errors.repeats.over(PeerError::Address, name);
+        return;
     }
     if !cx.peer_errors.repeats.first(PeerError::Address, name) {
         return;

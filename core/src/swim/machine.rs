@@ -86,7 +86,7 @@ impl Swim {
         let exchange = cx.questions.close_exchange(id);
         // A survey may have reached a stranger, whose answers must not keep dead members under suspicion.
         if matches!(result, Ok(Some(_))) && !matches!(exchange, Some(Exchange::Survey(_))) {
-            self.detector.liveness.hear(cx, None);
+            self.detector.liveness.note_message(cx, None);
         }
         let list = match result {
             Ok(Some(StreamMessage::PushPull(list))) => Some(list),
@@ -322,7 +322,7 @@ impl Swim {
     /// Announces that this node leaves. `token` is reported by [`Swim::take_finished`] when the broadcast has
     /// ended. The node still answers probes until its process ends.
     pub fn leave(&mut self, cx: &mut Context<'_>, token: Token) {
-        self.detector.liveness.view.declare_own_death(cx, token);
+        self.detector.liveness.view.announce_leave(cx, token);
     }
 
     /// The tokens of the broadcasts that have ended since the last call.

@@ -45,7 +45,7 @@ impl View {
     }
 
     /// Adds a live member to the list, at a random place of the probe order.
-    pub fn list(&mut self, cx: &mut Context<'_>, facts: &Arc<Facts>, incarnation: u32) -> NodeId {
+    pub fn add_member(&mut self, cx: &mut Context<'_>, facts: &Arc<Facts>, incarnation: u32) -> NodeId {
         cx.timers.wake(cx.now, |_| true);
         self.repair.note_change(cx.now);
         let place = cx.rng.random_range(0..=self.members.len());
@@ -62,7 +62,7 @@ impl View {
     }
 
     /// Raises the incarnation of a member, which makes it alive. Returns the member's former state.
-    pub fn raise(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32) -> Option<State> {
+    pub fn raise_incarnation(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32) -> Option<State> {
         self.repair.note_change(cx.now);
         cx.measures.alive += 1;
         let record = self.members.get_mut(id)?;
@@ -89,7 +89,8 @@ impl View {
         };
         let current = record.incarnation;
         if !may_claim(current, accused) {
-            return refuse_incarnation(cx, &cx.config.facts.name, current, accused);
+            refuse_incarnation(cx, &cx.config.facts.name, current, accused);
+            return;
         }
         record.incarnation = current.saturating_add(1).max(accused.saturating_add(1));
         let message = record.facts.alive(record.incarnation);
@@ -101,7 +102,10 @@ impl View {
 
     /// Broadcasts this node's own record. `token` is reported when the broadcast has ended.
     pub fn announce_self(&mut self, cx: &mut Context<'_>, token: Option<Token>) {
-        let Some(record) = self.members.own().filter(|_| !self.members.is_withdrawn) else {
+        if self.members.is_withdrawn {
+            return;
+        }
+        let Some(record) = self.members.own() else {
             return;
         };
         cx.measures.alive += 1;
@@ -113,7 +117,7 @@ impl View {
     }
 
     /// Broadcasts that this node has left, in its current incarnation.
-    pub fn declare_own_death(&mut self, cx: &mut Context<'_>, token: Token) {
+    pub fn announce_leave(&mut self, cx: &mut Context<'_>, token: Token) {
         let me = self.members.me();
         let Some(record) = self.members.get_mut(me) else {
             return;
@@ -155,8 +159,8 @@ impl View {
 
     /// Notes that a peer has sent a known update about a member. This node then sends its own broadcast about the
     /// member fewer times.
-    pub fn note_copy(&mut self, cx: &Context<'_>, id: NodeId) {
-        self.sender.note_copy(cx, &self.members, id);
+    pub fn note_duplicate(&mut self, cx: &Context<'_>, id: NodeId) {
+        self.sender.note_duplicate(cx, &self.members, id);
     }
 
     /// Sends one message, and fills the packet with gossip.
@@ -171,7 +175,7 @@ impl View {
 
     /// Asks some members to ping a member that does not answer. Returns these members, and the number of
     /// nacks that are expected from them.
-    pub fn ask_relays(
+    pub fn send_indirect_pings(
         &mut self,
         cx: &mut Context<'_>,
         target: NodeId,

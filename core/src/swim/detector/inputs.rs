@@ -22,7 +22,7 @@ impl Detector {
         // A node answers its own queries by datagram, too. Such a datagram does not show that another member
         // is there.
         if speaker != cx.config.facts.socket() {
-            self.liveness.hear(cx, Some(speaker));
+            self.liveness.note_message(cx, Some(speaker));
         }
     }
 
@@ -58,12 +58,12 @@ impl Detector {
             Message::Suspect(suspect) => {
                 let (node, accuser) = (suspect.node, suspect.from);
                 disputes.correct(cx, &view.members, node, suspect.incarnation, accuser);
-                liveness.hear_accusation(cx, speaker, suspect);
+                liveness.handle_suspect(cx, speaker, suspect);
             }
             Message::Alive(alive) => liveness.handle_alive(cx, alive),
             Message::Dead(dead) => {
                 disputes.correct(cx, &view.members, dead.node, dead.incarnation, dead.from);
-                liveness.dead(cx, dead.node, dead.incarnation, dead.from);
+                liveness.handle_dead(cx, dead.node, dead.incarnation, dead.from);
             }
             Message::User(bytes) => {
                 view.sender.crossing.note(speaker, bytes);
@@ -85,7 +85,7 @@ impl Detector {
             Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut liveness.view, ack.seq_no, true),
             Some(Purpose::Suspect(id)) => liveness.suspects.handle_ack(id, ack.seq_no),
             Some(Purpose::Address(id)) => liveness.disputes.answered(cx, &liveness.view.members, id),
-            Some(Purpose::Return(id)) => liveness.answered(cx, id),
+            Some(Purpose::Return(id)) => liveness.note_reached(cx, id),
             Some(Purpose::AfterCut) => {
                 let members = &liveness.view.members;
                 if let Some(facts) = liveness.after_cut.answered(cx, members, ack.seq_no) {
@@ -177,7 +177,7 @@ impl Detector {
             Exchange::PushPull(peer) => match push_pull::merge_reply(cx, &mut self.liveness, result, false) {
                 Ok(()) => {
                     cx.peer_errors.repeats.over(PeerError::PushPull, &peer.name);
-                    self.liveness.answered_at(cx, peer.socket());
+                    self.liveness.note_reached_at(cx, peer.socket());
                 }
                 Err(reason) if cx.peer_errors.repeats.again(PeerError::PushPull, &peer.name) => {
                     error!(target: "memberlist", "Push/Pull with {} failed: {reason}", peer.name);
@@ -194,7 +194,7 @@ impl Detector {
                     if !lists_me {
                         cx.delegate.came_back();
                     }
-                    self.liveness.answered_at(cx, to);
+                    self.liveness.note_reached_at(cx, to);
                     // Another target's members were not broadcast, and this target may be in another cluster.
                     if is_partial {
                         let peer = full_list::stand_in(cx, to);

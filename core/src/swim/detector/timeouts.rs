@@ -28,11 +28,11 @@ impl Detector {
             Timer::ProbeDeadline(seq_no) => prober.end_in_vain(cx, liveness, seq_no),
             Timer::LateAck(seq_no) => prober.end_usual_round_trip(cx, seq_no),
             Timer::Relay(seq_no) => answers::end_relay(cx, &mut liveness.view, seq_no, false),
-            Timer::Suspicion(id) => liveness.end_suspicion(cx, id),
+            Timer::Suspicion(id) => liveness.handle_suspicion_timeout(cx, id),
             Timer::Evidence(id) => liveness.tick_evidence(cx, id),
             Timer::Look(id) => liveness.tick_dispute(cx, id),
             Timer::Return(id) => liveness.returns.tick(cx, &liveness.view.members, id),
-            Timer::AfterCut => liveness.tick_recall(cx),
+            Timer::AfterCut => liveness.tick_recovery(cx),
             Timer::Gossip => self.tick_gossip(cx),
             Timer::Eager => {
                 let view = &mut liveness.view;

@@ -150,7 +150,7 @@ mod tests {
         let liveness = &mut swim.detector.liveness;
         liveness.handle_alive(&mut lab.at(at(0)), &alive("live", 2, 1));
         liveness.handle_alive(&mut lab.at(at(0)), &alive("left", 3, 1));
-        liveness.dead(&mut lab.at(at(0)), "left", 1, "left");
+        liveness.handle_dead(&mut lab.at(at(0)), "left", 1, "left");
         liveness.view.repair.note_exchange(&lab.at(at(0)), 3);
         liveness
             .after_outage
@@ -164,16 +164,16 @@ mod tests {
             (1499, 2, 1),
             (1500, 2, 2),
         ] {
-            liveness.hear(&mut lab.at(at(millis)), addr(host));
+            liveness.note_message(&mut lab.at(at(millis)), addr(host));
             assert_eq!(lab.sent.len(), pings, "at {millis} from {host}");
         }
         liveness.view.members.is_withdrawn = true;
-        liveness.hear(&mut lab.at(at(3000)), addr(2));
+        liveness.note_message(&mut lab.at(at(3000)), addr(2));
         liveness.view.members.is_withdrawn = false;
         liveness
             .after_outage
             .handle_ack(&mut lab.at(at(3000)), &mut liveness.view, &Ack::default());
-        liveness.hear(&mut lab.at(at(9000)), addr(2));
+        liveness.note_message(&mut lab.at(at(9000)), addr(2));
         assert_eq!(lab.sent.len(), 2);
     }
 }

@@ -245,7 +245,7 @@ fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeStat
             };
             liveness.handle_alive(cx, &alive);
         }
-        3 => liveness.dead(cx, node.name, node.incarnation, node.name),
+        3 => liveness.handle_dead(cx, node.name, node.incarnation, node.name),
         // If the peer lists a node as dead, this node only suspects it, so that it can refute.
         state => {
             if state == State::Suspect.code()

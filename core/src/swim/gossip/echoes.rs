@@ -183,11 +183,11 @@ mod tests {
                     1 => swim
                         .detector
                         .liveness
-                        .dead(&mut lab.at(T), name, incarnation, "x"),
+                        .handle_dead(&mut lab.at(T), name, incarnation, "x"),
                     2 => swim
                         .detector
                         .liveness
-                        .dead(&mut lab.at(T), name, incarnation, name),
+                        .handle_dead(&mut lab.at(T), name, incarnation, name),
                     _ if may_recognise
                         && swim.recognise(&mut lab.at(T), &encoded(|out| message.encode(out))) =>
                     {

@@ -170,7 +170,7 @@ impl Sender {
 
     /// Call this when a peer has sent the message that is queued about this member, or a newer report of its failure.
     /// This node then sends the message fewer times.
-    pub fn note_copy(&mut self, cx: &Context<'_>, members: &Members, id: NodeId) {
+    pub fn note_duplicate(&mut self, cx: &Context<'_>, members: &Members, id: NodeId) {
         if !self.queue.is_empty() {
             let least = cx.config.profile.gossip_least;
             let limit = self.retransmit_limit(cx, members);

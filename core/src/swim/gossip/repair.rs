@@ -209,10 +209,10 @@ mod tests {
             .liveness
             .handle_alive(&mut other.at(now), &alive("a", 10, 2));
         assert!(agree(&mut one, &mut two));
-        one.detector.liveness.dead(&mut lab.at(now), "b", 1, "a");
+        one.detector.liveness.handle_dead(&mut lab.at(now), "b", 1, "a");
         assert!(!agree(&mut one, &mut two));
         for name in ["a", "c"] {
-            one.detector.liveness.dead(&mut lab.at(now), name, 2, name);
+            one.detector.liveness.handle_dead(&mut lab.at(now), name, 2, name);
         }
         assert_eq!(one.detector.liveness.view.members.digest(), empty);
     }

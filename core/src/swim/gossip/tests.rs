@@ -218,7 +218,9 @@ fn the_dead_overhear_what_the_living_are_told() {
             .handle_alive(&mut lab.at(now), &alive(name, 10 + i as u8, 1));
     }
     for name in ["dead", "dead too"] {
-        swim.detector.liveness.dead(&mut lab.at(now), name, 1, "living");
+        swim.detector
+            .liveness
+            .handle_dead(&mut lab.at(now), name, 1, "living");
     }
     let mut heard = BTreeMap::new();
     while !swim.detector.liveness.view.sender.queue.is_empty() {
@@ -274,7 +276,7 @@ fn copies_of_news_spare_sends_in_large_clusters() {
     let dead = |swim: &mut Swim, lab: &mut Lab| {
         swim.detector
             .liveness
-            .dead(&mut lab.at(Time::ZERO), "n7", 5, "n8")
+            .handle_dead(&mut lab.at(Time::ZERO), "n7", 5, "n8")
     };
     assert_eq!(sends(150, 4, &older), 12);
     for copy in [&same as &dyn Fn(&mut Swim, &mut Lab), &suspect, &dead] {

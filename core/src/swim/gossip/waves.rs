@@ -527,7 +527,7 @@ mod tests {
     fn where_all_are_gone_nothing_is_tried_before_the_next_round() {
         let (mut swim, mut lab) = at_rest(3);
         for name in ["n1", "n2", "n3"] {
-            swim.detector.liveness.dead(&mut lab.at(T), name, 1, "me");
+            swim.detector.liveness.handle_dead(&mut lab.at(T), name, 1, "me");
         }
         assert_eq!(
             waves(&mut swim, &mut lab, T + ms(300)),
@@ -543,8 +543,14 @@ mod tests {
                 |swim, cx| swim.detector.liveness.handle_alive(cx, &alive("n20", 20, 2)),
                 false,
             ),
-            (|swim, cx| swim.detector.liveness.dead(cx, "n20", 1, "n20"), false),
-            (|swim, cx| swim.detector.liveness.dead(cx, "n20", 1, "n1"), true),
+            (
+                |swim, cx| swim.detector.liveness.handle_dead(cx, "n20", 1, "n20"),
+                false,
+            ),
+            (
+                |swim, cx| swim.detector.liveness.handle_dead(cx, "n20", 1, "n1"),
+                true,
+            ),
             (
                 |swim, cx| swim.detector.liveness.suspect(cx, "n20", 1, "n1"),
                 true,

@@ -131,7 +131,7 @@ fn a_node_that_hears_no_other_waits_with_its_verdict_for_a_limited_time() {
                 .handle_alive(&mut lab.at(T), &alive(name, host, 1));
         }
         for name in &names[1 + others..] {
-            swim.detector.liveness.dead(&mut lab.at(T), name, 1, "me");
+            swim.detector.liveness.handle_dead(&mut lab.at(T), name, 1, "me");
         }
         // Only the suspicion is of interest.
         lab.shared.timers = Default::default();
@@ -147,7 +147,9 @@ fn a_node_that_hears_no_other_waits_with_its_verdict_for_a_limited_time() {
         for second in 1..100 {
             run_suspicions(&mut swim, &mut lab, secs(second));
             if second > first {
-                swim.detector.liveness.hear(&mut lab.at(secs(second)), None);
+                swim.detector
+                    .liveness
+                    .note_message(&mut lab.at(secs(second)), None);
             }
             if ended.is_none() && state(&swim, "b") == Some((State::Dead, 1)) {
                 ended = Some(second);
@@ -228,9 +230,9 @@ fn claims_follow_the_table() {
                 let dead = dead("b", "x", i);
                 swim.detector
                     .liveness
-                    .dead(&mut lab.at(T), dead.node, dead.incarnation, dead.from);
+                    .handle_dead(&mut lab.at(T), dead.node, dead.incarnation, dead.from);
             }
-            Say::Left(i) => swim.detector.liveness.dead(&mut lab.at(T), "b", i, "b"),
+            Say::Left(i) => swim.detector.liveness.handle_dead(&mut lab.at(T), "b", i, "b"),
         }
         assert_eq!(state(&swim, "b"), held, "step {i}");
     }
@@ -245,7 +247,7 @@ fn a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
-        swim.detector.liveness.dead(&mut lab.at(T), "b", 5, from);
+        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 5, from);
         // The new owner starts at incarnation 1 and need not know the old one's.
         swim.detector
             .liveness
@@ -273,7 +275,7 @@ fn an_address_is_judged_again_when_its_member_is_back() {
         0,
         "nothing is new about it"
     );
-    swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "x");
+    swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "x");
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 3));
@@ -294,7 +296,7 @@ fn what_was_accepted_is_an_echo_until_its_member_moves() {
     assert!(!swim.recognise(&mut lab.at(T), &bytes(there)));
     // Once a member has left, its name may go anywhere, and come back.
     for (old, new) in [(here, there), (there, here), (here, there)] {
-        swim.detector.liveness.dead(&mut lab.at(T), "b", 9, "b");
+        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 9, "b");
         assert!(swim.recognise(&mut lab.at(T), &bytes(old)));
         swim.detector.liveness.handle_alive(&mut lab.at(T), &new);
         assert_eq!(state(&swim, "b"), Some((State::Alive, new.incarnation)));
@@ -336,7 +338,7 @@ fn accusations_of_ourselves_are_refuted_until_we_leave() {
     let (mut swim, mut lab) = start(1);
     swim.detector.liveness.suspect(&mut lab.at(T), "me", 50, "x");
     assert_eq!(swim.incarnation(), 51);
-    swim.detector.liveness.dead(&mut lab.at(T), "me", 60, "me");
+    swim.detector.liveness.handle_dead(&mut lab.at(T), "me", 60, "me");
     assert_eq!(swim.incarnation(), 61);
     assert_eq!(lab.shared.health_score(), 2);
     swim.detector.liveness.suspect(&mut lab.at(T), "me", 60, "x");
@@ -351,7 +353,7 @@ fn accusations_of_ourselves_are_refuted_until_we_leave() {
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("me", 1, 99));
-    swim.detector.liveness.dead(&mut lab.at(T), "me", 61, "x");
+    swim.detector.liveness.handle_dead(&mut lab.at(T), "me", 61, "x");
     assert_eq!(state(&swim, "me"), Some((State::Left, 61)));
 }
 

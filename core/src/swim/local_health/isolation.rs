@@ -289,7 +289,7 @@ mod tests {
                     let (_, now) = place(host, at);
                     swim.detector
                         .liveness
-                        .dead(&mut lab.at(now), &format!("n{host}"), 1, "x");
+                        .handle_dead(&mut lab.at(now), &format!("n{host}"), 1, "x");
                     isolated
                 }
             };
@@ -375,11 +375,13 @@ mod tests {
         for host in 2..5 {
             swim.detector
                 .liveness
-                .dead(&mut lab.at(at(6)), &format!("n{host}"), 1, "x");
+                .handle_dead(&mut lab.at(at(6)), &format!("n{host}"), 1, "x");
         }
         swim.detector.liveness.note_heard(&mut lab.at(at(7)), constant);
         assert!(swim.is_isolated(), "a verdict is still to come");
-        swim.detector.liveness.dead(&mut lab.at(at(8)), "n6", 1, "x");
+        swim.detector
+            .liveness
+            .handle_dead(&mut lab.at(at(8)), "n6", 1, "x");
         swim.detector.liveness.note_heard(&mut lab.at(at(9)), constant);
         assert!(!swim.is_isolated());
     }

@@ -110,7 +110,7 @@ impl Path {
         if self.address.is_missing() {
             return;
         }
-        detector.liveness.hear(cx, None);
+        detector.liveness.note_message(cx, None);
         match own {
             Some(Ok(GuestMessage::Parcel(relayed))) => self.gateway.handle_parcel(cx, stream, &relayed),
             Some(Ok(GuestMessage::DialBack(question))) => {

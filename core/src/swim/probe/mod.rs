@@ -124,7 +124,7 @@ impl Prober {
         }
         cx.timers.set(cx.now + interval, Timer::Probe);
         self.begin(cx, liveness, Circle::All);
-        liveness.ask_last_heard(cx, interval);
+        liveness.ping_last_sender(cx, interval);
     }
 
     /// Begins the next probe of a neighbour. Called once in each probe interval of the site.
@@ -145,7 +145,7 @@ impl Prober {
         sites.update(members, &mut sender.crossing);
         if sites.is_judging() {
             self.begin(cx, liveness, Circle::Site);
-            liveness.ask_last_heard(cx, interval);
+            liveness.ping_last_sender(cx, interval);
         }
     }
 
@@ -329,7 +329,8 @@ impl Prober {
     fn ping_indirectly(&mut self, cx: &mut Context<'_>, view: &mut View, seq_no: u32) {
         if let Some(probe) = self.probe(seq_no).filter(|probe| !probe.indirect_sent) {
             probe.indirect_sent = true;
-            (probe.asked, probe.expected_nacks) = view.ask_relays(cx, probe.target, &probe.facts, seq_no);
+            (probe.asked, probe.expected_nacks) =
+                view.send_indirect_pings(cx, probe.target, &probe.facts, seq_no);
             self.try_stream(cx, seq_no);
         }
     }
@@ -466,7 +467,7 @@ impl Prober {
             sites.note_answer(cx, members, relays, (probe.target, path));
         }
         liveness.note_heard(cx, probe.facts.socket());
-        liveness.answered(cx, probe.target);
+        liveness.note_reached(cx, probe.target);
         let change = health_by_ack(cx, &probe, from);
         cx.slowness.change_health(cx.config, change);
         self.end(cx, liveness, &probe);
@@ -499,7 +500,7 @@ impl Prober {
             if cx.peer_errors.repeats.again(PeerError::Datagrams, name) {
                 warn!(target: "memberlist", "Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured");
             }
-            liveness.answered(cx, probe.target);
+            liveness.note_reached(cx, probe.target);
             cx.slowness.change_health(cx.config, -1);
             return self.end(cx, liveness, &probe);
         }
@@ -579,13 +580,13 @@ fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
         node: &facts.name,
         refused: probe.refused.is_some(),
     };
-    liveness.accuse_silent(cx, probe.target, &suspect, probe.seq_no);
+    liveness.accuse_after_probe(cx, probe.target, &suspect, probe.seq_no);
     if let Some(at) = probe.refused {
         let asked = IndirectProbe {
             seq_no: probe.seq_no,
             peers: probe.asked.clone(),
         };
-        liveness.hear_refusal(cx, probe.target, at, asked, &probe.nacks);
+        liveness.handle_refusal(cx, probe.target, at, asked, &probe.nacks);
     }
 }
 

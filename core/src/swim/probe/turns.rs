@@ -152,7 +152,9 @@ mod tests {
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
-        swim.detector.liveness.dead(&mut lab.at(Time::ZERO), "b", 1, "x");
+        swim.detector
+            .liveness
+            .handle_dead(&mut lab.at(Time::ZERO), "b", 1, "x");
         end_round(&mut swim, &mut lab, Time::ZERO);
         assert!(
             swim.recognise(&mut lab.at(Time::ZERO), &message),
@@ -173,7 +175,9 @@ mod tests {
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
-        swim.detector.liveness.dead(&mut lab.at(Time::ZERO), "b", 1, "x");
+        swim.detector
+            .liveness
+            .handle_dead(&mut lab.at(Time::ZERO), "b", 1, "x");
         let (id, waiting) = (
             swim.members().find("b"),
             swim.detector.liveness.view.sender.queue.len(),
@@ -275,7 +279,7 @@ mod tests {
         let cx = &mut lab.at(Time::ZERO);
         liveness.handle_alive(cx, &alive("b", 2, 1));
         liveness.handle_alive(cx, &alive("c", 3, 1));
-        liveness.dead(cx, "c", 1, "b");
+        liveness.handle_dead(cx, "c", 1, "b");
         let members = &mut liveness.view.members;
         let mut turns = Turns::default();
         // A search that spans the shuffle between two rounds may find no target.

@@ -113,7 +113,7 @@ impl AfterCut {
             if asked.answered
                 && let Some(id) = living(&view.members, &asked.facts.name)
             {
-                returns.answered(cx, view, id);
+                returns.note_reached(cx, view, id);
             }
             if !self.is_awaited(cx, &view.members, returns, &asked) {
                 cx.questions.close(asked.seq_no);
@@ -219,7 +219,9 @@ mod tests {
             swim.detector.liveness.note_silence(&mut lab.at(at(1000)), id);
         }
         for name in &names {
-            swim.detector.liveness.dead(&mut lab.at(at(9000)), name, 1, "me");
+            swim.detector
+                .liveness
+                .handle_dead(&mut lab.at(at(9000)), name, 1, "me");
         }
         assert!(swim.is_isolated());
         lab.requires_ack = true;
@@ -286,7 +288,9 @@ mod tests {
             swim.detector.liveness.note_silence(&mut lab.at(at(1000)), id);
         }
         for (host, name) in [(2, "n2"), (3, "n3")] {
-            swim.detector.liveness.dead(&mut lab.at(at(9000)), name, 1, "me");
+            swim.detector
+                .liveness
+                .handle_dead(&mut lab.at(at(9000)), name, 1, "me");
             swim.detector
                 .liveness
                 .handle_alive(&mut lab.at(at(60_000)), &alive(name, host, 2));

@@ -126,7 +126,7 @@ impl Returns {
 
     /// Call this when the member has answered this node or a peer. The answer is broadcast, so that not every
     /// member has to ping it.
-    pub fn answered(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
+    pub fn note_reached(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
         if self.end(cx, &view.members, id)
             && let Some(record) = view.members.get(id)
         {
@@ -184,7 +184,7 @@ mod tests {
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 1));
-        swim.detector.liveness.dead(&mut lab.at(T), "b", 1, "c");
+        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 1, "c");
         lab.shared.timers = Default::default();
         swim.detector
             .liveness
@@ -223,7 +223,7 @@ mod tests {
             ..Ack::default()
         };
         swim.detector.handle_ack(&mut lab.at(T), from, &ack);
-        swim.detector.liveness.answered_at(&mut lab.at(T), from);
+        swim.detector.liveness.note_reached_at(&mut lab.at(T), from);
         assert_eq!(lab.answered, ["b"]);
     }
 
@@ -246,7 +246,7 @@ mod tests {
         assert!(lab.packets.iter().any(says_so));
         // A member that had not heard of the return takes all from one message.
         let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "c");
+        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
         let told = Alive {
             reached: true,
             ..alive("b", 2, 3)
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn a_member_that_fails_again_and_returns_is_asked_at_the_same_pace() {
         let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "c");
+        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 3));
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn a_member_that_fails_again_is_not_told_at_all() {
         let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.dead(&mut lab.at(T), "b", 2, "c");
+        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
         assert!(!swim.detector.liveness.returns.0.contains_key(&id));
         run(&mut swim, &mut lab, 100);
         assert_eq!(lab.answered.len(), 0);

@@ -372,7 +372,7 @@ impl Suspects {
         let indirect = self.evidence(id).and_then(|evidence| evidence.indirect.as_ref());
         let seq_no = indirect.map(|indirect| indirect.seq_no);
         let seq_no = seq_no.unwrap_or_else(|| cx.questions.open(Purpose::Suspect(id)));
-        let (peers, _) = view.ask_relays(cx, id, &facts, seq_no);
+        let (peers, _) = view.send_indirect_pings(cx, id, &facts, seq_no);
         if let Some(evidence) = self.evidence(id) {
             let new = || IndirectProbe {
                 seq_no,

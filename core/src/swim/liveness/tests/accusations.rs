@@ -17,7 +17,7 @@ fn an_accusation_of_a_member_counts_whatever_the_incarnation_of_this_node() {
     let (mut swim, mut lab) = among(&["b", "c"]);
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     liveness.view.refute(cx, 7);
-    liveness.hear_accusation(cx, addr(3), &accusation("b", "c"));
+    liveness.handle_suspect(cx, addr(3), &accusation("b", "c"));
     assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)));
 }
 
@@ -31,7 +31,7 @@ fn a_refutation_is_not_repeated_after_a_leave_or_a_withdrawal_or_as_serf() {
                 swim.detector
                     .liveness
                     .view
-                    .declare_own_death(&mut lab.at(T), Token(1))
+                    .announce_leave(&mut lab.at(T), Token(1))
             },
             0,
         ),
@@ -47,7 +47,7 @@ fn a_refutation_is_not_repeated_after_a_leave_or_a_withdrawal_or_as_serf() {
         change(&mut swim, &mut lab);
         swim.detector
             .liveness
-            .hear_accusation(&mut lab.at(T), addr(2), &accusation("me", "b"));
+            .handle_suspect(&mut lab.at(T), addr(2), &accusation("me", "b"));
         assert_eq!(lab.sent.len(), sent, "row {row}");
     }
 }
@@ -58,8 +58,8 @@ fn an_accuser_that_has_missed_a_failure_is_told_unless_the_node_behaves_as_serf(
         let (mut swim, mut lab) = among(&["b", "c"]);
         lab.shared.config.profile.evidence_pause = Duration::from_secs(pause);
         let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
-        liveness.dead(cx, "b", 1, "me");
-        liveness.hear_accusation(
+        liveness.handle_dead(cx, "b", 1, "me");
+        liveness.handle_suspect(
             cx,
             addr(3),
             &Suspect {
@@ -92,7 +92,9 @@ fn with_suspected_neighbour() -> (Swim, Lab) {
     }
     let view = &mut liveness.view;
     view.sites.update(&mut view.members, &mut view.sender.crossing);
-    far.iter().for_each(|from| liveness.suspect(cx, "b", 1, from));
+    for from in far.iter() {
+        liveness.suspect(cx, "b", 1, from);
+    }
     (swim, lab)
 }
 
@@ -110,9 +112,10 @@ fn the_accusations_of_neighbours_are_gossiped_once_even_after_enough_confirmatio
         ("me", true, false),
     ] {
         finish_gossip(liveness);
-        match has_probed {
-            true => liveness.accuse_silent(cx, id, &accusation("b", from), 1),
-            false => liveness.suspect(cx, "b", 1, from),
+        if has_probed {
+            liveness.accuse_after_probe(cx, id, &accusation("b", from), 1);
+        } else {
+            liveness.suspect(cx, "b", 1, from);
         }
         assert_eq!(
             !liveness.view.sender.queue.is_empty(),
@@ -139,11 +142,11 @@ fn a_node_that_hears_nothing_declares_a_failure_on_time_only_if_that_host_and_an
                 seq_no: 1,
                 peers: Vec::new(),
             };
-            liveness.hear_refusal(cx, id, T, asked, &[]);
+            liveness.handle_refusal(cx, id, T, asked, &[]);
         }
         let id = liveness.view.members.find("b").expect("a member");
         let deadline = liveness.suspects.get(id).expect("a suspicion").deadline();
-        liveness.end_suspicion(&mut lab.at(deadline), id);
+        liveness.handle_suspicion_timeout(&mut lab.at(deadline), id);
         assert_eq!(state(&swim, "b"), Some((verdict, 1)), "{refusing:?}");
     }
 }
@@ -156,7 +159,7 @@ fn the_nacks_of_a_refused_probe_count_as_witnesses() {
     let members = &liveness.view.members;
     let id = members.find("b").expect("a member");
     let peers = vec![Arc::clone(&members.by_name("c").expect("a member").facts)];
-    liveness.hear_refusal(cx, id, T, IndirectProbe { seq_no: 1, peers }, &[addr(3)]);
+    liveness.handle_refusal(cx, id, T, IndirectProbe { seq_no: 1, peers }, &[addr(3)]);
     let evidence = &liveness.suspects.get(id).expect("a suspicion").evidence;
     assert_eq!(evidence.witnesses, ["c".into()]);
 }
@@ -170,7 +173,7 @@ fn a_withdrawn_node_does_not_count_reports_of_its_failure() {
             liveness.withdraw(&mut lab.at(T));
         }
         for incarnation in 1..=3 {
-            liveness.dead(&mut lab.at(T), "me", incarnation, "b");
+            liveness.handle_dead(&mut lab.at(T), "me", incarnation, "b");
         }
         assert_eq!(swim.accused(), counted);
     }
@@ -180,7 +183,7 @@ fn a_withdrawn_node_does_not_count_reports_of_its_failure() {
 fn a_leave_that_arrives_after_the_failure_still_counts() {
     let (mut swim, mut lab) = among(&["b"]);
     for from in ["c", "b"] {
-        swim.detector.liveness.dead(&mut lab.at(T), "b", 1, from);
+        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 1, from);
     }
     assert_eq!(state(&swim, "b"), Some((State::Left, 1)));
 }
@@ -193,7 +196,7 @@ fn a_late_ack_of_a_neighbour_restores_the_full_suspicion_timeout() {
         let id = liveness.view.members.find("b").expect("a member");
         let full = liveness.suspects.deadlines();
         liveness.suspect(&mut lab.at(T), "b", 1, "c");
-        liveness.accuse_silent(&mut lab.at(T), id, &accusation("b", "me"), 7);
+        liveness.accuse_after_probe(&mut lab.at(T), id, &accusation("b", "me"), 7);
         liveness.suspects.handle_ack(id, seq_no);
         assert_eq!(liveness.suspects.deadlines() == full, is_restored);
     }
@@ -204,13 +207,13 @@ fn only_a_failure_in_the_accused_incarnation_or_a_later_one_is_repeated() {
     for (declared_by, incarnation, told) in [("me", 1, 1), ("me", 2, 0), ("b", 1, 0)] {
         let (mut swim, mut lab) = among(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;
-        liveness.dead(&mut lab.at(T), "b", 1, declared_by);
+        liveness.handle_dead(&mut lab.at(T), "b", 1, declared_by);
         let refusal = Suspect {
             incarnation,
             refused: true,
             ..accusation("b", "c")
         };
-        liveness.hear_accusation(&mut lab.at(T), addr(3), &refusal);
+        liveness.handle_suspect(&mut lab.at(T), addr(3), &refusal);
         assert_eq!(lab.sent.len(), told, "{declared_by} {incarnation}");
     }
 }

@@ -63,7 +63,7 @@ fn only_a_live_member_is_told_of_other_tags_in_its_incarnation() {
         let (mut swim, mut lab) = among(&["b"]);
         let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
         if has_failed {
-            liveness.dead(cx, "b", 1, "c");
+            liveness.handle_dead(cx, "b", 1, "c");
         }
         liveness.handle_alive(
             cx,
@@ -97,7 +97,7 @@ fn new_tags_are_gossiped_eagerly_unless_they_come_with_a_restart() {
         let (mut swim, mut lab) = among(&["b"]);
         let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
         if has_left {
-            liveness.dead(cx, "b", 1, "b");
+            liveness.handle_dead(cx, "b", 1, "b");
         }
         finish_gossip(liveness);
         liveness.handle_alive(
@@ -133,7 +133,7 @@ fn a_member_whose_site_local_address_stays_moves_without_a_check() {
             },
         );
         if has_left {
-            liveness.dead(&mut lab.at(T), "b", 5, "b");
+            liveness.handle_dead(&mut lab.at(T), "b", 5, "b");
         }
         lab.updated.clear();
         liveness.handle_alive(
@@ -177,7 +177,7 @@ fn the_name_of_a_failed_member_is_free_only_after_the_configured_time() {
         let (mut swim, mut lab) = among(&["b"]);
         lab.shared.config.profile.dead_node_reclaim_time = Duration::from_secs(reclaim_time);
         let liveness = &mut swim.detector.liveness;
-        liveness.dead(&mut lab.at(T), "b", 1, "c");
+        liveness.handle_dead(&mut lab.at(T), "b", 1, "c");
         liveness.handle_alive(&mut lab.at(T + Duration::from_secs(later)), &alive("b", 3, 1));
         let listed = swim.members().by_name("b").map(|record| record.facts.socket());
         assert_eq!(listed, Some(addr(host)), "{reclaim_time} {later}");
@@ -215,7 +215,7 @@ fn an_answer_from_before_a_suspicion_does_not_announce_a_returned_member() {
     let (mut swim, mut lab) = among(&["b"]);
     lab.requires_ack = true;
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
-    liveness.dead(cx, "b", 1, "c");
+    liveness.handle_dead(cx, "b", 1, "c");
     liveness.handle_alive(cx, &alive("b", 2, 2));
     liveness.suspect(cx, "b", 2, "c");
     liveness.handle_alive(

@@ -22,7 +22,11 @@ fn take(step: Step, liveness: &mut Liveness, cx: &mut Context<'_>) {
                 liveness.note_silence(cx, id);
             }
         }
-        Step::Heal => (2..=3).for_each(|host| liveness.note_heard(cx, addr(host))),
+        Step::Heal => {
+            for host in 2..=3 {
+                liveness.note_heard(cx, addr(host));
+            }
+        }
     }
 }
 
@@ -59,11 +63,11 @@ fn a_node_that_hears_little_pings_the_member_that_it_heard_last_unless_that_has_
     for (last, pinged) in [(3, &[addr(3)][..]), (4, &[addr(4)]), (5, &[])] {
         let (mut swim, mut lab) = among(&["b", "c", "d", "e"]);
         let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
-        liveness.hear(cx, Some(addr(last)));
+        liveness.note_message(cx, Some(addr(last)));
         liveness.suspect(cx, "b", 1, "me");
-        liveness.dead(cx, "e", 1, "me");
+        liveness.handle_dead(cx, "e", 1, "me");
         let interval = Duration::from_secs(1);
-        liveness.ask_last_heard(&mut lab.at(T + interval), interval);
+        liveness.ping_last_sender(&mut lab.at(T + interval), interval);
         assert_eq!(lab.sent, pinged);
     }
 }

@@ -397,7 +397,9 @@ fn an_overloaded_node_extends_a_probe_only_while_its_target_may_be_restarting() 
 #[test]
 fn a_failed_probe_does_not_count_against_a_member_that_has_moved_meanwhile() {
     let mut bench = Bench::probing(1);
-    bench.liveness.dead(&mut bench.lab.at(bench.now), "n2", 1, "n2");
+    bench
+        .liveness
+        .handle_dead(&mut bench.lab.at(bench.now), "n2", 1, "n2");
     bench.hear(alive("n2", 9, 2));
     bench.expire();
     assert!(!bench.has_suspect());

@@ -72,7 +72,7 @@ impl Bench {
             peers: vec![Arc::clone(relay)],
         };
         let cx = &mut self.lab.at(T + PAUSE);
-        self.liveness.hear_refusal(cx, self.suspect, at, asked, &nacks);
+        self.liveness.handle_refusal(cx, self.suspect, at, asked, &nacks);
     }
 
     fn streams(&self) -> usize {
@@ -98,7 +98,7 @@ fn a_witness_is_answered_once_and_only_up_to_the_limit() {
         let source = ([10, 0, 0, 9], 7946).into();
         bench
             .liveness
-            .hear_accusation(&mut bench.lab.at(T), source, &refusal);
+            .handle_suspect(&mut bench.lab.at(T), source, &refusal);
         assert_eq!(bench.lab.sent.len(), answers, "{from}");
     }
 }
@@ -218,7 +218,7 @@ fn the_network_check_skips_this_node_the_suspect_and_failed_members() {
     let mut bench = Bench::new();
     let cx = &mut bench.lab.at(T);
     for name in ["d", "e", "f"] {
-        bench.liveness.dead(cx, name, 1, "me");
+        bench.liveness.handle_dead(cx, name, 1, "me");
     }
     let Liveness { suspects, view, .. } = &mut bench.liveness;
     suspects.ping_controls(cx, &view.members, bench.suspect);
