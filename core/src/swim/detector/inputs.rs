@@ -18,7 +18,7 @@ use crate::wire::ranges::Ranges;
 impl Detector {
     /// Notes that a datagram of `len` bytes has arrived from the member that announces `speaker`.
     pub fn note_arrival(&mut self, cx: &mut Context<'_>, from: SocketAddr, speaker: SocketAddr, len: usize) {
-        self.answers.note_arrival(from, len);
+        self.responder.note_arrival(from, len);
         // A node answers its own queries by datagram, too. Such a datagram does not show that another member
         // is there.
         if speaker != cx.config.facts.socket() {
@@ -42,11 +42,11 @@ impl Detector {
             Message::Ping(ping) if answers::is_for_me(cx, &view.members, from, ping) => {
                 liveness.suspects.note_life_of(&view.members, ping.source_node);
                 let turn = self.prober.turns.number(cx);
-                self.answers.answer_ping(cx, view, turn, from, ping);
+                self.responder.answer_ping(cx, view, turn, from, ping);
                 self.calls.note_ping(cx, &view.members, ping.source_node);
             }
             Message::Ping(_) => {}
-            Message::IndirectPing(ping) => self.answers.relay(cx, view, from, ping),
+            Message::IndirectPing(ping) => self.responder.relay(cx, view, from, ping),
             Message::Ack(ack) => self.handle_ack(cx, speaker, ack),
             Message::Nack(nack) => {
                 if !self.prober.handle_nack(speaker, nack.seq_no)
@@ -238,7 +238,9 @@ impl Detector {
     ) {
         let liveness = &mut self.liveness;
         match cx.questions.get(seq_no) {
-            Some(Purpose::Probe) => self.prober.stream_ping_ended(cx, liveness, seq_no, answer),
+            Some(Purpose::Probe) => self
+                .prober
+                .handle_stream_ping_result(cx, liveness, seq_no, answer),
             Some(Purpose::Suspect(id)) => liveness.suspects.handle_check_result(cx, id, seq_no, &answer),
             Some(Purpose::Control(id, round)) => {
                 cx.questions.close(seq_no);

@@ -20,7 +20,7 @@ use super::gossip::queue::Token;
 use super::liveness::Liveness;
 use super::members::{Facts, Members, Record, State};
 use super::probe::Prober;
-use super::probe::answers::Answers;
+use super::probe::answers::Responder;
 use super::questions::Exchange;
 use super::reach::own_move::Calls;
 use super::view::View;
@@ -34,7 +34,7 @@ pub(crate) struct Detector {
     pub liveness: Liveness,
     pub prober: Prober,
     pub state_answers: StateAnswers,
-    answers: Answers,
+    responder: Responder,
     pub joins: Joins,
     pub calls: Calls,
     gaps: Gaps,
@@ -59,7 +59,7 @@ impl Detector {
             liveness: Liveness::new(cx, members),
             prober: Prober::default(),
             state_answers: StateAnswers::default(),
-            answers: Answers::default(),
+            responder: Responder::default(),
             joins: Joins::default(),
             calls: Calls::default(),
             gaps: Gaps::default(),

@@ -24,9 +24,9 @@ impl Detector {
         let (prober, liveness) = (&mut self.prober, &mut self.liveness);
         match timer {
             Timer::Probe => self.tick_probe(cx),
-            Timer::ProbeTimeout(seq_no) => prober.end_direct_ping(cx, liveness, seq_no),
-            Timer::ProbeDeadline(seq_no) => prober.end_in_vain(cx, liveness, seq_no),
-            Timer::LateAck(seq_no) => prober.end_usual_round_trip(cx, seq_no),
+            Timer::ProbeTimeout(seq_no) => prober.handle_timeout(cx, liveness, seq_no),
+            Timer::ProbeDeadline(seq_no) => prober.handle_deadline(cx, liveness, seq_no),
+            Timer::LateAck(seq_no) => prober.handle_late_ack(cx, seq_no),
             Timer::Relay(seq_no) => answers::end_relay(cx, &mut liveness.view, seq_no, false),
             Timer::Suspicion(id) => liveness.handle_suspicion_timeout(cx, id),
             Timer::Evidence(id) => liveness.tick_evidence(cx, id),
@@ -102,7 +102,7 @@ impl Detector {
         if !cx.config.profile.refinements.notices_pauses || pause <= pace.timeout / SHORT_PAUSE {
             return;
         }
-        self.prober.resume(cx, pause);
+        self.prober.extend_after_pause(cx, pause);
         if pause > pace.interval {
             cx.slowness.log_pause(cx.now, pause);
             self.liveness.resume(cx, pause);

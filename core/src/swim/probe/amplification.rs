@@ -1,7 +1,7 @@
 //! Limits the answers to addresses at which no member is known: they get no more bytes than they have sent.
 //!
-//! A ping or a datagram can name an invented address. If answers were longer than questions, an attacker could use this
-//! node to flood that address (an amplification attack).
+//! A ping or a datagram can name an invented address. If responses were longer than requests, an attacker could use
+//! this node to flood that address (an amplification attack).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,12 +13,12 @@ use crate::time::Time;
 const MAX_ADDRESSES: usize = 4096;
 
 /// The time for which the bytes from an address count.
-const WINDOW: Duration = Duration::from_secs(1);
+const CREDIT_WINDOW: Duration = Duration::from_secs(1);
 
 /// Decides whether a message may be sent to an address at which no member is known.
 #[derive(Debug, Default)]
-pub struct AnswerLimits {
-    /// The address and length of the present datagram, until they are counted.
+pub struct AmplificationLimiter {
+    /// The address and length of the current datagram, until they are counted.
     arrived: Option<(IpAddr, usize)>,
     accounts: BTreeMap<IpAddr, Account>,
 }
@@ -27,10 +27,10 @@ pub struct AnswerLimits {
 #[derive(Clone, Copy, Debug)]
 struct Account {
     since: Time,
-    left: usize,
+    credit_bytes: usize,
 }
 
-impl AnswerLimits {
+impl AmplificationLimiter {
     /// Notes that a datagram of `len` bytes has arrived. Call this for each datagram, before its messages are
     /// handled.
     pub fn note_arrival(&mut self, from: SocketAddr, len: usize) {
@@ -45,10 +45,10 @@ impl AnswerLimits {
         let Some(account) = self.accounts.get_mut(&to.ip()) else {
             return false;
         };
-        if now.since(account.since) >= WINDOW || account.left < len {
+        if now.since(account.since) >= CREDIT_WINDOW || account.credit_bytes < len {
             return false;
         }
-        account.left -= len;
+        account.credit_bytes -= len;
         true
     }
 
@@ -56,20 +56,23 @@ impl AnswerLimits {
     fn credit(&mut self, now: Time, from: IpAddr, len: usize) {
         if self.accounts.len() >= MAX_ADDRESSES && !self.accounts.contains_key(&from) {
             self.accounts
-                .retain(|_, account| now.since(account.since) < WINDOW);
+                .retain(|_, account| now.since(account.since) < CREDIT_WINDOW);
             if self.accounts.len() >= MAX_ADDRESSES {
                 // If the table is full, all counts are forgotten. This only costs some answers.
                 self.accounts.clear();
             }
         }
-        let account = self
-            .accounts
-            .entry(from)
-            .or_insert(Account { since: now, left: 0 });
-        if now.since(account.since) >= WINDOW {
-            *account = Account { since: now, left: 0 };
+        let account = self.accounts.entry(from).or_insert(Account {
+            since: now,
+            credit_bytes: 0,
+        });
+        if now.since(account.since) >= CREDIT_WINDOW {
+            *account = Account {
+                since: now,
+                credit_bytes: 0,
+            };
         }
-        account.left = account.left.saturating_add(len);
+        account.credit_bytes = account.credit_bytes.saturating_add(len);
     }
 }
 
@@ -83,9 +86,9 @@ mod tests {
 
     #[test]
     fn nobody_gets_more_than_came_from_there_within_a_second() {
-        let mut limits = AnswerLimits::default();
+        let mut limits = AmplificationLimiter::default();
         let (a, b) = (addr("10.0.0.1:1"), addr("10.0.0.2:1"));
-        let second = Time::ZERO + WINDOW;
+        let second = Time::ZERO + CREDIT_WINDOW;
         limits.note_arrival(a, 100);
         assert!(!limits.may_send(Time::ZERO, b, 1), "another named it");
         assert!(limits.may_send(Time::ZERO, addr("10.0.0.1:9"), 60));
@@ -102,7 +105,7 @@ mod tests {
 
     #[test]
     fn invented_addresses_fill_no_memory() {
-        let mut limits = AnswerLimits::default();
+        let mut limits = AmplificationLimiter::default();
         for n in 0..3 * MAX_ADDRESSES as u32 {
             let from = SocketAddr::from((n.to_be_bytes(), 1));
             limits.note_arrival(from, 9);
@@ -113,9 +116,9 @@ mod tests {
 
     #[test]
     fn what_is_over_gives_way_before_what_still_counts() {
-        let mut limits = AnswerLimits::default();
+        let mut limits = AmplificationLimiter::default();
         let recent = addr("192.0.2.1:1");
-        let at = |from: SocketAddr, now, limits: &mut AnswerLimits| {
+        let at = |from: SocketAddr, now, limits: &mut AmplificationLimiter| {
             limits.note_arrival(from, 9);
             limits.may_send(now, from, 1)
         };
@@ -126,7 +129,7 @@ mod tests {
                 &mut limits
             ));
         }
-        let later = Time::ZERO + WINDOW;
+        let later = Time::ZERO + CREDIT_WINDOW;
         assert!(at(recent, later, &mut limits));
         assert!(at(addr("192.0.2.2:1"), later, &mut limits));
         assert!(limits.may_send(later, recent, 8));
@@ -134,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_known_address_evicts_no_other_from_a_full_table() {
-        let mut limits = AnswerLimits::default();
+        let mut limits = AmplificationLimiter::default();
         let host = |number: u32| SocketAddr::from((number.to_be_bytes(), 1));
         for number in 0..MAX_ADDRESSES as u32 {
             limits.credit(Time::ZERO, host(number).ip(), 9);

@@ -10,7 +10,7 @@ use crate::bounds::MAX_RELAYS;
 use crate::swim::delegate::StreamId;
 use crate::swim::gossip::repair;
 use crate::swim::members::{Members, Record};
-use crate::swim::probe::amplification::AnswerLimits;
+use crate::swim::probe::amplification::AmplificationLimiter;
 use crate::swim::questions::{Purpose, RelayedPing};
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
@@ -19,15 +19,15 @@ use crate::wire::message::{Ack, IndirectPing, Nack, Ping};
 use crate::wire::ranges::ACCEPTS_RANGES;
 
 /// The length of the longest answer to an indirect ping in bytes: an ack without payload.
-const LONGEST_RELAYED: usize = 22;
+const MAX_RELAYED_ACK_BYTES: usize = 22;
 
 /// Answers the pings and the indirect pings of other nodes.
 #[derive(Debug, Default)]
-pub struct Answers {
-    limits: AnswerLimits,
+pub struct Responder {
+    limits: AmplificationLimiter,
 }
 
-impl Answers {
+impl Responder {
     /// Notes that a datagram of `len` bytes has arrived. Call this before its messages are handled.
     pub fn note_arrival(&mut self, from: SocketAddr, len: usize) {
         self.limits.note_arrival(from, len);
@@ -49,14 +49,15 @@ impl Answers {
         let to = reply_address(ping.source_addr, ping.source_port, from);
         note_pinger(cx, to, ping);
         let seq_no = ping.seq_no;
-        if is_at(&view.members, ping.source_node, to) {
+        if is_member_at(&view.members, ping.source_node, to) {
             let ack = Ack {
                 seq_no,
                 payload: &cx.delegate.ack_payload(),
                 digest: &repair::own_digest(cx, &mut view.members),
                 turn,
             };
-            return view.send(cx, to, |out| ack.encode(out));
+            view.send(cx, to, |out| ack.encode(out));
+            return;
         }
         let plain = encoded(|out| bare_ack(seq_no).encode(out));
         if self.may_send(cx, to, plain.len()) {
@@ -67,13 +68,13 @@ impl Answers {
     /// Returns true if a message of `len` bytes may be sent to an address at which no member is known. The
     /// bytes are then counted. Otherwise the refusal is counted and logged.
     fn may_send(&mut self, cx: &mut Context<'_>, to: SocketAddr, len: usize) -> bool {
-        let may = self.limits.may_send(cx.now, to, len + cx.config.overhead);
-        if !may {
+        let is_allowed = self.limits.may_send(cx.now, to, len + cx.config.overhead);
+        if !is_allowed {
             cx.refuse(format_args!(
                 "to send {to} more bytes than it sent, because no member is known at that address"
             ));
         }
-        may
+        is_allowed
     }
 
     /// Handles an indirect ping: pings a member for a peer. [`end_relay`] sends the answer.
@@ -85,13 +86,14 @@ impl Answers {
         ping: &IndirectPing<'_>,
     ) {
         if cx.questions.relays() >= MAX_RELAYS {
-            return cx.refuse(format_args!(
+            cx.refuse(format_args!(
                 "an indirect ping from={from}: {MAX_RELAYS} are already in progress"
             ));
+            return;
         }
         let reply_to = reply_address(ping.source_addr, ping.source_port, from);
-        let is_member = is_at(&view.members, ping.source_node, reply_to);
-        if !is_member && !self.may_send(cx, reply_to, LONGEST_RELAYED) {
+        let is_member = is_member_at(&view.members, ping.source_node, reply_to);
+        if !is_member && !self.may_send(cx, reply_to, MAX_RELAYED_ACK_BYTES) {
             return;
         }
         let seq_no = cx.questions.open(Purpose::Relay(RelayedPing {
@@ -127,10 +129,12 @@ pub fn end_relay(cx: &mut Context<'_>, view: &mut View, seq_no: u32, is_ack: boo
     let Some(Purpose::Relay(relay)) = cx.questions.close(seq_no) else {
         return;
     };
-    let plain = match is_ack {
-        true => encoded(|out| bare_ack(relay.seq_no).encode(out)),
-        false if relay.nack => encoded(|out| Nack { seq_no: relay.seq_no }.encode(out)),
-        false => return,
+    let plain = if is_ack {
+        encoded(|out| bare_ack(relay.seq_no).encode(out))
+    } else if relay.nack {
+        encoded(|out| Nack { seq_no: relay.seq_no }.encode(out))
+    } else {
+        return;
     };
     if relay.is_member {
         view.send(cx, relay.reply_to, |out| out.extend_from_slice(&plain));
@@ -194,7 +198,7 @@ fn bare_ack(seq_no: u32) -> Ack<'static> {
 
 /// Returns true if a member with this name is known at this address. If a peer of an old version gives no
 /// name, any member at the address will do.
-fn is_at(members: &Members, name: &str, addr: SocketAddr) -> bool {
+fn is_member_at(members: &Members, name: &str, addr: SocketAddr) -> bool {
     let is_there = |record: &Record| record.facts.addr.ip() == addr.ip();
     if name.is_empty() {
         return members.iter().any(is_there);
@@ -238,7 +242,7 @@ mod tests {
         let cx = &mut lab.at(Time::ZERO);
         liveness.handle_alive(cx, &alive("b", 2, 1));
         liveness.handle_alive(cx, &alive("c", 3, 1));
-        let mut answers = Answers::default();
+        let mut answers = Responder::default();
         answers.note_arrival(addr(2), len);
         answers.relay(cx, &mut liveness.view, addr(2), &ping);
         !lab.sent.is_empty()
@@ -247,8 +251,8 @@ mod tests {
     #[test]
     fn only_a_stranger_must_have_sent_as_many_bytes_as_the_relayed_answer_has() {
         assert!(is_relayed(ping_for_c("b"), 0));
-        assert!(is_relayed(ping_for_c("stranger"), LONGEST_RELAYED));
-        assert!(!is_relayed(ping_for_c("stranger"), LONGEST_RELAYED - 1));
+        assert!(is_relayed(ping_for_c("stranger"), MAX_RELAYED_ACK_BYTES));
+        assert!(!is_relayed(ping_for_c("stranger"), MAX_RELAYED_ACK_BYTES - 1));
     }
 
     #[test]

@@ -33,36 +33,36 @@ use crate::wire::message::{Ack, Suspect};
 
 /// While there is no suspect, this node probes members of other sites only in one of this number of turns.
 /// Their own neighbours probe them more often.
-const FAR_PROBES: u32 = 4;
+const TURNS_PER_REMOTE_PROBE: u32 = 4;
 
 /// The members among which a probe chooses its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Circle {
+enum Scope {
     /// All members, with the cluster's timing.
     All,
     /// The neighbours of this node, with their site's timing.
     Site,
 }
 
-/// The present probe.
+/// The current probe.
 #[derive(Debug)]
 struct Probe {
     seq_no: u32,
-    circle: Circle,
+    scope: Scope,
     target: NodeId,
     facts: Arc<Facts>,
     sent: Time,
-    /// The time for the direct ping, if no host is slow.
+    /// The timeout of the direct ping, if no host is slow.
     timeout: Duration,
-    /// The end of the time for the direct ping. Then indirect pings are sent.
+    /// When the direct ping times out. Then indirect pings are sent.
     indirect_at: Time,
     indirect_sent: bool,
     /// True if this host's system refused to send the direct ping.
-    unsent: bool,
+    send_failed: bool,
     /// The end of the probe. If no ack has arrived by then, the target becomes suspect.
     ends_at: Time,
     /// The members that were asked for an indirect ping.
-    asked: Vec<Arc<Facts>>,
+    relays: Vec<Arc<Facts>>,
     expected_nacks: u32,
     /// The addresses of the members that have sent a nack.
     nacks: Vec<SocketAddr>,
@@ -74,18 +74,17 @@ struct Probe {
 }
 
 impl Probe {
-    /// Returns true if the missing answer counts against the target. `silence` tells whether this node hears
+    /// Returns true if the missing answer counts against the target. `is_silent` tells whether this node hears
     /// no message at all.
     ///
-    /// If this host could not send the direct ping, the missing ack means nothing. The target is then
-    /// suspected only if another member has pinged it in vain. A nack shows this; members that send no nacks
-    /// are assumed to have tried. If there was no other member to ask, the target is suspected only during a
-    /// silence.
-    fn is_evidence(&self, silence: bool) -> bool {
-        if self.asked.is_empty() {
-            return !self.unsent || silence;
+    /// If this host could not send the direct ping, the missing ack means nothing. The target is then suspected only
+    /// if another member got no ack either. A nack shows this; members that send no nacks are assumed to have tried.
+    /// If there was no other member to ask, the target is suspected only during a silence.
+    fn is_evidence(&self, is_silent: bool) -> bool {
+        if self.relays.is_empty() {
+            return !self.send_failed || is_silent;
         }
-        !self.unsent || !self.nacks.is_empty() || self.expected_nacks == 0
+        !self.send_failed || !self.nacks.is_empty() || self.expected_nacks == 0
     }
 }
 
@@ -94,15 +93,15 @@ impl Probe {
 enum StreamPing {
     /// The ping was not sent, or has failed.
     Idle,
-    UnderWay,
+    InFlight,
     Answered,
 }
 
-/// The probes of one circle: one member after the other.
+/// The probes of one scope: one member after the other.
 #[derive(Debug, Default)]
-struct Lane {
+struct Cycle {
     probe: Option<Probe>,
-    /// True if the next probe is due and waits for the end of the present one.
+    /// True if the next probe is due and waits for the end of the current one.
     is_pending: bool,
 }
 
@@ -110,8 +109,8 @@ struct Lane {
 /// after the other.
 #[derive(Debug, Default)]
 pub struct Prober {
-    all: Lane,
-    site: Lane,
+    all: Cycle,
+    site: Cycle,
     pub turns: Turns,
 }
 
@@ -120,10 +119,11 @@ impl Prober {
     pub fn tick(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness) {
         let interval = cx.config.profile.probe_interval;
         if liveness.view.members.len() == 1 {
-            return cx.timers.rest(Timer::Probe, cx.now + interval, interval);
+            cx.timers.rest(Timer::Probe, cx.now + interval, interval);
+            return;
         }
         cx.timers.set(cx.now + interval, Timer::Probe);
-        self.begin(cx, liveness, Circle::All);
+        self.begin(cx, liveness, Scope::All);
         liveness.ping_last_sender(cx, interval);
     }
 
@@ -139,43 +139,44 @@ impl Prober {
             return;
         };
         if members.len() == 1 {
-            return cx.timers.rest(Timer::Neighbour, cx.now + interval, interval);
+            cx.timers.rest(Timer::Neighbour, cx.now + interval, interval);
+            return;
         }
         cx.timers.set(cx.now + interval, Timer::Neighbour);
         sites.update(members, &mut sender.crossing);
         if sites.is_judging() {
-            self.begin(cx, liveness, Circle::Site);
+            self.begin(cx, liveness, Scope::Site);
             liveness.ping_last_sender(cx, interval);
         }
     }
 
-    fn lane(&mut self, circle: Circle) -> &mut Lane {
-        match circle {
-            Circle::All => &mut self.all,
-            Circle::Site => &mut self.site,
+    fn cycle(&mut self, scope: Scope) -> &mut Cycle {
+        match scope {
+            Scope::All => &mut self.all,
+            Scope::Site => &mut self.site,
         }
     }
 
     /// Begins a probe, or notes that it is due.
-    fn begin(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, circle: Circle) {
-        let lane = self.lane(circle);
-        if lane.probe.is_some() {
+    fn begin(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, scope: Scope) {
+        let cycle = self.cycle(scope);
+        if cycle.probe.is_some() {
             // If several probes are due during a long probe, only one of them starts when it ends.
-            lane.is_pending = true;
+            cycle.is_pending = true;
         } else {
-            self.start(cx, liveness, circle);
+            self.start(cx, liveness, scope);
         }
     }
 
     /// Sends the direct ping of a probe, and sets its timers.
-    fn start(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, circle: Circle) {
+    fn start(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, scope: Scope) {
         let Liveness { view, suspects, .. } = liveness;
         if view.members.is_withdrawn {
             return;
         }
-        let (target, pace) = match circle {
-            Circle::All => (self.next_target(cx, view), cx.config.profile.pace()),
-            Circle::Site => (
+        let (target, pace) = match scope {
+            Scope::All => (self.next_target(cx, view), cx.config.profile.pace()),
+            Scope::Site => (
                 view.sites.next(cx, suspects.accused_neighbour()),
                 view.sites.pace(cx.config),
             ),
@@ -183,7 +184,7 @@ impl Prober {
         let Some(mut target) = target else {
             return;
         };
-        if circle == Circle::All && suspects.is_empty() && self.is_spare(cx, view, target) {
+        if scope == Scope::All && suspects.is_empty() && self.is_redundant(cx, view, target) {
             match view.sites.links.next_to_check(cx) {
                 Some(host) => target = host,
                 None if view.sender.crossing.is_on() => return,
@@ -193,7 +194,9 @@ impl Prober {
         let Some(record) = view.members.get(target) else {
             return;
         };
-        let (facts, state, incarnation) = (Arc::clone(&record.facts), record.state, record.incarnation);
+        let facts = Arc::clone(&record.facts);
+        let state = record.state;
+        let incarnation = record.incarnation;
         let seq_no = cx.questions.open(Purpose::Probe);
         let health = cx.slowness.health_score();
         cx.measures.degraded_probes += u64::from(health > 0);
@@ -203,18 +206,18 @@ impl Prober {
         let indirect_at = cx.now + pace.timeout + extra_timeout;
         cx.timers.set(indirect_at, Timer::ProbeTimeout(seq_no));
         cx.timers.set(cx.now + interval, Timer::ProbeDeadline(seq_no));
-        self.lane(circle).probe = Some(Probe {
+        self.cycle(scope).probe = Some(Probe {
             seq_no,
-            circle,
+            scope,
             target,
             facts: Arc::clone(&facts),
             sent: cx.now,
             timeout: pace.timeout,
             indirect_at,
             indirect_sent: false,
-            unsent: false,
+            send_failed: false,
             ends_at: cx.now + interval,
-            asked: Vec::new(),
+            relays: Vec::new(),
             expected_nacks: 0,
             nacks: Vec::new(),
             stream: StreamPing::Idle,
@@ -235,10 +238,12 @@ impl Prober {
 
     /// Returns true if this turn's probe can check a link or be left out, because the target's neighbours probe it
     /// often.
-    fn is_spare(&self, cx: &Context<'_>, view: &View, target: NodeId) -> bool {
+    fn is_redundant(&self, cx: &Context<'_>, view: &View, target: NodeId) -> bool {
         // In each turn, another quarter of the members probes.
         let turn = self.turns.number(cx).wrapping_add(cx.config.seed as u32);
-        view.sites.is_judging() && view.sender.crossing.is_abroad(target) && !turn.is_multiple_of(FAR_PROBES)
+        view.sites.is_judging()
+            && view.sender.crossing.is_abroad(target)
+            && !turn.is_multiple_of(TURNS_PER_REMOTE_PROBE)
     }
 
     /// Selects the member to probe next.
@@ -258,7 +263,7 @@ impl Prober {
     fn probes(&mut self) -> impl Iterator<Item = &mut Probe> {
         [&mut self.all, &mut self.site]
             .into_iter()
-            .filter_map(|lane| lane.probe.as_mut())
+            .filter_map(|cycle| cycle.probe.as_mut())
     }
 
     /// The probe with this sequence number, if it is under way.
@@ -273,21 +278,21 @@ impl Prober {
 
     /// Ends the probe with this sequence number, if `is_over` returns true.
     fn take(&mut self, seq_no: u32, is_over: impl Fn(&Probe) -> bool) -> Option<Probe> {
-        let circle = self.probe(seq_no)?.circle;
-        self.lane(circle).probe.take_if(|probe| is_over(probe))
+        let scope = self.probe(seq_no)?.scope;
+        self.cycle(scope).probe.take_if(|probe| is_over(probe))
     }
 
     /// Called when the ack of the direct ping is late. Pings the target over a stream, unless this process
     /// was late itself.
-    pub fn end_usual_round_trip(&mut self, cx: &mut Context<'_>, seq_no: u32) {
+    pub fn handle_late_ack(&mut self, cx: &mut Context<'_>, seq_no: u32) {
         if self.probe(seq_no).is_some_and(|probe| !probe.paused) {
-            self.try_stream(cx, seq_no);
+            self.send_stream_ping(cx, seq_no);
         }
     }
 
-    /// Pings the target over a stream, unless such a ping is under way or has ended. Called twice: when the
-    /// ack of the direct ping is late, and when the time for the direct ping is over.
-    fn try_stream(&mut self, cx: &mut Context<'_>, seq_no: u32) {
+    /// Pings the target over a stream, unless such a ping is under way or has ended. Called twice: when the ack of
+    /// the direct ping is late, and when the direct ping has timed out.
+    fn send_stream_ping(&mut self, cx: &mut Context<'_>, seq_no: u32) {
         let is_open = |probe: &&mut Probe| {
             let is_idle = probe.stream == StreamPing::Idle && probe.refused.is_none();
             is_idle && probe.facts.takes_stream_pings()
@@ -298,19 +303,19 @@ impl Prober {
         if cx.config.profile.disable_tcp_pings {
             return;
         }
-        probe.stream = StreamPing::UnderWay;
+        probe.stream = StreamPing::InFlight;
         let timeout = probe.ends_at.since(cx.now).max(Duration::from_millis(1));
         cx.ping_over_stream(probe.facts.socket(), &probe.facts.name, seq_no, timeout);
     }
 
-    /// The address of a probe's target, if the time for the direct ping is over and the target has not answered.
+    /// The address of a probe's target, if the direct ping has timed out and the target has not answered.
     pub fn silent_target(&mut self, now: Time, seq_no: u32) -> Option<SocketAddr> {
         let probe = self.probe(seq_no)?;
         (probe.indirect_at <= now && probe.stream != StreamPing::Answered).then(|| probe.facts.socket())
     }
 
-    /// Called when the time for the direct ping is over. Asks other members to ping the target.
-    pub fn end_direct_ping(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
+    /// Called when the direct ping has timed out. Asks other members to ping the target.
+    pub fn handle_timeout(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
         if let Some(probe) = self.probe(seq_no).filter(|probe| probe.indirect_at <= now) {
             let has_stream_ack = probe.stream == StreamPing::Answered;
@@ -329,9 +334,9 @@ impl Prober {
     fn ping_indirectly(&mut self, cx: &mut Context<'_>, view: &mut View, seq_no: u32) {
         if let Some(probe) = self.probe(seq_no).filter(|probe| !probe.indirect_sent) {
             probe.indirect_sent = true;
-            (probe.asked, probe.expected_nacks) =
+            (probe.relays, probe.expected_nacks) =
                 view.send_indirect_pings(cx, probe.target, &probe.facts, seq_no);
-            self.try_stream(cx, seq_no);
+            self.send_stream_ping(cx, seq_no);
         }
     }
 
@@ -347,7 +352,7 @@ impl Prober {
         let is_direct = |probe: &&mut Probe| probe.facts.socket() == to && !probe.indirect_sent;
         let probe = self.probes().find(is_direct);
         if let Some(probe) = probe {
-            probe.unsent = true;
+            probe.send_failed = true;
             let seq_no = probe.seq_no;
             let accusations = &mut liveness.accusations;
             accusations.note_send_error(cx.now, &probe.facts.name, to, reason);
@@ -357,7 +362,7 @@ impl Prober {
 
     /// Called after a pause of this process. Each probe gets `pause` more time, and its round trip is not
     /// measured.
-    pub fn resume(&mut self, cx: &mut Context<'_>, pause: Duration) {
+    pub fn extend_after_pause(&mut self, cx: &mut Context<'_>, pause: Duration) {
         for probe in self.probes() {
             probe.indirect_at = (probe.indirect_at + pause).max(cx.now);
             probe.ends_at = (probe.ends_at + pause).max(cx.now);
@@ -369,7 +374,7 @@ impl Prober {
     }
 
     /// Called when the ping over a stream has ended.
-    pub fn stream_ping_ended(
+    pub fn handle_stream_ping_result(
         &mut self,
         cx: &mut Context<'_>,
         liveness: &mut Liveness,
@@ -390,9 +395,9 @@ impl Prober {
                 debug!(target: "memberlist", "Failed fallback ping: {failure}");
                 // If this host's system refused to send the ping, the same system may have refused the
                 // connection.
-                if failure.cause == Cause::Refused && !probe.unsent && cx.uses_refusals() {
+                if failure.cause == Cause::Refused && !probe.send_failed && cx.uses_refusals() {
                     probe.refused = Some(cx.now);
-                    self.hurry(cx, &mut liveness.view, seq_no);
+                    self.shorten_after_refusal(cx, &mut liveness.view, seq_no);
                 }
             }
         }
@@ -400,7 +405,7 @@ impl Prober {
 
     /// Shortens the probe after the target's host has refused a connection. Other members are asked at once,
     /// and the probe ends as soon as their acks would be late.
-    fn hurry(&mut self, cx: &mut Context<'_>, view: &mut View, seq_no: u32) {
+    fn shorten_after_refusal(&mut self, cx: &mut Context<'_>, view: &mut View, seq_no: u32) {
         self.ping_indirectly(cx, view, seq_no);
         if let Some(probe) = self.probe(seq_no) {
             let late = cx.ack_timeout(&probe.facts);
@@ -427,7 +432,7 @@ impl Prober {
             let View { sites, members, .. } = &mut liveness.view;
             sites.note_round_trip(members, probe.target, round_trip);
             // The many probes of neighbours would hide how far away the other members are.
-            if probe.circle == Circle::All {
+            if probe.scope == Scope::All {
                 cx.slowness.round_trips.note(round_trip);
                 cx.delegate
                     .ping_answered(cx.now, &probe.facts, round_trip, ack.payload);
@@ -438,7 +443,7 @@ impl Prober {
         if !probe.indirect_sent {
             liveness.after_outage.note_contact(probe.sent);
             liveness.suspects.checkers.note(ack);
-            self.turns.hear(ack.turn);
+            self.turns.observe(ack.turn);
             let differs = view.repair.compare(cx, &mut view.members, ack.digest);
             // During a burst of events, all digests differ, so they do not show whether events are missing.
             // That is why this node also starts a push/pull when it may have missed events.
@@ -456,19 +461,19 @@ impl Prober {
             .repeats
             .over(PeerError::Datagrams, &probe.facts.name);
         let target = (probe.target, &*probe.facts);
-        let is_near = probe.stream == StreamPing::Answered;
+        let has_stream_ack = probe.stream == StreamPing::Answered;
         let View {
             members,
             relays,
             sites,
             ..
         } = view;
-        if let Some(path) = relays.note_answer(members, target, &probe.asked, from, is_near) {
+        if let Some(path) = relays.note_answer(members, target, &probe.relays, from, has_stream_ack) {
             sites.note_answer(cx, members, relays, (probe.target, path));
         }
         liveness.note_heard(cx, probe.facts.socket());
         liveness.note_reached(cx, probe.target);
-        let change = health_by_ack(cx, &probe, from);
+        let change = health_delta(cx, &probe, from);
         cx.slowness.change_health(cx.config, change);
         self.end(cx, liveness, &probe);
     }
@@ -484,9 +489,8 @@ impl Prober {
         true
     }
 
-    /// Called when the time of a probe is over. The target becomes suspect, unless it has answered over the
-    /// stream.
-    pub fn end_in_vain(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
+    /// Called at the deadline of a probe. The target becomes suspect, unless it has answered over the stream.
+    pub fn handle_deadline(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
         if cx.slowness.is_overloaded(now, &liveness.view.members) {
             self.ping_again(cx, seq_no);
@@ -502,12 +506,13 @@ impl Prober {
             }
             liveness.note_reached(cx, probe.target);
             cx.slowness.change_health(cx.config, -1);
-            return self.end(cx, liveness, &probe);
+            self.end(cx, liveness, &probe);
+            return;
         }
-        // If the target's host has refused a connection, it is the cause of the silence. So missing nacks do
-        // not count against this node. Missing nacks about a neighbour do not count either: nacks are sent at
-        // the pace of the cluster, which may be too late for this probe.
-        if probe.refused.is_none() && probe.circle == Circle::All {
+        // If the target's host has refused a connection, it is the cause of the silence. So missing nacks do not
+        // count against this node. Missing nacks about a neighbour do not count either: nacks are sent with the
+        // cluster's timing, which may be too late for this probe.
+        if probe.refused.is_none() && probe.scope == Scope::All {
             let missed = match probe.expected_nacks {
                 0 => 1,
                 expected => expected.saturating_sub(probe.nacks.len() as u32),
@@ -542,8 +547,8 @@ impl Prober {
         for timer in [Timer::LateAck, Timer::ProbeTimeout, Timer::ProbeDeadline] {
             cx.timers.stop(timer(probe.seq_no));
         }
-        if std::mem::take(&mut self.lane(probe.circle).is_pending) {
-            self.start(cx, liveness, probe.circle);
+        if std::mem::take(&mut self.cycle(probe.scope).is_pending) {
+            self.start(cx, liveness, probe.scope);
         }
     }
 }
@@ -555,7 +560,7 @@ impl Prober {
 /// also be slow, and a node that probes too slowly notices failures late. So the score rises only to half of
 /// its maximum. An ack that another member has relayed does not raise the score: the direct ping may just
 /// have been lost.
-fn health_by_ack(cx: &Context<'_>, probe: &Probe, from: SocketAddr) -> i32 {
+fn health_delta(cx: &Context<'_>, probe: &Probe, from: SocketAddr) -> i32 {
     let profile = &cx.config.profile;
     let is_late = cx.now.since(probe.sent) > probe.timeout && from == probe.facts.socket();
     if !is_late || !profile.refinements.notices_pauses {
@@ -582,11 +587,11 @@ fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
     };
     liveness.accuse_after_probe(cx, probe.target, &suspect, probe.seq_no);
     if let Some(at) = probe.refused {
-        let asked = IndirectProbe {
+        let indirect = IndirectProbe {
             seq_no: probe.seq_no,
-            peers: probe.asked.clone(),
+            peers: probe.relays.clone(),
         };
-        liveness.handle_refusal(cx, probe.target, at, asked, &probe.nacks);
+        liveness.handle_refusal(cx, probe.target, at, indirect, &probe.nacks);
     }
 }
 
@@ -623,7 +628,7 @@ mod tests {
                 swim.detector.handle_ack(&mut lab.at(now), from, &ack);
             }
             swim.spread(&mut lab.at(now));
-            // The first seconds are for the news of the members.
+            // The first seconds are for the updates about the members.
             wakes += usize::from(now.since(Time::ZERO).as_secs() >= 10);
         }
         // 60 probes, and two push/pulls.
@@ -637,11 +642,13 @@ mod tests {
             swim.detector
                 .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 10, 1));
-            (0..80).for_each(|_| swim.detector.note_late_timer(&mut lab.at(Time::ZERO), lateness));
+            for _ in 0..80 {
+                swim.detector.note_late_timer(&mut lab.at(Time::ZERO), lateness);
+            }
             lab.shared.timers = Default::default();
             swim.detector
                 .prober
-                .start(&mut lab.at(Time::ZERO), &mut swim.detector.liveness, Circle::All);
+                .start(&mut lab.at(Time::ZERO), &mut swim.detector.liveness, Scope::All);
             let mut due = std::iter::from_fn(|| {
                 let at = lab.shared.timers.next()?;
                 lab.shared

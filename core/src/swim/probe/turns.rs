@@ -18,34 +18,34 @@ use crate::swim::members::{Members, NodeId};
 
 /// The fraction of the golden ratio, times 2^32. It is odd, so the places stay evenly spread when the numbers
 /// of turns start again at zero.
-const GOLDEN: u32 = 0x9e37_79b9;
+const GOLDEN_RATIO_FRACTION: u32 = 0x9e37_79b9;
 
 /// Selects the member to probe next.
 #[derive(Debug, Default)]
 pub struct Turns {
-    /// The number of the present turn. After the highest number, it starts again at zero.
-    now: u32,
-    /// The number of probes in the present round. At the end of a round, members that have been gone for long
-    /// are removed.
+    /// The number of the current turn. After the highest number, it starts again at zero.
+    current: u32,
+    /// The number of probes in the current round. At the end of a round, members that have been gone for long are
+    /// removed.
     probed: usize,
 }
 
 impl Turns {
     #[cfg(test)]
-    pub fn at(now: u32) -> Turns {
-        Turns { now, probed: 0 }
+    pub fn at(current: u32) -> Turns {
+        Turns { current, probed: 0 }
     }
 
     /// Begins the next turn. Called once for each probe.
-    pub fn next(&mut self) {
-        self.now = self.now.wrapping_add(1);
+    pub fn advance(&mut self) {
+        self.current = self.current.wrapping_add(1);
     }
 
     /// Call this for the turn in each ack. If the other node is in a later turn, this node continues from
     /// there. After a restart at zero, small numbers are later than large ones.
-    pub fn hear(&mut self, theirs: u32) {
-        if theirs.wrapping_sub(self.now) as i32 > 0 {
-            self.now = theirs;
+    pub fn observe(&mut self, theirs: u32) {
+        if theirs.wrapping_sub(self.current) as i32 > 0 {
+            self.current = theirs;
         }
     }
 
@@ -57,23 +57,23 @@ impl Turns {
     /// below 1.9/n, by the three-distance theorem.) With another factor, this also holds for every second or
     /// third turn, so a slow node that leaves out some turns still reaches all others. When a member joins or
     /// goes, each place moves by one at most, so the order of the others stays nearly the same.
-    fn places(&self, others: usize) -> Option<usize> {
+    fn offset(&self, others: usize) -> Option<usize> {
         let others = u64::try_from(others).ok().filter(|others| *others > 0)?;
-        Some(((u64::from(self.now.wrapping_mul(GOLDEN)) * others) >> 32) as usize)
+        Some(((u64::from(self.current.wrapping_mul(GOLDEN_RATIO_FRACTION)) * others) >> 32) as usize)
     }
 
-    /// The member that `me` probes in the present turn.
+    /// The member that `me` probes in the current turn.
     fn target(&self, me: NodeId, members: &mut Members) -> Option<NodeId> {
         let [behind, before] = members.ring_from(me);
-        let places = self.places(behind.len() + before.len())?;
-        let found = behind.get(places).or_else(|| before.get(places - behind.len()));
+        let offset = self.offset(behind.len() + before.len())?;
+        let found = behind.get(offset).or_else(|| before.get(offset - behind.len()));
         found.map(|&(_, id)| id)
     }
 
-    /// The number of the present turn for an ack, or 0 if turns are off.
+    /// The number of the current turn for an ack, or 0 if turns are off.
     pub fn number(&self, cx: &Context<'_>) -> u32 {
         if cx.config.profile.probe_turns {
-            self.now
+            self.current
         } else {
             0
         }
@@ -83,12 +83,12 @@ impl Turns {
     /// members that have been gone for long are removed from the list.
     pub fn next_target(&mut self, cx: &mut Context<'_>, members: &mut Members) -> Option<NodeId> {
         if !cx.config.profile.probe_turns {
-            return self.next_of_own_order(cx, members);
+            return self.next_round_robin(cx, members);
         }
         // A turn ends with each probe, not with each interval. So even a node whose probes take several
         // intervals, because it gets no answers, goes through all members. The next ack takes it back to the
         // turn of the others.
-        self.next();
+        self.advance();
         self.probed += 1;
         if self.probed > members.len() {
             self.end_round(cx, members);
@@ -98,7 +98,7 @@ impl Turns {
 
     /// The next member in this node's own random order, for use without turns. The order is shuffled after
     /// each round, which limits the time until a given node is probed (SWIM, section 4.3).
-    fn next_of_own_order(&mut self, cx: &mut Context<'_>, members: &mut Members) -> Option<NodeId> {
+    fn next_round_robin(&mut self, cx: &mut Context<'_>, members: &mut Members) -> Option<NodeId> {
         for _ in 0..=members.len() {
             let Some(id) = members.at(self.probed) else {
                 self.end_round(cx, members);
@@ -227,10 +227,10 @@ mod tests {
     #[test]
     fn one_member_more_moves_no_place_by_more_than_one() {
         for turn in 0..1000 {
-            let places = |others| Turns::at(turn).places(others).unwrap();
+            let offset = |others| Turns::at(turn).offset(others).unwrap();
             for others in 1..60 {
                 assert!(
-                    places(others + 1).abs_diff(places(others)) <= 1,
+                    offset(others + 1).abs_diff(offset(others)) <= 1,
                     "{turn} {others}"
                 );
             }
@@ -263,12 +263,12 @@ mod tests {
             (3, u32::MAX, 3),
         ] {
             let mut turns = Turns::at(own);
-            turns.hear(theirs);
-            assert_eq!(turns.now, then, "{own} {theirs}");
+            turns.observe(theirs);
+            assert_eq!(turns.current, then, "{own} {theirs}");
         }
         let mut last = Turns::at(u32::MAX);
-        last.next();
-        assert_eq!(last.now, 0);
+        last.advance();
+        assert_eq!(last.current, 0);
     }
 
     #[test]

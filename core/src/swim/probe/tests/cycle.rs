@@ -41,13 +41,13 @@ impl Bench {
     /// Like [`Bench::among`], right after the direct ping.
     fn probing(others: u8) -> Bench {
         let mut bench = Bench::among(others);
-        bench.start(Circle::All);
+        bench.start(Scope::All);
         bench
     }
 
     /// A node in one of two sites of four hosts each. Probes within a site are `speedup` times as frequent.
     fn in_two_sites(speedup: u32) -> Bench {
-        let tags = |site| encoded(|out| crate::wire::encode_tags([("dc", site)].into_iter(), out));
+        let tags = |site| encoded(|out| crate::wire::encode_tags([("dc", site)], out));
         let (mut swim, mut lab) = start(1);
         let cx = &mut lab.at(Time::ZERO);
         let mut pace = cx.config.profile.pace();
@@ -82,9 +82,9 @@ impl Bench {
         self.liveness.suspect(&mut self.lab.at(self.now), name, 1, "me");
     }
 
-    fn start(&mut self, circle: Circle) {
+    fn start(&mut self, scope: Scope) {
         self.prober
-            .start(&mut self.lab.at(self.now), &mut self.liveness, circle);
+            .start(&mut self.lab.at(self.now), &mut self.liveness, scope);
     }
 
     fn probe(&mut self) -> &Probe {
@@ -92,7 +92,8 @@ impl Bench {
     }
 
     fn pause(&mut self) {
-        self.prober.resume(&mut self.lab.at(self.now), INTERVAL);
+        self.prober
+            .extend_after_pause(&mut self.lab.at(self.now), INTERVAL);
     }
 
     fn fail_send(&mut self) {
@@ -106,18 +107,18 @@ impl Bench {
             .handle_send_failed(cx, &mut self.liveness, to, "no route");
     }
 
-    fn end_direct_ping(&mut self) {
+    fn handle_timeout(&mut self) {
         let seq_no = self.probe().seq_no;
         self.now += TIMEOUT;
         let cx = &mut self.lab.at(self.now);
-        self.prober.end_direct_ping(cx, &mut self.liveness, seq_no);
+        self.prober.handle_timeout(cx, &mut self.liveness, seq_no);
     }
 
     fn end_stream(&mut self, answer: StreamPingResult) {
         let seq_no = self.probe().seq_no;
         let cx = &mut self.lab.at(self.now);
         self.prober
-            .stream_ping_ended(cx, &mut self.liveness, seq_no, answer);
+            .handle_stream_ping_result(cx, &mut self.liveness, seq_no, answer);
     }
 
     fn fail_stream(&mut self, cause: Cause) {
@@ -133,7 +134,7 @@ impl Bench {
 
     fn nack(&mut self) {
         let seq_no = self.probe().seq_no;
-        let from = self.probe().asked[0].socket();
+        let from = self.probe().relays[0].socket();
         self.prober.handle_nack(from, seq_no);
     }
 
@@ -142,7 +143,7 @@ impl Bench {
         let seq_no = self.probe().seq_no;
         self.now = self.now.max(self.probe().ends_at);
         let cx = &mut self.lab.at(self.now);
-        self.prober.end_in_vain(cx, &mut self.liveness, seq_no);
+        self.prober.handle_deadline(cx, &mut self.liveness, seq_no);
     }
 
     fn has_suspect(&self) -> bool {
@@ -204,7 +205,7 @@ fn without_relays_an_unsent_ping_counts_only_after_a_long_silence() {
 fn send_errors_of_other_datagrams_do_not_excuse_the_target() {
     let mut bench = Bench::probing(2);
     bench.fail_send_to(([10, 0, 0, 99], 7946).into());
-    bench.end_direct_ping();
+    bench.handle_timeout();
     bench.fail_send();
     bench.expire();
     assert!(bench.has_suspect());
@@ -226,7 +227,7 @@ fn only_the_buddy_system_adds_an_accusation_to_the_ping_and_only_for_a_suspect()
             // The accuser differs from this node, because its accusation is gossiped in the same packet.
             bench.liveness.suspect(&mut bench.lab.at(bench.now), "n2", 1, "x");
         }
-        bench.start(Circle::All);
+        bench.start(Scope::All);
         assert_eq!(
             bench.lab.packets[0].ends_with(&accusation),
             is_accused,
@@ -240,7 +241,7 @@ fn probes_of_another_site_are_skipped_only_with_faster_site_timing_and_no_suspec
     const TURNS: usize = 70;
     let probed_hosts = |mut bench: Bench| {
         for _ in 0..TURNS {
-            bench.start(Circle::All);
+            bench.start(Scope::All);
         }
         bench.lab.delegate.sent
     };
@@ -274,7 +275,7 @@ fn a_stream_ping_is_not_repeated_after_an_ack_or_a_refusal() {
     for (what, step, streams) in table {
         let mut bench = Bench::probing(2);
         step(&mut bench);
-        bench.end_direct_ping();
+        bench.handle_timeout();
         assert_eq!(bench.streams(), streams, "{what}");
     }
 }
@@ -286,8 +287,8 @@ fn a_member_with_an_old_protocol_gets_no_stream_ping() {
         vsn: &[1, 2, 2, 2, 5, 5],
         ..alive("old", 2, 1)
     });
-    bench.start(Circle::All);
-    bench.end_direct_ping();
+    bench.start(Scope::All);
+    bench.handle_timeout();
     assert_eq!(bench.streams(), 0);
 }
 
@@ -346,20 +347,20 @@ fn an_ack_of_a_fyrd_member_starts_a_push_pull_if_its_digest_differs_or_events_ar
 
 #[test]
 fn missing_nacks_do_not_raise_the_health_score_after_a_refusal_or_within_a_site() {
-    for (circle, cause, is_raised) in [
-        (Circle::All, Cause::Reset, true),
-        (Circle::All, Cause::Refused, false),
-        (Circle::Site, Cause::Reset, false),
+    for (scope, cause, is_raised) in [
+        (Scope::All, Cause::Reset, true),
+        (Scope::All, Cause::Refused, false),
+        (Scope::Site, Cause::Reset, false),
     ] {
         let mut bench = Bench::in_two_sites(10);
-        bench.start(circle);
-        bench.end_direct_ping();
+        bench.start(scope);
+        bench.handle_timeout();
         bench.fail_stream(cause);
         bench.expire();
         assert_eq!(
             bench.lab.shared.health_score() > 0,
             is_raised,
-            "{circle:?} {cause:?}"
+            "{scope:?} {cause:?}"
         );
     }
 }
