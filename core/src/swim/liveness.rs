@@ -23,8 +23,8 @@ use super::{Context, PeerError, encoded};
 use crate::bounds::MAX_MEMBERS;
 use crate::swim::exchange::after_outage::AfterOutage;
 use crate::swim::members::claim::Claim;
-use crate::swim::reach::after_cut::AfterCut;
 use crate::swim::reach::after_failure::Returns;
+use crate::swim::reach::after_partition::AfterPartition;
 use crate::swim::reach::new_address::Disputes;
 use crate::swim::suspects::evidence::{self, Suspects};
 use crate::swim::suspects::outages::{DetectionTimes, Outages};
@@ -45,7 +45,7 @@ pub struct Liveness {
     pub returns: Returns,
     pub accusations: Accusations,
     pub isolation: Isolation,
-    pub after_cut: AfterCut,
+    pub after_partition: AfterPartition,
     pub after_outage: AfterOutage,
     /// An address at which members list this node, and no agent answers to its name. The path layer takes it.
     pub vacated: Option<SocketAddr>,
@@ -63,7 +63,7 @@ impl Liveness {
             returns: Returns::default(),
             accusations: Accusations::default(),
             isolation: Isolation::new(cx.now),
-            after_cut: AfterCut::default(),
+            after_partition: AfterPartition::default(),
             after_outage: AfterOutage::new(cx.now),
             vacated: None,
             is_catching_up: false,
@@ -692,7 +692,7 @@ impl Liveness {
     /// notice which members have died.
     pub fn resume(&mut self, cx: &mut Context<'_>, pause: Duration) {
         self.isolation.discount_pause(cx.now, pause);
-        self.disputes.extend(cx);
+        self.disputes.extend_after_pause(cx);
         let now = cx.now;
         let grace = cx.config.profile.probe_timeout;
         self.suspects
@@ -704,7 +704,7 @@ impl Liveness {
     pub fn note_heard(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
         let has_suspects = !self.suspects.is_empty();
         if let Some(since) = self.isolation.note_heard(cx.now, from, has_suspects)
-            && self.after_cut.len() == 0
+            && self.after_partition.len() == 0
         {
             self.begin_recovery(cx, since);
         }
@@ -725,7 +725,7 @@ impl Liveness {
         let unconfirmed = unconfirmed.map(|record| Arc::clone(&record.facts)).collect();
         let view = &mut self.view;
         let returns = &mut self.returns;
-        let is_over = self.after_cut.begin(cx, view, returns, since, unconfirmed);
+        let is_over = self.after_partition.begin(cx, view, returns, since, unconfirmed);
         if is_over {
             self.end_isolation(cx);
         }
@@ -733,7 +733,7 @@ impl Liveness {
 
     /// Continues to ping the members that failed during a partition. Called when the timer for it fires.
     pub fn tick_recovery(&mut self, cx: &mut Context<'_>) {
-        let is_over = self.after_cut.tick(cx, &mut self.view, &mut self.returns);
+        let is_over = self.after_partition.tick(cx, &mut self.view, &mut self.returns);
         if is_over {
             self.end_isolation(cx);
         }

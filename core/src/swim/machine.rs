@@ -299,8 +299,8 @@ impl Swim {
     /// Announces the address that is in the configuration, and begins the joins that have waited for it.
     pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>) {
         let old_addr = self.own_record().map(|me| me.facts.socket());
-        let old_answers = old_addr.is_some_and(|old_addr| self.path.address.is_local(old_addr));
-        self.detector.announce_address(cx, meta, old_answers);
+        let old_addr_answers = old_addr.is_some_and(|old_addr| self.path.address.is_local(old_addr));
+        self.detector.announce_address(cx, meta, old_addr_answers);
         self.path.note_own_tags(cx, &mut self.detector);
         self.path.address.note_announced(cx, &mut self.detector);
     }

@@ -29,7 +29,7 @@ pub enum Purpose {
     /// Is this member, which had failed, back?
     Return(NodeId),
     /// Is a member that failed during a partition still alive?
-    AfterCut,
+    AfterPartition,
     /// Is this node connected again, and has it missed user events?
     AfterOutage,
     /// Is the member that a join expects at this address, and does it accept range digests? The name is empty if any node
@@ -44,7 +44,7 @@ pub enum Purpose {
     /// Does an ack arrive at an address that this node tests?
     Echo,
     /// Does this member list the new address of this node?
-    Call,
+    MoveNotice,
 }
 
 /// An indirect ping that a peer has asked for.
@@ -103,7 +103,7 @@ pub enum Exchange {
     Fetch(u64),
     /// A push/pull that moves this node to its new address in a member's list. It has the member if another one may
     /// have to follow.
-    Call(Option<Arc<Facts>>),
+    MoveNotice(Option<Arc<Facts>>),
 }
 
 /// All questions that wait for an answer.

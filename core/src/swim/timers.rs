@@ -22,11 +22,11 @@ pub enum Timer {
     /// Take the next step in gathering evidence about this suspect.
     Evidence(NodeId),
     /// Take the next step in checking an address that is claimed for this member.
-    Look(NodeId),
+    Dispute(NodeId),
     /// Ping this member, which has returned after a failure.
     Return(NodeId),
     /// Ping the members that failed during a partition.
-    AfterCut,
+    AfterPartition,
     /// Send the next gossip round.
     Gossip,
     /// Send the next wave of eager gossip.
@@ -48,7 +48,7 @@ pub enum Timer {
     /// Refresh the allocations at the gateways.
     Refresh,
     /// Tell the next members that this node has moved.
-    Call,
+    MoveNotice,
     /// Tell a guest again that a stream waits for it.
     RelayedStream(u64),
     /// Probe the next neighbour.

@@ -43,7 +43,7 @@ impl Detector {
                 liveness.suspects.note_life_of(&view.members, ping.source_node);
                 let turn = self.prober.turns.number(cx);
                 self.responder.answer_ping(cx, view, turn, from, ping);
-                self.calls.note_ping(cx, &view.members, ping.source_node);
+                self.move_notices.note_ping(cx, &view.members, ping.source_node);
             }
             Message::Ping(_) => {}
             Message::IndirectPing(ping) => self.responder.relay(cx, view, from, ping),
@@ -57,12 +57,12 @@ impl Detector {
             }
             Message::Suspect(suspect) => {
                 let (node, accuser) = (suspect.node, suspect.from);
-                disputes.correct(cx, &view.members, node, suspect.incarnation, accuser);
+                disputes.correct_accuser(cx, &view.members, node, suspect.incarnation, accuser);
                 liveness.handle_suspect(cx, speaker, suspect);
             }
             Message::Alive(alive) => liveness.handle_alive(cx, alive),
             Message::Dead(dead) => {
-                disputes.correct(cx, &view.members, dead.node, dead.incarnation, dead.from);
+                disputes.correct_accuser(cx, &view.members, dead.node, dead.incarnation, dead.from);
                 liveness.handle_dead(cx, dead.node, dead.incarnation, dead.from);
             }
             Message::User(bytes) => {
@@ -84,16 +84,16 @@ impl Detector {
             Some(Purpose::Probe) => self.prober.handle_ack(cx, liveness, from, ack),
             Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut liveness.view, ack.seq_no, true),
             Some(Purpose::Suspect(id)) => liveness.suspects.handle_ack(id, ack.seq_no),
-            Some(Purpose::Address(id)) => liveness.disputes.answered(cx, &liveness.view.members, id),
+            Some(Purpose::Address(id)) => liveness.disputes.handle_ack(cx, &liveness.view.members, id),
             Some(Purpose::Return(id)) => liveness.note_reached(cx, id),
-            Some(Purpose::AfterCut) => {
+            Some(Purpose::AfterPartition) => {
                 let members = &liveness.view.members;
-                if let Some(facts) = liveness.after_cut.answered(cx, members, ack.seq_no) {
+                if let Some(facts) = liveness.after_partition.handle_ack(cx, members, ack.seq_no) {
                     sync(cx, members, SyncReason::AfterPartition, Peer::Member(&facts));
                 }
             }
             Some(Purpose::AfterOutage) => liveness.after_outage.handle_ack(cx, &mut liveness.view, ack),
-            Some(Purpose::Call) => self.calls.handle_ack(cx, &liveness.view.members, ack),
+            Some(Purpose::MoveNotice) => self.move_notices.handle_ack(cx, &liveness.view.members, ack),
             // These pings are sent over streams, and so are their answers.
             Some(Purpose::Control(..) | Purpose::Join(..)) => {}
             // The path layer takes these.
@@ -134,7 +134,7 @@ impl Detector {
             StreamMessage::Ping(ping) => {
                 if answers::is_for_me(cx, members, from, ping) {
                     answers::answer_stream_ping(cx, from, stream, ping, accepts_ranges);
-                    self.calls.note_ping(cx, members, ping.source_node);
+                    self.move_notices.note_ping(cx, members, ping.source_node);
                 }
             }
             StreamMessage::User(bytes) => cx.delegate.user_message(cx.now, bytes),
@@ -208,7 +208,7 @@ impl Detector {
                 let (members, list) = (&self.liveness.view.members, push_pull::state_in(result).ok());
                 self.joins.identified(cx, members, (id, to), &name, list);
             }
-            Exchange::Call(member) => {
+            Exchange::MoveNotice(member) => {
                 self.end_call(cx, member.as_deref().zip(push_pull::state_in(result).ok()));
             }
             Exchange::UserMessage(to) => {
@@ -247,7 +247,7 @@ impl Detector {
                 liveness.handle_control_result(cx, id, round, &answer);
             }
             Some(Purpose::Address(id)) if matches!(answer, StreamPingResult::Ack) => {
-                liveness.disputes.answered(cx, &liveness.view.members, id);
+                liveness.disputes.handle_ack(cx, &liveness.view.members, id);
             }
             Some(Purpose::Join(id, to, name)) => {
                 cx.questions.close(seq_no);

@@ -36,7 +36,7 @@ pub(crate) struct Detector {
     pub state_answers: StateAnswers,
     responder: Responder,
     pub joins: Joins,
-    pub calls: Calls,
+    pub move_notices: Calls,
     gaps: Gaps,
 }
 
@@ -61,7 +61,7 @@ impl Detector {
             state_answers: StateAnswers::default(),
             responder: Responder::default(),
             joins: Joins::default(),
-            calls: Calls::default(),
+            move_notices: Calls::default(),
             gaps: Gaps::default(),
         };
         detector.liveness.view.announce_self(cx, None);
@@ -178,10 +178,10 @@ impl Detector {
             ("swim broadcasts", liveness.view.sender.queue.len()),
             ("suspicions", liveness.suspects.len()),
             ("looks at addresses", disputes),
-            ("members asked after a cut", liveness.after_cut.len()),
+            ("members asked after a cut", liveness.after_partition.len()),
             ("moved members", moved),
             ("running joins", self.joins.len()),
-            ("members told of a move", self.calls.count()),
+            ("members told of a move", self.move_notices.count()),
         ]
         .into_iter()
     }

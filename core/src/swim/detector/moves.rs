@@ -12,9 +12,9 @@ use crate::swim::members::{Facts, State, may_accuse};
 use crate::wire::message::PushPull;
 
 impl Detector {
-    /// Announces the address that is in the configuration. With `old_answers`, this node's sockets still receive at the
-    /// old one, so Fyrd's members take the move for a name conflict.
-    pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>, old_answers: bool) {
+    /// Announces the address that is in the configuration. With `old_addr_answers`, this node's sockets still receive
+    /// at the old one, so Fyrd's members take the move for a name conflict.
+    pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>, old_addr_answers: bool) {
         let Facts { addr, port, .. } = cx.config.facts;
         let left = self.members().own().map(|me| me.facts.socket());
         self.liveness.end_withdrawal(cx);
@@ -23,26 +23,26 @@ impl Detector {
             facts.meta = meta.map_or_else(|| std::mem::take(&mut facts.meta), Into::into);
         });
         if let Some(left) = left {
-            self.tell_move(cx, left, old_answers);
+            self.tell_move(cx, left, old_addr_answers);
         }
     }
 
     /// Call this when members list this node at an address of its last run, and no agent answers to its name there.
-    pub fn reclaim_name(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_answers: bool) {
+    pub fn reclaim_name(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_addr_answers: bool) {
         let has_rival = self.liveness.disputes.has_rival(self.members().me()) == Some(true);
-        if !has_rival && !self.calls.has_left(left) && !self.members().is_withdrawn {
-            self.tell_move(cx, left, old_answers);
+        if !has_rival && !self.move_notices.is_old_addr(left) && !self.members().is_withdrawn {
+            self.tell_move(cx, left, old_addr_answers);
         }
     }
 
-    fn tell_move(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_answers: bool) {
+    fn tell_move(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_addr_answers: bool) {
         let may_have_serf = !self.is_among_fyrd();
         let members = &self.liveness.view.members;
-        self.calls.note_left(left, old_answers);
+        self.move_notices.note_old_addr(left, old_addr_answers);
         if members.has_others() {
             self.liveness.disputes.note_move(cx.now, members.me(), left);
-            self.calls.begin(cx, members, may_have_serf);
-            self.liveness.returns.ask_again(cx, members);
+            self.move_notices.begin(cx, members, may_have_serf);
+            self.liveness.returns.restart_pings(cx, members);
         }
     }
 
@@ -55,10 +55,10 @@ impl Detector {
         let Some(me) = view.members.own().filter(|_| !view.members.is_withdrawn) else {
             return;
         };
-        if self.calls.has_left(listed.socket()) {
+        if self.move_notices.is_old_addr(listed.socket()) {
             let owner = view.members.iter().find(|record| record.facts.socket() == peer);
             if let Some(owner) = owner.filter(|_| incarnation < me.incarnation) {
-                self.calls.add(cx, &view.members, Arc::clone(&owner.facts));
+                self.move_notices.add(cx, &view.members, Arc::clone(&owner.facts));
             }
         } else if state != State::Alive.code() && may_accuse(me.incarnation, incarnation) {
             // The merge has checked the address only if the entry is alive.
@@ -70,13 +70,13 @@ impl Detector {
     /// Handles the end of a push/pull that moves this node. The answer has the list from before the move.
     pub(super) fn end_call(&mut self, cx: &mut Context<'_>, answer: Option<(&Facts, &PushPull<'_>)>) {
         if let Some((peer, _)) = answer {
-            self.calls.note_told(peer);
+            self.move_notices.note_confirmed(peer);
         }
         let view = &mut self.liveness.view;
         if let Some((peer, list)) = answer
             && let Some((listed, incarnation, state)) = listed_elsewhere(cx, list)
             && state == State::Dead.code()
-            && self.calls.has_left(listed.socket())
+            && self.move_notices.is_old_addr(listed.socket())
         {
             // The entry needs one incarnation to come back at the old address, and one to move.
             if view
@@ -86,9 +86,10 @@ impl Detector {
             {
                 view.refute(cx, incarnation.saturating_add(1));
             }
-            self.calls.revive(cx, &view.members, peer.socket(), &listed);
+            self.move_notices
+                .revive(cx, &view.members, peer.socket(), &listed);
         }
-        self.calls.end_dial(cx, &view.members);
+        self.move_notices.end_dial(cx, &view.members);
     }
 
     /// Returns true if this list names another member that this node knows. A peer that no member reaches sends an empty

@@ -30,9 +30,9 @@ impl Detector {
             Timer::Relay(seq_no) => answers::end_relay(cx, &mut liveness.view, seq_no, false),
             Timer::Suspicion(id) => liveness.handle_suspicion_timeout(cx, id),
             Timer::Evidence(id) => liveness.tick_evidence(cx, id),
-            Timer::Look(id) => liveness.tick_dispute(cx, id),
+            Timer::Dispute(id) => liveness.tick_dispute(cx, id),
             Timer::Return(id) => liveness.returns.tick(cx, &liveness.view.members, id),
-            Timer::AfterCut => liveness.tick_recovery(cx),
+            Timer::AfterPartition => liveness.tick_recovery(cx),
             Timer::Gossip => self.tick_gossip(cx),
             Timer::Eager => {
                 let view = &mut liveness.view;
@@ -44,7 +44,7 @@ impl Detector {
                 let view = &mut liveness.view;
                 self.gaps.handle_timeout(cx, &view.members, &mut view.repair);
             }
-            Timer::Call => self.calls.tick(cx, &liveness.view.members),
+            Timer::MoveNotice => self.move_notices.tick(cx, &liveness.view.members),
             Timer::Neighbour => prober.tick_site(cx, liveness),
             Timer::Crossing => {
                 let View { sender, members, .. } = &mut liveness.view;

@@ -219,7 +219,7 @@ impl Path {
             }
             Timer::NextLook => detector.joins.look_further(cx, &detector.liveness.view.members),
             Timer::Address => self.address.handle_timer(cx, detector),
-            Timer::Look(_) => {
+            Timer::Dispute(_) => {
                 detector.handle_timer(cx, timer);
                 if let Some(left) = detector
                     .liveness

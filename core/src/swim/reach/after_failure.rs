@@ -23,15 +23,15 @@ use crate::wire::message::Alive;
 
 /// The number of pings that this node sends to a returned member. After that, only the regular probes can get
 /// an answer.
-const PINGS: u32 = 3;
+const MAX_PINGS: u32 = 3;
 
 /// The average number of members that ping a returned member in the first turn. The number doubles in each further
 /// turn, until a ping is answered.
-const ASKERS: u32 = 5;
+const INITIAL_PINGERS: u32 = 5;
 
 /// The largest average number of members that ping in one turn. More pings would harm a host that was
 /// overloaded, or a cluster to which many hosts return at once.
-const ASKERS_MAX: u32 = 200;
+const MAX_PINGERS: u32 = 200;
 
 /// A failed member that claims to be alive, and has not answered yet.
 #[derive(Debug)]
@@ -40,12 +40,14 @@ struct Return {
     seq_no: u32,
     pings: u32,
     /// The average number of members that ping in the next turn.
-    askers: u32,
+    pingers: u32,
 }
 
 /// The failed members that claim to be alive and have not answered yet.
 #[derive(Debug, Default)]
-pub struct Returns(BTreeMap<NodeId, Return>);
+pub struct Returns {
+    pending: BTreeMap<NodeId, Return>,
+}
 
 impl Returns {
     /// Call this when a failed member claims to be alive.
@@ -54,16 +56,16 @@ impl Returns {
             since: cx.now,
             seq_no: cx.questions.open(Purpose::Return(id)),
             pings: 0,
-            askers: ASKERS,
+            pingers: INITIAL_PINGERS,
         };
-        self.0.insert(id, returned);
-        // The first ping is not sent at once. The returned member would fill its ack with the news of its return, and
-        // waste a send on a node that knows of it already.
-        self.await_turn(cx, members, id, cx.config.profile.gossip_interval);
+        self.pending.insert(id, returned);
+        // The first ping is not sent at once. The returned member would fill its ack with the update about its
+        // return, and waste a send on a node that knows of it already.
+        self.schedule_ping(cx, members, id, cx.config.profile.gossip_interval);
     }
 
     /// Pings all returned members again. Call this after a move, because their answers went to the old address.
-    pub fn ask_again(&mut self, cx: &mut Context<'_>, members: &Members) {
+    pub fn restart_pings(&mut self, cx: &mut Context<'_>, members: &Members) {
         for id in self.ids().collect::<Vec<_>>() {
             self.forget(cx, id);
             self.begin(cx, members, id);
@@ -72,16 +74,17 @@ impl Returns {
 
     /// Sets the timer for this node's next ping to a random turn. The next one is after `delay`, and the others follow
     /// one probe interval apart.
-    fn await_turn(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId, delay: Duration) {
-        let Some(returned) = self.0.get_mut(&id) else {
+    fn schedule_ping(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId, delay: Duration) {
+        let Some(returned) = self.pending.get_mut(&id) else {
             return;
         };
         let mut turn = cx.now + delay;
         loop {
-            let chance = f64::from(returned.askers) / members.len() as f64;
-            returned.askers = (returned.askers * 2).min(ASKERS_MAX);
+            let chance = f64::from(returned.pingers) / members.len() as f64;
+            returned.pingers = (returned.pingers * 2).min(MAX_PINGERS);
             if cx.rng.random::<f64>() < chance {
-                return cx.timers.set(turn, Timer::Return(id));
+                cx.timers.set(turn, Timer::Return(id));
+                return;
             }
             turn += cx.config.profile.probe_interval;
         }
@@ -92,28 +95,30 @@ impl Returns {
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let profile = &cx.config.profile;
         let longest = profile.longest_suspicion(members.len());
-        let Some((returned, record)) = self.0.get_mut(&id).zip(members.get(id)) else {
+        let Some((returned, record)) = self.pending.get_mut(&id).zip(members.get(id)) else {
             return;
         };
-        if returned.pings < PINGS {
+        if returned.pings < MAX_PINGS {
             returned.pings += 1;
             let seq_no = returned.seq_no;
-            self.await_turn(cx, members, id, cx.config.profile.probe_interval);
-            // The ping carries no gossip. The news of the return would waste one of its sends on the member
-            // that it is about.
-            return cx.ping(&record.facts, seq_no);
+            self.schedule_ping(cx, members, id, cx.config.profile.probe_interval);
+            // The ping carries no gossip. The update about the return would waste one of its sends on the member that
+            // it is about.
+            cx.ping(&record.facts, seq_no);
+            return;
         }
-        let trial_ends = returned.since + 2 * longest;
-        if record.state == State::Suspect || cx.now < trial_ends {
-            let again = trial_ends.max(cx.now + profile.probe_interval);
-            return cx.timers.set(again, Timer::Return(id));
+        let probation_ends = returned.since + 2 * longest;
+        if record.state == State::Suspect || cx.now < probation_ends {
+            let retry_at = probation_ends.max(cx.now + profile.probe_interval);
+            cx.timers.set(retry_at, Timer::Return(id));
+            return;
         }
         self.end(cx, members, id);
     }
 
     /// Reports a returned member to listeners. Returns false if the member did not have to answer first.
     fn end(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) -> bool {
-        let Some(returned) = self.0.remove(&id) else {
+        let Some(returned) = self.pending.remove(&id) else {
             return false;
         };
         cx.questions.close(returned.seq_no);
@@ -151,7 +156,7 @@ impl Returns {
 
     /// Call this when the member has failed again.
     pub fn forget(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if let Some(returned) = self.0.remove(&id) {
+        if let Some(returned) = self.pending.remove(&id) {
             cx.questions.close(returned.seq_no);
             cx.timers.stop(Timer::Return(id));
         }
@@ -159,12 +164,12 @@ impl Returns {
 
     /// Returns true if this member has returned and has not answered yet.
     pub fn awaits(&self, id: NodeId) -> bool {
-        self.0.contains_key(&id)
+        self.pending.contains_key(&id)
     }
 
     /// The members that have returned and have not answered yet.
     pub fn ids(&self) -> impl Iterator<Item = NodeId> {
-        self.0.keys().copied()
+        self.pending.keys().copied()
     }
 }
 
@@ -190,7 +195,7 @@ mod tests {
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 2));
         let id = swim.members().find("b").expect("a member");
-        assert!(swim.detector.liveness.returns.0.contains_key(&id));
+        assert!(swim.detector.liveness.returns.pending.contains_key(&id));
         (swim, lab, id)
     }
 
@@ -203,16 +208,16 @@ mod tests {
     }
 
     #[test]
-    fn a_return_is_told_when_the_member_answers() {
+    fn a_return_is_reported_when_the_member_answers() {
         let (mut swim, mut lab, _) = returned();
         run(&mut swim, &mut lab, 2);
-        assert!(!lab.sent.is_empty() && lab.sent.len() <= PINGS as usize);
+        assert!(!lab.sent.is_empty() && lab.sent.len() <= MAX_PINGS as usize);
         assert_eq!(lab.answered.len(), 0);
         let seq_no = swim
             .detector
             .liveness
             .returns
-            .0
+            .pending
             .values()
             .next()
             .expect("it is awaited")
@@ -255,7 +260,7 @@ mod tests {
         assert_eq!(
             (
                 lab.answered.len(),
-                swim.detector.liveness.returns.0.contains_key(&id)
+                swim.detector.liveness.returns.pending.contains_key(&id)
             ),
             (1, false)
         );
@@ -286,7 +291,7 @@ mod tests {
                         .handle_alive(&mut lab.at(T), &alive(&format!("n{host}"), host, 1));
                 }
                 lab.shared.timers = Default::default();
-                swim.detector.liveness.returns.0.clear();
+                swim.detector.liveness.returns.pending.clear();
                 let id = swim.members().find("n9").expect("a member");
                 swim.detector.liveness.returns.begin(
                     &mut lab.at(T),
@@ -308,7 +313,7 @@ mod tests {
         let (mut swim, mut lab, _) = returned();
         // With two members a suspicion takes 24 s at most.
         run(&mut swim, &mut lab, 47);
-        assert_eq!((lab.answered.len(), lab.sent.len()), (0, PINGS as usize));
+        assert_eq!((lab.answered.len(), lab.sent.len()), (0, MAX_PINGS as usize));
         run(&mut swim, &mut lab, 50);
         assert_eq!(lab.answered, ["b"]);
     }
@@ -324,16 +329,16 @@ mod tests {
         assert_eq!(lab.answered.len(), 0);
         run(&mut swim, &mut lab, 100);
         assert_eq!(
-            (lab.answered.len(), swim.detector.liveness.returns.0.len()),
+            (lab.answered.len(), swim.detector.liveness.returns.pending.len()),
             (0, 0)
         );
     }
 
     #[test]
-    fn a_member_that_fails_again_is_not_told_at_all() {
+    fn the_return_of_a_member_that_fails_again_is_not_reported() {
         let (mut swim, mut lab, id) = returned();
         swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
-        assert!(!swim.detector.liveness.returns.0.contains_key(&id));
+        assert!(!swim.detector.liveness.returns.pending.contains_key(&id));
         run(&mut swim, &mut lab, 100);
         assert_eq!(lab.answered.len(), 0);
     }

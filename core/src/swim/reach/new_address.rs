@@ -1,8 +1,9 @@
 //! Decides disputes over addresses: a message claims that a known member is at another address. This node
 //! pings one of the two addresses before it decides.
 //!
-//! memberlist takes every such claim for a conflict. So a host that comes back at a new address is kept out for as long
-//! as its old record exists, and its agent may even have to exit. Fyrd first checks whether there really are two nodes:
+//! memberlist treats every such claim as a conflict. So a host that comes back at a new address is kept out for as
+//! long as its old record exists, and its agent may even have to exit. Fyrd first checks whether there really are two
+//! nodes:
 //!
 //! - If the claim is about another member, this node pings the listed address. If a node with the name
 //!   answers there, the two nodes are in conflict. Otherwise the new address is accepted, provided that the
@@ -27,19 +28,19 @@ use crate::swim::{Context, PeerError, encoded};
 use crate::time::Time;
 
 /// The number of pings in one dispute. On a lossy network, a single ping tells little.
-const PINGS: u32 = 2;
+const PINGS_PER_DISPUTE: u32 = 2;
 
 /// The time after a move in which some members may not have heard of it. After that, they have learned of it
 /// by a push/pull.
-const MOVED_FOR: Duration = Duration::from_secs(120);
+const MOVE_RETENTION: Duration = Duration::from_secs(120);
 
 /// The average number of members that send a correction to the same peer. Corrections are sent if a peer
 /// accuses a member in an old incarnation, or if two nodes have the same name.
-const TELLERS: f64 = 3.0;
+const MEAN_CORRECTORS: f64 = 3.0;
 
 /// The pause after an answer, in probe timeouts. In this time the name is not checked again, although both
 /// nodes go on to claim it.
-const REST: u32 = 10;
+const COOLDOWN_TIMEOUTS: u32 = 10;
 
 /// One dispute over an address.
 #[derive(Debug)]
@@ -49,10 +50,17 @@ struct Dispute {
     incarnation: u32,
     /// The facts of the node that is pinged: the listed facts of another member, or the claimed facts if the
     /// claim is about this node's own name.
-    asked: Facts,
+    target: Facts,
     seq_no: u32,
     pings: u32,
-    answered: bool,
+    acked: bool,
+}
+
+/// A change of a member's listed address.
+#[derive(Debug)]
+struct Move {
+    at: Time,
+    old_addr: SocketAddr,
 }
 
 /// Finds out at which address a member is, when messages contradict each other.
@@ -60,7 +68,7 @@ struct Dispute {
 pub struct Disputes {
     open: BTreeMap<NodeId, Dispute>,
     /// The members that have moved, with the time of the move and the old address.
-    moved: BTreeMap<NodeId, (Time, SocketAddr)>,
+    moved: BTreeMap<NodeId, Move>,
     /// True if another node with this node's name has ever answered.
     has_rival: bool,
 }
@@ -78,47 +86,49 @@ impl Disputes {
     ) {
         let known = self.open.get_mut(&id);
         if let Some(dispute) = known.filter(|dispute| dispute.claimed.name == claimed.name) {
-            if !dispute.answered && incarnation > dispute.incarnation {
-                (dispute.claimed, dispute.incarnation) = (claimed, incarnation);
+            if !dispute.acked && incarnation > dispute.incarnation {
+                dispute.claimed = claimed;
+                dispute.incarnation = incarnation;
             }
             return;
         }
         if self.open.len() >= MAX_LOOKS {
-            return cx.refuse(format_args!(
+            cx.refuse(format_args!(
                 "a new address for {}: {MAX_LOOKS} address changes are already being verified",
                 claimed.name
             ));
+            return;
         }
         let Some(record) = view.members.get(id) else {
             return;
         };
         // A peer that has not heard of a move yet still repeats the old address.
-        let left = self.left(cx.now, id);
-        if incarnation < record.incarnation && left == Some(claimed.socket()) {
+        let old_addr = self.old_addr(cx.now, id);
+        if incarnation < record.incarnation && old_addr == Some(claimed.socket()) {
             return;
         }
-        let asked = if id == view.members.me() {
+        let target = if id == view.members.me() {
             claimed.clone()
         } else {
             (*record.facts).clone()
         };
         if cx.peer_errors.repeats.again(PeerError::Claim, &claimed.name) {
             info!(target: "memberlist", "{} is listed at {}:{}, but reported at {}:{}; probing {}",
-                claimed.name, record.facts.addr, record.facts.port, claimed.addr, claimed.port, asked.socket());
+                claimed.name, record.facts.addr, record.facts.port, claimed.addr, claimed.port, target.socket());
         }
         let seq_no = cx.questions.open(Purpose::Address(id));
-        if asked.takes_stream_pings() && !cx.config.profile.disable_tcp_pings {
+        if target.takes_stream_pings() && !cx.config.profile.disable_tcp_pings {
             // The stream must end a little earlier than the dispute, so that its result counts.
             let timeout = cx.config.profile.probe_timeout * 3 / 4;
-            cx.ping_over_stream(asked.socket(), &asked.name, seq_no, timeout);
+            cx.ping_over_stream(target.socket(), &target.name, seq_no, timeout);
         }
         let dispute = Dispute {
             claimed,
             incarnation,
-            asked,
+            target,
             seq_no,
             pings: 0,
-            answered: false,
+            acked: false,
         };
         // If a dispute with this id is still open, it is about a former member with the same id.
         if let Some(outdated) = self.open.insert(id, dispute) {
@@ -127,12 +137,12 @@ impl Disputes {
         self.tick(cx, view, id);
     }
 
-    /// The old address of this member, if it has moved within [`MOVED_FOR`].
-    fn left(&self, now: Time, id: NodeId) -> Option<SocketAddr> {
+    /// The old address of this member, if it has moved within [`MOVE_RETENTION`].
+    fn old_addr(&self, now: Time, id: NodeId) -> Option<SocketAddr> {
         let moved = self.moved.get(&id);
         moved
-            .filter(|(at, _)| now.since(*at) < MOVED_FOR)
-            .map(|(_, left)| *left)
+            .filter(|moved| now.since(moved.at) < MOVE_RETENTION)
+            .map(|moved| moved.old_addr)
     }
 
     /// Pings again, or ends the dispute. Called when its timer fires. If no node has answered, returns the
@@ -140,44 +150,46 @@ impl Disputes {
     /// about this node.
     pub fn tick(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) -> Option<(Facts, u32)> {
         let dispute = self.open.get_mut(&id)?;
-        if dispute.answered || dispute.pings == PINGS {
+        if dispute.acked || dispute.pings == PINGS_PER_DISPUTE {
             let dispute = self.open.remove(&id)?;
             cx.questions.close(dispute.seq_no);
-            return (!dispute.answered).then_some((dispute.claimed, dispute.incarnation));
+            return (!dispute.acked).then_some((dispute.claimed, dispute.incarnation));
         }
         dispute.pings += 1;
-        let next = cx.now + cx.config.profile.probe_timeout / PINGS;
-        cx.timers.set(next, Timer::Look(id));
-        view.ping(cx, &dispute.asked, dispute.seq_no);
+        let next = cx.now + cx.config.profile.probe_timeout / PINGS_PER_DISPUTE;
+        cx.timers.set(next, Timer::Dispute(id));
+        view.ping(cx, &dispute.target, dispute.seq_no);
         None
     }
 
     /// Call this when a node with the name has answered at the address in question.
-    pub fn answered(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
-        let Some(dispute) = self.open.get_mut(&id).filter(|dispute| !dispute.answered) else {
+    pub fn handle_ack(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
+        let Some(dispute) = self.open.get_mut(&id).filter(|dispute| !dispute.acked) else {
             return;
         };
-        dispute.answered = true;
+        dispute.acked = true;
         self.has_rival |= id == members.me();
-        let forgotten = cx.now + cx.config.profile.probe_timeout * REST;
-        cx.timers.set(forgotten, Timer::Look(id));
-        let (addr, port) = (dispute.claimed.addr, dispute.claimed.port);
+        let cooldown_ends = cx.now + cx.config.profile.probe_timeout * COOLDOWN_TIMEOUTS;
+        cx.timers.set(cooldown_ends, Timer::Dispute(id));
+        let addr = dispute.claimed.addr;
+        let port = dispute.claimed.port;
         let Some(record) = members.get(id) else { return };
-        let (known, state) = (Arc::clone(&record.facts), record.state);
-        let is_news = cx.peer_errors.repeats.again(PeerError::Conflict, &known.name);
-        if is_news {
+        let known = Arc::clone(&record.facts);
+        let state = record.state;
+        let should_log = cx.peer_errors.repeats.again(PeerError::Conflict, &known.name);
+        if should_log {
             error!(target: "memberlist", "Conflicting address for {}. Mine: {}:{} Theirs: {addr}:{port} Old state: {state:?}",
                 known.name, known.addr, known.port);
         }
         // This node can only report a conflict between two other nodes.
-        if is_news || id == members.me() {
+        if should_log || id == members.me() {
             cx.delegate.name_conflict(cx.now, &known, addr, port);
         }
         // Members that list one of the two nodes send no gossip to the other node. But both nodes must hear
         // of the conflict. Otherwise only one of them asks for votes, and if the votes are evenly split, both
         // stay.
         if id != members.me() {
-            tell_by_chance(cx, members, dispute.claimed.socket(), &known, record.incarnation);
+            correct_at_random(cx, members, dispute.claimed.socket(), &known, record.incarnation);
         }
     }
 
@@ -193,18 +205,18 @@ impl Disputes {
         (self.has_rival || !self.open.contains_key(&me)).then_some(self.has_rival)
     }
 
-    /// Notes that the listed address of a member has changed. `left` is the old address.
-    pub fn note_move(&mut self, now: Time, id: NodeId, left: SocketAddr) {
-        self.moved.retain(|_, (at, _)| now.since(*at) < MOVED_FOR);
-        self.moved.insert(id, (now, left));
+    /// Notes that the listed address of a member has changed.
+    pub fn note_move(&mut self, now: Time, id: NodeId, old_addr: SocketAddr) {
+        self.moved.retain(|_, moved| now.since(moved.at) < MOVE_RETENTION);
+        self.moved.insert(id, Move { at: now, old_addr });
     }
 
     /// Corrects a peer that has missed a move. Call this for each accusation.
     ///
-    /// The peer accuses a member in an old incarnation, because it still probes the old address. Other
-    /// members ignore such an accusation, so the peer would learn of the move only by the next push/pull.
-    /// Each member decides by chance whether it corrects the peer, so that in a large cluster only a few do.
-    pub fn correct(
+    /// The peer accuses a member in an old incarnation, because it still probes the old address. Other members ignore
+    /// such an accusation, so the peer would learn of the move only by the next push/pull. Each member decides at
+    /// random whether it corrects the peer, so that in a large cluster only a few do.
+    pub fn correct_accuser(
         &self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -215,7 +227,10 @@ impl Disputes {
         if cx.is_me(accuser) || node == accuser {
             return;
         }
-        let Some(id) = members.find(node).filter(|id| self.left(cx.now, *id).is_some()) else {
+        let Some(id) = members
+            .find(node)
+            .filter(|id| self.old_addr(cx.now, *id).is_some())
+        else {
             return;
         };
         let is_newer = |record: &&Record| record.state == State::Alive && record.incarnation > incarnation;
@@ -223,7 +238,7 @@ impl Disputes {
             .by_name(accuser)
             .filter(|accuser| !accuser.state.is_gone());
         if let (Some(record), Some(accuser)) = (members.get(id).filter(is_newer), accuser) {
-            tell_by_chance(
+            correct_at_random(
                 cx,
                 members,
                 accuser.facts.socket(),
@@ -234,9 +249,9 @@ impl Disputes {
     }
 
     /// Gives all disputes the time of one more ping, because no answer could be read during a pause of this process.
-    pub fn extend(&self, cx: &mut Context<'_>) {
-        let next = cx.now + cx.config.profile.probe_timeout / PINGS;
-        for timer in self.open.keys().map(|id| Timer::Look(*id)) {
+    pub fn extend_after_pause(&self, cx: &mut Context<'_>) {
+        let next = cx.now + cx.config.profile.probe_timeout / PINGS_PER_DISPUTE;
+        for timer in self.open.keys().map(|id| Timer::Dispute(*id)) {
             if cx.timers.get(timer) < Some(next) {
                 cx.timers.set(next, timer);
             }
@@ -249,10 +264,16 @@ impl Disputes {
     }
 }
 
-/// Decides by chance whether to tell a node at which address a member is listed. On average, [`TELLERS`]
+/// Decides at random whether to tell a node at which address a member is listed. On average, [`MEAN_CORRECTORS`]
 /// members do so.
-fn tell_by_chance(cx: &mut Context<'_>, members: &Members, to: SocketAddr, facts: &Facts, incarnation: u32) {
-    let chance = TELLERS / members.len() as f64;
+fn correct_at_random(
+    cx: &mut Context<'_>,
+    members: &Members,
+    to: SocketAddr,
+    facts: &Facts,
+    incarnation: u32,
+) {
+    let chance = MEAN_CORRECTORS / members.len() as f64;
     if cx.rng.random::<f64>() < chance {
         let plain = encoded(|out| facts.alive(incarnation).encode(out));
         cx.delegate.send(to, plain, false);
@@ -273,17 +294,17 @@ mod tests {
     const T: Time = Time::ZERO;
 
     /// After what happens next, and nothing is heard of but what `answers`.
-    fn after_the_look(swim: &mut Swim, lab: &mut Lab, answers: bool) {
-        let look = swim
+    fn finish_dispute(swim: &mut Swim, lab: &mut Lab, answers: bool) {
+        let dispute = swim
             .detector
             .liveness
             .disputes
             .open
             .values()
             .next()
-            .expect("a look");
+            .expect("a dispute");
         if answers {
-            let (seq_no, payload, from) = (look.seq_no, &[][..], look.asked.socket());
+            let (seq_no, payload, from) = (dispute.seq_no, &[][..], dispute.target.socket());
             swim.detector.handle_ack(
                 &mut lab.at(T),
                 from,
@@ -331,7 +352,7 @@ mod tests {
                 .handle_alive(&mut lab.at(T), &alive("b", 3, claimed));
             assert_eq!(lab.sent, ["10.0.0.2:7946".parse().expect("an address")]);
             assert_eq!(lab.conflicts.len(), 0, "before it is clear");
-            after_the_look(&mut swim, &mut lab, answers);
+            finish_dispute(&mut swim, &mut lab, answers);
             assert_eq!(listed(&swim, "b"), listed_after, "{answers} {claimed}");
             assert_eq!(lab.conflicts.len(), conflicts, "{answers} {claimed}");
         }
@@ -339,7 +360,7 @@ mod tests {
 
     #[test]
     fn the_other_of_two_owners_is_told_by_a_few() {
-        for (others, tellers) in [(1, 20..21), (200, 0..5)] {
+        for (others, correctors) in [(1, 20..21), (200, 0..5)] {
             let mut told = 0;
             for seed in 0..20 {
                 let (mut swim, mut lab) = start(seed);
@@ -352,11 +373,11 @@ mod tests {
                     .liveness
                     .handle_alive(&mut lab.at(T), &alive("n0", 9, 2));
                 lab.sent.clear();
-                after_the_look(&mut swim, &mut lab, true);
+                finish_dispute(&mut swim, &mut lab, true);
                 told += lab.sent.len();
                 assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.9"));
             }
-            assert!(tellers.contains(&told), "{others}: {told}");
+            assert!(correctors.contains(&told), "{others}: {told}");
         }
     }
 
@@ -369,7 +390,7 @@ mod tests {
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 3, 6));
-        after_the_look(&mut swim, &mut lab, false);
+        finish_dispute(&mut swim, &mut lab, false);
         assert_eq!(listed(&swim, "b"), (3, 6));
         swim.detector
             .liveness
@@ -391,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn old_claims_cost_no_look_however_many_members_have_moved() {
+    fn old_claims_open_no_dispute_however_many_members_have_moved() {
         let (mut swim, mut lab) = start(1);
         let names: Vec<String> = (0..2 * MAX_LOOKS).map(|number| format!("n{number}")).collect();
         for name in &names {
@@ -399,8 +420,8 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(T), &alive(name, 3, 6));
             let id = swim.members().find(name).expect("a member");
-            let left = ([10, 0, 0, 2], 7946).into();
-            swim.detector.liveness.disputes.note_move(T, id, left);
+            let old_addr = ([10, 0, 0, 2], 7946).into();
+            swim.detector.liveness.disputes.note_move(T, id, old_addr);
         }
         for name in &names {
             swim.detector
@@ -418,7 +439,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(T), &alive("me", 9, 9));
             assert_eq!(lab.sent, ["10.0.0.9:7946".parse().expect("an address")]);
-            after_the_look(&mut swim, &mut lab, answers);
+            finish_dispute(&mut swim, &mut lab, answers);
             assert_eq!(listed(&swim, "me"), (1, incarnation));
             assert_eq!(lab.conflicts.len(), conflicts);
         }
@@ -443,13 +464,13 @@ mod tests {
             let queue = &mut swim.detector.liveness.view.sender.queue;
             queue.fill(&mut packet, 4, Pace::ALL);
             let (incarnation, node) = (9, "me");
-            let left = Dead {
+            let leave = Dead {
                 incarnation,
                 node,
                 from: node,
             };
-            assert_eq!(packet.finish(), encoded(|out| left.encode(out)), "{is_stream}");
-            after_the_look(&mut swim, &mut lab, false);
+            assert_eq!(packet.finish(), encoded(|out| leave.encode(out)), "{is_stream}");
+            finish_dispute(&mut swim, &mut lab, false);
             assert_eq!((listed(&swim, "me"), lab.conflicts.len()), ((1, 10), 0));
         }
     }
@@ -466,7 +487,7 @@ mod tests {
                 swim.detector
                     .liveness
                     .handle_alive(&mut lab.at(T), &alive(name, 9, incarnation));
-                after_the_look(&mut swim, &mut lab, true);
+                finish_dispute(&mut swim, &mut lab, true);
                 swim.detector.liveness.disputes.open.clear();
             }
             assert_eq!(lab.conflicts.len(), said, "{name}");
@@ -495,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_that_repeat_cost_one_look_and_a_storm_of_names_is_bounded() {
+    fn repeated_claims_open_one_dispute_and_a_storm_of_names_is_bounded() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -524,7 +545,7 @@ mod tests {
     #[test]
     fn an_accuser_that_has_missed_a_move_is_told_by_a_few() {
         // Of how many members, and whether the accusation is old; how many would tell the accuser.
-        for (members, old, tellers) in [(3, true, 20..21), (3, false, 0..1), (200, true, 0..5)] {
+        for (members, old, correctors) in [(3, true, 20..21), (3, false, 0..1), (200, true, 0..5)] {
             let mut told = 0;
             for seed in 0..20 {
                 let (mut swim, mut lab) = start(seed);
@@ -544,12 +565,12 @@ mod tests {
                 swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
                 assert_eq!(lab.sent, [], "nobody has moved");
                 let id = swim.members().find("n0").expect("a member");
-                swim.detector.liveness.disputes.moved.insert(id, (T, from));
+                swim.detector.liveness.disputes.note_move(T, id, from);
                 swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
                 told += lab.sent.len();
                 assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.11"));
             }
-            assert!(tellers.contains(&told), "{members} {old}: {told}");
+            assert!(correctors.contains(&told), "{members} {old}: {told}");
         }
     }
 

@@ -29,78 +29,83 @@ use crate::wire::META_MAX;
 use crate::wire::message::{Ack, PushNodeState, PushPull, RefusedNodes};
 
 /// The number of members that get a packet at once, and the pause before the next ones.
-const AT_ONCE: usize = 50;
-const PAUSE: Duration = Duration::from_millis(10);
+const PACKETS_PER_BATCH: usize = 50;
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The number of pings to a member.
-const PINGS: u32 = 3;
+const MAX_PINGS: u32 = 3;
 
 /// After this time, Serf's members accept the new address without a push/pull.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of old addresses that are remembered.
-const LEFT_MAX: usize = 8;
+const MAX_OLD_ADDRS: usize = 8;
 
 /// A member that may still list the old address.
 #[derive(Debug)]
-struct Call {
+struct MoveNotice {
     facts: Arc<Facts>,
     /// The packets that it got. All but the first have a ping.
     sent: u32,
     due: Time,
 }
 
-/// Answers the question which members still list the old address of this node.
+/// Sends each member a notice of this node's move, and tracks which ones still list the old address.
 #[derive(Debug, Default)]
 pub struct Calls {
     /// By the sequence number of the pings.
-    open: BTreeMap<u32, Call>,
+    open: BTreeMap<u32, MoveNotice>,
     /// True if members are pinged.
-    asks: bool,
+    sends_pings: bool,
     /// The members that still need the push/pull.
-    refusing: Vec<Arc<Facts>>,
-    dialling: usize,
-    until: Time,
+    awaiting_push_pull: Vec<Arc<Facts>>,
+    running_push_pulls: usize,
+    deadline: Time,
     /// The addresses that this node has left, the latest last.
-    left: Vec<SocketAddr>,
+    old_addrs: Vec<SocketAddr>,
     /// True if this node may still answer at one of them. Then members that do not confirm the move get the push/pull, too.
     /// Once members have known such an address, this stays true for all later moves, even if the address vanishes.
-    old_answers: bool,
+    old_addr_answers: bool,
     /// In that case, the members that have confirmed the move or taken the push/pull. `None` if no member has known the
     /// old address.
-    told: Option<BTreeSet<Arc<str>>>,
+    confirmed: Option<BTreeSet<Arc<str>>>,
 }
 
 impl Calls {
     /// Notes an address that this node has left. Call this before [`Calls::begin`].
-    pub(crate) fn note_left(&mut self, addr: SocketAddr, old_answers: bool) {
-        self.left.retain(|left| *left != addr);
-        self.left.drain(..self.left.len().saturating_sub(LEFT_MAX - 1));
-        self.left.push(addr);
-        let earlier_answers = self.told.take().is_some();
-        self.old_answers = old_answers || earlier_answers;
+    pub(crate) fn note_old_addr(&mut self, addr: SocketAddr, old_addr_answers: bool) {
+        self.old_addrs.retain(|old| *old != addr);
+        self.old_addrs
+            .drain(..self.old_addrs.len().saturating_sub(MAX_OLD_ADDRS - 1));
+        self.old_addrs.push(addr);
+        let earlier_answers = self.confirmed.take().is_some();
+        self.old_addr_answers = old_addr_answers || earlier_answers;
     }
 
     /// Call this when the host's addresses have changed. An address that this node has left may answer again.
     pub(crate) fn note_addresses(&mut self, is_local: impl Fn(SocketAddr) -> bool) {
-        if self.left.iter().copied().any(is_local) {
-            self.old_answers = true;
-            self.told.get_or_insert_default();
+        if self.old_addrs.iter().copied().any(is_local) {
+            self.old_addr_answers = true;
+            self.confirmed.get_or_insert_default();
         }
     }
 
     /// Returns true if no other agent can have this node's name at this address.
-    pub(crate) fn has_left(&self, addr: SocketAddr) -> bool {
-        self.left.contains(&addr)
+    pub(crate) fn is_old_addr(&self, addr: SocketAddr) -> bool {
+        self.old_addrs.contains(&addr)
     }
 
     /// Tells a member that has missed the move.
     pub(crate) fn add(&mut self, cx: &mut Context<'_>, members: &Members, facts: Arc<Facts>) {
-        if self.open.values().all(|call| call.facts.name != facts.name) {
-            (self.asks, self.until) = (true, cx.now + MOVE_TIMEOUT);
-            let (sent, due) = (0, cx.now);
-            self.open
-                .insert(cx.questions.open(Purpose::Call), Call { facts, sent, due });
+        if self.open.values().all(|notice| notice.facts.name != facts.name) {
+            self.sends_pings = true;
+            self.deadline = cx.now + MOVE_TIMEOUT;
+            let notice = MoveNotice {
+                facts,
+                sent: 0,
+                due: cx.now,
+            };
+            self.open.insert(cx.questions.open(Purpose::MoveNotice), notice);
             self.tick(cx, members);
         }
     }
@@ -108,13 +113,14 @@ impl Calls {
     /// Tells a member that was out of touch during the move. While the old address answers, it would take the new one for
     /// a name conflict.
     pub(crate) fn note_ping(&mut self, cx: &mut Context<'_>, members: &Members, name: &str) {
-        if let Some(told) = &mut self.told
+        if let Some(confirmed) = &mut self.confirmed
             && self.open.is_empty()
-            && self.dialling == 0
-            && !told.contains(name)
-            && let Some(record) = members.by_name(name).filter(|_| !cx.is_me(name))
+            && self.running_push_pulls == 0
+            && !confirmed.contains(name)
+            && !cx.is_me(name)
+            && let Some(record) = members.by_name(name)
         {
-            told.retain(|told| members.find(told).is_some());
+            confirmed.retain(|name| members.find(name).is_some());
             self.add(cx, members, Arc::clone(&record.facts));
         }
     }
@@ -125,28 +131,34 @@ impl Calls {
             .own()
             .filter(|me| me.state == State::Alive && !members.is_withdrawn)
         {
-            self.dialling += 1;
+            self.running_push_pulls += 1;
             let timeout = cx.config.profile.tcp_timeout;
-            cx.dial(Exchange::Call(None), to, move_list(me, Some(listed)), timeout);
+            cx.dial(
+                Exchange::MoveNotice(None),
+                to,
+                encode_move(me, Some(listed)),
+                timeout,
+            );
         }
     }
 
     /// Tells all members. With `may_have_serf`, those that run Serf get a push/pull.
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, may_have_serf: bool) {
         self.open.clear();
-        self.refusing.clear();
-        self.told = self.old_answers.then(BTreeSet::new);
-        (self.asks, self.until) = (self.old_answers || may_have_serf, cx.now + MOVE_TIMEOUT);
+        self.awaiting_push_pull.clear();
+        self.confirmed = self.old_addr_answers.then(BTreeSet::new);
+        self.sends_pings = self.old_addr_answers || may_have_serf;
+        self.deadline = cx.now + MOVE_TIMEOUT;
         let others = members
             .iter()
             .filter(|record| !record.state.is_gone() && !cx.config.facts.name.eq(&record.facts.name));
         for record in others {
-            let call = Call {
+            let notice = MoveNotice {
                 facts: Arc::clone(&record.facts),
                 sent: 0,
                 due: cx.now,
             };
-            self.open.insert(cx.questions.open(Purpose::Call), call);
+            self.open.insert(cx.questions.open(Purpose::MoveNotice), notice);
         }
         self.tick(cx, members);
     }
@@ -157,86 +169,96 @@ impl Calls {
             .own()
             .filter(|me| me.state == State::Alive && !members.is_withdrawn)
         else {
-            return self.open.clear();
+            self.open.clear();
+            return;
         };
-        let (now, timeout) = (cx.now, cx.config.profile.probe_timeout);
+        let now = cx.now;
+        let timeout = cx.config.profile.probe_timeout;
         let silent = self
             .open
-            .extract_if(.., |_, call| call.sent > PINGS && call.due <= now);
-        let silent: Vec<Arc<Facts>> = silent.map(|(_, call)| call.facts).collect();
-        if self.old_answers {
-            self.refusing.splice(..0, silent);
-            self.dial(cx, members);
+            .extract_if(.., |_, notice| notice.sent > MAX_PINGS && notice.due <= now);
+        let silent: Vec<Arc<Facts>> = silent.map(|(_, notice)| notice.facts).collect();
+        if self.old_addr_answers {
+            self.awaiting_push_pull.splice(..0, silent);
+            self.start_push_pulls(cx, members);
         }
-        let due = self.open.iter_mut().filter(|(_, call)| call.due <= now);
-        for (&seq_no, call) in due.take(AT_ONCE) {
+        let due = self.open.iter_mut().filter(|(_, notice)| notice.due <= now);
+        for (&seq_no, notice) in due.take(PACKETS_PER_BATCH) {
             let mut packet = PacketBuilder::new(cx.config.profile.udp_buffer_size, cx.config.overhead);
-            if call.sent > 0 {
-                packet.push_base(|out| cx.config.facts.ping(&call.facts.name, seq_no).encode(out));
+            if notice.sent > 0 {
+                packet.push_base(|out| cx.config.facts.ping(&notice.facts.name, seq_no).encode(out));
             }
             packet.push_base(|out| me.facts.alive(me.incarnation).encode(out));
-            cx.send(&call.facts, packet.finish());
-            // Fyrd's members ask the old address for the length of the timeout.
-            call.due = now + if call.sent == 0 { timeout * 3 / 2 } else { timeout };
-            call.sent += 1;
+            cx.send(&notice.facts, packet.finish());
+            // Fyrd's members ping the old address for the length of the timeout.
+            notice.due = now
+                + if notice.sent == 0 {
+                    timeout * 3 / 2
+                } else {
+                    timeout
+                };
+            notice.sent += 1;
         }
-        if !self.asks {
-            self.open.retain(|_, call| call.sent == 0);
+        if !self.sends_pings {
+            self.open.retain(|_, notice| notice.sent == 0);
         }
-        if let Some(next) = self.open.values().map(|call| call.due).min() {
-            cx.timers.set(next.max(cx.now + PAUSE), Timer::Call);
+        if let Some(next) = self.open.values().map(|notice| notice.due).min() {
+            cx.timers
+                .set(next.max(cx.now + BATCH_INTERVAL), Timer::MoveNotice);
         }
     }
 
     /// A member has answered a ping.
     pub fn handle_ack(&mut self, cx: &mut Context<'_>, members: &Members, ack: &Ack<'_>) {
         let lists_new = ack.is_from_fyrd();
-        // An ack without any payload may come from a member of Fyrd that still asks the old address.
-        let is_clear = |call: &Call| lists_new || !ack.payload.is_empty() || call.sent > PINGS;
-        if !self.open.get(&ack.seq_no).is_some_and(is_clear) {
+        // An ack without any payload may come from a member of Fyrd that still pings the old address.
+        let is_conclusive =
+            |notice: &MoveNotice| lists_new || !ack.payload.is_empty() || notice.sent > MAX_PINGS;
+        if !self.open.get(&ack.seq_no).is_some_and(is_conclusive) {
             return;
         }
         cx.questions.close(ack.seq_no);
-        let Some(call) = self.open.remove(&ack.seq_no) else {
+        let Some(notice) = self.open.remove(&ack.seq_no) else {
             return;
         };
         if lists_new {
-            self.note_told(&call.facts);
+            self.note_confirmed(&notice.facts);
         } else {
-            self.refusing.push(call.facts);
-            self.dial(cx, members);
+            self.awaiting_push_pull.push(notice.facts);
+            self.start_push_pulls(cx, members);
         }
     }
 
-    /// Notes that a member lists the new address. Any other gets another call at its next ping.
-    pub(crate) fn note_told(&mut self, member: &Facts) {
-        if let Some(told) = &mut self.told {
-            told.insert(Arc::clone(&member.name));
+    /// Notes that a member lists the new address. Any other gets another notice at its next ping.
+    pub(crate) fn note_confirmed(&mut self, member: &Facts) {
+        if let Some(confirmed) = &mut self.confirmed {
+            confirmed.insert(Arc::clone(&member.name));
         }
     }
 
     /// A push/pull has ended.
     pub fn end_dial(&mut self, cx: &mut Context<'_>, members: &Members) {
-        self.dialling = self.dialling.saturating_sub(1);
-        self.dial(cx, members);
+        self.running_push_pulls = self.running_push_pulls.saturating_sub(1);
+        self.start_push_pulls(cx, members);
     }
 
-    fn dial(&mut self, cx: &mut Context<'_>, members: &Members) {
-        let Some(me) = members
-            .own()
-            .filter(|_| cx.now < self.until && !members.is_withdrawn)
-        else {
-            return self.refusing.clear();
+    fn start_push_pulls(&mut self, cx: &mut Context<'_>, members: &Members) {
+        let me = match members.own() {
+            Some(me) if cx.now < self.deadline && !members.is_withdrawn => me,
+            _ => {
+                self.awaiting_push_pull.clear();
+                return;
+            }
         };
-        while self.dialling < MAX_PARALLEL_JOINS
-            && let Some(member) = self.refusing.pop()
+        while self.running_push_pulls < MAX_PARALLEL_JOINS
+            && let Some(member) = self.awaiting_push_pull.pop()
         {
-            self.dialling += 1;
+            self.running_push_pulls += 1;
             let to = member.socket();
             cx.dial(
-                Exchange::Call(Some(member)),
+                Exchange::MoveNotice(Some(member)),
                 to,
-                move_list(me, None),
+                encode_move(me, None),
                 cx.config.profile.tcp_timeout,
             );
         }
@@ -244,14 +266,14 @@ impl Calls {
 
     /// The number of members that may still list the old address.
     pub fn count(&self) -> usize {
-        self.open.len() + self.refusing.len()
+        self.open.len() + self.awaiting_push_pull.len()
     }
 }
 
 /// A push/pull that lists this node as left, and in its current incarnation as alive. With `revived`, it first lists
 /// this node as alive at that old address. Otherwise it adds an update, which after a failure would hide the join
 /// from handlers.
-fn move_list(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
+fn encode_move(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
     let before = me.incarnation.saturating_sub(1);
     // Serf compares the bytes of metadata, and reads nothing behind the tags.
     let meta = &*me.facts.meta;
@@ -263,7 +285,9 @@ fn move_list(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
     let entries = [
         revived.map(|old| (old, meta, State::Alive, before)),
         Some((&*me.facts, meta, State::Left, before)),
-        Some((&*me.facts, &*padded, State::Alive, before)).filter(|_| revived.is_none()),
+        revived
+            .is_none()
+            .then_some((&*me.facts, &*padded, State::Alive, before)),
         Some((&*me.facts, meta, State::Alive, me.incarnation)),
     ];
     let nodes = entries

@@ -62,7 +62,7 @@ impl Address {
             }
         }
         if has_changed {
-            detector.calls.note_addresses(|addr| self.is_local(addr));
+            detector.move_notices.note_addresses(|addr| self.is_local(addr));
             self.changed = Some(cx.now);
             self.holds = Holds::default();
             self.retest = Retest::after(cx.now, Duration::ZERO);

@@ -18,56 +18,55 @@ use crate::swim::view::View;
 use crate::time::Time;
 
 /// A member counts as failed after this number of unanswered pings, ...
-const PINGS: u32 = 3;
+const TIMEOUT_PINGS: u32 = 3;
 
-/// ... but not before this time has passed. The first packets after a cut may be lost. The operating system
-/// first asks for the hardware address of the next host, once a second. It drops the waiting packets after
-/// three requests without an answer.
-const LEAST: Duration = Duration::from_secs(5);
+/// ... but not before this time has passed. The first packets after a partition may be lost. The operating system
+/// first asks for the hardware address of the next host, once a second. It drops the waiting packets after three
+/// requests without an answer.
+const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// If a member answers but is still listed as failed, its time is multiplied by this number.
-const ANSWERED: u32 = 4;
+/// If a member answers but is still listed as failed, its timeout is multiplied by this number.
+const ACKED_TIMEOUT_MULT: u32 = 4;
 
 /// This number of members is pinged at once ...
-const AT_ONCE: usize = 50;
+const PINGS_PER_BATCH: usize = 50;
 
 /// ... before this pause, so that the answers do not overflow the socket's buffer. The answers are handled at
 /// the same interval.
-const PAUSE: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The number of members that are asked for their whole state. One member is not enough, because it may have
-/// been cut off as well.
-const STATES: usize = 3;
+/// The number of members that get a push/pull. One member is not enough, because it may have been isolated as well.
+const MAX_PUSH_PULLS: usize = 3;
 
-/// The highest number of rounds. Members that are declared failed during one round are pinged in the next
-/// round. If members still fail in the last round, the cut is not the reason.
-const ROUNDS: u32 = 3;
+/// The highest number of rounds. Members that are declared failed during one round are pinged in the next round. If
+/// members still fail in the last round, the partition is not the reason.
+const MAX_ROUNDS: u32 = 3;
 
 /// Finds out which of the failed members are alive after a partition.
 #[derive(Debug, Default)]
-pub struct AfterCut {
-    asked: Vec<Asked>,
+pub struct AfterPartition {
+    targets: Vec<Target>,
     round: u32,
     /// When the present round began.
-    begun: Time,
-    /// The number of members that were asked for their whole state.
-    states: usize,
+    round_started: Time,
+    /// The number of members that have got a push/pull.
+    push_pulls: usize,
 }
 
-/// A member that is pinged after the cut.
+/// A member that is pinged after the partition.
 #[derive(Debug)]
-struct Asked {
+struct Target {
     facts: Arc<Facts>,
     seq_no: u32,
     /// When the next ping is due.
     due: Time,
-    answered: bool,
+    acked: bool,
 }
 
-impl AfterCut {
+impl AfterPartition {
     /// The number of members whose state is not clear yet.
     pub fn len(&self) -> usize {
-        self.asked.len()
+        self.targets.len()
     }
 
     /// Begins a round: pings the members that have failed at `since` or later, and `others`. Call this when a partition
@@ -85,101 +84,102 @@ impl AfterCut {
     ) -> bool {
         let mut members = cx.delegate.failed_since(since);
         members.extend(others);
-        if members.is_empty() || self.round == ROUNDS {
-            *self = AfterCut::default();
+        if members.is_empty() || self.round == MAX_ROUNDS {
+            *self = AfterPartition::default();
             return true;
         }
         self.round += 1;
-        self.begun = cx.now;
-        let ask = |facts| Asked {
+        self.round_started = cx.now;
+        let new_target = |facts| Target {
             facts,
-            seq_no: cx.questions.open(Purpose::AfterCut),
+            seq_no: cx.questions.open(Purpose::AfterPartition),
             due: cx.now,
-            answered: false,
+            acked: false,
         };
-        self.asked = members.into_iter().map(ask).collect();
+        self.targets = members.into_iter().map(new_target).collect();
         self.tick(cx, view, returns)
     }
 
     /// Pings the members that are due. Called when the timer fires. Returns true if no member is left to
     /// ping.
     pub fn tick(&mut self, cx: &mut Context<'_>, view: &mut View, returns: &mut Returns) -> bool {
-        if self.asked.is_empty() {
+        if self.targets.is_empty() {
             return false;
         }
         let mut sent = 0;
         let mut next: Option<Time> = None;
-        for mut asked in std::mem::take(&mut self.asked) {
-            if asked.answered
-                && let Some(id) = living(&view.members, &asked.facts.name)
+        for mut target in std::mem::take(&mut self.targets) {
+            if target.acked
+                && let Some(id) = find_live(&view.members, &target.facts.name)
             {
                 returns.note_reached(cx, view, id);
             }
-            if !self.is_awaited(cx, &view.members, returns, &asked) {
-                cx.questions.close(asked.seq_no);
+            if !self.is_awaited(cx, &view.members, returns, &target) {
+                cx.questions.close(target.seq_no);
                 continue;
             }
-            if asked.due <= cx.now && sent < AT_ONCE {
+            if target.due <= cx.now && sent < PINGS_PER_BATCH {
                 sent += 1;
-                asked.due = cx.now + pause_between(cx);
-                ping_failed(cx, &view.members, &asked);
+                target.due = cx.now + ping_interval(cx);
+                ping_failed(cx, &view.members, &target);
             }
-            let due = asked.due.max(cx.now + PAUSE);
+            let due = target.due.max(cx.now + BATCH_INTERVAL);
             next = Some(next.map_or(due, |next| next.min(due)));
-            self.asked.push(asked);
+            self.targets.push(target);
         }
         let Some(next) = next else {
             // Members that were declared failed during this round are pinged in the next round.
-            return self.begin(cx, view, returns, self.begun, Vec::new());
+            return self.begin(cx, view, returns, self.round_started, Vec::new());
         };
-        cx.timers.set(next, Timer::AfterCut);
+        cx.timers.set(next, Timer::AfterPartition);
         false
     }
 
     /// Call this when a member has answered. Returns the member if this node should start a push/pull with
     /// it.
-    pub fn answered(&mut self, cx: &mut Context<'_>, members: &Members, seq_no: u32) -> Option<Arc<Facts>> {
-        let mut asked = self.asked.iter_mut();
-        let asked = asked.find(|asked| asked.seq_no == seq_no && !asked.answered)?;
-        asked.answered = true;
-        let facts = Arc::clone(&asked.facts);
+    pub fn handle_ack(&mut self, cx: &mut Context<'_>, members: &Members, seq_no: u32) -> Option<Arc<Facts>> {
+        let mut targets = self.targets.iter_mut();
+        let target = targets.find(|target| target.seq_no == seq_no && !target.acked)?;
+        target.acked = true;
+        let facts = Arc::clone(&target.facts);
         // The same packet may bring a refutation, so the member's state is checked a moment later.
-        cx.timers.set_earliest(cx.now + PAUSE, Timer::AfterCut);
-        let asks_state = living(members, &facts.name).is_none() && self.states < STATES;
-        self.states += usize::from(asks_state);
-        asks_state.then_some(facts)
+        cx.timers
+            .set_earliest(cx.now + BATCH_INTERVAL, Timer::AfterPartition);
+        let needs_push_pull = find_live(members, &facts.name).is_none() && self.push_pulls < MAX_PUSH_PULLS;
+        self.push_pulls += usize::from(needs_push_pull);
+        needs_push_pull.then_some(facts)
     }
 
     /// Returns true while it is not clear whether this member is alive.
-    fn is_awaited(&self, cx: &Context<'_>, members: &Members, returns: &Returns, asked: &Asked) -> bool {
-        let state = members.by_name(&asked.facts.name).map(|record| record.state);
+    fn is_awaited(&self, cx: &Context<'_>, members: &Members, returns: &Returns, target: &Target) -> bool {
+        let state = members.by_name(&target.facts.name).map(|record| record.state);
         let is_back = |id| state == Some(State::Alive) && !returns.awaits(id);
-        if state == Some(State::Left) || members.find(&asked.facts.name).is_some_and(is_back) {
+        if state == Some(State::Left) || members.find(&target.facts.name).is_some_and(is_back) {
             return false;
         }
-        let timeout = (pause_between(cx) * PINGS).max(LEAST);
-        let times = if asked.answered { ANSWERED } else { 1 };
-        cx.now.since(self.begun) < timeout * times
+        let timeout = (ping_interval(cx) * TIMEOUT_PINGS).max(MIN_TIMEOUT);
+        let mult = if target.acked { ACKED_TIMEOUT_MULT } else { 1 };
+        cx.now.since(self.round_started) < timeout * mult
     }
 }
 
 /// The time between two pings of a member.
-fn pause_between(cx: &Context<'_>) -> Duration {
-    cx.config.profile.probe_timeout.max(PAUSE)
+fn ping_interval(cx: &Context<'_>) -> Duration {
+    cx.config.profile.probe_timeout.max(BATCH_INTERVAL)
 }
 
 /// Pings a member. If the member is listed as failed, the same packet accuses it, so that it can refute.
-fn ping_failed(cx: &mut Context<'_>, members: &Members, asked: &Asked) {
-    match members.by_name(&asked.facts.name) {
+fn ping_failed(cx: &mut Context<'_>, members: &Members, target: &Target) {
+    match members.by_name(&target.facts.name) {
         Some(record) if record.state != State::Alive => {
-            cx.ping_suspect(&asked.facts, record.incarnation, asked.seq_no);
+            cx.ping_suspect(&target.facts, record.incarnation, target.seq_no);
         }
-        _ => cx.ping(&asked.facts, asked.seq_no),
+        _ => cx.ping(&target.facts, target.seq_no),
     }
 }
 
 /// The member with this name, if it is listed as alive or suspect.
-fn living(members: &Members, name: &str) -> Option<NodeId> {
+fn find_live(members: &Members, name: &str) -> Option<NodeId> {
     let id = members.find(name)?;
     let record = members.get(id)?;
     (!record.state.is_gone()).then_some(id)
@@ -202,9 +202,9 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 7946))
     }
 
-    /// A node that was cut off from so many others, all of which it lists as failed, and hears the first
-    /// packet at 60 s.
-    fn cut_off(others: u8) -> (Swim, Lab) {
+    /// A node that was isolated from so many others, all of which it lists as failed, and hears the first packet at
+    /// 60 s.
+    fn after_isolation(others: u8) -> (Swim, Lab) {
         let (mut swim, mut lab) = start(1);
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
         for (host, name) in (2..).zip(&names) {
@@ -241,8 +241,8 @@ mod tests {
     }
 
     #[test]
-    fn the_cut_lasts_until_each_failed_member_has_returned_or_has_not_answered() {
-        let (mut swim, mut lab) = cut_off(4);
+    fn isolation_lasts_until_each_failed_member_has_returned_or_timed_out() {
+        let (mut swim, mut lab) = after_isolation(4);
         assert_eq!(
             lab.sent,
             (2..6).map(addr).collect::<Vec<_>>(),
@@ -250,15 +250,15 @@ mod tests {
         );
         for host in 2..5 {
             let name = format!("n{host}");
-            let asked = swim
+            let target = swim
                 .detector
                 .liveness
-                .after_cut
-                .asked
+                .after_partition
+                .targets
                 .iter()
-                .find(|asked| *asked.facts.name == *name);
+                .find(|target| *target.facts.name == *name);
             let ack = Ack {
-                seq_no: asked.expect("it is asked").seq_no,
+                seq_no: target.expect("it is asked").seq_no,
                 ..Ack::default()
             };
             swim.detector
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(lab.isolation, [true, false]);
     }
 
-    /// It was a stream that brought the first news, with the state of a peer.
+    /// It was a stream that brought the first update, with the state of a peer.
     #[test]
     fn members_that_say_that_they_live_are_asked_as_well() {
         let (mut swim, mut lab) = start(1);
@@ -305,8 +305,8 @@ mod tests {
 
     #[test]
     fn a_large_cluster_is_asked_a_part_at_a_time() {
-        let (mut swim, mut lab) = cut_off(120);
-        assert_eq!(lab.sent.len(), AT_ONCE);
+        let (mut swim, mut lab) = after_isolation(120);
+        assert_eq!(lab.sent.len(), PINGS_PER_BATCH);
         run(&mut swim, &mut lab, at(60_100));
         assert_eq!(lab.sent.len(), 120);
         run(&mut swim, &mut lab, at(65_100));
