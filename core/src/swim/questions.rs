@@ -79,7 +79,7 @@ pub enum Exchange {
     PushPull(Arc<Facts>),
     /// A ping before such a push/pull, to learn whether the member accepts range digests.
     Offer(Arc<Facts>),
-    /// A push/pull with range digests, and its purpose: `PushPull`, `Join` or `Look`.
+    /// A push/pull with range digests, and its purpose: `PushPull`, `Join` or `Preview`.
     Ranges(Box<(Exchange, Request)>),
     /// The entries that the peer of such a push/pull lacks. It has no answer.
     FollowUp,
@@ -88,7 +88,7 @@ pub enum Exchange {
     /// A push/pull with this address, as part of a join.
     Join(JoinId, SocketAddr),
     /// A push/pull with this address before the join: this node announces nothing, and only reads the member list.
-    Look(JoinId, SocketAddr),
+    Preview(JoinId, SocketAddr),
     /// A push/pull that announces nothing, to learn who is at an address where this name has not answered.
     Identify(JoinId, SocketAddr, Arc<str>),
     /// A push/pull that announces nothing, to learn how the member at this address lists this node.

@@ -40,7 +40,7 @@ pub enum Timer {
     /// Give up the join with this number, because the gateway has given this node no address in time.
     Join(u64),
     /// Read the list of another target of a join, because the first ones have not answered yet.
-    NextLook,
+    NextPreview,
     /// Take the next step in choosing this node's own address.
     Address,
     /// The host that has asked on the stream of this number was not reached in time.

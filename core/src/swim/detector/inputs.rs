@@ -112,14 +112,14 @@ impl Detector {
         needs_full_list: bool,
     ) {
         let members = &self.liveness.view.members;
-        let accepts_ranges = ranges::are_on(cx) && !needs_full_list && !cx.delegate.needs_full_state();
+        let accepts_ranges = ranges::are_enabled(cx) && !needs_full_list && !cx.delegate.needs_full_state();
         match message {
             StreamMessage::PushPull(remote) => {
                 let request = Ranges::of(remote.user_state);
                 if !request.is_last {
                     let plain = accepts_ranges.then(|| ranges::answer(cx, members, remote, &request));
                     let plain = plain.flatten();
-                    let plain = plain.unwrap_or_else(|| self.state_answers.answer(cx, members, remote));
+                    let plain = plain.unwrap_or_else(|| self.reply_cache.answer(cx, members, remote));
                     cx.delegate.reply(stream, plain);
                 }
                 // This node may have restarted since its ack. Its full list then makes the peer send its own.
@@ -197,7 +197,7 @@ impl Detector {
                     self.liveness.note_reached_at(cx, to);
                     // Another target's members were not broadcast, and this target may be in another cluster.
                     if is_partial {
-                        let peer = full_list::stand_in(cx, to);
+                        let peer = full_list::placeholder_facts(cx, to);
                         sync(cx, self.members(), SyncReason::PartialJoin, Peer::Member(&peer));
                     }
                 }
@@ -206,7 +206,7 @@ impl Detector {
             }
             Exchange::Identify(id, to, name) => {
                 let (members, list) = (&self.liveness.view.members, push_pull::state_in(result).ok());
-                self.joins.identified(cx, members, (id, to), &name, list);
+                self.joins.handle_identity(cx, members, (id, to), &name, list);
             }
             Exchange::MoveNotice(member) => {
                 self.end_call(cx, member.as_deref().zip(push_pull::state_in(result).ok()));
@@ -219,7 +219,7 @@ impl Detector {
             // These have become their inner exchange.
             Exchange::Ranges(_) => {}
             // The path layer takes these.
-            Exchange::Look(..)
+            Exchange::Preview(..)
             | Exchange::Survey(_)
             | Exchange::ConnectivityCheck(..)
             | Exchange::DialBack(_)
@@ -251,7 +251,7 @@ impl Detector {
             }
             Some(Purpose::Join(id, to, name)) => {
                 cx.questions.close(seq_no);
-                self.joins.ping_ended(
+                self.joins.handle_ping_result(
                     cx,
                     &liveness.view.members,
                     (id, to),

@@ -15,7 +15,7 @@ use tracing::warn;
 
 use super::exchange::gaps::Gaps;
 use super::exchange::joins::{JoinMode, Joins};
-use super::exchange::push_pull::StateAnswers;
+use super::exchange::push_pull::ReplyCache;
 use super::gossip::queue::Token;
 use super::liveness::Liveness;
 use super::members::{Facts, Members, Record, State};
@@ -33,7 +33,7 @@ use timeouts::{spread_first_turns, start_timers};
 pub(crate) struct Detector {
     pub liveness: Liveness,
     pub prober: Prober,
-    pub state_answers: StateAnswers,
+    pub reply_cache: ReplyCache,
     responder: Responder,
     pub joins: Joins,
     pub move_notices: Calls,
@@ -58,7 +58,7 @@ impl Detector {
         let mut detector = Detector {
             liveness: Liveness::new(cx, members),
             prober: Prober::default(),
-            state_answers: StateAnswers::default(),
+            reply_cache: ReplyCache::default(),
             responder: Responder::default(),
             joins: Joins::default(),
             move_notices: Calls::default(),

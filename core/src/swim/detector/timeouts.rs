@@ -52,7 +52,7 @@ impl Detector {
             }
             // The path layer takes these.
             Timer::Join(_)
-            | Timer::NextLook
+            | Timer::NextPreview
             | Timer::Address
             | Timer::DialBack(_)
             | Timer::Refresh
@@ -63,7 +63,7 @@ impl Detector {
 
     /// Begins the next probe. Called once in each probe interval.
     pub fn tick_probe(&mut self, cx: &mut Context<'_>) {
-        self.state_answers.forget_old(cx, &self.liveness.view.members);
+        self.reply_cache.expire(cx, &self.liveness.view.members);
         self.prober.tick(cx, &mut self.liveness);
     }
 

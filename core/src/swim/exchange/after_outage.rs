@@ -102,7 +102,8 @@ impl AfterOutage {
         };
         cx.questions.close(check.seq_no);
         self.is_check_due = false;
-        // Equal digests do not spare this: the member may be the only one to have got the events, by a push/pull.
+        // Equal digests do not make this unnecessary: the member may be the only one to have got the events, by a
+        // push/pull.
         cx.delegate.contact_regained(self.last_contact);
         if events_differ(cx, ack.digest) {
             view.repair.note_exchange(cx, view.members.len());

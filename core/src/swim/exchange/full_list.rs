@@ -47,7 +47,7 @@ pub fn wire_node(record: &Record) -> PushNodeState<'_> {
 }
 
 /// The facts of a peer of which only the address is known.
-pub fn stand_in(cx: &Context<'_>, peer: SocketAddr) -> Arc<Facts> {
+pub fn placeholder_facts(cx: &Context<'_>, peer: SocketAddr) -> Arc<Facts> {
     Arc::new(Facts {
         name: peer.to_string().into(),
         addr: peer.ip().into(),

@@ -21,15 +21,15 @@ pub struct Gaps {
     /// The number of push/pulls that have not closed it.
     attempts: u32,
     /// The sender of the last gossip.
-    gossiper: Option<SocketAddr>,
+    last_sender: Option<SocketAddr>,
     /// The peer whose gossip revealed the gap. It is closer to the events' origin, so it is asked first.
-    witness: Option<SocketAddr>,
+    revealed_by: Option<SocketAddr>,
 }
 
 impl Gaps {
     /// Call this for each message of the delegate.
     pub fn note_gossip(&mut self, from: SocketAddr) {
-        self.gossiper = Some(from);
+        self.last_sender = Some(from);
     }
 
     /// Sets the timer if a gap has opened. Call this after each input.
@@ -42,7 +42,9 @@ impl Gaps {
             return;
         }
         let Some(gap) = cx.delegate.gap() else { return };
-        (self.watched, self.attempts, self.witness) = (Some(gap), 0, self.gossiper);
+        self.watched = Some(gap);
+        self.attempts = 0;
+        self.revealed_by = self.last_sender;
         // The first member that fetches the event gossips it, so the jitter saves most others their push/pull.
         let interval = cx.config.profile.gossip_interval;
         let wait = cx.rng.random_range(interval..=interval * 2);
@@ -53,14 +55,15 @@ impl Gaps {
     pub fn handle_timeout(&mut self, cx: &mut Context<'_>, members: &Members, repair: &mut Repair) {
         if self.watched.is_none() || cx.delegate.gap() != self.watched {
             self.watched = None;
-            return self.watch(cx);
+            self.watch(cx);
+            return;
         }
         if repair.next_for_gap(cx, members.len(), self.attempts) <= cx.now {
-            let witness = self.witness.take();
-            let witness = members
+            let revealed_by = self.revealed_by.take();
+            let revealed_by = members
                 .iter()
-                .find(|record| Some(record.facts.socket()) == witness);
-            let peer = witness.map_or(Peer::Any, |record| Peer::Member(&record.facts));
+                .find(|record| Some(record.facts.socket()) == revealed_by);
+            let peer = revealed_by.map_or(Peer::Any, |record| Peer::Member(&record.facts));
             sync(cx, members, SyncReason::MissingEvents, peer);
             repair.note_exchange(cx, members.len());
             self.attempts += 1;

@@ -27,18 +27,21 @@ pub enum JoinMode {
     /// Joins exchange states with their targets.
     #[default]
     Open,
-    /// Joins read the member list of a target, and then wait.
+    /// Joins preview a target: they read its member list, and then wait.
     ReadOnly,
     /// Joins wait.
     Closed,
 }
 
 /// If a target has not sent its member list after this time, the next target is asked as well.
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const PREVIEW_STAGGER: Duration = Duration::from_millis(250);
 
-/// The time for which a join waits for a port at a gateway. Where UDP is blocked, the tunnel alone takes two seconds.
+/// Where UDP is blocked, the tunnel to a gateway alone takes two seconds.
+const MIN_PORT_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The time for which a join waits for a port at a gateway.
 pub fn port_timeout(cx: &Context<'_>) -> Duration {
-    cx.config.profile.tcp_timeout.max(Duration::from_secs(6))
+    cx.config.profile.tcp_timeout.max(MIN_PORT_TIMEOUT)
 }
 
 /// The targets of one join, and the results so far.
@@ -59,7 +62,7 @@ pub struct Joins {
     open: BTreeMap<JoinId, Join>,
     mode: JoinMode,
     /// The number of member lists that may be read at a time, or 0 if no timer is set that raises the number.
-    looks: usize,
+    max_previews: usize,
     /// The last node that could not be joined because its encryption differs.
     pub mismatch: Option<(SocketAddr, Mismatch)>,
 }
@@ -89,16 +92,16 @@ impl Joins {
         self.open.insert(id, join);
         match mode {
             JoinMode::Open => {}
-            JoinMode::ReadOnly => self.begin_looks(cx),
+            JoinMode::ReadOnly => self.begin_previews(cx),
             JoinMode::Closed => cx.timers.set(cx.now + port_timeout(cx), Timer::Join(id.0)),
         }
-        self.go_on(cx, members, id);
+        self.advance(cx, members, id);
     }
 
-    fn begin_looks(&mut self, cx: &mut Context<'_>) {
-        if self.looks == 0 {
-            self.looks = 1;
-            cx.timers.set(cx.now + LOOK_PAUSE, Timer::NextLook);
+    fn begin_previews(&mut self, cx: &mut Context<'_>) {
+        if self.max_previews == 0 {
+            self.max_previews = 1;
+            cx.timers.set(cx.now + PREVIEW_STAGGER, Timer::NextPreview);
         }
     }
 
@@ -119,27 +122,27 @@ impl Joins {
     pub fn release(&mut self, cx: &mut Context<'_>, members: &Members, mode: JoinMode) {
         self.mode = mode;
         if mode == JoinMode::ReadOnly && !self.open.is_empty() {
-            self.begin_looks(cx);
+            self.begin_previews(cx);
         }
         let waiting: Vec<JoinId> = self.open.keys().copied().collect();
         for id in waiting {
-            self.go_on(cx, members, id);
+            self.advance(cx, members, id);
         }
     }
 
     /// Allows one more member list to be read at a time, if a target waits.
-    pub fn look_further(&mut self, cx: &mut Context<'_>, members: &Members) {
+    pub fn allow_next_preview(&mut self, cx: &mut Context<'_>, members: &Members) {
         if self.mode != JoinMode::ReadOnly || self.open.values().all(|join| join.waiting.is_empty()) {
-            self.looks = 0;
+            self.max_previews = 0;
             return;
         }
-        self.looks += 1;
-        cx.timers.set(cx.now + LOOK_PAUSE, Timer::NextLook);
+        self.max_previews += 1;
+        cx.timers.set(cx.now + PREVIEW_STAGGER, Timer::NextPreview);
         self.release(cx, members, JoinMode::ReadOnly);
     }
 
     /// Handles a target whose member list was read. The join comes back to it when joins are open.
-    pub fn end_look(&mut self, id: JoinId, addr: SocketAddr) {
+    pub fn end_preview(&mut self, id: JoinId, addr: SocketAddr) {
         if let Some(join) = self.open.get_mut(&id) {
             join.running -= 1;
             join.waiting.push_front(Contact { addr, name: None });
@@ -160,14 +163,14 @@ impl Joins {
     }
 
     /// Contacts the next targets, or ends the join if none is left.
-    fn go_on(&mut self, cx: &mut Context<'_>, members: &Members, id: JoinId) {
+    fn advance(&mut self, cx: &mut Context<'_>, members: &Members, id: JoinId) {
         let running: usize = self.open.values().map(|join| join.running).sum();
         let Some(join) = self.open.get_mut(&id) else {
             return;
         };
         let limit = match self.mode {
             JoinMode::Open => MAX_PARALLEL_JOINS,
-            JoinMode::ReadOnly => (self.looks + join.running)
+            JoinMode::ReadOnly => (self.max_previews + join.running)
                 .saturating_sub(running)
                 .min(MAX_PARALLEL_JOINS),
             JoinMode::Closed => 0,
@@ -202,7 +205,7 @@ impl Joins {
 
     /// Called when the ping of a target over a stream has ended. The push/pull with the target begins only if
     /// the node there has answered to the expected name, or turns out to be another member that is missing.
-    pub fn ping_ended(
+    pub fn handle_ping_result(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -213,11 +216,18 @@ impl Joins {
         let failure = match answer {
             StreamPingResult::Ack if accepts_ranges && ranges::are_worthwhile(cx, members) => {
                 let exchange = exchange_for(id, to, self.mode);
-                return ranges::request(cx, members, exchange, to);
+                ranges::request(cx, members, exchange, to);
+                return;
             }
             StreamPingResult::Failed(failure) if name.is_empty() => failure,
-            StreamPingResult::Ack => return dial(cx, members, id, to, self.mode),
-            StreamPingResult::NoAck if name.is_empty() => return dial(cx, members, id, to, self.mode),
+            StreamPingResult::Ack => {
+                dial(cx, members, id, to, self.mode);
+                return;
+            }
+            StreamPingResult::NoAck if name.is_empty() => {
+                dial(cx, members, id, to, self.mode);
+                return;
+            }
             // Such a failure says nothing about which node is at the address.
             StreamPingResult::Failed(failure)
                 if failure.reached_nobody() || matches!(failure.cause, Cause::Encryption(_)) =>
@@ -226,9 +236,10 @@ impl Joins {
             }
             _ if is_worth_identifying(cx, members, to) => {
                 let exchange = Exchange::Identify(id, to, Arc::from(name));
-                return cx.dial(exchange, to, empty_state(), cx.config.profile.tcp_timeout);
+                cx.dial(exchange, to, empty_state(), cx.config.profile.tcp_timeout);
+                return;
             }
-            _ => unidentified(cx, to, name),
+            _ => unidentified_failure(cx, to, name),
         };
         self.end_target(cx, members, id, to, Err(failure));
     }
@@ -238,7 +249,7 @@ impl Joins {
     ///
     /// It also begins with a seed that has the key and is alone, as a renamed seed is. One with other members may be in
     /// another cluster with the same key.
-    pub fn identified(
+    pub fn handle_identity(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -250,19 +261,20 @@ impl Joins {
         let nodes = list.into_iter().flat_map(|list| &list.nodes);
         let live = nodes.clone().filter(|node| node.state < State::Dead.code());
         let is_lone_seed = live.count() == 1 && cx.delegate.is_encrypted_seed(to);
-        let mut there = nodes.filter(|node| {
+        let mut at_target = nodes.filter(|node| {
             let addr = RawAddr::from_bytes(node.addr).map(|addr| addr.socket(node.port));
             node.state == State::Alive.code() && addr == Some(to)
         });
         // The member may have been met by another join in the meantime.
         let is_known =
             |name: &str| sought.iter().any(|facts| *facts.name == *name) || members.by_name(name).is_some();
-        if there.any(|node| !cx.is_me(node.name) && (is_lone_seed || is_known(node.name))) {
-            return dial(cx, members, id, to, self.mode);
+        if at_target.any(|node| !cx.is_me(node.name) && (is_lone_seed || is_known(node.name))) {
+            dial(cx, members, id, to, self.mode);
+            return;
         }
         let failure = match list {
-            Some(_) => stranger(cx, to, name),
-            None => unidentified(cx, to, name),
+            Some(_) => wrong_name_failure(cx, to, name),
+            None => unidentified_failure(cx, to, name),
         };
         self.end_target(cx, members, id, to, Err(failure));
     }
@@ -289,7 +301,7 @@ impl Joins {
                 Err(reason) => join.errors.push((to, reason)),
             }
         }
-        self.go_on(cx, members, id);
+        self.advance(cx, members, id);
     }
 
     /// Returns true if this join ignores user events that are older than the join.
@@ -324,7 +336,7 @@ fn dial(cx: &mut Context<'_>, members: &Members, id: JoinId, to: SocketAddr, mod
 fn exchange_for(id: JoinId, to: SocketAddr, mode: JoinMode) -> Exchange {
     match mode {
         JoinMode::Open => Exchange::Join(id, to),
-        JoinMode::ReadOnly | JoinMode::Closed => Exchange::Look(id, to),
+        JoinMode::ReadOnly | JoinMode::Closed => Exchange::Preview(id, to),
     }
 }
 
@@ -339,21 +351,21 @@ pub fn empty_state() -> Vec<u8> {
 
 /// Returns true if no live member has this address, and a missing member or a renamed seed may be there.
 fn is_worth_identifying(cx: &Context<'_>, members: &Members, addr: SocketAddr) -> bool {
-    let mut living = members.iter().filter(|record| !record.state.is_gone());
-    !living.any(|record| record.facts.socket() == addr)
+    let mut live = members.iter().filter(|record| !record.state.is_gone());
+    !live.any(|record| record.facts.socket() == addr)
         && (cx.delegate.is_encrypted_seed(addr) || !cx.delegate.sought().is_empty())
 }
 
 /// Logs that a target is not the expected member, and returns that as a failure.
-fn stranger(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
+fn wrong_name_failure(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
     if cx.peer_errors.repeats.again(PeerError::Stranger, name) {
         warn!(target: "memberlist", "The node at {to} is not named {name}; not joining it");
     }
     Failure::protocol(format!("the node at that address is not named {name}"))
 }
 
-/// Like [`stranger`], for a target that has not told its name. A node with another label answers nothing.
-fn unidentified(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
+/// Like [`wrong_name_failure`], for a target that has not told its name. A node with another label answers nothing.
+fn unidentified_failure(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
     let reason = format!("does not answer as {name}, so its -label or its name may differ");
     if cx.peer_errors.repeats.again(PeerError::Stranger, name) {
         warn!(target: "memberlist", "The node at {to} {reason}; not joining it");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::{error, warn};
 
 use super::full_list::encode_state;
-use super::ranges::{self, RANGES_FROM};
+use super::ranges::{self, MIN_MEMBERS_FOR_RANGES};
 use crate::addr::RawAddr;
 use crate::names::IdSet;
 use crate::swim::failure::{Cause, Failure};
@@ -22,19 +22,19 @@ use crate::wire::message::{Alive, PushNodeState, PushPull, RefusedNodes, StreamM
 /// The time for which an answer to a push/pull is reused, for each listed member. This is far longer than the
 /// microsecond or two that encoding takes for each member. So a seed has time for its other work even while
 /// thousands of nodes join through it.
-const ANSWER_PER_MEMBER: Duration = Duration::from_micros(100);
+const CACHE_TTL_PER_MEMBER: Duration = Duration::from_micros(100);
 
 /// With fewer members than this, each push/pull gets an answer of its own. That costs little, and sixty nodes
 /// that start together know each other at once.
-const MANY: usize = 200;
+const MIN_MEMBERS_FOR_CACHE: usize = 200;
 
 /// The number of gossip intervals after which most members know a new member.
-const SETTLING: u32 = 3;
+const JOIN_SPREAD_INTERVALS: u32 = 3;
 
 /// An answer to a push/pull that may be used again.
 #[derive(Debug)]
 struct CachedReply {
-    made: Time,
+    created: Time,
     join: bool,
     older_events: bool,
     /// The digest of the delegate at the time of the answer.
@@ -45,24 +45,25 @@ struct CachedReply {
 /// Answers the push/pulls of peers with the state of this node. Push/pulls that arrive at nearly the same
 /// time get the same answer.
 #[derive(Debug, Default)]
-pub struct StateAnswers {
+pub struct ReplyCache {
     last: Option<CachedReply>,
 }
 
-impl StateAnswers {
+impl ReplyCache {
     /// Returns the encoded state of this node, which may be a moment old.
     ///
     /// If the state lacks a new member, the peer hears of the member by gossip, which goes on for longer. But
     /// no answer lacks a user event, because gossip about the event may have ended already.
-    pub fn answer(&mut self, cx: &Context<'_>, members: &Members, asked: &PushPull<'_>) -> Vec<u8> {
-        self.forget_old(cx, members);
+    pub fn answer(&mut self, cx: &Context<'_>, members: &Members, request: &PushPull<'_>) -> Vec<u8> {
+        self.expire(cx, members);
         let mut digest = Vec::new();
         cx.delegate.write_digest(&mut digest);
-        let (join, older_events) = (asked.join, cx.delegate.wants_older_events(asked.user_state));
-        let is_good = |last: &&CachedReply| {
+        let join = request.join;
+        let older_events = cx.delegate.wants_older_events(request.user_state);
+        let is_reusable = |last: &&CachedReply| {
             last.join == join && last.older_events == older_events && last.digest == digest
         };
-        if let Some(last) = self.last.as_ref().filter(is_good) {
+        if let Some(last) = self.last.as_ref().filter(is_reusable) {
             return last.plain.clone();
         }
         let state = encode_state(cx, members, join, older_events);
@@ -72,7 +73,7 @@ impl StateAnswers {
             state
         };
         self.last = Some(CachedReply {
-            made: cx.now,
+            created: cx.now,
             join,
             older_events,
             digest,
@@ -84,17 +85,17 @@ impl StateAnswers {
     /// Drops the last answer when it is too old to be used again. Call this regularly, so that the answer
     /// does not stay in memory. An answer may be used for longer if this process is slow, because its gossip
     /// is slow, too.
-    pub fn forget_old(&mut self, cx: &Context<'_>, members: &Members) {
+    pub fn expire(&mut self, cx: &Context<'_>, members: &Members) {
         let number = u32::try_from(members.len()).unwrap_or(u32::MAX);
-        let good_for = ANSWER_PER_MEMBER.saturating_mul(number) + cx.slowness.slack();
-        let are_few = members.len() < MANY;
+        let ttl = CACHE_TTL_PER_MEMBER.saturating_mul(number) + cx.slowness.slack();
+        let are_few = members.len() < MIN_MEMBERS_FOR_CACHE;
         self.last
-            .take_if(|last| are_few || cx.now.since(last.made) >= good_for);
+            .take_if(|last| are_few || cx.now.since(last.created) >= ttl);
     }
 }
 
-/// Returns true if the answer to a push/pull lists this node as alive or suspect. If not, the peer took this
-/// node for gone, or did not know it.
+/// Returns true if the answer to a push/pull lists this node as alive or suspect. If not, the peer listed this node
+/// as gone, or did not know it.
 pub fn lists_me(cx: &Context<'_>, result: &Result<Option<&StreamMessage<'_>>, Failure>) -> bool {
     let is_here = |node: &PushNodeState<'_>| cx.is_me(node.name) && node.state < State::Dead.code();
     matches!(result, Ok(Some(StreamMessage::PushPull(remote))) if remote.nodes.iter().any(is_here))
@@ -168,7 +169,7 @@ fn merge(
     // Updates that are spreading now may miss both this list and this node, which few members know yet. A restarted node
     // asks several members anyway.
     if liveness.is_catching_up && cx.delegate.unmet().is_empty() {
-        let at = cx.now + cx.config.profile.gossip_interval * SETTLING;
+        let at = cx.now + cx.config.profile.gossip_interval * JOIN_SPREAD_INTERVALS;
         cx.timers.set(at, Timer::AfterJoin);
     }
     for node in &remote.nodes {
@@ -194,11 +195,11 @@ fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) ->
             .iter()
             .filter(|node| node.state == State::Alive.code())
     };
-    if !ranges::are_on(cx) || alive().filter(is_new).nth(RANGES_FROM - 1).is_none() {
+    if !ranges::are_enabled(cx) || alive().filter(is_new).nth(MIN_MEMBERS_FOR_RANGES - 1).is_none() {
         return false;
     }
     let unlisted = unlisted(cx, members, remote);
-    unlisted.len() < RANGES_FROM && unlisted.iter().all(|name| cx.delegate.remembers(name))
+    unlisted.len() < MIN_MEMBERS_FOR_RANGES && unlisted.iter().all(|name| cx.delegate.remembers(name))
 }
 
 /// Returns true if the answer to a push/pull lacks so many live members that they may have been merged without a
@@ -211,7 +212,7 @@ pub fn lacks_many(
     let Ok(Some(StreamMessage::PushPull(remote))) = result else {
         return false;
     };
-    ranges::are_on(cx) && unlisted(cx, members, remote).len() >= RANGES_FROM
+    ranges::are_enabled(cx) && unlisted(cx, members, remote).len() >= MIN_MEMBERS_FOR_RANGES
 }
 
 /// The other live members that a peer does not list as alive or suspect.
@@ -283,9 +284,10 @@ fn note_refused_nodes(cx: &mut Context<'_>, nodes: &RefusedNodes<'_>) {
     cx.peer_errors.lists_with_refused_nodes += 1;
     if cx.peer_errors.lists_with_refused_nodes.is_power_of_two() {
         // If the name is not text, only the reason is logged.
-        let name = match name.is_empty() {
-            true => String::new(),
-            false => format!(" '{}'", name.escape_debug()),
+        let name = if name.is_empty() {
+            String::new()
+        } else {
+            format!(" '{}'", name.escape_debug())
         };
         let others = match nodes.count.saturating_sub(1) {
             0 => String::new(),
@@ -303,13 +305,13 @@ mod tests {
     use crate::swim::testing::{after_late_timers, alive, record, start};
 
     fn answer(swim: &mut Swim, cx: &Context<'_>, join: bool) -> Vec<u8> {
-        let asked = PushPull {
+        let request = PushPull {
             join,
             ..PushPull::default()
         };
         swim.detector
-            .state_answers
-            .answer(cx, &swim.detector.liveness.view.members, &asked)
+            .reply_cache
+            .answer(cx, &swim.detector.liveness.view.members, &request)
     }
 
     #[test]
@@ -336,9 +338,9 @@ mod tests {
         let third = answer(&mut swim, &lab.at(ms(6)), true);
         assert_ne!(third, second, "an event has come");
         swim.detector.tick_probe(&mut lab.at(ms(7)));
-        assert!(swim.detector.state_answers.last.is_some());
+        assert!(swim.detector.reply_cache.last.is_some());
         swim.detector.tick_probe(&mut lab.at(ms(40)));
-        assert!(swim.detector.state_answers.last.is_none(), "it is not kept");
+        assert!(swim.detector.reply_cache.last.is_none(), "it is not kept");
     }
 
     #[test]

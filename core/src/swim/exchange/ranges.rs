@@ -21,7 +21,7 @@ use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SENT};
 
 /// A list with fewer members is sent in full, because that costs less than the additional streams.
-pub(super) const RANGES_FROM: usize = 12;
+pub(super) const MIN_MEMBERS_FOR_RANGES: usize = 12;
 
 /// A message takes no more ranges of members once they have this many bytes.
 const RANGE_BYTES_MAX: usize = 4 << 20;
@@ -53,13 +53,15 @@ fn contents_of<'a>(nodes: impl Iterator<Item = &'a Record>, state: &'a [u8]) -> 
 }
 
 /// Returns true if the profile allows digests. Without repair, a node exchanges states as Serf does.
-pub fn are_on(cx: &Context<'_>) -> bool {
+pub fn are_enabled(cx: &Context<'_>) -> bool {
     !cx.config.profile.behaves_as_serf()
 }
 
 /// Returns true if this node knows enough members for digests to save anything.
 pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
-    are_on(cx) && (members.len() >= RANGES_FROM || members.len() + cx.delegate.unmet().len() >= RANGES_FROM)
+    are_enabled(cx)
+        && (members.len() >= MIN_MEMBERS_FOR_RANGES
+            || members.len() + cx.delegate.unmet().len() >= MIN_MEMBERS_FOR_RANGES)
 }
 
 /// A ping that any node answers, and that tells it nothing about this node.
@@ -90,8 +92,9 @@ pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: 
 }
 
 fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr, round: u32) {
-    let is_read_only = matches!(exchange, Exchange::Look(..));
-    let (me, event_floor) = (Subject::member(&cx.config.facts.name), cx.delegate.event_floor());
+    let is_read_only = matches!(exchange, Exchange::Preview(..));
+    let me = Subject::member(&cx.config.facts.name);
+    let event_floor = cx.delegate.event_floor();
     let expected = List::expected(cx, members);
     let mut contents = expected.contents();
     contents.retain_events(|ltime| ltime >= event_floor);
@@ -130,13 +133,16 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
 pub fn answer(
     cx: &mut Context<'_>,
     members: &Members,
-    asked: &PushPull<'_>,
+    remote: &PushPull<'_>,
     request: &Ranges<'_>,
 ) -> Option<Vec<u8>> {
-    let layout = Layout::of(request).filter(|_| are_on(cx))?;
+    if !are_enabled(cx) {
+        return None;
+    }
+    let layout = Layout::of(request)?;
     let state = cx
         .delegate
-        .local_state(cx.delegate.wants_older_events(asked.user_state));
+        .local_state(cx.delegate.wants_older_events(remote.user_state));
     let mut contents = contents_of(listed(members), &state);
     contents.retain_events(|ltime| ltime >= request.event_floor);
     let summaries = contents.summaries(layout);
@@ -154,7 +160,7 @@ pub fn answer(
         event_floor: cx.delegate.event_floor(),
         ..Ranges::default()
     };
-    Some(encode(contents, asked.join, ranges))
+    Some(encode(contents, remote.join, ranges))
 }
 
 /// Defers the ranges of members that exceed [`RANGE_BYTES_MAX`]. It begins at a random range, so that ranges which never
@@ -210,17 +216,19 @@ impl Request {
     pub fn follow_up(&self, cx: &mut Context<'_>, members: &Members, reply: Option<&Reply<'_>>) {
         let Some(announced) = self.announced else { return };
         let Some(reply) = reply else {
-            return full_list::start(cx, members, &full_list::stand_in(cx, self.to));
+            full_list::start(cx, members, &full_list::placeholder_facts(cx, self.to));
+            return;
         };
         self.push_missing(cx, members, reply, announced);
         if reply.ranges.verdicts.contains(&DEFERRED) && self.round < ROUNDS_MAX {
-            let exchange = Exchange::PushPull(full_list::stand_in(cx, self.to));
+            let exchange = Exchange::PushPull(full_list::placeholder_facts(cx, self.to));
             request_in_round(cx, members, exchange, self.to, self.round + 1);
         }
     }
 
     fn push_missing(&self, cx: &mut Context<'_>, members: &Members, reply: &Reply<'_>, announced: u64) {
-        let (layout, state) = (self.layout, cx.delegate.local_state(false));
+        let layout = self.layout;
+        let state = cx.delegate.local_state(false);
         let mut contents = contents_of(listed(members), &state);
         contents.retain(|subject| reply.ranges.verdicts[layout.range(subject)] == SENT);
         contents.retain_events(|ltime| ltime >= reply.ranges.event_floor);

@@ -38,11 +38,13 @@ pub fn sync(cx: &mut Context<'_>, members: &Members, reason: SyncReason, peer: P
     let Some(peer) = choose(cx, members, peer) else {
         return;
     };
-    let (to, count) = (peer.socket(), cx.syncs.entry(reason).or_default());
+    let to = peer.socket();
+    let count = cx.syncs.entry(reason).or_default();
     *count += 1;
     debug!(target: "memberlist", "Initiating push/pull sync with: {} {to} (reason: {reason:?}, count: {count})", peer.name);
     if !ranges::are_worthwhile(cx, members) {
-        return full_list::start(cx, members, &peer);
+        full_list::start(cx, members, &peer);
+        return;
     }
     let plain = ranges::anonymous_ping(cx.questions.next_seq_no());
     cx.dial(Exchange::Offer(peer), to, plain, cx.config.profile.tcp_timeout);
@@ -55,7 +57,11 @@ fn choose(cx: &mut Context<'_>, members: &Members, peer: Peer<'_>) -> Option<Arc
             let sought = cx.delegate.sought();
             let mut known = members.iter().map(|record| &record.facts).chain(&sought);
             let facts = known.find(|facts| facts.socket() == addr && !cx.is_me(&facts.name));
-            Some(facts.cloned().unwrap_or_else(|| full_list::stand_in(cx, addr)))
+            Some(
+                facts
+                    .cloned()
+                    .unwrap_or_else(|| full_list::placeholder_facts(cx, addr)),
+            )
         }
         Peer::At(_) | Peer::Any => choose(
             cx,

@@ -140,9 +140,9 @@ impl Path {
         result: Result<Option<&StreamMessage<'_>>, Failure>,
     ) {
         match exchange {
-            Exchange::Look(id, to) => match push_pull::state_in(result) {
+            Exchange::Preview(id, to) => match push_pull::state_in(result) {
                 Ok(list) => {
-                    detector.joins.end_look(id, to);
+                    detector.joins.end_preview(id, to);
                     self.address.note_list(cx, detector, (to, false), list);
                     detector.release_joins(cx, self.address.join_mode());
                 }
@@ -217,7 +217,9 @@ impl Path {
             Timer::Join(id) if self.address.needs_port() => {
                 detector.joins.give_up(cx, JoinId(id));
             }
-            Timer::NextLook => detector.joins.look_further(cx, &detector.liveness.view.members),
+            Timer::NextPreview => detector
+                .joins
+                .allow_next_preview(cx, &detector.liveness.view.members),
             Timer::Address => self.address.handle_timer(cx, detector),
             Timer::Dispute(_) => {
                 detector.handle_timer(cx, timer);
