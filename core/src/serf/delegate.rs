@@ -309,9 +309,9 @@ impl Delegate for Serf {
         broadcasts.events.has_due(pace, limit) || broadcasts.queries.has_due(pace, limit)
     }
 
-    fn has_pressing(&self, pace: Pace) -> bool {
+    fn has_priority(&self, pace: Pace) -> bool {
         let limit = sends(&self.cx.config.profile, self.members.len());
-        self.cx.broadcasts.intents.has_pressing(pace, limit)
+        self.cx.broadcasts.intents.has_priority(pace, limit)
     }
 
     fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool {

@@ -121,7 +121,7 @@ pub trait Delegate {
     }
     /// Like [`Delegate::has_due`], for the updates about members that are more than routine.
     #[doc(hidden)]
-    fn has_pressing(&self, _pace: Pace) -> bool {
+    fn has_priority(&self, _pace: Pace) -> bool {
         false
     }
     /// Fills the rest of a packet with broadcasts of the delegate. Returns true if a broadcast did not fit.

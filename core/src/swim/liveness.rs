@@ -83,7 +83,7 @@ impl Liveness {
         if let Recognised::Raised(id, incarnation) = recognised
             && self.raise_incarnation(cx, id, incarnation) == Some(State::Suspect)
         {
-            self.view.mark_pressing(id);
+            self.view.mark_priority(id);
         }
         recognised != Recognised::New
     }
@@ -238,9 +238,9 @@ impl Liveness {
         };
         let is_back = state.is_gone();
         // A restart is routine, unlike a refutation, or a change of tags or address.
-        let is_pressing = matches!(state, State::Suspect | State::Dead) || new_facts.is_some() && !is_back;
+        let is_priority = matches!(state, State::Suspect | State::Dead) || new_facts.is_some() && !is_back;
         if new_facts.is_none() && !is_back {
-            self.view.broadcast_alive(id, is_pressing);
+            self.view.broadcast_alive(id, is_priority);
             return;
         }
         let Some(record) = self.view.members.get_mut(id) else {
@@ -253,9 +253,9 @@ impl Liveness {
         if *known != *facts {
             // The member may return to the facts that it announced before. Messages with these facts must then count
             // as updates.
-            self.view.sender.forget(&known);
+            self.view.sender.forget_alive(&known);
         }
-        self.view.broadcast_alive(id, is_pressing);
+        self.view.broadcast_alive(id, is_priority);
         if is_back {
             if cx.delegate.member_joined(cx.now, &facts, true) {
                 self.returns.begin(cx, &self.view.members, id);
@@ -575,7 +575,7 @@ impl Liveness {
         let queue = &mut self.view.sender.queue;
         let spot = queue.write(Subject::Member(id), None, |out| message.encode(out));
         if gone == State::Dead {
-            queue.mark_pressing(spot);
+            queue.mark_priority(spot);
         }
         let Some(record) = self.view.members.get_mut(id) else {
             return;

@@ -316,7 +316,7 @@ impl Swim {
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.
     pub fn hurry(&mut self, cx: &mut Context<'_>) {
         let view = &mut self.detector.liveness.view;
-        view.sender.hurry(cx, &view.members);
+        view.sender.begin_leave(cx, &view.members);
     }
 
     /// Announces that this node leaves. `token` is reported by [`Swim::take_finished`] when the broadcast has

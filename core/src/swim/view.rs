@@ -137,17 +137,17 @@ impl View {
     }
 
     /// Broadcasts the record of a live member. Call this after the record has changed.
-    pub fn broadcast_alive(&mut self, id: NodeId, is_pressing: bool) {
+    pub fn broadcast_alive(&mut self, id: NodeId, is_priority: bool) {
         self.sender.broadcast_alive(&self.members, id);
-        if is_pressing {
-            self.mark_pressing(id);
+        if is_priority {
+            self.mark_priority(id);
         }
     }
 
-    /// Marks the broadcast about a member as pressing.
-    pub fn mark_pressing(&mut self, id: NodeId) {
+    /// Marks the broadcast about a member as a priority update.
+    pub fn mark_priority(&mut self, id: NodeId) {
         if let Some(spot) = self.sender.queue.spot(Subject::Member(id)) {
-            self.sender.queue.mark_pressing(spot);
+            self.sender.queue.mark_priority(spot);
         }
     }
 

@@ -267,7 +267,7 @@ fn push(cx: &mut Context, node: &str, kind: Kind, message: Vec<u8>, token: Optio
     let subject = (kind != Kind::Prune).then_some(Subject::Node(node));
     let spot = cx.broadcasts.intents.push(subject, message, token);
     if kind != Kind::Join {
-        cx.broadcasts.intents.mark_pressing(spot);
+        cx.broadcasts.intents.mark_priority(spot);
     }
 }
 

@@ -106,7 +106,7 @@ impl Detector {
     /// `relay` is `None` if the message is too long for that.
     pub fn send_through_helper(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
         let View { members, relays, .. } = &self.liveness.view;
-        let Some(helper) = members.find(to).and_then(|id| relays.helper_of(members, id)) else {
+        let Some(helper) = members.find(to).and_then(|id| relays.relay_for(members, id)) else {
             // The message may contain keys.
             return zeroize::Zeroize::zeroize(&mut { relay });
         };
@@ -156,7 +156,7 @@ impl Detector {
         };
         let view = &mut self.liveness.view;
         view.members = members;
-        view.sender.forget_messages(cx.config.seed);
+        view.sender.clear_queue(cx.config.seed);
         cx.timers.wake(cx.now, |_| true);
         spread_first_turns(cx, &mut view.members);
         true

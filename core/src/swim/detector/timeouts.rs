@@ -69,10 +69,10 @@ impl Detector {
 
     /// Sends the next round of gossip. Called once in each gossip interval.
     pub fn tick_gossip(&mut self, cx: &mut Context<'_>) {
-        let is_watching = !self.liveness.suspects.is_empty();
+        let has_suspects = !self.liveness.suspects.is_empty();
         let view = &mut self.liveness.view;
         view.sender
-            .send_round(cx, &mut view.members, &view.relays, is_watching);
+            .send_round(cx, &mut view.members, &view.relays, has_suspects);
     }
 
     /// Starts a push/pull with a random member, unless the repair by digests has made it unnecessary. Called
@@ -81,11 +81,12 @@ impl Detector {
         let view = &mut self.liveness.view;
         let interval = push_pull_interval(cx.config.profile.push_pull_interval, view.members.len());
         cx.timers.set(cx.now + interval, Timer::PushPull);
-        if !view.repair.spares_push_pull(cx) {
+        if !view.repair.skip_push_pull(cx) {
             let crossing = &view.sender.crossing;
             let is_at_site = crossing.is_on() && view.repair.stays_at_site();
-            let fits =
-                |id, record: &Record| record.state == State::Alive && !(is_at_site && crossing.is_abroad(id));
+            let fits = |id, record: &Record| {
+                record.state == State::Alive && !(is_at_site && crossing.is_at_remote_site(id))
+            };
             sync(cx, &view.members, SyncReason::Interval, Peer::Among(&fits));
         }
     }

@@ -25,21 +25,21 @@ use crate::hash::stable_hash;
 use crate::names::IdSet;
 use crate::swim::Context;
 use crate::swim::members::census::Hosts;
-use crate::swim::members::{Facts, Members, NodeId, Record, State};
+use crate::swim::members::{DRAWS_PER_PICK, Facts, Members, NodeId, Record, State};
 use crate::wire::Relay;
 use link::RingLinks;
 
-/// The least number of live hosts of a site whose members watch each other.
-const HOSTS: usize = 3;
+/// The minimum number of live hosts of a site whose members watch each other.
+const MIN_SITE_HOSTS: usize = 3;
 
 /// With more sites, the copies of one sender would be a burst, so broadcasts go everywhere at random.
 const SITES_MAX: usize = 128;
 
 /// The number of received messages that are remembered between two sends.
-const HEARD_MAX: usize = 4096;
+const MAX_RECEIVED_HASHES: usize = 4096;
 
 /// Selects the messages that were not sent yet.
-const NEW: Pace = Pace {
+const FIRST_SEND: Pace = Pace {
     part: Part::Early(Share {
         percent: 100,
         most: 1,
@@ -55,15 +55,15 @@ pub struct Crossing {
     sites: Vec<Arc<Hosts>>,
     links: RingLinks,
     /// The live hosts of this node's site.
-    home: Arc<Hosts>,
+    own_site: Arc<Hosts>,
     /// The live hosts of all other sites.
-    elsewhere: IdSet<Record>,
+    remote_hosts: IdSet<Record>,
     /// The other sites whose hosts do not watch each other. `None` if this site is such a site, or if there is no ring.
     unwatched: Option<Vec<Arc<Hosts>>>,
     /// The hashes of the messages that have arrived since the last send. Any other new message begins here.
-    heard: BTreeSet<u64>,
+    received: BTreeSet<u64>,
     /// True while the network separates this node from some members. Broadcasts then also go everywhere at random.
-    pub is_split: bool,
+    pub is_partitioned: bool,
 }
 
 impl Crossing {
@@ -71,13 +71,13 @@ impl Crossing {
     /// [`Members::sites`] may differ from that at the last call, in ascending order; all members if `own` is new.
     pub(crate) fn update(&mut self, members: &Members, own: &Arc<str>, changed: &[NodeId]) {
         let sites = members.sites();
-        self.home = sites.get(own).cloned().unwrap_or_default();
+        self.own_site = sites.get(own).cloned().unwrap_or_default();
         for &id in changed {
             let is_live = members.get(id).is_some_and(|record| !record.state.is_gone());
-            if is_live && !self.home.ids.contains(&id) {
-                self.elsewhere.insert(id);
+            if is_live && !self.own_site.ids.contains(&id) {
+                self.remote_hosts.insert(id);
             } else {
-                self.elsewhere.remove(id);
+                self.remote_hosts.remove(id);
             }
         }
         let has_ring = sites.contains_key(own) && (2..=SITES_MAX).contains(&sites.len());
@@ -85,30 +85,31 @@ impl Crossing {
         let ring = after.chain(sites.iter().filter(|(name, _)| *name < own));
         let ring: Vec<_> = if has_ring { ring.collect() } else { Vec::new() };
         self.sites = ring.iter().map(|(_, hosts)| Arc::clone(hosts)).collect();
-        let is_large = |name: &str, hosts: &Hosts| !name.is_empty() && hosts.ids.len() >= HOSTS;
+        let is_large = |name: &str, hosts: &Hosts| !name.is_empty() && hosts.ids.len() >= MIN_SITE_HOSTS;
         let small = ring.iter().filter(|(name, hosts)| !is_large(name, hosts));
-        self.unwatched = (has_ring && is_large(own, &self.home))
+        self.unwatched = (has_ring && is_large(own, &self.own_site))
             .then(|| small.map(|(_, hosts)| Arc::clone(hosts)).collect());
         let ends = ring.first().into_iter().chain(ring.iter().skip(1).next_back());
         self.links
-            .update(members, (own, &self.home), ends.copied(), changed);
+            .update(members, (own, &self.own_site), ends.copied(), changed);
     }
 
     /// Returns true if broadcasts stay inside the site after their first send.
     pub fn is_on(&self) -> bool {
-        !self.is_split && !self.sites.is_empty()
+        !self.is_partitioned && !self.sites.is_empty()
     }
 
     /// Returns true if this member is at another site whose hosts watch each other, as those of this site do.
-    pub fn is_abroad(&self, id: NodeId) -> bool {
+    pub fn is_at_remote_site(&self, id: NodeId) -> bool {
         let is_watched = |small: &Vec<Arc<Hosts>>| !small.iter().any(|hosts| hosts.ids.contains(&id));
-        self.elsewhere.contains(id) && self.unwatched.as_ref().is_some_and(is_watched)
+        self.remote_hosts.contains(id) && self.unwatched.as_ref().is_some_and(is_watched)
     }
 
     /// Returns true if a packet to this address may carry broadcasts of the delegate. New messages have to cross
     /// before they go into other packets, because only their first send crosses.
-    pub fn may_tell(&self, cx: &Context<'_>, to: SocketAddr) -> bool {
-        self.sites.is_empty() || (self.is_split || self.home.has_address(to)) && !cx.delegate.has_due(NEW)
+    pub fn may_piggyback(&self, cx: &Context<'_>, to: SocketAddr) -> bool {
+        self.sites.is_empty()
+            || (self.is_partitioned || self.own_site.has_address(to)) && !cx.delegate.has_due(FIRST_SEND)
     }
 
     /// Notes a message of the delegate that has arrived from this address.
@@ -116,17 +117,17 @@ impl Crossing {
         if self.sites.is_empty() {
             return;
         }
-        if self.heard.len() >= HEARD_MAX {
-            self.heard.clear();
+        if self.received.len() >= MAX_RECEIVED_HASHES {
+            self.received.clear();
         }
         let hash = stable_hash([message]);
-        self.heard.insert(hash);
+        self.received.insert(hash);
         self.links.note(from, hash);
     }
 
-    /// Stops repeating the messages of the delegate for which `stays` returns false.
-    pub(crate) fn retain(&mut self, stays: impl Fn(&[u8]) -> bool) {
-        self.links.retain(stays);
+    /// Stops repeating the messages of the delegate for which `keep` returns false.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&[u8]) -> bool) {
+        self.links.retain(keep);
     }
 
     /// Repeats the messages that have not come back over a link. Called when the timer for it fires.
@@ -135,19 +136,19 @@ impl Crossing {
     }
 
     /// Up to `count` random hosts of this node's site that it reaches.
-    pub fn pick_at_home(
+    pub fn pick_at_site(
         &self,
         cx: &mut Context<'_>,
         members: &Members,
         relays: &Relays,
         count: usize,
     ) -> Vec<Arc<Facts>> {
-        let hosts = &self.home.ids;
-        let fits = |id: &NodeId| *id != members.me() && !relays.is_far(*id);
+        let hosts = &self.own_site.ids;
+        let fits = |id: &NodeId| *id != members.me() && !relays.needs_relay(*id);
         // Most hosts usually fit, so a few draws are enough, and the whole site is seldom searched.
         let mut picked = Vec::with_capacity(count);
-        for _ in 0..4 * count {
-            if picked.len() == count || hosts.len() <= 4 * count {
+        for _ in 0..DRAWS_PER_PICK * count {
+            if picked.len() == count || hosts.len() <= DRAWS_PER_PICK * count {
                 break;
             }
             let drawn = hosts.get(cx.rng.random_range(0..hosts.len()));
@@ -166,21 +167,23 @@ impl Crossing {
     }
 
     /// The next `count` hosts of this node's site on the ring of all members.
-    pub fn ring_at_home(&self, members: &mut Members, relays: &Relays, count: usize) -> Vec<Arc<Facts>> {
-        members.neighbours(count, |id| !relays.is_far(id) && !self.elsewhere.contains(id))
+    pub fn ring_at_site(&self, members: &mut Members, relays: &Relays, count: usize) -> Vec<Arc<Facts>> {
+        members.neighbours(count, |id| {
+            !relays.needs_relay(id) && !self.remote_hosts.contains(id)
+        })
     }
 
     /// Makes the first send of each new message: to the next host of this site, as without sites, and to the other
     /// sites that get it from this node. Returns the number of packets, without their copies.
     pub fn send_new(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) -> usize {
-        if self.sites.is_empty() || !cx.delegate.has_due(NEW) {
+        if self.sites.is_empty() || !cx.delegate.has_due(FIRST_SEND) {
             return 0;
         }
-        let next = self.ring_at_home(members, relays, 1);
+        let next = self.ring_at_site(members, relays, 1);
         let mut packets = 0;
-        while cx.delegate.has_due(NEW) {
+        while cx.delegate.has_due(FIRST_SEND) {
             let mut packet = new_packet(cx);
-            cx.delegate.fill(&mut packet, NEW);
+            cx.delegate.fill(&mut packet, FIRST_SEND);
             if packet.is_empty() {
                 break;
             }
@@ -191,25 +194,28 @@ impl Crossing {
                 cx.send(next, packet.finish());
             }
         }
-        self.heard.clear();
+        self.received.clear();
         packets
     }
 
     /// Sends the messages that begin at this node to the sites that have no link to this one.
     fn send_own(&self, cx: &mut Context<'_>, members: &Members, relays: &Relays, packet: &PacketBuilder) {
-        let is_own = |message: &&[u8]| !self.heard.contains(&stable_hash([&message[1..]]));
+        let is_own = |message: &&[u8]| !self.received.contains(&stable_hash([&message[1..]]));
         let own: Vec<&[u8]> = packet.messages().filter(is_own).collect();
-        for (place, hosts) in self.sites.iter().enumerate().filter(|_| !own.is_empty()) {
+        if own.is_empty() {
+            return;
+        }
+        for (place, hosts) in self.sites.iter().enumerate() {
             let Some((id, to)) = pick(cx, members, hosts, None) else {
                 continue;
             };
             if place != 0 && place != self.sites.len() - 1 {
                 send_all(cx, to, &own);
             }
-            // A site that this node cannot reach may be cut off from its neighbours on the ring as well.
-            if let Some(helper) = relays.helper_of(members, id) {
+            // A site that this node cannot reach may be isolated from its neighbours on the ring as well.
+            if let Some(relay) = relays.relay_for(members, id) {
                 let relayed: Vec<Vec<u8>> = own.iter().map(|message| relayed(to, message)).collect();
-                send_all(cx, &helper, &relayed);
+                send_all(cx, &relay, &relayed);
             }
         }
     }

@@ -5,14 +5,14 @@
 //! in [`waves`] as soon as there is an update, the others in gossip [`rounds`]. Pings and acks are filled up with messages,
 //! too.
 
+pub mod alive_cache;
+pub mod compressor;
 pub mod crossing;
-pub mod echoes;
 pub mod packet;
 pub mod queue;
 pub mod relays;
 pub mod repair;
 mod rounds;
-pub mod stretch;
 mod targets;
 pub mod waves;
 
@@ -22,26 +22,26 @@ use super::members::{Facts, Members, NodeId, Record, may_claim};
 use super::{Context, SwimConfig};
 use crate::swim::formulas::retransmit_limit;
 use crate::wire::Words;
+use alive_cache::AliveCache;
+use compressor::Compressor;
 use crossing::Crossing;
-use echoes::Echoes;
 use packet::PacketBuilder;
 use queue::{GossipQueue, Pace, Subject, Token};
-use stretch::Stretch;
 use waves::Waves;
 
 /// In one packet of this number, the broadcasts of the delegate come first. So a storm of membership messages does
 /// not delay them.
-const ABOVE_FIRST_EVERY: u32 = 4;
+const DELEGATE_FIRST_EVERY: u32 = 4;
 
 /// The default number of neighbours on the ring that take turns as one target of each round.
-pub(super) const RING: usize = 4;
+pub(super) const RING_NEIGHBOURS: usize = 4;
 
 /// The layers whose messages go into a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layers {
     Both,
     Swim,
-    Above,
+    Delegate,
 }
 
 /// The result of [`Sender::recognise`].
@@ -59,12 +59,12 @@ pub enum Recognised {
 #[derive(Debug)]
 pub struct Sender {
     pub(super) queue: GossipQueue,
-    pub(super) echoes: Echoes,
+    pub(super) alive_cache: AliveCache,
     pub(super) crossing: Crossing,
-    stretch: Stretch,
+    compressor: Compressor,
     waves: Waves,
     /// True while the time between rounds is shorter, because this node leaves.
-    hurries: bool,
+    is_leaving: bool,
     /// The number of packets that were filled. It determines whether the broadcasts of this layer or those of the
     /// delegate come first in a packet.
     packets: u32,
@@ -74,16 +74,16 @@ impl Sender {
     pub fn new(config: &SwimConfig) -> Sender {
         Sender {
             queue: GossipQueue::new(config.seed),
-            echoes: Echoes::new(config.seed),
+            alive_cache: AliveCache::new(config.seed),
             crossing: Crossing::default(),
-            stretch: Stretch::new(config.compress),
+            compressor: Compressor::new(config.compress),
             waves: Waves::default(),
-            hurries: false,
+            is_leaving: false,
             packets: 0,
         }
     }
 
-    /// Queues a pressing message. It replaces the older message about the same subject. `token` is reported by
+    /// Queues a priority message. It replaces the older message about the same subject. `token` is reported by
     /// [`Sender::take_finished`] when the broadcast has ended.
     pub fn broadcast(
         &mut self,
@@ -92,7 +92,7 @@ impl Sender {
         write: impl FnOnce(&mut Vec<u8>),
     ) {
         let spot = self.queue.write(subject, token, write);
-        self.queue.mark_pressing(spot);
+        self.queue.mark_priority(spot);
     }
 
     /// The tokens of the broadcasts that have ended since the last call.
@@ -101,19 +101,19 @@ impl Sender {
     }
 
     /// Drops all waiting messages.
-    pub fn forget_messages(&mut self, seed: u64) {
+    pub fn clear_queue(&mut self, seed: u64) {
         self.queue = GossipQueue::new(seed);
     }
 
     /// Forgets that an alive message with these facts is known, because the facts are outdated. Such a message is new
     /// again.
-    pub fn forget(&mut self, facts: &Facts) {
-        self.echoes.forget(facts);
+    pub fn forget_alive(&mut self, facts: &Facts) {
+        self.alive_cache.forget(facts);
     }
 
     /// Forgets which alive messages are known. Call this when members were removed from the list.
-    pub fn forget_all(&mut self) {
-        self.echoes.clear();
+    pub fn clear_alive_cache(&mut self) {
+        self.alive_cache.clear();
     }
 
     /// Queues an alive message with a member's record, and remembers it, because peers will send the same
@@ -124,7 +124,7 @@ impl Sender {
         let spot = self
             .queue
             .write(Subject::Member(id), None, |out| message.encode(out));
-        self.echoes.note(self.queue.message(spot), id, spot);
+        self.alive_cache.note(self.queue.message(spot), id, spot);
     }
 
     /// Compares an encoded alive message with the last accepted message about its member. If it is the same,
@@ -133,31 +133,31 @@ impl Sender {
         let Some((words, incarnation)) = Words::split(message) else {
             return Recognised::New;
         };
-        let Some(echo) = self.echoes.find_mut(&words) else {
+        let Some(cached) = self.alive_cache.find_mut(&words) else {
             return Recognised::New;
         };
-        if incarnation < echo.incarnation {
+        if incarnation < cached.incarnation {
             return Recognised::Repeated;
         }
-        if incarnation == echo.incarnation {
+        if incarnation == cached.incarnation {
             let profile = &cx.config.profile;
             let limit = || retransmit_limit(profile.retransmit_mult, members.len());
-            self.queue.spare_at(&mut echo.spot, limit, profile.gossip_least);
+            self.queue.spare_at(&mut cached.spot, limit, profile.gossip_least);
             return Recognised::Repeated;
         }
         // The message must be decoded if its member is gone, or if its incarnation is too high.
-        let is_plain = |record: &Record| {
+        let only_raises_incarnation = |record: &Record| {
             incarnation > record.incarnation
                 && !record.state.is_gone()
                 && may_claim(record.incarnation, incarnation)
         };
-        let id = echo.id;
-        if !members.get(id).is_some_and(is_plain) {
+        let id = cached.id;
+        if !members.get(id).is_some_and(only_raises_incarnation) {
             return Recognised::New;
         }
         let write = |out: &mut Vec<u8>| words.write(incarnation, out);
-        echo.spot = self.queue.rewrite(echo.spot, Subject::Member(id), write);
-        echo.incarnation = incarnation;
+        cached.spot = self.queue.rewrite(cached.spot, Subject::Member(id), write);
+        cached.incarnation = incarnation;
         Recognised::Raised(id, incarnation)
     }
 
@@ -194,8 +194,8 @@ impl Sender {
     ) {
         let mut packet = PacketBuilder::new(cx.config.profile.udp_buffer_size, cx.config.overhead);
         packet.push_base(write);
-        let part = self.waves.part_beside(cx, members);
-        let layers = if self.crossing.may_tell(cx, to) {
+        let part = self.waves.part_outside_waves(cx, members);
+        let layers = if self.crossing.may_piggyback(cx, to) {
             Layers::Both
         } else {
             Layers::Swim
@@ -223,15 +223,15 @@ impl Sender {
         match layers {
             Layers::Both => {}
             Layers::Swim => return self.queue.fill(packet, limit, pace),
-            Layers::Above => return cx.delegate.fill(packet, pace),
+            Layers::Delegate => return cx.delegate.fill(packet, pace),
         }
         self.packets = self.packets.wrapping_add(1);
-        if self.packets.is_multiple_of(ABOVE_FIRST_EVERY) {
-            let is_short = cx.delegate.fill(packet, pace);
-            self.queue.fill(packet, limit, pace) | is_short
+        if self.packets.is_multiple_of(DELEGATE_FIRST_EVERY) {
+            let has_backlog = cx.delegate.fill(packet, pace);
+            self.queue.fill(packet, limit, pace) | has_backlog
         } else {
-            let is_short = self.queue.fill(packet, limit, pace);
-            cx.delegate.fill(packet, pace) | is_short
+            let has_backlog = self.queue.fill(packet, limit, pace);
+            cx.delegate.fill(packet, pace) | has_backlog
         }
     }
 }

@@ -1,19 +1,19 @@
 //! Builds one datagram from several messages within a fixed number of bytes.
 
 /// The number of bytes in front of a compound: its type and the number of messages.
-const COMPOUND_HEADER: usize = 2;
+const COMPOUND_HEADER_BYTES: usize = 2;
 /// The number of bytes that a compound adds for each message: its length.
-const COMPOUND_ENTRY: usize = 2;
+const COMPOUND_ENTRY_BYTES: usize = 2;
 /// The number of bytes that a checksum adds to some packets (docs/internals/protocol.md#a6-crc).
-const CRC_FRAME: usize = 5;
+const CRC_FRAME_BYTES: usize = 5;
 /// The highest number of messages in a compound, which stores the number in one byte.
-const COMPOUND_MAX: usize = 255;
+const MAX_COMPOUND_MESSAGES: usize = 255;
 /// The number of message lengths for which memory is allocated at first.
-const LENGTHS: usize = 32;
+const INITIAL_MESSAGE_CAPACITY: usize = 32;
 /// The length of the longest header of a compound. This much room is left in front of the messages.
-const HEAD: usize = COMPOUND_HEADER + COMPOUND_ENTRY * COMPOUND_MAX;
+const MAX_HEADER_BYTES: usize = COMPOUND_HEADER_BYTES + COMPOUND_ENTRY_BYTES * MAX_COMPOUND_MESSAGES;
 /// The type byte of a compound.
-const COMPOUND: u8 = 7;
+const COMPOUND_TYPE: u8 = 7;
 
 /// A datagram under construction.
 ///
@@ -33,12 +33,12 @@ pub struct PacketBuilder {
 impl PacketBuilder {
     /// Starts a packet of at most `size` bytes on the wire. Label and encryption take `overhead` of them.
     pub fn new(size: usize, overhead: usize) -> Self {
-        let budget = size.saturating_sub(overhead + CRC_FRAME + COMPOUND_HEADER);
-        let mut bytes = Vec::with_capacity(HEAD + budget);
-        bytes.resize(HEAD, 0);
+        let budget = size.saturating_sub(overhead + CRC_FRAME_BYTES + COMPOUND_HEADER_BYTES);
+        let mut bytes = Vec::with_capacity(MAX_HEADER_BYTES + budget);
+        bytes.resize(MAX_HEADER_BYTES, 0);
         PacketBuilder {
             bytes,
-            lengths: Vec::with_capacity(LENGTHS),
+            lengths: Vec::with_capacity(INITIAL_MESSAGE_CAPACITY),
             budget,
             room: budget,
         }
@@ -55,11 +55,11 @@ impl PacketBuilder {
 
     /// The length of the longest message that still fits.
     pub fn remaining(&self) -> usize {
-        if self.lengths.len() >= COMPOUND_MAX {
+        if self.lengths.len() >= MAX_COMPOUND_MESSAGES {
             return 0;
         }
         self.room
-            .saturating_sub(self.used() + COMPOUND_ENTRY)
+            .saturating_sub(self.used() + COMPOUND_ENTRY_BYTES)
             .min(self.whole())
     }
 
@@ -68,14 +68,14 @@ impl PacketBuilder {
         if length > self.whole() {
             return 0;
         }
-        let places = COMPOUND_MAX.saturating_sub(self.lengths.len());
+        let places = MAX_COMPOUND_MESSAGES.saturating_sub(self.lengths.len());
         let room = self.room.saturating_sub(self.used());
-        places.min(room / (length + COMPOUND_ENTRY))
+        places.min(room / (length + COMPOUND_ENTRY_BYTES))
     }
 
     /// The number of bytes that the messages and their lengths take so far.
     pub fn used(&self) -> usize {
-        self.bytes.len() - HEAD + COMPOUND_ENTRY * self.lengths.len()
+        self.bytes.len() - MAX_HEADER_BYTES + COMPOUND_ENTRY_BYTES * self.lengths.len()
     }
 
     /// The number of packets that the messages would fill without compression, roughly.
@@ -85,7 +85,7 @@ impl PacketBuilder {
 
     /// The length of the longest message that fits into an empty packet.
     pub fn whole(&self) -> usize {
-        self.budget.saturating_sub(COMPOUND_ENTRY)
+        self.budget.saturating_sub(COMPOUND_ENTRY_BYTES)
     }
 
     /// Adds the message for which the packet is built, even if it is too long.
@@ -107,7 +107,7 @@ impl PacketBuilder {
 
     /// The messages so far.
     pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = &self.bytes[HEAD..];
+        let mut rest = &self.bytes[MAX_HEADER_BYTES..];
         self.lengths.iter().map(move |&length| {
             let (message, behind) = rest.split_at(usize::from(length));
             rest = behind;
@@ -127,15 +127,15 @@ impl PacketBuilder {
 
     /// The largest allowed length of the finished packet, before encryption and after compression.
     pub fn limit(&self) -> usize {
-        self.budget + COMPOUND_HEADER
+        self.budget + COMPOUND_HEADER_BYTES
     }
 
     /// Splits the packet into two, each with half of the messages.
     pub fn split(mut self) -> (PacketBuilder, PacketBuilder) {
         let lengths = self.lengths.split_off(self.lengths.len() / 2);
         let first: usize = self.lengths.iter().map(|&length| usize::from(length)).sum();
-        let mut bytes = vec![0; HEAD];
-        bytes.extend(self.bytes.drain(HEAD + first..));
+        let mut bytes = vec![0; MAX_HEADER_BYTES];
+        bytes.extend(self.bytes.drain(MAX_HEADER_BYTES + first..));
         let second = PacketBuilder {
             bytes,
             lengths,
@@ -146,25 +146,25 @@ impl PacketBuilder {
 
     /// The finished packet: a single message as it is, or a compound of several messages.
     pub fn plain(&mut self) -> &[u8] {
-        let start = self.write_head();
+        let start = self.write_header();
         &self.bytes[start..]
     }
 
     /// The finished packet as a vector.
     pub fn finish(mut self) -> Vec<u8> {
-        let start = self.write_head();
+        let start = self.write_header();
         self.bytes.drain(..start);
         self.bytes
     }
 
     /// Writes the header of a compound right before its messages. Returns the place where the packet begins.
-    fn write_head(&mut self) -> usize {
+    fn write_header(&mut self) -> usize {
         if self.lengths.len() < 2 {
-            return HEAD;
+            return MAX_HEADER_BYTES;
         }
-        let start = HEAD - COMPOUND_HEADER - COMPOUND_ENTRY * self.lengths.len();
-        let (head, lengths) = self.bytes[start..HEAD].split_at_mut(COMPOUND_HEADER);
-        head.copy_from_slice(&[COMPOUND, self.lengths.len() as u8]);
+        let start = MAX_HEADER_BYTES - COMPOUND_HEADER_BYTES - COMPOUND_ENTRY_BYTES * self.lengths.len();
+        let (head, lengths) = self.bytes[start..MAX_HEADER_BYTES].split_at_mut(COMPOUND_HEADER_BYTES);
+        head.copy_from_slice(&[COMPOUND_TYPE, self.lengths.len() as u8]);
         for (place, length) in lengths.as_chunks_mut().0.iter_mut().zip(&self.lengths) {
             *place = length.to_be_bytes();
         }
@@ -185,7 +185,7 @@ mod tests {
             assert!(!packet.push(&vec![2; rest + 1]));
             assert!(packet.push(&vec![2; rest]));
             assert!(!packet.push(&[3]));
-            assert_eq!(packet.finish().len() + overhead + CRC_FRAME, 1400);
+            assert_eq!(packet.finish().len() + overhead + CRC_FRAME_BYTES, 1400);
         }
     }
 

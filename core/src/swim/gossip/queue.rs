@@ -18,7 +18,7 @@ use crate::swim::members::NodeId;
 const KEEP_SLOTS: usize = 64;
 
 /// The usual length of a message about a member. Most of these messages are not longer than that.
-const USUAL_LEN: usize = 96;
+const TYPICAL_MESSAGE_BYTES: usize = 96;
 
 /// The subject of a broadcast. A newer message about the same subject replaces the older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,8 +94,8 @@ pub struct Lane {
     pub lanes: u32,
     /// The number of this target, counted from 0.
     pub lane: u32,
-    /// If several nodes take turns as this target: the number of the present node, counted from 0, and the
-    /// number of all these nodes. `None` if the target is a single node.
+    /// If several nodes take turns as this target: the number of the current node, counted from 0, and the number of
+    /// all these nodes. `None` if the target is a single node.
     pub turn: Option<(u32, u32)>,
 }
 
@@ -140,7 +140,8 @@ impl Share {
 impl Lane {
     /// Returns true if the next send of a message goes to this target, after `transmits` sends.
     fn takes(self, transmits: u32) -> bool {
-        let (turn, lane) = (transmits / self.lanes, transmits % self.lanes);
+        let turn = transmits / self.lanes;
+        let lane = transmits % self.lanes;
         lane == self.lane && self.turn.is_none_or(|(which, of)| turn % of == which)
     }
 }
@@ -190,7 +191,7 @@ struct Item {
     number: u64,
     transmits: u32,
     /// The number of sends that copies from other members have saved.
-    spared: u32,
+    saved_sends: u32,
 }
 
 impl Item {
@@ -201,7 +202,7 @@ impl Item {
 
     /// The number of times that the message has to be sent.
     fn limit(&self, limit: u32) -> u32 {
-        limit.saturating_sub(self.spared)
+        limit.saturating_sub(self.saved_sends)
     }
 
     fn rank(&self) -> Rank {
@@ -224,9 +225,9 @@ pub struct GossipQueue {
     pushed: u64,
     finished: Vec<Token>,
     /// Memory for the next message, taken from the last message that was replaced.
-    room: Vec<u8>,
-    /// The newest pressing message. It stands for the older ones, which share its packets.
-    pressing: Option<Spot>,
+    recycled_buffer: Vec<u8>,
+    /// The newest priority message. It stands for the older ones, which share its packets.
+    priority: Option<Spot>,
 }
 
 impl GossipQueue {
@@ -281,13 +282,13 @@ impl GossipQueue {
             token,
             number: self.pushed,
             transmits: 0,
-            spared: 0,
+            saved_sends: 0,
         };
         self.order.entry(item.rank()).or_default().push_front(slot);
         if let Some(mut replaced) = self.slots[slot as usize].replace(item) {
             self.finished.extend(replaced.token);
             replaced.bytes.clear();
-            self.room = replaced.bytes;
+            self.recycled_buffer = replaced.bytes;
         }
         if let (None, Some(subject)) = (known, subject) {
             let slots = &self.slots;
@@ -308,13 +309,13 @@ impl GossipQueue {
         token: Option<Token>,
         write: impl FnOnce(&mut Vec<u8>),
     ) -> Spot {
-        let bytes = self.written(write);
+        let bytes = self.encode(write);
         self.push(Some(subject), bytes, token)
     }
 
     /// Like [`GossipQueue::write`], but faster if the last message about this subject is still at `spot`.
     pub fn rewrite(&mut self, spot: Spot, subject: Subject<'_>, write: impl FnOnce(&mut Vec<u8>)) -> Spot {
-        let bytes = self.written(write);
+        let bytes = self.encode(write);
         let hash = self.hash(subject);
         let waits = self.slots.get(spot.slot as usize).and_then(Option::as_ref);
         let known = match waits {
@@ -325,9 +326,9 @@ impl GossipQueue {
     }
 
     /// Encodes a message into the memory of the last message that was replaced.
-    fn written(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-        let mut bytes = std::mem::take(&mut self.room);
-        bytes.reserve(USUAL_LEN);
+    fn encode(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+        let mut bytes = std::mem::take(&mut self.recycled_buffer);
+        bytes.reserve(TYPICAL_MESSAGE_BYTES);
         write(&mut bytes);
         bytes
     }
@@ -335,8 +336,8 @@ impl GossipQueue {
     /// Protects the waiting message about this subject: no later message replaces it.
     pub fn detach(&mut self, subject: Subject<'_>) {
         let subject = self.hash(subject);
-        let is_it = |&slot: &u32| subject_in(&self.slots, slot) == Some(subject);
-        if let Ok(entry) = self.by_subject.find_entry(subject, is_it) {
+        let is_match = |&slot: &u32| subject_in(&self.slots, slot) == Some(subject);
+        if let Ok(entry) = self.by_subject.find_entry(subject, is_match) {
             let (slot, _) = entry.remove();
             if let Some(item) = &mut self.slots[slot as usize] {
                 item.subject = None;
@@ -361,8 +362,8 @@ impl GossipQueue {
     }
 
     /// Marks a waiting message as more than routine (docs/internals/membership.md#eager-gossip).
-    pub(crate) fn mark_pressing(&mut self, spot: Spot) {
-        self.pressing = Some(spot);
+    pub(crate) fn mark_priority(&mut self, spot: Spot) {
+        self.priority = Some(spot);
     }
 
     /// The place of the waiting message about this subject.
@@ -372,9 +373,9 @@ impl GossipQueue {
         Some(Spot { slot, number })
     }
 
-    /// Like [`GossipQueue::has_due`], for pressing messages.
-    pub(crate) fn has_pressing(&self, pace: Pace, limit: u32) -> bool {
-        let item = self.pressing.and_then(|spot| self.item(spot));
+    /// Like [`GossipQueue::has_due`], for priority messages.
+    pub(crate) fn has_priority(&self, pace: Pace, limit: u32) -> bool {
+        let item = self.priority.and_then(|spot| self.item(spot));
         item.is_some_and(|item| item.transmits < pace.sends(limit))
     }
 
@@ -382,13 +383,13 @@ impl GossipQueue {
     /// is removed. Returns true if a message did not fit that would fit into the next packet.
     pub fn fill(&mut self, packet: &mut PacketBuilder, limit: u32, pace: Pace) -> bool {
         self.drop_longer(packet.whole());
-        let (packed, is_short) = self.pack(packet, limit, pace);
+        let (packed, has_backlog) = self.pack(packet, limit, pace);
         // The last runs are handled first: messages that leave a run may join another run of this packet.
         for &(rank, count) in packed.iter().rev() {
             self.advance(rank, count, limit);
         }
-        self.release();
-        is_short
+        self.shrink_if_empty();
+        has_backlog
     }
 
     /// Drops messages that are too long for any packet, such as a very long user event. Push/pulls spread
@@ -402,9 +403,9 @@ impl GossipQueue {
         }
     }
 
-    /// Lowers the number of sends of a message, because another member sends the message about this subject
-    /// as well ([`spares`]). At least `least` sends are left. A message with a token is sent as often as the
-    /// limit says.
+    /// Lowers the number of sends of a message, because another member sends the message about this subject as well
+    /// ([`sends_saved_per_duplicate`]). At least `least` sends are left. A message with a token is sent as often as
+    /// the limit says.
     pub fn spare(&mut self, subject: Subject<'_>, limit: u32, least: usize, is_same: impl Fn(&[u8]) -> bool) {
         let subject = self.hash(subject);
         if let Some(slot) = self.find(subject) {
@@ -419,29 +420,30 @@ impl GossipQueue {
         }
     }
 
-    /// Lowers the number of sends of the message in this slot, if `is_it` returns true for it. Returns true
+    /// Lowers the number of sends of the message in this slot, if `is_match` returns true for it. Returns true
     /// if another copy may save more sends.
-    fn spare_if(&mut self, slot: u32, limit: u32, least: usize, is_it: impl Fn(&Item) -> bool) -> bool {
+    fn spare_if(&mut self, slot: u32, limit: u32, least: usize, is_match: impl Fn(&Item) -> bool) -> bool {
         let Some(Some(item)) = self.slots.get_mut(slot as usize) else {
             return false;
         };
         let least = u32::try_from(least).unwrap_or(u32::MAX);
-        let spared = (item.spared + spares(limit, least)).min(limit.saturating_sub(least));
-        if item.token.is_some() || spared <= item.spared || !is_it(item) {
+        let saved_sends =
+            (item.saved_sends + sends_saved_per_duplicate(limit, least)).min(limit.saturating_sub(least));
+        if item.token.is_some() || saved_sends <= item.saved_sends || !is_match(item) {
             return false;
         }
-        item.spared = spared;
+        item.saved_sends = saved_sends;
         if item.is_done(limit) {
             self.unlink(slot);
             self.retire(slot);
-            self.release();
+            self.shrink_if_empty();
             return false;
         }
         true
     }
 
     /// Frees the memory of a long queue when it is empty.
-    fn release(&mut self) {
+    fn shrink_if_empty(&mut self) {
         if self.order.is_empty() && self.slots.capacity() > KEEP_SLOTS {
             self.slots = Vec::new();
             self.free = Vec::new();
@@ -462,7 +464,7 @@ impl GossipQueue {
             self.retire(slot);
             dropped += 1;
         }
-        self.release();
+        self.shrink_if_empty();
         dropped
     }
 
@@ -477,7 +479,7 @@ impl GossipQueue {
                 self.retire(slot);
             }
         }
-        self.release();
+        self.shrink_if_empty();
     }
 
     /// The tokens of the broadcasts that have ended since the last call.
@@ -491,7 +493,8 @@ impl GossipQueue {
     /// These are always the first messages of the run. The second result is true if a message did not fit.
     fn pack(&self, packet: &mut PacketBuilder, limit: u32, pace: Pace) -> (Vec<(Rank, usize)>, bool) {
         let most = pace.sends(limit);
-        let (mut packed, mut is_short) = (Vec::new(), false);
+        let mut packed = Vec::new();
+        let mut has_backlog = false;
         let mut from = Rank::new(0, packet.remaining());
         // Each new range begins after messages that are too long, or that go to another target. There is at
         // most one range for each packed message, and two for each number of sends, which the limit keeps
@@ -515,12 +518,12 @@ impl GossipQueue {
                     packed.push((rank, count));
                 }
                 if count < run.len() {
-                    is_short = true;
+                    has_backlog = true;
                     from = Rank::new(rank.transmits(), packet.remaining());
                     continue 'ranges;
                 }
             }
-            return (packed, is_short);
+            return (packed, has_backlog);
         }
     }
 
@@ -549,7 +552,9 @@ impl GossipQueue {
             return;
         }
         match self.order.entry(rank.after_sending()) {
-            btree_map::Entry::Vacant(next) => drop(next.insert(sent)),
+            btree_map::Entry::Vacant(next) => {
+                next.insert(sent);
+            }
             btree_map::Entry::Occupied(next) => merge(&self.slots, next.into_mut(), sent),
         }
     }
@@ -560,7 +565,7 @@ impl GossipQueue {
             return;
         };
         if let btree_map::Entry::Occupied(mut run) = self.order.entry(item.rank()) {
-            // The member with the oldest news is often the first to have news again.
+            // The member with the oldest update is often the first to have another.
             if run.get().back() == Some(&slot) {
                 run.get_mut().pop_back();
             } else {
@@ -583,8 +588,8 @@ impl GossipQueue {
     }
 
     fn find(&self, subject: u64) -> Option<u32> {
-        let is_it = |&slot: &u32| subject_in(&self.slots, slot) == Some(subject);
-        self.by_subject.find(subject, is_it).copied()
+        let is_match = |&slot: &u32| subject_in(&self.slots, slot) == Some(subject);
+        self.by_subject.find(subject, is_match).copied()
     }
 
     fn free_slot(&mut self) -> u32 {
@@ -609,16 +614,16 @@ impl GossipQueue {
     }
 }
 
-/// The default for the least number of times that an update about a member is sent, even if other members pass it on as
-/// well.
+/// The default for the minimum number of times that an update about a member is sent, even if other members pass it
+/// on as well.
 pub const LEAST: usize = 4;
 
 /// The number of a message's `limit` sends that a copy from another member saves; none if `least` is 0.
 ///
-/// On average a member receives as many copies as it sends. So it sends `limit / (1 + spares)` times. With a
-/// `least` of 4, this is 6 times from 100 members on, and 5 times from 1,000 on. Among fewer than 100
-/// members, each sends all 8 times: there is little to save, and no message has to wait for a repair.
-fn spares(limit: u32, least: u32) -> u32 {
+/// On average a member receives as many copies as it sends. So it sends `limit / (1 + saved)` times. With a `least`
+/// of 4, this is 6 times from 100 members on, and 5 times from 1,000 on. Among fewer than 100 members, each sends all
+/// 8 times: there is little to save, and no message has to wait for a repair.
+fn sends_saved_per_duplicate(limit: u32, least: u32) -> u32 {
     limit.checked_div(least).unwrap_or_default().saturating_sub(2)
 }
 
@@ -626,7 +631,8 @@ fn spares(limit: u32, least: u32) -> u32 {
 fn merge(slots: &[Option<Item>], run: &mut Run, mut sent: Run) {
     let number = |slot: Option<&u32>| slot.map(|&slot| number_in(slots, slot));
     if number(sent.front()) < number(run.back()) {
-        return run.append(&mut sent);
+        run.append(&mut sent);
+        return;
     }
     for slot in sent {
         run.insert(place_in(slots, run, number_in(slots, slot)), slot);

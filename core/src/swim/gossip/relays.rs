@@ -13,18 +13,18 @@ use crate::swim::members::{Facts, Members, NodeId, Record, State};
 pub struct Relays {
     /// For each member that did not answer this node itself: the member that reached it last.
     reached_by: BTreeMap<NodeId, NodeId>,
-    /// The members that this node reaches itself. If the network is split, only answers since the split
+    /// The members that this node reaches itself. If the network is partitioned, only answers since the partition
     /// count, and two missed probes in a row remove a member.
-    near: IdSet<Record>,
+    direct: IdSet<Record>,
     /// The members that did not answer the last direct ping of a probe.
     silent: IdSet<Record>,
     /// The last member that has reached another member for this node.
-    last: Option<NodeId>,
+    last_relay: Option<NodeId>,
     /// The last eight probes, the newest in the lowest bit. A set bit means that the answer came through
     /// another member.
-    helped: u8,
+    relayed_history: u8,
     /// True if the network seems to separate this node from some of the members.
-    is_split: bool,
+    is_partitioned: bool,
 }
 
 /// The path on which a member has answered a probe.
@@ -35,9 +35,9 @@ pub enum AckPath {
     Relayed(NodeId),
 }
 
-/// If this number of the last eight probes was answered through other members, the network is split. A single
+/// If this number of the last eight probes was answered through other members, the network is partitioned. A single
 /// such answer may only mean that a packet was lost.
-const SPLIT: u32 = 2;
+const PARTITION_RELAYED_ACKS: u32 = 2;
 
 impl Relays {
     /// Selects the members to ask for an indirect ping of `target`.
@@ -46,16 +46,17 @@ impl Relays {
     /// last reached any other member for this node: if a single host connects two networks, only that host
     /// can help. The others are random, but members that were silent themselves come last.
     pub fn pick(&self, cx: &mut Context<'_>, members: &Members, target: NodeId) -> Vec<Arc<Facts>> {
-        let (count, me) = (cx.config.profile.indirect_checks, members.me());
+        let count = cx.config.profile.indirect_checks;
+        let me = members.me();
         let fits = |id: NodeId, record: &Record| id != target && id != me && record.state == State::Alive;
-        let known = self.reached_by.get(&target).copied().or(self.last);
+        let known = self.reached_by.get(&target).copied().or(self.last_relay);
         let first = known.and_then(|id| Some((id, members.get(id).filter(|record| fits(id, record))?)));
         let mut relays = Vec::with_capacity(count);
-        relays.extend(
-            first
-                .filter(|_| count > 0)
-                .map(|(_, record)| Arc::clone(&record.facts)),
-        );
+        if count > 0
+            && let Some((_, record)) = first
+        {
+            relays.push(Arc::clone(&record.facts));
+        }
         for is_silent in [false, true] {
             let is_first = |id| first.is_some_and(|(first, _)| first == id);
             let fits = |id, record: &Record| {
@@ -71,42 +72,42 @@ impl Relays {
         self.silent.insert(target);
     }
 
-    /// Call this when the target of a probe has answered. `from` is the address of the answer: the target's
-    /// own, or that of one of the `asked` members. `is_near` tells whether the target has also answered over
-    /// a stream. Then packets were lost, and the network is not split. Returns the path, if it is known.
+    /// Call this when the target of a probe has answered. `from` is the address of the answer: the target's own, or
+    /// that of one of the `asked` members. `has_stream_ack` tells whether the target has also answered over a stream.
+    /// Then packets were lost, and the network is not partitioned. Returns the path, if it is known.
     pub fn note_answer(
         &mut self,
         members: &Members,
-        target: (NodeId, &Facts),
+        (target, facts): (NodeId, &Facts),
         asked: &[Arc<Facts>],
         from: SocketAddr,
-        is_near: bool,
+        has_stream_ack: bool,
     ) -> Option<AckPath> {
         let relay = asked.iter().find(|peer| peer.socket() == from);
         if let Some(relay) = relay.and_then(|peer| members.find(&peer.name)) {
-            let missed_before = self.reached_by.insert(target.0, relay).is_some();
-            self.last = Some(relay);
-            if is_near {
-                self.near.insert(target.0);
-                self.helped <<= 1;
+            let missed_before = self.reached_by.insert(target, relay).is_some();
+            self.last_relay = Some(relay);
+            if has_stream_ack {
+                self.direct.insert(target);
+                self.relayed_history <<= 1;
                 return Some(AckPath::Direct);
             }
             if missed_before {
-                self.near.remove(target.0);
+                self.direct.remove(target);
             }
-            self.helped = self.helped << 1 | 1;
-            if !self.is_split && self.helped.count_ones() >= SPLIT {
-                self.is_split = true;
-                // Members in `near` must answer again to show that this node still reaches them.
-                self.near = IdSet::default();
+            self.relayed_history = self.relayed_history << 1 | 1;
+            if !self.is_partitioned && self.relayed_history.count_ones() >= PARTITION_RELAYED_ACKS {
+                self.is_partitioned = true;
+                // Members in `direct` must answer again to show that this node still reaches them.
+                self.direct = IdSet::default();
             }
             Some(AckPath::Relayed(relay))
-        } else if from == target.1.socket() {
-            self.reached_by.remove(&target.0);
-            self.near.insert(target.0);
-            self.silent.remove(target.0);
-            self.helped <<= 1;
-            self.is_split &= !self.reached_by.is_empty();
+        } else if from == facts.socket() {
+            self.reached_by.remove(&target);
+            self.direct.insert(target);
+            self.silent.remove(target);
+            self.relayed_history <<= 1;
+            self.is_partitioned &= !self.reached_by.is_empty();
             Some(AckPath::Direct)
         } else {
             None
@@ -117,7 +118,7 @@ impl Relays {
     pub fn note_dead_link(&mut self, hosts: impl Iterator<Item = NodeId>, relay: NodeId) {
         for host in hosts.filter(|&host| host != relay) {
             self.reached_by.insert(host, relay);
-            self.near.remove(host);
+            self.direct.remove(host);
         }
     }
 
@@ -127,26 +128,29 @@ impl Relays {
             self.reached_by.remove(&host);
             self.silent.remove(host);
         }
-        self.is_split &= !self.reached_by.is_empty();
+        self.is_partitioned &= !self.reached_by.is_empty();
     }
 
-    /// Returns true if this node reaches a member only through other members. A single lost packet does not
-    /// count, unless the network is split.
-    pub fn is_far(&self, id: NodeId) -> bool {
-        self.reached_by.contains_key(&id) && !self.near.contains(id)
+    /// Returns true if this node reaches a member only through other members. A single lost packet does not count,
+    /// unless the network is partitioned.
+    pub fn needs_relay(&self, id: NodeId) -> bool {
+        self.reached_by.contains_key(&id) && !self.direct.contains(id)
     }
 
-    /// The member through which this node reaches the other part of a split network.
+    /// The member through which this node reaches the other part of a partitioned network.
     pub fn bridge(&self, members: &Members) -> Option<Arc<Facts>> {
-        living(members, self.last.filter(|_| self.is_split)?)
+        if !self.is_partitioned {
+            return None;
+        }
+        facts_if_alive(members, self.last_relay?)
     }
 
     /// The member that can pass on messages for `id`, if this node may not reach `id` itself. Before the
     /// first probe of a member, this is the bridge.
-    pub fn helper_of(&self, members: &Members, id: NodeId) -> Option<Arc<Facts>> {
+    pub fn relay_for(&self, members: &Members, id: NodeId) -> Option<Arc<Facts>> {
         match self.reached_by.get(&id) {
-            Some(&relay) => living(members, relay),
-            None if self.near.contains(id) || id == members.me() => None,
+            Some(&relay) => facts_if_alive(members, relay),
+            None if self.direct.contains(id) || id == members.me() => None,
             None => self
                 .bridge(members)
                 .filter(|bridge| members.find(&bridge.name) != Some(id)),
@@ -157,16 +161,18 @@ impl Relays {
     pub fn forget_unlisted(&mut self, members: &Members) {
         let is_listed = |id: &NodeId| members.get(*id).is_some();
         self.reached_by.retain(|target, _| is_listed(target));
-        for ids in [&mut self.near, &mut self.silent] {
+        for ids in [&mut self.direct, &mut self.silent] {
             let unlisted: Vec<NodeId> = ids.iter().filter(|id| !is_listed(id)).collect();
-            unlisted.into_iter().for_each(|id| ids.remove(id));
+            for id in unlisted {
+                ids.remove(id);
+            }
         }
-        self.last = self.last.filter(is_listed);
+        self.last_relay = self.last_relay.filter(is_listed);
     }
 }
 
 /// The facts of this member, if it is alive.
-fn living(members: &Members, id: NodeId) -> Option<Arc<Facts>> {
+fn facts_if_alive(members: &Members, id: NodeId) -> Option<Arc<Facts>> {
     let record = members.get(id).filter(|record| record.state == State::Alive);
     record.map(|record| Arc::clone(&record.facts))
 }
@@ -185,8 +191,8 @@ mod tests {
         let old = swim.members().find("b").expect("a member");
         let view = &mut swim.detector.liveness.view;
         view.relays.note_silence(old);
-        view.relays.near.insert(old);
-        view.relays.last = Some(old);
+        view.relays.direct.insert(old);
+        view.relays.last_relay = Some(old);
         view.members.retain(|record| *record.facts.name != *"b");
         view.relays.forget_unlisted(&view.members);
         swim.detector
@@ -197,8 +203,8 @@ mod tests {
         let relays = &swim.detector.liveness.view.relays;
         let inherited = (
             relays.silent.contains(new),
-            relays.near.contains(new),
-            relays.last,
+            relays.direct.contains(new),
+            relays.last_relay,
         );
         assert_eq!(inherited, (false, false, None));
     }

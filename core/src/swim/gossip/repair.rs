@@ -10,40 +10,40 @@ use crate::swim::members::Members;
 use crate::time::Time;
 use crate::timers::Backoff;
 
-/// The least pause between two push/pulls with members whose digest differs. Above 32 members it grows like
-/// the interval of push/pulls. It doubles while these exchanges do not help.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum pause between two push/pulls with members whose digest differs. Above 32 members it grows like the
+/// interval of push/pulls. It doubles while these exchanges do not help.
+pub const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While all probed members agree, one of this number of push/pulls takes place.
-pub const THINNING: usize = 4;
+pub const PUSH_PULL_THINNING: usize = 4;
 
-/// The number of acks in a row that must agree before a push/pull is left out.
-const AGREEING: u32 = 3;
+/// The number of acks in a row that must agree before a push/pull is skipped.
+const MIN_AGREEING_ACKS: u32 = 3;
 
 /// While all acks agree, only one of this number of push/pulls may go to another site.
-const FAR_PUSH_PULLS: u32 = 4;
+const REMOTE_PUSH_PULL_EVERY: u32 = 4;
 
 /// The length of the members' digest in bytes. The digest of the delegate follows.
-const MEMBERS_DIGEST: usize = 4;
+const MEMBERS_DIGEST_BYTES: usize = 4;
 
 /// Decides from the digests in acks whether this node should exchange states with a peer.
 #[derive(Debug)]
 pub struct Repair {
     /// When this node started.
-    born: Time,
+    started: Time,
     /// When this node's list of members has last changed.
     changed: Time,
     /// This node's digest at the last ack, if the sender's digest differed.
-    differed: Option<Vec<u8>>,
+    digest_at_mismatch: Option<Vec<u8>>,
     /// The earliest time for the next exchange. `pause` is the pause after that exchange.
     not_before: Time,
     pause: Duration,
     /// When the last exchange began.
-    exchanged: Option<Time>,
+    last_exchange: Option<Time>,
     /// The number of agreeing acks since the last push/pull was due. `None` if any ack has not agreed.
     agreed: Option<u32>,
-    /// The number of push/pulls in a row that were left out.
-    left_out: usize,
+    /// The number of push/pulls in a row that were skipped.
+    skipped: usize,
     /// The number of push/pulls in a row that took place although all acks had agreed.
     routine: u32,
 }
@@ -52,14 +52,14 @@ impl Repair {
     /// Starts without any digest. `now` is the time when this node starts.
     pub fn new(now: Time) -> Self {
         Repair {
-            born: now,
+            started: now,
             changed: now,
-            differed: None,
+            digest_at_mismatch: None,
             not_before: now,
             pause: Duration::ZERO,
-            exchanged: None,
+            last_exchange: None,
             agreed: Some(0),
-            left_out: 0,
+            skipped: 0,
             routine: 0,
         }
     }
@@ -69,24 +69,27 @@ impl Repair {
         self.changed = now;
     }
 
-    /// Returns true if a push/pull that is due may be left out, because all members that this node has probed
-    /// since the last push/pull know the same as this node.
-    pub fn spares_push_pull(&mut self, cx: &Context<'_>) -> bool {
-        let agreed = self.agreed.replace(0).is_some_and(|acks| acks >= AGREEING);
-        let spared = agreed && self.left_out + 1 < cx.config.profile.push_pull_thinning;
-        self.left_out = if spared { self.left_out + 1 } else { 0 };
+    /// Returns true if a push/pull that is due may be skipped, because all members that this node has probed since
+    /// the last push/pull know the same as this node.
+    pub fn skip_push_pull(&mut self, cx: &Context<'_>) -> bool {
+        let agreed = self
+            .agreed
+            .replace(0)
+            .is_some_and(|acks| acks >= MIN_AGREEING_ACKS);
+        let is_skipped = agreed && self.skipped + 1 < cx.config.profile.push_pull_thinning;
+        self.skipped = if is_skipped { self.skipped + 1 } else { 0 };
         self.routine = if agreed {
-            self.routine.wrapping_add(u32::from(!spared))
+            self.routine.wrapping_add(u32::from(!is_skipped))
         } else {
             0
         };
-        spared
+        is_skipped
     }
 
-    /// Returns true if the push/pull that was not spared need not cross to another site. While all acks agree,
-    /// one in [`FAR_PUSH_PULLS`] may.
+    /// Returns true if the push/pull that was not skipped need not cross to another site. While all acks agree, one
+    /// in [`REMOTE_PUSH_PULL_EVERY`] may.
     pub fn stays_at_site(&self) -> bool {
-        !self.routine.is_multiple_of(FAR_PUSH_PULLS)
+        !self.routine.is_multiple_of(REMOTE_PUSH_PULL_EVERY)
     }
 
     /// Compares the digest of an ack with this node's own. Returns true if this node should start a push/pull
@@ -96,7 +99,7 @@ impl Repair {
     /// as well, while this node has learned nothing in between. A node that has just started does not wait for this,
     /// because its neighbours may be just as new.
     pub fn compare(&mut self, cx: &Context<'_>, members: &mut Members, theirs: &[u8]) -> bool {
-        let Some((digest, delegate_digest)) = theirs.split_first_chunk::<MEMBERS_DIGEST>() else {
+        let Some((digest, delegate_digest)) = theirs.split_first_chunk::<MEMBERS_DIGEST_BYTES>() else {
             // Serf sends no digest. Its members get their repairs from regular push/pulls.
             self.agreed = None;
             return false;
@@ -106,20 +109,20 @@ impl Repair {
             return false;
         }
         if u32::from_be_bytes(*digest) == members.digest() && cx.delegate.agrees(delegate_digest) {
-            self.differed = None;
+            self.digest_at_mismatch = None;
             self.pause = Duration::ZERO;
             self.agreed = self.agreed.map(|acks| acks.saturating_add(1));
             return false;
         }
         self.agreed = None;
         let own = own_digest(cx, members);
-        let again = self.differed.replace(own.clone()) == Some(own);
-        let is_young = cx.now.since(self.born) < profile.push_pull_interval
+        let differs_again = self.digest_at_mismatch.replace(own.clone()) == Some(own);
+        let is_young = cx.now.since(self.started) < profile.push_pull_interval
             && cx.now.since(self.changed) >= profile.gossip_interval;
         // Among overloaded hosts, an update is still spreading after two probes.
         let is_spreading =
             cx.slowness.is_overloaded(cx.now, members) && cx.now.since(self.changed) < 2 * OVERLOAD_INTERVAL;
-        let wants_exchange = (again || is_young) && !is_spreading && self.allows_exchange(cx.now);
+        let wants_exchange = (differs_again || is_young) && !is_spreading && self.allows_exchange(cx.now);
         if wants_exchange {
             self.note_exchange(cx, members.len());
         }
@@ -134,29 +137,30 @@ impl Repair {
     /// The earliest time for an exchange that is to close a gap in the events, after `attempts` that have not. A new
     /// gap is new evidence, so its pauses start again from the least one.
     pub fn next_for_gap(&self, cx: &Context<'_>, members: usize, attempts: u32) -> Time {
-        let least = push_pull_interval(cx.config.profile.repair_interval, members);
-        let pause = Backoff::new(least, Duration::MAX).pause(attempts.saturating_sub(1));
-        self.exchanged.map_or(cx.now, |exchanged| exchanged + pause)
+        let min_pause = push_pull_interval(cx.config.profile.repair_interval, members);
+        let pause = Backoff::new(min_pause, Duration::MAX).pause(attempts.saturating_sub(1));
+        self.last_exchange
+            .map_or(cx.now, |last_exchange| last_exchange + pause)
     }
 
     /// Sets the pause until the next exchange. Exchanges may not help, because two nodes never agree, or because
     /// updates arrive all the time. Then the pause grows up to the interval of regular push/pulls.
     pub fn note_exchange(&mut self, cx: &Context<'_>, members: usize) {
         let profile = &cx.config.profile;
-        let least = push_pull_interval(profile.repair_interval, members);
-        let most = push_pull_interval(profile.push_pull_interval, members).max(least);
-        let pause = self.pause.clamp(least, most);
-        self.exchanged = Some(cx.now);
+        let min_pause = push_pull_interval(profile.repair_interval, members);
+        let max_pause = push_pull_interval(profile.push_pull_interval, members).max(min_pause);
+        let pause = self.pause.clamp(min_pause, max_pause);
+        self.last_exchange = Some(cx.now);
         self.not_before = cx.now + pause;
-        self.pause = (pause * 2).min(most);
-        self.differed = None;
+        self.pause = (pause * 2).min(max_pause);
+        self.digest_at_mismatch = None;
     }
 }
 
 /// Returns true if the digest of an ack shows other user events than this node has.
 pub fn events_differ(cx: &Context<'_>, theirs: &[u8]) -> bool {
     theirs
-        .get(MEMBERS_DIGEST..)
+        .get(MEMBERS_DIGEST_BYTES..)
         .is_some_and(|events| !cx.delegate.agrees(events))
 }
 
@@ -198,7 +202,7 @@ mod tests {
                 .handle_alive(&mut other.at(now), &alive(name, host, 1));
         }
         assert!(agree(&mut one, &mut two));
-        // A suspect is there still; a new incarnation, and a death, are news.
+        // A suspect is there still; a new incarnation, and a death, are changes.
         one.detector.liveness.suspect(&mut lab.at(now), "a", 1, "b");
         assert!(agree(&mut one, &mut two));
         one.detector

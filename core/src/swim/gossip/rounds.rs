@@ -14,35 +14,36 @@ use crate::swim::timers::Timer;
 
 /// If the packets of a round cannot hold all messages, the next round follows after this fraction of the
 /// gossip interval.
-pub(super) const HURRY: u32 = 4;
+pub(super) const BACKLOG_INTERVAL_DIVISOR: u32 = 4;
 
 /// While a node leaves, it sends each message as often as the limit says within this time, even if the
 /// profile's gossip interval is longer.
-const FAREWELL: Duration = Duration::from_millis(600);
+const LEAVE_GOSSIP_TIME: Duration = Duration::from_millis(600);
 
 impl Sender {
     /// Sets the timers for the queued messages. Call this after each input.
     ///
-    /// `is_watching` is true while a member is suspected. Then rounds go on even if there is nothing to send,
+    /// `has_suspects` is true while a member is suspected. Then rounds go on even if there is nothing to send,
     /// because their timer shows pauses of this process.
-    pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, is_watching: bool) {
-        if members.len() > 1 && (is_watching || self.has_news(cx)) {
+    pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, has_suspects: bool) {
+        if members.len() > 1 && (has_suspects || self.has_broadcasts(cx)) {
             cx.timers.wake(cx.now, |timer| timer == Timer::Gossip);
         }
         self.waves.schedule(cx, members, self.waiting(cx, members));
     }
 
     /// Returns true if a broadcast of the SWIM layer or of the delegate waits.
-    fn has_news(&self, cx: &Context<'_>) -> bool {
+    fn has_broadcasts(&self, cx: &Context<'_>) -> bool {
         !self.queue.is_empty() || !cx.delegate.is_quiet()
     }
 
     /// Returns true if all queued messages are routine updates, and this node is not leaving.
     fn has_only_routine(&self, cx: &Context<'_>, members: &Members) -> bool {
-        let (part, limit) = (Part::All, self.retransmit_limit(cx, members));
+        let part = Part::All;
+        let limit = self.retransmit_limit(cx, members);
         let pace = Pace { part, lane: None };
-        let has_pressing = self.queue.has_pressing(pace, limit) || cx.delegate.has_pressing(pace);
-        !(has_pressing || cx.delegate.has_urgent(pace) || self.hurries)
+        let has_priority = self.queue.has_priority(pace, limit) || cx.delegate.has_priority(pace);
+        !(has_priority || cx.delegate.has_urgent(pace) || self.is_leaving)
     }
 
     /// The messages that may be sent in a wave.
@@ -56,10 +57,10 @@ impl Sender {
         };
         let limit = self.retransmit_limit(cx, members);
         let any = find(&|pace| self.queue.has_due(pace, limit) || cx.delegate.has_due(pace));
-        let has_pressing = |pace| self.queue.has_pressing(pace, limit) || cx.delegate.has_pressing(pace);
+        let has_priority = |pace| self.queue.has_priority(pace, limit) || cx.delegate.has_priority(pace);
         Waiting {
             any,
-            pressing: any.and_then(|_| find(&has_pressing)),
+            priority: any.and_then(|_| find(&has_priority)),
             urgent: any.and_then(|_| find(&|pace| cx.delegate.has_urgent(pace))),
         }
     }
@@ -72,21 +73,22 @@ impl Sender {
         };
         let me = members.me();
         let targets = members.pick(cx.rng, cx.config.profile.gossip_nodes, |id, record| {
-            id != me && !relays.is_far(id) && matches!(record.state, State::Alive | State::Suspect)
+            id != me && !relays.needs_relay(id) && matches!(record.state, State::Alive | State::Suspect)
         });
         if targets.is_empty() {
             // There is no live member that this node reaches, so the next wave waits for one gossip interval.
-            return self.waves.postpone(cx.now + cx.config.profile.gossip_interval);
+            self.waves.postpone(cx.now + cx.config.profile.gossip_interval);
+            return;
         }
         let part = Part::Early(waves::share(cx, members, is_repeated));
         let ring = neighbours(cx, members, relays);
         let sent = self.spread(cx, members, relays, &ring, targets, part);
-        self.waves.end(cx, waiting, sent.packets, sent.is_short);
+        self.waves.end(cx, waiting, sent.packets, sent.has_backlog);
     }
 
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.
-    pub fn hurry(&mut self, cx: &mut Context<'_>, members: &Members) {
-        self.hurries = true;
+    pub fn begin_leave(&mut self, cx: &mut Context<'_>, members: &Members) {
+        self.is_leaving = true;
         let interval = self.interval(cx, members);
         if !interval.is_zero() {
             cx.timers.set(cx.now + interval, Timer::Gossip);
@@ -96,52 +98,62 @@ impl Sender {
     /// The time between two rounds. It is shorter while this node leaves.
     fn interval(&self, cx: &Context<'_>, members: &Members) -> Duration {
         let usual = cx.config.profile.gossip_interval;
-        if self.hurries {
-            usual.min(FAREWELL / self.retransmit_limit(cx, members).max(1))
+        if self.is_leaving {
+            usual.min(LEAVE_GOSSIP_TIME / self.retransmit_limit(cx, members).max(1))
         } else {
             usual
         }
     }
 
-    /// Sends a gossip round. Called when its timer fires. [`Sender::schedule`] explains `is_watching`.
+    /// Sends a gossip round. Called when its timer fires. [`Sender::schedule`] explains `has_suspects`.
     pub fn send_round(
         &mut self,
         cx: &mut Context<'_>,
         members: &mut Members,
         relays: &Relays,
-        is_watching: bool,
+        has_suspects: bool,
     ) {
         let interval = self.interval(cx, members);
-        if members.len() == 1 || !is_watching && !self.has_news(cx) {
-            return cx.timers.rest(Timer::Gossip, cx.now + interval, interval);
+        if members.len() == 1 || !has_suspects && !self.has_broadcasts(cx) {
+            cx.timers.rest(Timer::Gossip, cx.now + interval, interval);
+            return;
         }
-        let (me, now, profile) = (members.me(), cx.now, &cx.config.profile);
+        let me = members.me();
+        let now = cx.now;
+        let profile = &cx.config.profile;
         let targets = members.pick(cx.rng, profile.gossip_nodes, |id, record| {
-            let hears = match record.state {
+            let gets_gossip = match record.state {
                 State::Alive | State::Suspect => true,
                 State::Dead => now.since(record.changed) <= profile.gossip_to_the_dead_time,
                 State::Left => false,
             };
-            hears && id != me
+            gets_gossip && id != me
         });
         // Dead or unreachable targets get a copy of another target's packet. The copy does not count as a
         // send: a message has few sends, and such a target most likely does not receive it.
-        let hears = |id: NodeId| !relays.is_far(id) && members.get(id).is_some_and(|it| !it.state.is_gone());
-        let (living, deaf): (Vec<_>, Vec<_>) = targets
+        let is_reachable =
+            |id: NodeId| !relays.needs_relay(id) && members.get(id).is_some_and(|it| !it.state.is_gone());
+        let (reachable, unreachable): (Vec<_>, Vec<_>) = targets
             .into_iter()
-            .partition(|target| members.find(&target.name).is_some_and(hears));
+            .partition(|target| members.find(&target.name).is_some_and(is_reachable));
         let ring = neighbours(cx, members, relays);
-        let (told, overhear, part) = if living.is_empty() && ring.is_empty() {
+        let (recipients, copy_to, part) = if reachable.is_empty() && ring.is_empty() {
             // Waves are not sent to these targets, so the round sends all due messages.
-            (deaf, living, Part::All)
+            (unreachable, reachable, Part::All)
         } else {
-            (living, deaf, self.waves.part_beside(cx, members))
+            (reachable, unreachable, self.waves.part_outside_waves(cx, members))
         };
-        let sent = self.spread(cx, members, relays, &ring, told, part);
-        for target in overhear.iter().filter(|_| !sent.first.is_empty()) {
-            cx.send(target, sent.first.clone());
+        let sent = self.spread(cx, members, relays, &ring, recipients, part);
+        if !sent.first.is_empty() {
+            for target in &copy_to {
+                cx.send(target, sent.first.clone());
+            }
         }
-        let mut pause = if sent.is_short { interval / HURRY } else { interval };
+        let mut pause = if sent.has_backlog {
+            interval / BACKLOG_INTERVAL_DIVISOR
+        } else {
+            interval
+        };
         // A packet costs nearly the same CPU time whether it is full or not.
         if cx.slowness.is_overloaded(cx.now, members) && self.has_only_routine(cx, members) {
             pause = pause.max(OVERLOAD_INTERVAL);

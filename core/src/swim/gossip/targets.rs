@@ -15,7 +15,7 @@ pub(super) struct Sent {
     /// compression, because a peer handles messages one by one.
     pub packets: usize,
     /// True if due messages were left out because they did not fit.
-    pub is_short: bool,
+    pub has_backlog: bool,
     /// A copy of the first packet. Dead and unreachable members get it, too.
     pub first: Vec<u8>,
 }
@@ -33,25 +33,25 @@ impl Sender {
         targets: Vec<Arc<Facts>>,
         part: Part,
     ) -> Sent {
-        self.crossing.is_split = relays.bridge(members).is_some();
+        self.crossing.is_partitioned = relays.bridge(members).is_some();
         let crossed = self.crossing.send_new(cx, members, relays);
         let layers = if self.crossing.is_on() {
             Layers::Swim
         } else {
             Layers::Both
         };
-        let mut sent = self.tell(cx, members, ring, targets, part, layers);
+        let mut sent = self.send_to_targets(cx, members, ring, targets, part, layers);
         sent.packets += crossed;
         if layers == Layers::Swim && !cx.delegate.is_quiet() {
-            let at_site = self.tell_site(cx, members, relays, !ring.is_empty(), part);
+            let at_site = self.send_within_site(cx, members, relays, !ring.is_empty(), part);
             sent.packets += at_site.packets;
-            sent.is_short |= at_site.is_short;
+            sent.has_backlog |= at_site.has_backlog;
         }
         sent
     }
 
     /// Sends the due messages of the delegate to hosts of this node's site.
-    fn tell_site(
+    fn send_within_site(
         &mut self,
         cx: &mut Context<'_>,
         members: &mut Members,
@@ -62,19 +62,19 @@ impl Sender {
         let profile = &cx.config.profile;
         let targets = self
             .crossing
-            .pick_at_home(cx, members, relays, profile.gossip_nodes);
+            .pick_at_site(cx, members, relays, profile.gossip_nodes);
         let ring =
             self.crossing
-                .ring_at_home(members, relays, if has_ring { profile.gossip_ring } else { 0 });
+                .ring_at_site(members, relays, if has_ring { profile.gossip_ring } else { 0 });
         if !targets.is_empty() || !ring.is_empty() {
-            return self.tell(cx, members, &ring, targets, part, Layers::Above);
+            return self.send_to_targets(cx, members, &ring, targets, part, Layers::Delegate);
         }
-        // A host that is alone at its site has nobody to tell. It uses up the sends at the usual rate, because the
-        // length of its queue holds back a burst of events until the other sites have spread them.
+        // A host that is alone at its site has no target. It uses up the sends at the usual rate, because the length
+        // of its queue holds back a burst of events until the other sites have spread them.
         let mut sent = Sent::default();
         for _ in 0..profile.gossip_nodes {
             let mut packet = crossing::new_packet(cx);
-            sent.is_short |= cx.delegate.fill(&mut packet, Pace { part, lane: None });
+            sent.has_backlog |= cx.delegate.fill(&mut packet, Pace { part, lane: None });
             sent.packets += usize::from(!packet.is_empty());
         }
         sent
@@ -87,7 +87,7 @@ impl Sender {
     ///
     /// A packet is filled only if it has a target, because its messages count as sent. For example, the alive
     /// message of a node that is still alone has to wait for the first peer.
-    fn tell(
+    fn send_to_targets(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -98,12 +98,13 @@ impl Sender {
     ) -> Sent {
         let mut sent = Sent::default();
         let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
-        let (lanes, turns) = (number(targets.len().max(ring.len().min(1))), number(ring.len()));
+        let lanes = number(targets.len().max(ring.len().min(1)));
+        let turns = number(ring.len());
         let pace = |lane, turn| Pace {
             part,
             lane: Some(Lane { lanes, lane, turn }),
         };
-        let mut told = None;
+        let mut served = None;
         for (turn, neighbour) in (0..).zip(ring) {
             let before = sent.packets;
             self.send_gossip(
@@ -114,12 +115,12 @@ impl Sender {
                 layers,
                 &mut sent,
             );
-            told = told.or((sent.packets > before).then_some(neighbour));
-            if sent.is_short {
+            served = served.or((sent.packets > before).then_some(neighbour));
+            if sent.has_backlog {
                 break;
             }
         }
-        targets.retain(|target| told.is_none_or(|told| told.name != target.name));
+        targets.retain(|target| served.is_none_or(|served| served.name != target.name));
         let random = if ring.is_empty() { 0..lanes } else { 1..lanes };
         for (lane, target) in random.zip(&targets) {
             self.send_gossip(cx, members, target, pace(lane, None), layers, &mut sent);
@@ -138,13 +139,13 @@ impl Sender {
         sent: &mut Sent,
     ) {
         let size = cx.config.profile.udp_buffer_size;
-        let mut packet = self.stretch.packet(size, cx.config.overhead);
-        sent.is_short |= self.fill(cx, members, &mut packet, pace, layers);
+        let mut packet = self.compressor.packet(size, cx.config.overhead);
+        sent.has_backlog |= self.fill(cx, members, &mut packet, pace, layers);
         if packet.is_empty() {
             return;
         }
         sent.packets += packet.worth();
-        for datagram in self.stretch.finish(packet) {
+        for datagram in self.compressor.finish(packet) {
             if sent.first.is_empty() {
                 sent.first.clone_from(&datagram);
             }
@@ -155,9 +156,9 @@ impl Sender {
 
 /// The neighbours on the ring that get gossip in turn, the nearest first.
 ///
-/// With random targets alone, gossip misses some members: one in e^L if each member sends L times. The ring
-/// leads to every member. So news misses a member only if no random send reaches it, and if the members
-/// before it on the ring were missed, too (Voulgaris, van Steen: Hybrid Dissemination, Middleware 2007).
+/// With random targets alone, gossip misses some members: one in e^L if each member sends L times. The ring leads to
+/// every member. So an update misses a member only if no random send reaches it, and if the members before it on the
+/// ring were missed, too (Voulgaris, van Steen: Hybrid Dissemination, Middleware 2007).
 ///
 /// Unreachable members are skipped. If there are any, each message first goes to the member through which
 /// they can be reached.
@@ -167,7 +168,7 @@ pub(super) fn neighbours(cx: &Context<'_>, members: &mut Members, relays: &Relay
         // Each round has a single target. If it were a neighbour, the other members would never get gossip.
         return Vec::new();
     }
-    let mut ring = members.neighbours(count, |id| !relays.is_far(id));
+    let mut ring = members.neighbours(count, |id| !relays.needs_relay(id));
     if let Some(bridge) = relays.bridge(members) {
         ring.retain(|neighbour| neighbour.name != bridge.name);
         ring.insert(0, bridge);

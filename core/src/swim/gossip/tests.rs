@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::relays::Relays;
-use super::rounds::HURRY;
+use super::rounds::BACKLOG_INTERVAL_DIVISOR;
 use super::targets::neighbours;
 use crate::swim::Swim;
 use crate::swim::testing::{Lab, alive, start};
@@ -71,9 +71,14 @@ fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
     assert_eq!(ring.len(), 4);
     let ring: Vec<u8> = ring.iter().map(|facts| host(facts.socket())).collect();
     // A packet holds nine of them, so each neighbour gets one packet after another.
-    let news = |i: u32| [vec![8], i.to_be_bytes().to_vec(), vec![0; 145]].concat();
+    let update = |i: u32| [vec![8], i.to_be_bytes().to_vec(), vec![0; 145]].concat();
     for i in 0..90 {
-        swim.detector.liveness.view.sender.queue.push(None, news(i), None);
+        swim.detector
+            .liveness
+            .view
+            .sender
+            .queue
+            .push(None, update(i), None);
     }
     lab.shared.timers = Default::default();
     let mut heard: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
@@ -82,11 +87,12 @@ fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
     lab.shared.timers.set(now, Timer::Gossip);
     swim.spread(&mut lab.at(now));
     while let Some(at) = lab.shared.timers.next() {
-        (lab.sent, lab.packets) = Default::default();
+        lab.sent.clear();
+        lab.packets.clear();
         swim.handle_tick(&mut lab.at(at));
         swim.spread(&mut lab.at(at));
         for (to, packet) in lab.sent.iter().zip(&lab.packets) {
-            for i in (0..90).filter(|&i| holds(packet, &news(i))) {
+            for i in (0..90).filter(|&i| holds(packet, &update(i))) {
                 heard.entry(host(*to)).or_default().push(i);
                 sends[i as usize] += 1;
             }
@@ -248,11 +254,14 @@ fn copies_of_news_spare_sends_in_large_clusters() {
         while !swim.detector.liveness.view.sender.queue.is_empty() {
             swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
         }
-        (lab.sent, lab.packets) = Default::default();
+        lab.sent.clear();
+        lab.packets.clear();
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 5));
-        (0..20).for_each(|_| copy(&mut swim, &mut lab));
+        for _ in 0..20 {
+            copy(&mut swim, &mut lab);
+        }
         while !swim.detector.liveness.view.sender.queue.is_empty() {
             swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
         }
@@ -287,7 +296,7 @@ fn copies_of_news_spare_sends_in_large_clusters() {
 }
 
 #[test]
-fn news_waits_for_a_member_to_hear_it_and_full_packets_hurry_the_next_round() {
+fn an_update_waits_for_a_peer_and_full_packets_advance_the_next_round() {
     let (mut swim, mut lab) = start(1);
     for i in 1..50 {
         swim.detector
@@ -305,6 +314,6 @@ fn news_waits_for_a_member_to_hear_it_and_full_packets_hurry_the_next_round() {
     lab.shared.timers = Default::default();
     swim.detector.tick_gossip(&mut lab.at(now));
     assert_eq!(lab.sent.len(), 3);
-    let quick = lab.shared.config.profile.gossip_interval / HURRY;
+    let quick = lab.shared.config.profile.gossip_interval / BACKLOG_INTERVAL_DIVISOR;
     assert_eq!(lab.shared.timers.next(), Some(now + quick));
 }

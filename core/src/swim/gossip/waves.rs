@@ -8,7 +8,7 @@
 //! | updates | their waves count against |
 //! | --- | --- |
 //! | routine: joins, restarts, the end of a leave | a small allowance, which is enough for a single change, and the limit |
-//! | pressing: all others about members | the limit |
+//! | priority: all others about members | the limit |
 //! | urgent: user events and queries | a limit of their own, so that members' updates do not delay them, and the limit |
 //!
 //! Each wave carries whatever waits.
@@ -23,51 +23,52 @@ use crate::time::Time;
 
 /// The fraction of a message's sends that go out in waves, in percent. The rounds send the rest, for members that were
 /// out of reach for a moment.
-pub const SHARE: usize = 75;
+pub const EAGER_PERCENT: usize = 75;
 
-/// The time for which updates are batched before their first wave. Later updates share packets because of [`PAUSE`].
-pub const DELAY: Duration = Duration::ZERO;
+/// The time for which updates are batched before their first wave. Later updates share packets because of
+/// [`MIN_WAVE_PAUSE`].
+pub const BATCH_DELAY: Duration = Duration::ZERO;
 
-/// The least pause between two waves.
-pub const PAUSE: Duration = Duration::from_millis(5);
+/// The minimum pause between two waves.
+pub const MIN_WAVE_PAUSE: Duration = Duration::from_millis(5);
 
-/// The least pause between two waves with the same update. In this time, the members that have received the update pass
-/// it on.
-pub const REPEAT: Duration = Duration::from_millis(20);
+/// The minimum pause between two waves with the same update. In this time, the members that have received the update
+/// pass it on.
+pub const MIN_REPEAT_PAUSE: Duration = Duration::from_millis(20);
 
 /// The number of packets a second that go out in waves in the long run. In a flood of updates each member receives
 /// about as many, and a Serf agent drops messages when 1,024 of them wait.
-pub const RATE: usize = 60;
+pub const PACKETS_PER_SECOND: usize = 60;
 
 /// The number of packets that may go out in waves at once after a quiet time. They hold some hundred events.
-pub const BURST: usize = 200;
+pub const BURST_PACKETS: usize = 200;
 
 /// The allowance for routine updates: packets a second in the long run, and at once. It covers the waves of one join,
 /// which is an alive message and an intent, in a cluster of up to 10,000 members.
-const ALLOWANCE: Limit = Limit { rate: 2, burst: 24 };
+const ROUTINE_LIMIT: Limit = Limit { rate: 2, burst: 24 };
 
-/// A cluster is forming if more than 1/`FORMING` of its members are new.
-const FORMING: usize = 10;
+/// A cluster is forming if more than 1/`FORMING_DIVISOR` of its members are new.
+const FORMING_DIVISOR: usize = 10;
 
 /// Growth counts from the start again after this number of gossip intervals without a new member.
-const GROWTH_GAP: u32 = 5;
+const GROWTH_GAP_INTERVALS: u32 = 5;
 
-/// The pause between waves can grow to this multiple of its least value. It grows while news keeps arriving
-/// but does not fill packets.
-const LONGEST_PAUSE: u32 = 8;
+/// The pause between waves can grow to this multiple of its least value. It grows while updates keep arriving but do
+/// not fill packets.
+const MAX_PAUSE_MULT: u32 = 8;
 
 /// Decides when the next wave is sent.
 #[derive(Debug, Default)]
 pub(super) struct Waves {
-    /// True if waves can be sent as soon as there is news. False if the bucket is empty, or if the cluster is
+    /// True if waves can be sent as soon as there is an update. False if the bucket is empty, or if the cluster is
     /// forming.
-    flows: bool,
+    is_unthrottled: bool,
     /// Counts all waves.
     all: Throttle,
     /// Counts the waves that leave while an event or a query waits.
     urgent: Throttle,
     /// Counts the waves that leave while only routine updates wait.
-    routine: Bucket,
+    routine: TokenBucket,
     growth: Growth,
 }
 
@@ -76,7 +77,7 @@ pub(super) struct Waves {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub any: Option<bool>,
-    pub pressing: Option<bool>,
+    pub priority: Option<bool>,
     pub urgent: Option<bool>,
 }
 
@@ -87,12 +88,12 @@ struct Throttle {
     next: Time,
     /// The pause before `next`.
     pause: Duration,
-    /// The earliest time for a wave with news that was sent in a wave before.
-    repeats: Time,
-    bucket: Bucket,
+    /// The earliest time for a wave with an update that was sent in a wave before.
+    next_repeat: Time,
+    bucket: TokenBucket,
 }
 
-/// Detects whether the cluster is forming. News that is sent in that time reaches few members, because the
+/// Detects whether the cluster is forming. An update that is sent in that time reaches few members, because the
 /// others are not known yet, and no sends would be left for them.
 #[derive(Debug, Default)]
 struct Growth {
@@ -107,20 +108,20 @@ impl Growth {
     /// growth to wait for.
     fn ends(&self, cx: &Context<'_>, members: usize) -> Option<Time> {
         let grown = members.saturating_sub(self.from);
-        (grown * FORMING > members).then(|| self.last + cx.config.profile.gossip_interval)
+        (grown * FORMING_DIVISOR > members).then(|| self.last + cx.config.profile.gossip_interval)
     }
 }
 
 /// A token bucket: the packets that may be sent at once. It is refilled at a steady rate.
 #[derive(Debug, Default)]
-struct Bucket {
+struct TokenBucket {
     /// When the bucket is full again.
     full_at: Time,
 }
 
-impl Bucket {
+impl TokenBucket {
     /// The time from which on the bucket has the packets for a wave.
-    fn has(&self, cx: &Context<'_>, limit: Limit) -> Time {
+    fn ready_at(&self, cx: &Context<'_>, limit: Limit) -> Time {
         self.full_at - limit.refill_time(limit.burst.saturating_sub(cx.config.profile.gossip_nodes))
     }
 
@@ -139,7 +140,8 @@ struct Limit {
 
 impl Limit {
     fn of(cx: &Context<'_>) -> Limit {
-        let (rate, burst) = (cx.config.profile.eager_rate, cx.config.profile.eager_burst);
+        let rate = cx.config.profile.eager_rate;
+        let burst = cx.config.profile.eager_burst;
         Limit { rate, burst }
     }
 
@@ -163,7 +165,7 @@ pub fn share(cx: &Context<'_>, members: &Members, is_repeated: bool) -> Share {
 impl Waves {
     /// Call this when a member was added to the list. `members` is the number of members before.
     pub fn note_growth(&mut self, cx: &Context<'_>, members: usize) {
-        if cx.now.since(self.growth.last) >= cx.config.profile.gossip_interval * GROWTH_GAP {
+        if cx.now.since(self.growth.last) >= cx.config.profile.gossip_interval * GROWTH_GAP_INTERVALS {
             self.growth.from = members;
         }
         self.growth.last = cx.now;
@@ -173,14 +175,14 @@ impl Waves {
     pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: Waiting) {
         let not_before = self.not_before(cx, members);
         let allowed = self.routine_from(cx, members).max(not_before);
-        self.flows = allowed <= cx.now;
+        self.is_unthrottled = allowed <= cx.now;
         let any = self.all.earliest(cx, waiting.any).map(|at| at.max(allowed));
-        let pressing = self
+        let priority = self
             .all
-            .earliest(cx, waiting.pressing)
+            .earliest(cx, waiting.priority)
             .map(|at| at.max(not_before));
         let urgent = self.earliest_urgent(cx, members, waiting);
-        let Some(at) = [any, pressing, urgent].into_iter().flatten().min() else {
+        let Some(at) = [any, priority, urgent].into_iter().flatten().min() else {
             return;
         };
         let at = at.max(cx.now + cx.config.profile.eager_delay);
@@ -189,8 +191,8 @@ impl Waves {
 
     /// The part of a message's sends that belongs to a round, or to a packet that is sent anyway. If waves
     /// can be sent, they make their own sends soon, so the round leaves these out.
-    pub fn part_beside(&self, cx: &Context<'_>, members: &Members) -> Part {
-        if self.flows {
+    pub fn part_outside_waves(&self, cx: &Context<'_>, members: &Members) -> Part {
+        if self.is_unthrottled {
             Part::Rest(share(cx, members, true))
         } else {
             Part::All
@@ -200,15 +202,15 @@ impl Waves {
     /// The time from which updates about members may have waves: the bucket has enough packets, and the cluster is not
     /// forming.
     fn not_before(&self, cx: &Context<'_>, members: &Members) -> Time {
-        let paid = self.all.bucket.has(cx, Limit::of(cx));
+        let refilled = self.all.bucket.ready_at(cx, Limit::of(cx));
         let grown = self.growth.ends(cx, members.len());
-        grown.map_or(paid, |grown| grown.max(paid))
+        grown.map_or(refilled, |grown| grown.max(refilled))
     }
 
     /// The time from which routine updates may have waves. An overloaded node leaves them to its rounds.
     fn routine_from(&self, cx: &Context<'_>, members: &Members) -> Time {
         self.routine
-            .has(cx, ALLOWANCE)
+            .ready_at(cx, ROUTINE_LIMIT)
             .max(cx.slowness.overloaded_until(members))
     }
 
@@ -220,7 +222,7 @@ impl Waves {
     fn earliest_urgent(&self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<Time> {
         let at = self.urgent.earliest(cx, waiting.urgent)?;
         match self.growth.ends(cx, members.len()) {
-            Some(formed) if members.len() <= FORMING => Some(at.max(formed)),
+            Some(formed) if members.len() <= FORMING_DIVISOR => Some(at.max(formed)),
             _ => Some(at),
         }
     }
@@ -230,31 +232,36 @@ impl Waves {
     pub fn begin(&mut self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<bool> {
         let urgent = self.earliest_urgent(cx, members, waiting);
         if urgent.is_some_and(|at| at <= cx.now) {
-            return Some(cx.now >= self.urgent.repeats);
+            return Some(cx.now >= self.urgent.next_repeat);
         }
         let is_held = self.routine_from(cx, members) > cx.now;
-        let due = if is_held { waiting.pressing } else { waiting.any };
-        let may_repeat = cx.now >= self.all.repeats;
-        due.filter(|is_repeated| may_repeat || !is_repeated)?;
+        let due = if is_held { waiting.priority } else { waiting.any };
+        let may_repeat = cx.now >= self.all.next_repeat;
+        let is_repeated = due?;
+        if is_repeated && !may_repeat {
+            return None;
+        }
         let not_before = self.not_before(cx, members);
         if not_before > cx.now {
             self.all.next = not_before;
+            return None;
         }
-        (not_before <= cx.now).then_some(may_repeat)
+        Some(may_repeat)
     }
 
     /// Delays the next wave until this time.
     pub fn postpone(&mut self, until: Time) {
-        (self.all.next, self.urgent.next) = (until, until);
+        self.all.next = until;
+        self.urgent.next = until;
     }
 
     /// Ends the wave that began while these messages waited. [`Throttle::end`] explains the other parameters.
-    pub fn end(&mut self, cx: &Context<'_>, waiting: Waiting, packets: usize, is_short: bool) {
-        self.all.end(cx, packets, is_short);
+    pub fn end(&mut self, cx: &Context<'_>, waiting: Waiting, packets: usize, has_backlog: bool) {
+        self.all.end(cx, packets, has_backlog);
         if waiting.urgent.is_some() {
-            self.urgent.end(cx, packets, is_short);
-        } else if waiting.pressing.is_none() {
-            self.routine.take(cx, ALLOWANCE, packets);
+            self.urgent.end(cx, packets, has_backlog);
+        } else if waiting.priority.is_none() {
+            self.routine.take(cx, ROUTINE_LIMIT, packets);
         }
     }
 }
@@ -262,11 +269,11 @@ impl Waves {
 impl Throttle {
     /// The earliest time for a wave with these messages of [`Waiting`].
     fn earliest(&self, cx: &Context<'_>, waiting: Option<bool>) -> Option<Time> {
-        let at = self.next.max(self.bucket.has(cx, Limit::of(cx)));
-        waiting.map(|is_repeated| if is_repeated { at.max(self.repeats) } else { at })
+        let at = self.next.max(self.bucket.ready_at(cx, Limit::of(cx)));
+        waiting.map(|is_repeated| if is_repeated { at.max(self.next_repeat) } else { at })
     }
 
-    /// Ends a wave of this number of packets. `is_short` is true if the packets could not hold all due
+    /// Ends a wave of this number of packets. `has_backlog` is true if the packets could not hold all due
     /// messages.
     ///
     /// The pause between two waves is at least that of the profile. If this process runs late, it is also at least the
@@ -276,17 +283,19 @@ impl Throttle {
     /// The pause between two waves with the same update is longer. It is a round trip, so that a short jam of the
     /// network does not hit both waves, but at most a gossip interval, because a round is due then anyway. If packets
     /// are full, this pause is not needed: sending all updates once takes long enough.
-    fn end(&mut self, cx: &Context<'_>, packets: usize, is_short: bool) {
-        let (now, profile) = (cx.now, &cx.config.profile);
+    fn end(&mut self, cx: &Context<'_>, packets: usize, has_backlog: bool) {
+        let now = cx.now;
+        let profile = &cx.config.profile;
         self.bucket.take(cx, Limit::of(cx), packets);
-        if now >= self.repeats && !is_short {
+        if now >= self.next_repeat && !has_backlog {
             let round_trip = cx.slowness.round_trips.smoothed();
-            self.repeats = now + round_trip.min(profile.gossip_interval).max(profile.eager_repeat);
+            self.next_repeat = now + round_trip.min(profile.gossip_interval).max(profile.eager_repeat);
         }
-        let goes_on = now < self.next + self.pause;
-        self.pause = match self.pause * 2 {
-            longer if goes_on && !is_short => longer.min(profile.eager_pause * LONGEST_PAUSE),
-            _ => profile.eager_pause,
+        let is_consecutive = now < self.next + self.pause;
+        self.pause = if is_consecutive && !has_backlog {
+            (self.pause * 2).min(profile.eager_pause * MAX_PAUSE_MULT)
+        } else {
+            profile.eager_pause
         };
         self.next = now + self.pause.max(cx.slowness.slack());
     }
@@ -296,7 +305,7 @@ impl Throttle {
 mod tests {
     use super::*;
     use crate::swim::Swim;
-    use crate::swim::gossip::stretch::Stretch;
+    use crate::swim::gossip::compressor::Compressor;
     use crate::swim::testing::{Lab, alive, start};
     use crate::wire::message::Alive;
 
@@ -373,7 +382,8 @@ mod tests {
                     .take(&cx, Limit::of(&cx), burst);
             }
             swim.spread(&mut lab.at(T));
-            (lab.sent, lab.packets) = Default::default();
+            lab.sent.clear();
+            lab.packets.clear();
             let to = ([10, 0, 0, 1], 7946).into();
             swim.detector
                 .liveness
@@ -390,7 +400,7 @@ mod tests {
     fn a_packet_that_holds_several_takes_as_many_from_the_bucket() {
         let taken_and_sent = |compress| {
             let (mut swim, mut lab) = at_rest(200);
-            swim.detector.liveness.view.sender.stretch = Stretch::new(compress);
+            swim.detector.liveness.view.sender.compressor = Compressor::new(compress);
             for i in 1..=200 {
                 swim.detector
                     .liveness
@@ -429,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn other_news_waits_for_the_pause_and_not_for_repetitions() {
+    fn another_update_waits_for_the_pause_and_not_for_repetitions() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness
@@ -462,7 +472,7 @@ mod tests {
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         let early = waves(&mut swim, &mut lab, T);
         assert_eq!(early, [(ms(0), 3)]);
-        // Other news waits as long here.
+        // Another update waits as long here.
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("n9", 9, 2));
@@ -581,13 +591,13 @@ mod tests {
                     swim.detector.liveness.handle_alive(cx, &restart)
                 })
             });
-            assert_eq!(restarts.sum::<usize>(), ALLOWANCE.burst);
+            assert_eq!(restarts.sum::<usize>(), ROUTINE_LIMIT.burst);
             assert_eq!(send(T + ms(1000), &update) > 0, has_wave, "update {number}");
         }
     }
 
     #[test]
-    fn news_that_trickles_in_shares_packets_and_a_flood_is_held_to_the_rate() {
+    fn a_trickle_of_updates_shares_packets_and_a_flood_is_rate_limited() {
         let (mut swim, mut lab) = at_rest(20);
         let mut early = Vec::new();
         for at in (0..20_000).map(|i| T + ms(i)) {
@@ -598,7 +608,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(at), &alive(&name, host, 2 + number));
             let view = &mut swim.detector.liveness.view;
-            view.mark_pressing(view.members.find(&name).unwrap());
+            view.mark_priority(view.members.find(&name).unwrap());
             swim.spread(&mut lab.at(at));
             let before = lab.sent.len();
             swim.handle_tick(&mut lab.at(at));

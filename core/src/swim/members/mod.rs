@@ -31,6 +31,9 @@ const PMAX_STREAM_PING: u8 = 3;
 /// The oldest memberlist protocol that understands a CRC.
 const PMAX_CRC: u8 = 5;
 
+/// The number of random draws for each member to pick, before the whole list is searched.
+pub(super) const DRAWS_PER_PICK: usize = 4;
+
 /// The facts that a node announces about itself. They are shared by reference, because every layer refers to
 /// them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -270,7 +273,7 @@ impl Members {
         let n = self.len();
         let mut picked = BTreeSet::new();
         let mut facts = Vec::with_capacity(count);
-        for _ in 0..4 * count {
+        for _ in 0..DRAWS_PER_PICK * count {
             if facts.len() == count || n == 0 {
                 return facts;
             }

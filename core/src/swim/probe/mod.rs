@@ -242,7 +242,7 @@ impl Prober {
         // In each turn, another quarter of the members probes.
         let turn = self.turns.number(cx).wrapping_add(cx.config.seed as u32);
         view.sites.is_judging()
-            && view.sender.crossing.is_abroad(target)
+            && view.sender.crossing.is_at_remote_site(target)
             && !turn.is_multiple_of(TURNS_PER_REMOTE_PROBE)
     }
 
@@ -253,7 +253,7 @@ impl Prober {
         if view.members.len() < listed {
             // The sender must forget which alive messages it knows, because a removed member may come back
             // with the same message.
-            view.sender.forget_all();
+            view.sender.clear_alive_cache();
             view.relays.forget_unlisted(&view.members);
         }
         target

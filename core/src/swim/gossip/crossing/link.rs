@@ -21,29 +21,29 @@ use crate::swim::timers::Timer;
 use crate::time::Time;
 
 /// The number of messages from other sites that are remembered, and of those that are expected.
-const MESSAGES: usize = 512;
+const MAX_TRACKED_MESSAGES: usize = 512;
 
 /// The number of times that a watcher sends a message that does not come back.
-const TRIES: u32 = 4;
+const MAX_RETRANSMITS: u32 = 4;
 
 /// The time of a round trip that was not measured yet. Few paths on earth take longer.
-const ROUND_TRIP: Duration = Duration::from_millis(300);
+const DEFAULT_ROUND_TRIP: Duration = Duration::from_millis(300);
 
 /// A hash of a site's name.
-type Site = u64;
+type SiteHash = u64;
 
 /// A link for which this node is the watcher.
 #[derive(Debug)]
 struct Watched {
-    site: Site,
+    site: SiteHash,
     /// The other site's sender.
     sender: Arc<Facts>,
-    spares: Spares,
+    fallbacks: Fallbacks,
 }
 
 /// The hosts to which a watcher sends a message that has not come back.
 #[derive(Clone, Debug)]
-struct Spares {
+struct Fallbacks {
     /// All hosts of the other site.
     hosts: Arc<Hosts>,
     /// Its watcher, which may be dead, unless that is its only host.
@@ -53,13 +53,13 @@ struct Spares {
 /// A message that another site has to send, or else does not know.
 #[derive(Debug)]
 struct Expected {
-    site: Site,
+    site: SiteHash,
     hash: u64,
     message: Vec<u8>,
-    until: Time,
-    tries: u32,
-    /// The spare hosts of the link. The link may pass to other hosts, but the message still has to get there.
-    spares: Spares,
+    deadline: Time,
+    retransmits_left: u32,
+    /// The fallback hosts of the link. The link may pass to other hosts, but the message still has to get there.
+    fallbacks: Fallbacks,
 }
 
 /// This node's part in the links of its site.
@@ -71,17 +71,17 @@ pub(super) struct RingLinks {
     watchers: Vec<Arc<Facts>>,
     watched: Vec<Watched>,
     /// The last messages from the watched sites.
-    heard: VecDeque<(Site, u64)>,
+    received: VecDeque<(SiteHash, u64)>,
     expected: Vec<Expected>,
 }
 
 impl RingLinks {
-    /// Takes this node's roles in the links between `home` and its neighbours on the ring. `changed` is as for
+    /// Takes this node's roles in the links between `own_site` and its neighbours on the ring. `changed` is as for
     /// [`Crossing::update`](super::Crossing::update). Expected messages stay expected.
     pub fn update<'a>(
         &mut self,
         members: &Members,
-        home: NamedSite<'_>,
+        own_site: NamedSite<'_>,
         neighbours: impl Iterator<Item = NamedSite<'a>>,
         changed: &[NodeId],
     ) {
@@ -95,21 +95,23 @@ impl RingLinks {
                 self.link_hosts.push(link_hosts);
                 roles
             };
-            let Some(here) = link_hosts(home, name).filter(|here| here.contains(&members.me())) else {
+            let Some([own_sender, own_watcher]) =
+                link_hosts(own_site, name).filter(|roles| roles.contains(&members.me()))
+            else {
                 continue;
             };
-            let Some([sender, watcher]) = link_hosts(there, home.0) else {
+            let Some([sender, watcher]) = link_hosts(there, own_site.0) else {
                 continue;
             };
             let facts = |id| members.get(id).map(|record| Arc::clone(&record.facts));
-            if here[0] == members.me() {
+            if own_sender == members.me() {
                 self.watchers.extend(facts(watcher));
             }
-            if here[1] == members.me() {
+            if own_watcher == members.me() {
                 self.watched.extend(facts(sender).map(|sender| Watched {
                     site: stable_hash([name.as_bytes()]),
                     sender,
-                    spares: Spares {
+                    fallbacks: Fallbacks {
                         hosts: Arc::clone(hosts),
                         except: (hosts.ids.len() > 1).then_some(watcher),
                     },
@@ -123,17 +125,17 @@ impl RingLinks {
         let Some(link) = self
             .watched
             .iter()
-            .find(|link| link.spares.hosts.has_address(from))
+            .find(|link| link.fallbacks.hosts.has_address(from))
         else {
             return;
         };
-        let heard = (link.site, hash);
+        let received = (link.site, hash);
         self.expected
-            .retain(|expected| (expected.site, expected.hash) != heard);
-        if self.heard.len() == MESSAGES {
-            self.heard.pop_front();
+            .retain(|expected| (expected.site, expected.hash) != received);
+        if self.received.len() == MAX_TRACKED_MESSAGES {
+            self.received.pop_front();
         }
-        self.heard.push_back(heard);
+        self.received.push_back(received);
     }
 
     /// Sends or expects the new messages in this packet.
@@ -142,60 +144,61 @@ impl RingLinks {
             cx.send(watcher, packet.plain().to_vec());
         }
         for link in &self.watched {
-            let until = cx.now + reply_timeout(cx, &link.sender);
+            let deadline = cx.now + reply_timeout(cx, &link.sender);
             for message in packet.messages() {
                 let hash = stable_hash([&message[1..]]);
-                if self.expected.len() < MESSAGES && !self.heard.contains(&(link.site, hash)) {
+                if self.expected.len() < MAX_TRACKED_MESSAGES && !self.received.contains(&(link.site, hash)) {
                     self.expected.push(Expected {
                         site: link.site,
                         hash,
                         message: message.to_vec(),
-                        until,
-                        tries: TRIES,
-                        spares: link.spares.clone(),
+                        deadline,
+                        retransmits_left: MAX_RETRANSMITS,
+                        fallbacks: link.fallbacks.clone(),
                     });
                 }
             }
         }
         if !self.watched.is_empty() {
-            self.wait(cx);
+            self.set_timer(cx);
         }
     }
 
-    pub fn retain(&mut self, stays: impl Fn(&[u8]) -> bool) {
-        self.expected.retain(|expected| stays(&expected.message[1..]));
+    pub fn retain(&mut self, keep: impl Fn(&[u8]) -> bool) {
+        self.expected.retain(|expected| keep(&expected.message[1..]));
     }
 
     /// Sends the messages that have not come back in time.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &Members) {
         let now = cx.now;
-        let late = self.expected.extract_if(.., |expected| expected.until <= now);
-        let mut by_site: BTreeMap<Site, Vec<Expected>> = BTreeMap::new();
+        let late = self.expected.extract_if(.., |expected| expected.deadline <= now);
+        let mut by_site: BTreeMap<SiteHash, Vec<Expected>> = BTreeMap::new();
         for expected in late {
             by_site.entry(expected.site).or_default().push(expected);
         }
         for late in by_site.into_values() {
-            let spares = late.last().map(|newest| &newest.spares);
-            let Some((_, to)) = spares.and_then(|spares| pick(cx, members, &spares.hosts, spares.except))
+            let fallbacks = late.last().map(|newest| &newest.fallbacks);
+            let Some((_, to)) =
+                fallbacks.and_then(|fallbacks| pick(cx, members, &fallbacks.hosts, fallbacks.except))
             else {
                 continue;
             };
             let messages: Vec<&Vec<u8>> = late.iter().map(|expected| &expected.message).collect();
             send_all(cx, to, &messages);
-            let until = now + reply_timeout(cx, to);
-            let left = late.into_iter().filter(|expected| expected.tries > 1);
+            let deadline = now + reply_timeout(cx, to);
+            let left = late.into_iter().filter(|expected| expected.retransmits_left > 1);
             self.expected.extend(left.map(|expected| Expected {
-                until,
-                tries: expected.tries - 1,
+                deadline,
+                retransmits_left: expected.retransmits_left - 1,
                 ..expected
             }));
         }
-        self.wait(cx);
+        self.set_timer(cx);
     }
 
-    fn wait(&self, cx: &mut Context<'_>) {
+    fn set_timer(&self, cx: &mut Context<'_>) {
         cx.timers.stop(Timer::Crossing);
-        if let Some(next) = self.expected.iter().map(|expected| expected.until).min() {
+        if let Some(next) = self.expected.iter().map(|expected| expected.deadline).min() {
             cx.timers.set(next, Timer::Crossing);
         }
     }
@@ -203,6 +206,6 @@ impl RingLinks {
 
 /// The time within which a message comes back from another site: there and back, and the time in which it spreads.
 fn reply_timeout(cx: &Context<'_>, host: &Facts) -> Duration {
-    let round_trip = cx.delegate.round_trip(&host.name).unwrap_or(ROUND_TRIP);
+    let round_trip = cx.delegate.round_trip(&host.name).unwrap_or(DEFAULT_ROUND_TRIP);
     round_trip * 2 + cx.config.profile.gossip_interval
 }

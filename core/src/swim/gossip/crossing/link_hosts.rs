@@ -40,9 +40,13 @@ impl LinkHosts {
         if let Some(known) = known.iter().find(is_valid) {
             link_hosts.lowest.clone_from(&known.lowest);
             let new = changed.iter().filter(|id| hosts.ids.contains(id));
-            new.for_each(|&id| link_hosts.offer(members, id));
+            for &id in new {
+                link_hosts.offer(members, id);
+            }
         } else {
-            hosts.ids.iter().for_each(|id| link_hosts.offer(members, id));
+            for id in hosts.ids.iter() {
+                link_hosts.offer(members, id);
+            }
         }
         link_hosts
     }
@@ -58,7 +62,9 @@ impl LinkHosts {
 
     /// The sender and the watcher. The only host of a site has both roles.
     pub fn roles(&self) -> Option<[NodeId; 2]> {
-        Some([self.lowest.first()?.1, self.lowest.last()?.1])
+        let &(_, sender) = self.lowest.first()?;
+        let &(_, watcher) = self.lowest.last()?;
+        Some([sender, watcher])
     }
 }
 

@@ -101,7 +101,9 @@ fn what_others_send_as_well_is_sent_less_often_but_not_less_than_wanted() {
         queue.push(Some(x), b"a".to_vec(), token);
         queue.push(node("y"), vec![0; 200], None);
         for copies in copies_after {
-            (0..*copies).for_each(|_| queue.spare(x, 12, least, |_| true));
+            for _ in 0..*copies {
+                queue.spare(x, 12, least, |_| true);
+            }
             assert_eq!(sent(&mut queue, 100, 12), b"a");
         }
         let before = copies_after.len();
@@ -116,9 +118,15 @@ fn what_others_send_as_well_is_sent_less_often_but_not_less_than_wanted() {
     // The last copy comes when it has been sent often enough for that.
     let mut queue = GossipQueue::default();
     let [mut old, mut new] = [b"a", b"a"].map(|text| queue.push(Some(x), text.to_vec(), None));
-    (0..9).for_each(|_| drop(sent(&mut queue, 100, 12)));
-    (0..9).for_each(|_| queue.spare(x, 12, 4, |bytes| bytes == b"b"));
-    (0..9).for_each(|_| queue.spare_at(&mut old, || 12, 4));
+    for _ in 0..9 {
+        sent(&mut queue, 100, 12);
+    }
+    for _ in 0..9 {
+        queue.spare(x, 12, 4, |bytes| bytes == b"b");
+    }
+    for _ in 0..9 {
+        queue.spare_at(&mut old, || 12, 4);
+    }
     queue.spare_at(&mut new, || 12, 4);
     queue.spare(x, 12, 4, |bytes| bytes == b"a");
     assert!(!queue.is_empty());
@@ -138,7 +146,11 @@ fn a_copy_spares_more_sends_the_more_there_are() {
         (4, 1, 2),
     ];
     for (limit, least, expected) in table {
-        assert_eq!(spares(limit, least), expected, "{limit} {least}");
+        assert_eq!(
+            sends_saved_per_duplicate(limit, least),
+            expected,
+            "{limit} {least}"
+        );
     }
 }
 
@@ -160,19 +172,19 @@ fn least_sent_first_then_longest_that_fits_then_newest() {
 }
 
 #[test]
-fn what_fits_no_packet_hurries_no_round_and_does_not_wait_for_ever() {
+fn an_oversized_message_is_dropped_and_is_no_backlog() {
     let mut queue = GossipQueue::default();
-    let is_short = |queue: &mut GossipQueue| {
+    let has_backlog = |queue: &mut GossipQueue| {
         let mut packet = PacketBuilder::new(100, 0);
         queue.fill(&mut packet, 9, Pace::ALL)
     };
     queue.push(None, vec![0; 100], None);
-    assert!(!is_short(&mut queue), "no next packet has room for it");
+    assert!(!has_backlog(&mut queue), "no next packet has room for it");
     assert!(queue.is_empty());
     for _ in 0..2 {
         queue.push(None, vec![1; 60], None);
     }
-    assert!(is_short(&mut queue));
+    assert!(has_backlog(&mut queue));
 }
 
 #[test]

@@ -14,16 +14,15 @@ use super::queue::Spot;
 use crate::swim::members::{Facts, NodeId};
 use crate::wire::Words;
 
-/// The highest number of remembered members: those about which there was news lately. They take at most 100
-/// kB.
-const ECHOES_MAX: usize = 3584;
+/// The highest number of remembered members: those about which there were recent updates. They take at most 100 kB.
+const MAX_CACHED_MEMBERS: usize = 3584;
 
 /// The last accepted alive message about a member.
 #[derive(Clone, Copy, Debug)]
-pub struct Echo {
+pub struct CachedAlive {
     /// A hash of the message without its incarnation. Two different messages have the same hash by chance
     /// once in 2^64.
-    words: u64,
+    hash: u64,
     pub incarnation: u32,
     pub id: NodeId,
     /// The place of the message in the queue. The message may have left the queue since.
@@ -32,25 +31,25 @@ pub struct Echo {
 
 /// The last accepted alive messages, each found by a hash of its content.
 #[derive(Debug)]
-pub struct Echoes {
+pub struct AliveCache {
     hasher: FixedState,
-    table: HashTable<Echo>,
+    table: HashTable<CachedAlive>,
 }
 
-impl Echoes {
+impl AliveCache {
     /// Starts without any message. The seed is secret, so that peers cannot choose messages with equal
     /// hashes.
     pub fn new(seed: u64) -> Self {
-        Echoes {
+        AliveCache {
             hasher: FixedState::with_seed(seed),
             table: HashTable::new(),
         }
     }
 
-    /// The echo of an accepted message with these words, if there is one.
-    pub fn find_mut(&mut self, words: &Words<'_>) -> Option<&mut Echo> {
-        let words = self.hasher.hash_one(words);
-        self.table.find_mut(words, |echo| echo.words == words)
+    /// The entry of an accepted message with this content, if there is one.
+    pub fn find_mut(&mut self, words: &Words<'_>) -> Option<&mut CachedAlive> {
+        let hash = self.hasher.hash_one(words);
+        self.table.find_mut(hash, |cached| cached.hash == hash)
     }
 
     /// Remembers an alive message about this member. Call this when the message was queued at `spot`.
@@ -58,21 +57,21 @@ impl Echoes {
         let Some((words, incarnation)) = Words::split(message) else {
             return;
         };
-        let words = self.hasher.hash_one(words);
-        let echo = Echo {
-            words,
+        let hash = self.hasher.hash_one(words);
+        let cached = CachedAlive {
+            hash,
             incarnation,
             id,
             spot,
         };
-        if let Some(known) = self.table.find_mut(words, |echo| echo.words == words) {
-            *known = echo;
+        if let Some(known) = self.table.find_mut(hash, |cached| cached.hash == hash) {
+            *known = cached;
             return;
         }
-        if self.table.len() == ECHOES_MAX {
+        if self.table.len() == MAX_CACHED_MEMBERS {
             self.table.clear();
         }
-        self.table.insert_unique(words, echo, |echo| echo.words);
+        self.table.insert_unique(hash, cached, |cached| cached.hash);
     }
 
     /// Forgets the alive message with these facts, because they are outdated.
@@ -80,9 +79,9 @@ impl Echoes {
         let mut message = Vec::new();
         facts.alive(0).encode(&mut message);
         if let Some((words, _)) = Words::split(&message) {
-            let words = self.hasher.hash_one(words);
-            if let Ok(echo) = self.table.find_entry(words, |echo| echo.words == words) {
-                echo.remove();
+            let hash = self.hasher.hash_one(words);
+            if let Ok(cached) = self.table.find_entry(hash, |cached| cached.hash == hash) {
+                cached.remove();
             }
         }
     }
@@ -125,17 +124,17 @@ mod tests {
     #[test]
     fn no_more_words_are_kept_than_there_is_room_for() {
         let id = start(1).0.members().me();
-        let mut echoes = Echoes::new(7);
+        let mut alive_cache = AliveCache::new(7);
         let mut queue = GossipQueue::default();
         for number in 0..20_000 {
             let spot = queue.push(None, Vec::new(), None);
-            echoes.note(&words(number), id, spot);
+            alive_cache.note(&words(number), id, spot);
             let newest =
-                Words::split(&words(number)).and_then(|(words, _)| Some(echoes.find_mut(&words)?.spot));
+                Words::split(&words(number)).and_then(|(words, _)| Some(alive_cache.find_mut(&words)?.spot));
             assert_eq!(newest, Some(spot));
-            assert!(echoes.table.len() <= ECHOES_MAX);
+            assert!(alive_cache.table.len() <= MAX_CACHED_MEMBERS);
         }
-        assert!(echoes.table.allocation_size() < 110_000);
+        assert!(alive_cache.table.allocation_size() < 110_000);
     }
 
     /// All that is known of the others, what is passed on, and how many have joined.

@@ -9,45 +9,45 @@ use super::packet::PacketBuilder;
 use crate::wire::{DATAGRAM_PLAIN_MAX, deflate};
 
 /// The estimate is the number of plain bytes that compress to this number of bytes.
-const UNIT: usize = 64;
+const RATIO_SCALE: usize = 64;
 
 /// A packet holds at most this multiple of what fits without compression. More would gain little.
-const MOST: usize = 4;
+const MAX_RATIO: usize = 4;
 
-/// A packet that compresses better than the estimate has a weight of 1/`PACKETS` in it.
-const PACKETS: usize = 2;
+/// A packet that compresses better than the estimate has a weight of 1/`RATIO_RISE_DIVISOR` in it.
+const RATIO_RISE_DIVISOR: usize = 2;
 
 /// The part of the estimated room that is used, in percent.
-const CAUTION: usize = 90;
+const FILL_PERCENT: usize = 90;
 
 /// While compression gains nothing, one packet of this number is still compressed, to see whether that has
 /// changed.
-const TRY_EVERY: u32 = 16;
+const PACKETS_PER_SAMPLE: u32 = 16;
 
 /// Estimates how much room a packet has if it will be compressed.
 #[derive(Debug)]
-pub(super) struct Stretch {
+pub(super) struct Compressor {
     compress: bool,
-    /// The estimate: the number of plain bytes that compress to [`UNIT`] bytes.
+    /// The estimate: the number of plain bytes that compress to [`RATIO_SCALE`] bytes.
     ratio: usize,
     /// The number of packets since the last one that was compressed.
-    untried: u32,
+    since_sample: u32,
 }
 
-impl Stretch {
+impl Compressor {
     /// Starts with an estimate of no gain.
-    pub fn new(compress: bool) -> Stretch {
-        Stretch {
+    pub fn new(compress: bool) -> Compressor {
+        Compressor {
             compress,
-            ratio: UNIT,
-            untried: TRY_EVERY,
+            ratio: RATIO_SCALE,
+            since_sample: PACKETS_PER_SAMPLE,
         }
     }
 
     /// Makes an empty packet of at most `size` bytes on the wire, with as much room as will probably fit.
     pub fn packet(&self, size: usize, overhead: usize) -> PacketBuilder {
         let packet = PacketBuilder::new(size, overhead);
-        let room = packet.limit() * self.ratio * CAUTION / (100 * UNIT);
+        let room = packet.limit() * self.ratio * FILL_PERCENT / (100 * RATIO_SCALE);
         packet.with_room(room.min(DATAGRAM_PLAIN_MAX - size))
     }
 
@@ -64,13 +64,15 @@ impl Stretch {
     fn finish_into(&mut self, mut packet: PacketBuilder, datagrams: &mut Vec<Vec<u8>>) {
         let fits = packet.worth() <= 1;
         if fits && !self.is_worth_trying(&packet) {
-            return datagrams.push(packet.finish());
+            datagrams.push(packet.finish());
+            return;
         }
         let limit = packet.limit();
         let plain = packet.plain();
         let smaller = deflate(plain);
-        let (before, after) = (plain.len(), smaller.len());
-        self.note(before, after);
+        let before = plain.len();
+        let after = smaller.len();
+        self.update_ratio(before, after);
         if after <= limit && after < before {
             datagrams.push(smaller);
         } else if fits {
@@ -88,18 +90,18 @@ impl Stretch {
         if !self.compress || 2 * packet.used() < packet.limit() {
             return false;
         }
-        self.untried += 1;
-        self.ratio > UNIT || self.untried >= TRY_EVERY
+        self.since_sample += 1;
+        self.ratio > RATIO_SCALE || self.since_sample >= PACKETS_PER_SAMPLE
     }
 
     /// Updates the estimate. It follows a packet that compresses worse at once, and a better one slowly: a
     /// packet that has to be sent in parts costs more than one that is not full.
-    fn note(&mut self, plain: usize, compressed: usize) {
-        self.untried = 0;
-        let now = (plain * UNIT / compressed.max(1)).clamp(UNIT, MOST * UNIT);
-        self.ratio = match now.checked_sub(self.ratio) {
-            Some(better) => self.ratio + better.div_ceil(PACKETS),
-            None => now,
+    fn update_ratio(&mut self, plain: usize, compressed: usize) {
+        self.since_sample = 0;
+        let measured = (plain * RATIO_SCALE / compressed.max(1)).clamp(RATIO_SCALE, MAX_RATIO * RATIO_SCALE);
+        self.ratio = match measured.checked_sub(self.ratio) {
+            Some(better) => self.ratio + better.div_ceil(RATIO_RISE_DIVISOR),
+            None => measured,
         };
     }
 }
@@ -117,8 +119,8 @@ mod tests {
 
     /// Fills a packet with what `next` gives, finishes it, and gives the datagrams with the user messages
     /// they hold.
-    fn round(stretch: &mut Stretch, mut next: impl FnMut() -> Vec<u8>) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-        let mut packet = stretch.packet(SIZE, OVERHEAD);
+    fn round(compressor: &mut Compressor, mut next: impl FnMut() -> Vec<u8>) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
+        let mut packet = compressor.packet(SIZE, OVERHEAD);
         let mut put = Vec::new();
         loop {
             let message = [vec![8], next()].concat();
@@ -127,7 +129,7 @@ mod tests {
             }
             put.push(message);
         }
-        let datagrams = stretch.finish(packet);
+        let datagrams = compressor.finish(packet);
         let mut held = Vec::new();
         for datagram in &datagrams {
             let wire = finish_datagram(datagram, false, true);
@@ -146,7 +148,7 @@ mod tests {
         (datagrams, put)
     }
 
-    fn news(number: u32) -> Vec<u8> {
+    fn update(number: u32) -> Vec<u8> {
         [
             b"a node with a name, tags and versions, number ".to_vec(),
             number.to_string().into(),
@@ -163,45 +165,45 @@ mod tests {
 
     #[test]
     fn packets_of_what_compresses_hold_several_times_as_much() {
-        let mut stretch = Stretch::new(true);
+        let mut compressor = Compressor::new(true);
         let mut number = 0;
         let mut next = || {
             number += 1;
-            news(number)
+            update(number)
         };
-        let first = round(&mut stretch, &mut next).1.len();
-        let last = (0..10).map(|_| round(&mut stretch, &mut next)).last().unwrap();
+        let first = round(&mut compressor, &mut next).1.len();
+        let last = (0..10).map(|_| round(&mut compressor, &mut next)).last().unwrap();
         assert_eq!(last.0.len(), 1);
         assert!(last.1.len() > 3 * first, "{} after {first}", last.1.len());
-        assert!(last.1.len() <= MOST * first + 1);
+        assert!(last.1.len() <= MAX_RATIO * first + 1);
     }
 
     #[test]
     fn what_turns_out_too_long_leaves_in_parts_and_makes_the_guess_small_at_once() {
-        let mut stretch = Stretch::new(true);
+        let mut compressor = Compressor::new(true);
         for number in 0..100 {
-            round(&mut stretch, || news(number));
+            round(&mut compressor, || update(number));
         }
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(1);
-        let (datagrams, put) = round(&mut stretch, || noise(rng));
+        let (datagrams, put) = round(&mut compressor, || noise(rng));
         assert!(
             datagrams.len() > 1 && put.len() > 20,
             "{} in {}",
             put.len(),
             datagrams.len()
         );
-        assert_eq!(round(&mut stretch, || noise(rng)).0.len(), 1);
+        assert_eq!(round(&mut compressor, || noise(rng)).0.len(), 1);
     }
 
     #[test]
     fn what_compresses_less_than_before_leaves_in_parts_as_well() {
-        let mut stretch = Stretch::new(true);
+        let mut compressor = Compressor::new(true);
         for number in 0..100 {
-            round(&mut stretch, || news(number));
+            round(&mut compressor, || update(number));
         }
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(3);
         let half = || [noise(rng).split_off(50), vec![0; 50]].concat();
-        let (datagrams, _) = round(&mut stretch, half);
+        let (datagrams, _) = round(&mut compressor, half);
         assert!(datagrams.len() > 1);
         assert!(
             datagrams.iter().all(|datagram| datagram[0] == 9),
@@ -211,34 +213,34 @@ mod tests {
 
     #[test]
     fn what_does_not_compress_is_tried_now_and_then_and_found_again() {
-        let mut stretch = Stretch::new(true);
+        let mut compressor = Compressor::new(true);
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(2);
         let mut tried = 0;
         for _ in 0..64 {
-            round(&mut stretch, || noise(rng));
-            tried += u32::from(stretch.untried == 0);
+            round(&mut compressor, || noise(rng));
+            tried += u32::from(compressor.since_sample == 0);
         }
-        assert_eq!(tried, 64 / TRY_EVERY);
-        for number in 0..2 * TRY_EVERY {
-            round(&mut stretch, || news(number));
+        assert_eq!(tried, 64 / PACKETS_PER_SAMPLE);
+        for number in 0..2 * PACKETS_PER_SAMPLE {
+            round(&mut compressor, || update(number));
         }
-        assert!(stretch.ratio > 2 * UNIT);
+        assert!(compressor.ratio > 2 * RATIO_SCALE);
     }
 
     #[test]
     fn without_compression_packets_are_as_they_were() {
-        let mut stretch = Stretch::new(false);
+        let mut compressor = Compressor::new(false);
         for number in 0..100 {
-            let (datagrams, _) = round(&mut stretch, || news(number));
+            let (datagrams, _) = round(&mut compressor, || update(number));
             assert_eq!((datagrams.len(), datagrams[0][0]), (1, 7));
         }
     }
 
     #[test]
     fn the_largest_packets_are_no_larger_than_a_peer_reads() {
-        let mut stretch = Stretch::new(true);
-        stretch.ratio = MOST * UNIT;
-        let mut packet = stretch.packet(65_507, OVERHEAD);
+        let mut compressor = Compressor::new(true);
+        compressor.ratio = MAX_RATIO * RATIO_SCALE;
+        let mut packet = compressor.packet(65_507, OVERHEAD);
         while packet.push(&[8; 1000]) {}
         assert!(packet.finish().len() <= DATAGRAM_PLAIN_MAX);
     }
