@@ -161,11 +161,11 @@ impl Liveness {
             return;
         };
         // Most alive messages repeat what is known. They end here, before anything is copied.
-        if id != me && claim.incarnation <= record.incarnation && claim.is_from(&record.facts) {
+        if id != me && claim.incarnation <= record.incarnation && claim.has_address_of(&record.facts) {
             if claim.incarnation < record.incarnation || record.state != State::Alive {
                 return;
             }
-            if claim.says(&record.facts) {
+            if claim.matches(&record.facts) {
                 self.view.note_duplicate(cx, id);
                 return;
             }
@@ -200,7 +200,7 @@ impl Liveness {
                 known.name, known.addr, known.port, claim.addr, claim.port);
         }
         if id == me {
-            if incarnation > current || (incarnation == current && !claim.says(known)) {
+            if incarnation > current || (incarnation == current && !claim.matches(known)) {
                 self.view.refute(cx, incarnation);
             }
             return;
@@ -212,7 +212,7 @@ impl Liveness {
             refuse_incarnation(cx, claim.name, current, incarnation);
             return;
         }
-        let new_facts = (!claim.says(known)).then(|| cx.config.pool.share(claim.to_facts()));
+        let new_facts = (!claim.matches(known)).then(|| cx.config.pool.share(claim.to_facts()));
         let updated = has_moved || *known.meta != *claim.meta;
         if has_moved && !reclaimed {
             info!(target: "memberlist", "Updating address for {} from {}:{} to {}:{}; its site-local address is \

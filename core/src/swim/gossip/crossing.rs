@@ -24,7 +24,7 @@ use super::relays::Relays;
 use crate::hash::stable_hash;
 use crate::names::IdSet;
 use crate::swim::Context;
-use crate::swim::members::census::Hosts;
+use crate::swim::members::site_index::Hosts;
 use crate::swim::members::{DRAWS_PER_PICK, Facts, Members, NodeId, Record, State};
 use crate::wire::Relay;
 use link::RingLinks;

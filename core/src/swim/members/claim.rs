@@ -65,12 +65,12 @@ impl<'a> Claim<'a> {
     }
 
     /// Returns true if the claimed address is the known address, in the same form.
-    pub fn is_from(&self, known: &Facts) -> bool {
+    pub fn has_address_of(&self, known: &Facts) -> bool {
         known.addr == self.addr && known.port == self.port
     }
 
     /// Returns true if the claim only repeats the known facts.
-    pub fn says(&self, known: &Facts) -> bool {
-        self.is_from(known) && *known.meta == *self.meta && known.vsn == self.vsn
+    pub fn matches(&self, known: &Facts) -> bool {
+        self.has_address_of(known) && *known.meta == *self.meta && known.vsn == self.vsn
     }
 }

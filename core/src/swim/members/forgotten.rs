@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// The number of members whose last incarnation is remembered after they were removed from the list. Each
 /// takes about 100 bytes. A member that was pushed out of this memory is announced only once it has answered.
-const FORGOTTEN_MEMBERS: usize = 1 << 14;
+const MAX_FORGOTTEN_MEMBERS: usize = 1 << 14;
 
 /// The highest incarnation in which each forgotten member was listed, by name. It shows whether a message
 /// about such a member is old, or whether the member has started again.
@@ -21,14 +21,14 @@ impl Forgotten {
     pub fn note(&mut self, name: &Arc<str>, incarnation: u32) {
         let last = self.0.entry(Arc::clone(name)).or_default();
         *last = incarnation.max(*last);
-        if self.0.len() > FORGOTTEN_MEMBERS {
+        if self.0.len() > MAX_FORGOTTEN_MEMBERS {
             self.0.pop_first();
         }
     }
 
     /// Returns true if the incarnation shows that a member has started again. For an unknown name this is not
     /// certain, so the result is false.
-    pub fn is_news(&self, name: &str, incarnation: u32) -> bool {
+    pub fn is_restarted(&self, name: &str, incarnation: u32) -> bool {
         self.0.get(name).is_some_and(|last| incarnation > *last)
     }
 }
@@ -38,19 +38,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_higher_incarnation_than_any_before_is_news() {
+    fn only_a_higher_incarnation_than_any_before_is_a_restart() {
         let mut forgotten = Forgotten::default();
         for incarnation in [5, 7, 6] {
             forgotten.note(&"n1".into(), incarnation);
         }
-        assert!(!forgotten.is_news("n1", 7) && forgotten.is_news("n1", 8));
-        assert!(!forgotten.is_news("n2", 8), "nothing is known of it");
+        assert!(!forgotten.is_restarted("n1", 7) && forgotten.is_restarted("n1", 8));
+        assert!(!forgotten.is_restarted("n2", 8), "nothing is known of it");
     }
 
     #[test]
     fn no_more_members_are_remembered_than_there_is_room_for() {
         let mut forgotten = Forgotten::default();
-        (0..FORGOTTEN_MEMBERS + 9).for_each(|number| forgotten.note(&number.to_string().into(), 1));
-        assert_eq!(forgotten.0.len(), FORGOTTEN_MEMBERS);
+        for number in 0..MAX_FORGOTTEN_MEMBERS + 9 {
+            forgotten.note(&number.to_string().into(), 1);
+        }
+        assert_eq!(forgotten.0.len(), MAX_FORGOTTEN_MEMBERS);
     }
 }

@@ -1,10 +1,10 @@
 //! The list of members: what each has announced, and its state.
 
-pub(crate) mod census;
 pub(crate) mod claim;
 mod forgotten;
 pub(super) mod near;
 pub mod pool;
+pub(crate) mod site_index;
 pub(crate) mod sorted;
 pub mod version;
 use std::collections::BTreeSet;
@@ -21,8 +21,8 @@ use crate::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP, MAX_MEMBERS};
 use crate::hash::stable_hash;
 use crate::names::{Id, IdSet, NameTable, Named};
 use crate::slots::grow_slowly;
-use crate::swim::members::census::{Census, HostsBySite};
 use crate::swim::members::forgotten::Forgotten;
+use crate::swim::members::site_index::{HostsBySite, SiteIndex};
 use crate::time::Time;
 use crate::wire::message::{Alive, Ping};
 
@@ -184,13 +184,13 @@ pub struct Members {
     /// updating both after each change would take a fifth and an eighth of the CPU time.
     changed: IdSet<Record>,
     /// `None` until [`Members::update_sites`] is called.
-    census: Option<Census>,
+    site_index: Option<SiteIndex>,
     /// True while no member reaches this node. It then probes, accuses and refutes nothing.
     pub(crate) is_withdrawn: bool,
 }
 
-/// If more than 1/`MANY` of the members have changed, the whole ring is built again.
-const MANY: usize = 16;
+/// If more than 1/`RING_REBUILD_DIVISOR` of the members have changed, the whole ring is built again.
+const RING_REBUILD_DIVISOR: usize = 16;
 
 /// A place on the ring.
 ///
@@ -222,7 +222,7 @@ impl Members {
             sum: 0,
             ring: Arc::default(),
             changed: IdSet::default(),
-            census: None,
+            site_index: None,
             is_withdrawn: false,
         }
     }
@@ -247,7 +247,7 @@ impl Members {
     /// Returns true if another member is alive or suspect.
     pub fn has_others(&self) -> bool {
         let mut others = self.order.iter().filter(|id| **id != self.me);
-        others.any(|&id| self.is_present(id))
+        others.any(|&id| self.is_live(id))
     }
 
     /// The nearest members behind this node on the ring for which `fits` returns true.
@@ -303,14 +303,14 @@ impl Members {
     }
 
     /// Returns true if a node is alive or suspect, and so has a place on the ring.
-    fn is_present(&self, id: NodeId) -> bool {
+    fn is_live(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(|record| !record.state.is_gone())
     }
 
     /// All other members on the ring, beginning behind `id`. The first part goes up to the end of the ring,
     /// and the second part begins at its start.
     pub fn ring_from(&mut self, id: NodeId) -> [&[(Place, NodeId)]; 2] {
-        self.take_changes();
+        self.apply_changes();
         let here = (self.place(id), id);
         let (before, behind) = self
             .ring
@@ -321,63 +321,69 @@ impl Members {
 
     /// Notes that the record of this member is about to change.
     fn touch(&mut self, id: NodeId) {
-        if let Some(census) = &mut self.census {
-            census.touch(id, live_facts(&self.table, id));
+        if let Some(site_index) = &mut self.site_index {
+            site_index.touch(id, live_facts(&self.table, id));
         }
         if self.changed.insert(id) {
-            self.sum = self.sum.wrapping_sub(self.summand(id));
+            self.sum = self.sum.wrapping_sub(self.member_hash(id));
         }
     }
 
     /// Brings [`Members::sites`] up to date. `tag` names the site of a member. Returns the members that have come, gone
     /// or announced other facts since the last call, in ascending order.
     pub(crate) fn update_sites(&mut self, tag: &str) -> Vec<NodeId> {
-        self.census.take_if(|census| *census.tag != *tag);
-        let census = self.census.get_or_insert_with(|| {
-            let mut census = Census::new(tag);
-            self.order.iter().for_each(|&id| census.touch(id, None));
-            census
+        self.site_index.take_if(|site_index| *site_index.tag != *tag);
+        let site_index = self.site_index.get_or_insert_with(|| {
+            let mut site_index = SiteIndex::new(tag);
+            for &id in self.order.iter() {
+                site_index.touch(id, None);
+            }
+            site_index
         });
-        census.update(|id| live_facts(&self.table, id))
+        site_index.update(|id| live_facts(&self.table, id))
     }
 
     /// The live members of each site at the last call of [`Members::update_sites`].
     pub(crate) fn sites(&self) -> &HostsBySite {
-        static NONE: HostsBySite = HostsBySite::new();
-        self.census.as_ref().map_or(&NONE, |census| &census.sites)
+        static NO_SITES: HostsBySite = HostsBySite::new();
+        self.site_index
+            .as_ref()
+            .map_or(&NO_SITES, |site_index| &site_index.sites)
     }
 
     /// Applies the noted changes to the digest and the ring.
-    fn take_changes(&mut self) {
+    fn apply_changes(&mut self) {
         let changed = std::mem::take(&mut self.changed);
-        let many = changed.len() * MANY > self.order.len();
+        let rebuilds_ring = changed.len() * RING_REBUILD_DIVISOR > self.order.len();
         for id in changed.iter() {
-            self.sum = self.sum.wrapping_add(self.summand(id));
-            if !many {
-                self.put_on_ring(id, self.is_present(id));
+            self.sum = self.sum.wrapping_add(self.member_hash(id));
+            if !rebuilds_ring {
+                self.update_ring(id, self.is_live(id));
             }
         }
-        if many {
+        if rebuilds_ring {
             let mut ring = Arc::try_unwrap(std::mem::take(&mut self.ring)).unwrap_or_default();
             ring.clear();
             ring.reserve_exact(self.order.len());
-            let present = self.order.iter().copied().filter(|&id| self.is_present(id));
-            ring.extend(present.map(|id| (self.place(id), id)));
+            let live = self.order.iter().copied().filter(|&id| self.is_live(id));
+            ring.extend(live.map(|id| (self.place(id), id)));
             ring.sort_unstable();
             self.ring = Arc::new(ring);
         }
     }
 
     /// Adds a member to the ring, or removes it.
-    fn put_on_ring(&mut self, id: NodeId, is_present: bool) {
+    fn update_ring(&mut self, id: NodeId, is_live: bool) {
         let here = (self.place(id), id);
-        match (self.ring.binary_search(&here), is_present) {
+        match (self.ring.binary_search(&here), is_live) {
             (Err(index), true) => {
                 let ring = Arc::make_mut(&mut self.ring);
                 grow_slowly(ring);
                 ring.insert(index, here);
             }
-            (Ok(index), false) => drop(Arc::make_mut(&mut self.ring).remove(index)),
+            (Ok(index), false) => {
+                Arc::make_mut(&mut self.ring).remove(index);
+            }
             _ => {}
         }
     }
@@ -386,16 +392,16 @@ impl Members {
     /// suspect, with the same addresses and incarnations. Different lists have the same digest by chance once
     /// in 2^32.
     pub fn digest(&mut self) -> u32 {
-        self.take_changes();
+        self.apply_changes();
         self.sum as u32
     }
 
     /// The hash of one member, which is added to the digest. It is 0 for a member that is gone.
-    fn summand(&self, id: NodeId) -> u64 {
-        let living = self.table.get(id).filter(|record| !record.state.is_gone());
+    fn member_hash(&self, id: NodeId) -> u64 {
+        let live = self.table.get(id).filter(|record| !record.state.is_gone());
         let Some(Record {
             facts, incarnation, ..
-        }) = living
+        }) = live
         else {
             return 0;
         };
@@ -411,7 +417,8 @@ impl Members {
                 &v6
             }
         };
-        let (port, incarnation) = (facts.port.to_be_bytes(), incarnation.to_be_bytes());
+        let port = facts.port.to_be_bytes();
+        let incarnation = incarnation.to_be_bytes();
         stable_hash([facts.name.as_bytes(), addr, &port, &incarnation])
     }
 
@@ -458,7 +465,7 @@ impl Members {
 
     /// Prepares the list for cloning: clones that are made after this call share their common records.
     pub fn share(&mut self) {
-        self.take_changes();
+        self.apply_changes();
         self.table.share();
     }
 
@@ -467,8 +474,8 @@ impl Members {
     pub fn insert(&mut self, record: Record, place: usize) -> NodeId {
         let id = self.table.insert(record);
         self.changed.insert(id);
-        if let Some(census) = &mut self.census {
-            census.touch(id, None);
+        if let Some(site_index) = &mut self.site_index {
+            site_index.touch(id, None);
         }
         let last = self.order.len();
         let order = Arc::make_mut(&mut self.order);
@@ -511,7 +518,7 @@ impl Members {
     /// Returns true if the incarnation shows that a forgotten member has started again. For an unknown name
     /// this is not certain, so the result is false.
     pub fn is_restarted(&self, name: &str, incarnation: u32) -> bool {
-        self.forgotten.is_news(name, incarnation)
+        self.forgotten.is_restarted(name, incarnation)
     }
 
     /// Removes the records for which `keep` returns false.
@@ -521,7 +528,7 @@ impl Members {
             let kept = self.table.get(id).is_some_and(&mut keep);
             if !kept {
                 self.touch(id);
-                self.put_on_ring(id, false);
+                self.update_ring(id, false);
                 self.table.remove(id);
             }
             kept
@@ -577,8 +584,8 @@ mod tests {
 
     fn fresh_names(members: &Members, me: NodeId) -> Vec<Arc<str>> {
         let from = members.place(me);
-        let living = members.iter().filter(|record| !record.state.is_gone());
-        let mut names: Vec<_> = living.map(|record| Arc::clone(&record.facts.name)).collect();
+        let live = members.iter().filter(|record| !record.state.is_gone());
+        let mut names: Vec<_> = live.map(|record| Arc::clone(&record.facts.name)).collect();
         names.retain(|name| place(name) != from);
         names.sort_by_key(|name| place(name).wrapping_sub(from));
         names

@@ -13,7 +13,7 @@ use hashbrown::HashTable;
 use crate::swim::members::Facts;
 
 /// The number of facts that a pool holds before it first looks for unused ones.
-const FIRST_SWEEP: usize = 1024;
+const MIN_SWEEP_ENTRIES: usize = 1024;
 
 /// A pool of facts. The default is no pool: then each node holds its own facts. Clones share one pool.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +32,7 @@ impl FactsPool {
         FactsPool(Some(Arc::new(Mutex::new(Pooled {
             facts: HashTable::new(),
             hasher: FixedState::default(),
-            sweep_at: FIRST_SWEEP,
+            sweep_at: MIN_SWEEP_ENTRIES,
         }))))
     }
 
@@ -58,7 +58,7 @@ impl Pooled {
             .insert_unique(hash, Arc::clone(&facts), |known| hasher.hash_one(&**known));
         if self.facts.len() >= self.sweep_at {
             self.facts.retain(|known| Arc::strong_count(known) > 1);
-            self.sweep_at = FIRST_SWEEP.max(2 * self.facts.len());
+            self.sweep_at = MIN_SWEEP_ENTRIES.max(2 * self.facts.len());
         }
         facts
     }
@@ -97,11 +97,11 @@ mod tests {
     fn facts_that_no_node_holds_leave_the_pool() {
         let pool = FactsPool::shared();
         let held: Vec<_> = (0..10).map(|port| pool.share(facts("held", port))).collect();
-        for i in 0..10 * FIRST_SWEEP {
+        for i in 0..10 * MIN_SWEEP_ENTRIES {
             pool.share(facts(&format!("n{i}"), 1));
         }
         let inner = pool.0.as_ref().expect("a pool").lock().expect("no panic");
-        assert!(inner.facts.len() < 2 * FIRST_SWEEP, "{}", inner.facts.len());
+        assert!(inner.facts.len() < 2 * MIN_SWEEP_ENTRIES, "{}", inner.facts.len());
         for facts in &held {
             assert!(inner.facts.iter().any(|known| Arc::ptr_eq(known, facts)));
         }

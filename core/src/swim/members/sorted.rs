@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 /// A longer run is split in two.
-const RUN_MAX: usize = 128;
+const MAX_RUN_LEN: usize = 128;
 
 /// A sorted set. Clones share the runs that neither has changed.
 #[derive(Clone, Debug)]
@@ -57,8 +57,8 @@ impl<T: Copy + Ord> SortedSet<T> {
         crate::slots::grow_slowly(run);
         run.insert(place, element);
         self.len += 1;
-        if run.len() > RUN_MAX {
-            let upper = run.split_off(RUN_MAX / 2);
+        if run.len() > MAX_RUN_LEN {
+            let upper = run.split_off(MAX_RUN_LEN / 2);
             run.shrink_to_fit();
             self.runs.insert(index + 1, Arc::new(upper));
         }

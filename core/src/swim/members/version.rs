@@ -28,8 +28,11 @@ pub fn check<'a>(nodes: impl Iterator<Item = Speaker<'a>> + Clone) -> Result<(),
         .filter(|node| node.alive)
         .filter_map(|node| node.vsn)
     {
-        for (range, triple) in ranges.iter_mut().zip([[vsn[0], vsn[1]], [vsn[3], vsn[4]]]) {
-            *range = (range.0.max(triple[0]), range.1.min(triple[1]));
+        for ((low, high), [node_low, node_high]) in
+            ranges.iter_mut().zip([[vsn[0], vsn[1]], [vsn[3], vsn[4]]])
+        {
+            *low = node_low.max(*low);
+            *high = node_high.min(*high);
         }
     }
     for node in nodes {

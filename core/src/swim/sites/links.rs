@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::swim::Context;
 use crate::swim::gossip::relays::{AckPath, Relays};
-use crate::swim::members::census::{Hosts, HostsBySite};
+use crate::swim::members::site_index::{Hosts, HostsBySite};
 use crate::swim::members::{Members, NodeId};
 use crate::time::Time;
 

@@ -17,7 +17,7 @@ use rand::RngExt;
 use tracing::{info, warn};
 
 use super::formulas::suspicion_bounds;
-use super::members::census::{Hosts, site_of};
+use super::members::site_index::{Hosts, site_of};
 use super::members::sorted::SortedSet;
 use super::members::{Facts, Members, NodeId, State};
 use super::timers::Timer;

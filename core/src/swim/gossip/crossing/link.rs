@@ -15,7 +15,7 @@ use super::{pick, send_all};
 use crate::hash::stable_hash;
 use crate::swim::Context;
 use crate::swim::gossip::packet::PacketBuilder;
-use crate::swim::members::census::Hosts;
+use crate::swim::members::site_index::Hosts;
 use crate::swim::members::{Facts, Members, NodeId};
 use crate::swim::timers::Timer;
 use crate::time::Time;

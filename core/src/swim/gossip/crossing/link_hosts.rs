@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::hash::stable_hash;
-use crate::swim::members::census::Hosts;
+use crate::swim::members::site_index::Hosts;
 use crate::swim::members::{Members, NodeId};
 
 /// The name of a site, and its live hosts.

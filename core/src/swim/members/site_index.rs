@@ -29,16 +29,16 @@ pub type HostsBySite = BTreeMap<Arc<str>, Arc<Hosts>>;
 
 /// Groups the live members by the value of a tag.
 #[derive(Clone, Debug)]
-pub(super) struct Census {
+pub(super) struct SiteIndex {
     pub tag: Arc<str>,
     pub sites: HostsBySite,
     /// The members that may have changed since the last update, each with the facts under which it is counted.
     pending: BTreeMap<NodeId, Option<Arc<Facts>>>,
 }
 
-impl Census {
-    pub fn new(tag: &str) -> Census {
-        Census {
+impl SiteIndex {
+    pub fn new(tag: &str) -> SiteIndex {
+        SiteIndex {
             tag: tag.into(),
             sites: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -117,10 +117,13 @@ mod tests {
                     let mut meta = Vec::new();
                     encode_tags([("dc", ["", "a", "b"][rng.random_range(0..3)])], &mut meta);
                     let facts = Arc::make_mut(&mut known.facts);
-                    (facts.meta, facts.port) = (meta.into(), rng.random());
+                    facts.meta = meta.into();
+                    facts.port = rng.random();
                 }
                 _ if step % 50 == 2 => members.retain(|record| !record.state.is_gone()),
-                _ => drop(members.insert(record(step), 0)),
+                _ => {
+                    members.insert(record(step), 0);
+                }
             }
             if step % 7 > 0 {
                 continue;
@@ -148,7 +151,8 @@ mod tests {
         let ids = [0, 1].map(|number| members.insert(record(number), 0));
         assert_eq!(members.update_sites("dc"), ids);
         let record = members.get_mut(ids[1]).unwrap();
-        (record.incarnation, record.state) = (9, State::Suspect);
+        record.incarnation = 9;
+        record.state = State::Suspect;
         assert_eq!(members.update_sites("dc"), []);
         members.get_mut(ids[1]).unwrap().state = State::Left;
         assert_eq!(members.update_sites("dc"), [ids[1]]);
