@@ -1,4 +1,4 @@
-//! Gives each message and each result of an exchange to the part of the detector that decides.
+//! Dispatches each message and each result of an exchange to the part of the detector that decides.
 
 use std::net::SocketAddr;
 
@@ -16,27 +16,34 @@ use crate::wire::message::{Ack, Message, StreamMessage};
 use crate::wire::ranges::Ranges;
 
 impl Detector {
-    /// Notes that a datagram of `len` bytes has arrived from the member that announces `speaker`.
-    pub fn note_arrival(&mut self, cx: &mut Context<'_>, from: SocketAddr, speaker: SocketAddr, len: usize) {
+    /// Notes that a datagram of `len` bytes has arrived from the member that announces `member_addr`.
+    pub fn note_arrival(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: SocketAddr,
+        member_addr: SocketAddr,
+        len: usize,
+    ) {
         self.responder.note_arrival(from, len);
         // A node answers its own queries by datagram, too. Such a datagram does not show that another member
         // is there.
-        if speaker != cx.config.facts.socket() {
-            self.liveness.note_message(cx, Some(speaker));
+        if member_addr != cx.config.facts.socket() {
+            self.liveness.note_message(cx, Some(member_addr));
         }
     }
 
-    /// Handles one message of a datagram. `speaker` is the announced address of its sender. A ping without a source is
-    /// answered at `from`, where it came from.
+    /// Handles one message of a datagram. `member_addr` is the announced address of its sender. A ping without a
+    /// source is answered at `from`, where it came from.
     pub fn handle_message(
         &mut self,
         cx: &mut Context<'_>,
         from: SocketAddr,
-        speaker: SocketAddr,
+        member_addr: SocketAddr,
         message: &Message<'_>,
     ) {
         let liveness = &mut self.liveness;
-        let (disputes, view) = (&liveness.disputes, &mut liveness.view);
+        let disputes = &liveness.disputes;
+        let view = &mut liveness.view;
         match message {
             Message::Ping(ping) if answers::is_from_itself(cx, ping) => liveness.leave_old_address(cx),
             Message::Ping(ping) if answers::is_for_me(cx, &view.members, from, ping) => {
@@ -47,18 +54,19 @@ impl Detector {
             }
             Message::Ping(_) => {}
             Message::IndirectPing(ping) => self.responder.relay(cx, view, from, ping),
-            Message::Ack(ack) => self.handle_ack(cx, speaker, ack),
+            Message::Ack(ack) => self.handle_ack(cx, member_addr, ack),
             Message::Nack(nack) => {
-                if !self.prober.handle_nack(speaker, nack.seq_no)
+                if !self.prober.handle_nack(member_addr, nack.seq_no)
                     && let Some(Purpose::Suspect(id)) = cx.questions.get(nack.seq_no)
                 {
-                    liveness.handle_nack(cx, id, speaker, nack.seq_no);
+                    liveness.handle_nack(cx, id, member_addr, nack.seq_no);
                 }
             }
             Message::Suspect(suspect) => {
-                let (node, accuser) = (suspect.node, suspect.from);
+                let node = suspect.node;
+                let accuser = suspect.from;
                 disputes.correct_accuser(cx, &view.members, node, suspect.incarnation, accuser);
-                liveness.handle_suspect(cx, speaker, suspect);
+                liveness.handle_suspect(cx, member_addr, suspect);
             }
             Message::Alive(alive) => liveness.handle_alive(cx, alive),
             Message::Dead(dead) => {
@@ -66,8 +74,8 @@ impl Detector {
                 liveness.handle_dead(cx, dead.node, dead.incarnation, dead.from);
             }
             Message::User(bytes) => {
-                view.sender.crossing.note(speaker, bytes);
-                self.gaps.note_gossip(speaker);
+                view.sender.crossing.note(member_addr, bytes);
+                self.gaps.note_gossip(member_addr);
                 cx.delegate.user_message(cx.now, bytes);
             }
         }
@@ -159,7 +167,7 @@ impl Detector {
                     Ok(_) => StreamPingResult::NoAck,
                     Err(failure) => StreamPingResult::Failed(failure),
                 };
-                self.end_stream_ping(cx, seq_no, answer, accepts_ranges);
+                self.handle_stream_ping_result(cx, seq_no, answer, accepts_ranges);
             }
             Exchange::Offer(peer) if result.is_err() => {
                 self.handle_exchange(cx, Exchange::PushPull(peer), result)
@@ -205,11 +213,12 @@ impl Detector {
                     .end_target(cx, &self.liveness.view.members, id, to, merged);
             }
             Exchange::Identify(id, to, name) => {
-                let (members, list) = (&self.liveness.view.members, push_pull::state_in(result).ok());
+                let members = &self.liveness.view.members;
+                let list = push_pull::state_in(result).ok();
                 self.joins.handle_identity(cx, members, (id, to), &name, list);
             }
             Exchange::MoveNotice(member) => {
-                self.end_call(cx, member.as_deref().zip(push_pull::state_in(result).ok()));
+                self.end_move_notice(cx, member.as_deref().zip(push_pull::state_in(result).ok()));
             }
             Exchange::UserMessage(to) => {
                 if let Err(reason) = result {
@@ -229,7 +238,7 @@ impl Detector {
     }
 
     /// Handles the end of a ping over a stream. For some questions, an ack by datagram may still arrive.
-    fn end_stream_ping(
+    fn handle_stream_ping_result(
         &mut self,
         cx: &mut Context<'_>,
         seq_no: u32,

@@ -26,7 +26,7 @@ use super::reach::own_move::Calls;
 use super::view::View;
 use super::{Context, encoded};
 use crate::wire::message::StreamMessage;
-use timeouts::{spread_first_turns, start_timers};
+use timeouts::{randomise_schedule, start_timers};
 
 /// Decides which members are alive.
 #[derive(Debug)]
@@ -44,7 +44,8 @@ impl Detector {
     /// Starts the SWIM layer of a node that is alive and alone. `gone` has the members that were gone at the
     /// end of the last run. The node's own alive message is queued.
     pub fn new(cx: &mut Context<'_>, gone: Vec<Record>) -> Self {
-        let (config, now) = (cx.config, cx.now);
+        let config = cx.config;
+        let now = cx.now;
         let mut members = Members::new(config.seed);
         let facts = config.pool.share(config.facts.clone());
         let record = Record {
@@ -77,7 +78,8 @@ impl Detector {
 
     /// Plans the sending of new broadcasts, and the push/pulls for missing events.
     pub fn spread(&mut self, cx: &mut Context<'_>) {
-        let (view, suspects) = (&mut self.liveness.view, &self.liveness.suspects);
+        let view = &mut self.liveness.view;
+        let suspects = &self.liveness.suspects;
         self.gaps.watch(cx);
         view.sender.schedule(cx, &view.members, !suspects.is_empty());
     }
@@ -99,8 +101,8 @@ impl Detector {
         self.joins.refuse(cx, &self.liveness.view.members, reason);
     }
 
-    /// Gives a message a second way to a member that this node may not reach. Call this after the message was
-    /// sent to the member itself.
+    /// Relays a copy of a message to a member that this node may not reach. Call this after the message was sent to
+    /// the member itself.
     ///
     /// If another member is known to reach `to`, `relay` goes to that member, which passes the message on.
     /// `relay` is `None` if the message is too long for that.
@@ -108,7 +110,8 @@ impl Detector {
         let View { members, relays, .. } = &self.liveness.view;
         let Some(helper) = members.find(to).and_then(|id| relays.relay_for(members, id)) else {
             // The message may contain keys.
-            return zeroize::Zeroize::zeroize(&mut { relay });
+            zeroize::Zeroize::zeroize(&mut { relay });
+            return;
         };
         match relay {
             Some(relay) => cx.delegate.send(helper.socket(), relay, false),
@@ -158,14 +161,14 @@ impl Detector {
         view.members = members;
         view.sender.clear_queue(cx.config.seed);
         cx.timers.wake(cx.now, |_| true);
-        spread_first_turns(cx, &mut view.members);
+        randomise_schedule(cx, &mut view.members);
         true
     }
 
     /// Returns true if all other live members run Fyrd, as far as their acks show.
     pub fn is_among_fyrd(&self) -> bool {
-        let living = self.members().iter().filter(|record| !record.state.is_gone());
-        let others = living.count().saturating_sub(1);
+        let live = self.members().iter().filter(|record| !record.state.is_gone());
+        let others = live.count().saturating_sub(1);
         self.liveness.suspects.checkers.are_all_of(others)
     }
 

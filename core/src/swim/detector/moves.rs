@@ -13,34 +13,37 @@ use crate::wire::message::PushPull;
 
 impl Detector {
     /// Announces the address that is in the configuration. With `old_addr_answers`, this node's sockets still receive
-    /// at the old one, so Fyrd's members take the move for a name conflict.
+    /// at the old one, so Fyrd's members mistake the move for a name conflict.
     pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>, old_addr_answers: bool) {
         let Facts { addr, port, .. } = cx.config.facts;
-        let left = self.members().own().map(|me| me.facts.socket());
+        let old_addr = self.members().own().map(|me| me.facts.socket());
         self.liveness.end_withdrawal(cx);
         self.announce(cx, None, |facts| {
-            (facts.addr, facts.port) = (addr, port);
-            facts.meta = meta.map_or_else(|| std::mem::take(&mut facts.meta), Into::into);
+            facts.addr = addr;
+            facts.port = port;
+            if let Some(meta) = meta {
+                facts.meta = meta.into();
+            }
         });
-        if let Some(left) = left {
-            self.tell_move(cx, left, old_addr_answers);
+        if let Some(old_addr) = old_addr {
+            self.announce_move(cx, old_addr, old_addr_answers);
         }
     }
 
     /// Call this when members list this node at an address of its last run, and no agent answers to its name there.
-    pub fn reclaim_name(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_addr_answers: bool) {
+    pub fn reclaim_name(&mut self, cx: &mut Context<'_>, old_addr: SocketAddr, old_addr_answers: bool) {
         let has_rival = self.liveness.disputes.has_rival(self.members().me()) == Some(true);
-        if !has_rival && !self.move_notices.is_old_addr(left) && !self.members().is_withdrawn {
-            self.tell_move(cx, left, old_addr_answers);
+        if !has_rival && !self.move_notices.is_old_addr(old_addr) && !self.members().is_withdrawn {
+            self.announce_move(cx, old_addr, old_addr_answers);
         }
     }
 
-    fn tell_move(&mut self, cx: &mut Context<'_>, left: SocketAddr, old_addr_answers: bool) {
+    fn announce_move(&mut self, cx: &mut Context<'_>, old_addr: SocketAddr, old_addr_answers: bool) {
         let may_have_serf = !self.is_among_fyrd();
         let members = &self.liveness.view.members;
-        self.move_notices.note_old_addr(left, old_addr_answers);
+        self.move_notices.note_old_addr(old_addr, old_addr_answers);
         if members.has_others() {
-            self.liveness.disputes.note_move(cx.now, members.me(), left);
+            self.liveness.disputes.note_move(cx.now, members.me(), old_addr);
             self.move_notices.begin(cx, members, may_have_serf);
             self.liveness.returns.restart_pings(cx, members);
         }
@@ -52,12 +55,17 @@ impl Detector {
             return;
         };
         let view = &mut self.liveness.view;
-        let Some(me) = view.members.own().filter(|_| !view.members.is_withdrawn) else {
+        if view.members.is_withdrawn {
+            return;
+        }
+        let Some(me) = view.members.own() else {
             return;
         };
         if self.move_notices.is_old_addr(listed.socket()) {
             let owner = view.members.iter().find(|record| record.facts.socket() == peer);
-            if let Some(owner) = owner.filter(|_| incarnation < me.incarnation) {
+            if let Some(owner) = owner
+                && incarnation < me.incarnation
+            {
                 self.move_notices.add(cx, &view.members, Arc::clone(&owner.facts));
             }
         } else if state != State::Alive.code() && may_accuse(me.incarnation, incarnation) {
@@ -68,7 +76,7 @@ impl Detector {
     }
 
     /// Handles the end of a push/pull that moves this node. The answer has the list from before the move.
-    pub(super) fn end_call(&mut self, cx: &mut Context<'_>, answer: Option<(&Facts, &PushPull<'_>)>) {
+    pub(super) fn end_move_notice(&mut self, cx: &mut Context<'_>, answer: Option<(&Facts, &PushPull<'_>)>) {
         if let Some((peer, _)) = answer {
             self.move_notices.note_confirmed(peer);
         }
@@ -114,12 +122,13 @@ fn listed_elsewhere(cx: &Context<'_>, list: &PushPull<'_>) -> Option<(Facts, u32
     let node = list.nodes.iter().find(|node| cx.is_me(node.name))?;
     let addr = RawAddr::from_bytes(node.addr)?;
     let is_elsewhere = addr.socket(node.port) != cx.config.facts.socket();
-    (is_elsewhere && node.state != State::Left.code()).then(|| {
-        let facts = Facts {
-            addr,
-            port: node.port,
-            ..cx.config.facts.clone()
-        };
-        (facts, node.incarnation, node.state)
-    })
+    if !is_elsewhere || node.state == State::Left.code() {
+        return None;
+    }
+    let facts = Facts {
+        addr,
+        port: node.port,
+        ..cx.config.facts.clone()
+    };
+    Some((facts, node.incarnation, node.state))
 }

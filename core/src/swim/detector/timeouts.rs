@@ -14,14 +14,14 @@ use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::swim::{Context, SyncReason};
 
-/// A pause of this process may have delayed an ack if it is longer than the direct ping's time divided by
-/// this number.
-const SHORT_PAUSE: u32 = 4;
+/// A pause of this process may have delayed an ack if it is longer than the probe timeout divided by this number.
+const SHORT_PAUSE_DIVISOR: u32 = 4;
 
 impl Detector {
-    /// Gives a timer that is due to the part that decides.
+    /// Dispatches a timer that is due to the part that decides.
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, timer: Timer) {
-        let (prober, liveness) = (&mut self.prober, &mut self.liveness);
+        let prober = &mut self.prober;
+        let liveness = &mut self.liveness;
         match timer {
             Timer::Probe => self.tick_probe(cx),
             Timer::ProbeTimeout(seq_no) => prober.handle_timeout(cx, liveness, seq_no),
@@ -100,7 +100,7 @@ impl Detector {
     pub fn note_late_timer(&mut self, cx: &mut Context<'_>, pause: Duration) {
         cx.slowness.note_timer(cx.config, cx.now, pause);
         let pace = self.liveness.view.sites.pace(cx.config);
-        if !cx.config.profile.refinements.notices_pauses || pause <= pace.timeout / SHORT_PAUSE {
+        if !cx.config.profile.refinements.notices_pauses || pause <= pace.timeout / SHORT_PAUSE_DIVISOR {
             return;
         }
         self.prober.extend_after_pause(cx, pause);
@@ -131,7 +131,7 @@ pub(super) fn start_timers(cx: &mut Context<'_>) {
 
 /// Sets the probe order and the time of the next push/pull at random, as if this node had been in a cluster
 /// of this size for long.
-pub(super) fn spread_first_turns(cx: &mut Context<'_>, members: &mut Members) {
+pub(super) fn randomise_schedule(cx: &mut Context<'_>, members: &mut Members) {
     if !cx.config.profile.probe_turns {
         members.order_mut().shuffle(cx.rng);
     }
