@@ -100,7 +100,16 @@ impl Detector {
                     sync(cx, members, SyncReason::AfterPartition, Peer::Member(&facts));
                 }
             }
-            Some(Purpose::AfterOutage) => liveness.after_outage.handle_ack(cx, &mut liveness.view, ack),
+            Some(Purpose::AfterOutage) => {
+                if let Some(peer) = liveness.after_outage.handle_ack(cx, &mut liveness.view, ack) {
+                    sync(
+                        cx,
+                        &liveness.view.members,
+                        SyncReason::MissingEvents,
+                        Peer::Member(&peer),
+                    );
+                }
+            }
             Some(Purpose::MoveNotice) => self.move_notices.handle_ack(cx, &liveness.view.members, ack),
             // These pings are sent over streams, and so are their answers.
             Some(Purpose::Control(..) | Purpose::Join(..)) => {}

@@ -1,6 +1,5 @@
 //! Push/pulls: this node and a peer exchange their states, at a join or for repair.
 
-pub mod after_outage;
 pub mod full_list;
 pub mod gaps;
 pub mod joins;

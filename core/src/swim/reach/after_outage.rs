@@ -8,12 +8,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::scheduler::{Peer, sync};
+use crate::swim::Context;
 use crate::swim::gossip::repair::events_differ;
 use crate::swim::members::Facts;
 use crate::swim::questions::Purpose;
 use crate::swim::view::View;
-use crate::swim::{Context, SyncReason};
 use crate::time::Time;
 use crate::wire::message::Ack;
 
@@ -95,25 +94,19 @@ impl AfterOutage {
         }
     }
 
-    /// Gossips this node's events again, and fetches those of others if the member's digest differs.
-    pub fn handle_ack(&mut self, cx: &mut Context<'_>, view: &mut View, ack: &Ack<'_>) {
-        let Some(check) = self.check.take() else {
-            return;
-        };
+    /// Gossips this node's events again. Returns the member if its events differ, so that a push/pull has to follow.
+    pub fn handle_ack(&mut self, cx: &mut Context<'_>, view: &mut View, ack: &Ack<'_>) -> Option<Arc<Facts>> {
+        let check = self.check.take()?;
         cx.questions.close(check.seq_no);
         self.is_check_due = false;
         // Equal digests do not make this unnecessary: the member may be the only one to have got the events, by a
         // push/pull.
         cx.delegate.contact_regained(self.last_contact);
-        if events_differ(cx, ack.digest) {
-            view.repair.note_exchange(cx, view.members.len());
-            sync(
-                cx,
-                &view.members,
-                SyncReason::MissingEvents,
-                Peer::Member(&check.peer),
-            );
+        if !events_differ(cx, ack.digest) {
+            return None;
         }
+        view.repair.note_exchange(cx, view.members.len());
+        Some(check.peer)
     }
 }
 
