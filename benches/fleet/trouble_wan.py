@@ -50,6 +50,7 @@ ROWS = {
     "empty": "handler runs without their payload",
     "jobs": "`once` jobs",
     "jobs_lost": "of them run nowhere",
+    "jobs_lost_at_restart": "and run nowhere, but sent within a second of a clean restart",
     "jobs_repeated": "of them run more than once",
     "unconverged": f"runs that did not converge within {AGREEMENT_S:g} s",
 }
@@ -67,6 +68,7 @@ class Outage:
     host: int
     began: float
     ended: float
+    kind: str
 
 
 def troubles(seed: int, hosts: int, seconds: float, kinds: list[str]) -> list[Trouble]:
@@ -158,7 +160,7 @@ class Scenario(Fleet):
             self.hosts("plug", trouble.host, region_of(trouble.host))
         else:
             super().trouble(begin, trouble)
-        self.outages.append(Outage(trouble.host, began, time.time()))
+        self.outages.append(Outage(trouble.host, began, time.time(), trouble.kind))
         if self.name == OURS:
             self.say(f"{trouble.kind} of host {trouble.host} from {began:.1f} to {time.time():.1f}")
 
@@ -214,12 +216,16 @@ class Scenario(Fleet):
         for host in range(1, self.count + 1):
             for payload, job in self.read_lines(host, self.jobs):
                 runners[payload, job].append(host)
-        findings: dict[str, list[str]] = {"jobs_lost": [], "jobs_repeated": []}
-        for payload in self.events:
+        findings: dict[str, list[str]] = {"jobs_lost": [], "jobs_lost_at_restart": [], "jobs_repeated": []}
+        restarts = [outage for outage in self.outages if outage.kind == "restart"]
+        for payload, event in self.events.items():
+            # Hosts may disagree about the owner then (docs/events.md#lost-events-and-jobs).
+            is_at_restart = any(restart.began - 1 < event.sent < restart.ended + 1 for restart in restarts)
+            lost = "jobs_lost_at_restart" if is_at_restart else "jobs_lost"
             for job in JOBS:
                 hosts = runners[payload, job]
                 if len(hosts) != 1:
-                    findings["jobs_repeated" if hosts else "jobs_lost"].append(f"{job} of {self.describe(payload)}, on {hosts}")
+                    findings["jobs_repeated" if hosts else lost].append(f"{job} of {self.describe(payload)}, on {hosts}")
         return findings
 
     def describe(self, payload: str) -> str:
