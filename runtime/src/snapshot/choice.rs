@@ -69,7 +69,12 @@ pub(super) fn decide(store: StoreState, log: LogState, is_imported: bool) -> Dec
         StoreState::Unusable { reason, salvaged } if is_refused(&reason) => {
             match best_image(salvaged, log.image) {
                 Some(image) => Decision::RetryLater { image, reason },
-                None => Decision::StoreRefused(reason),
+                None if log.exists => Decision::StoreRefused(reason),
+                // A first start that was killed leaves an incomplete store and no log.
+                None => Decision::RetryLater {
+                    image: Image::default(),
+                    reason,
+                },
             }
         }
         StoreState::Unusable { reason, salvaged } => {
@@ -173,7 +178,7 @@ mod tests {
         (Store::Unreadable, Log::Refused, "log refused"),
         (Store::Refused, Log::Intact(2), "retry [log]"),
         (Store::Refused, Log::Damaged(2), "retry [log]"),
-        (Store::Refused, Log::Missing, "store refused"),
+        (Store::Refused, Log::Missing, "retry []"),
         (Store::Refused, Log::Unreadable, "store refused"),
         (Store::Refused, Log::Refused, "store refused"),
         (Store::RefusedButCopied(2), Log::Truncated(2), "retry [store]"),

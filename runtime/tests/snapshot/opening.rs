@@ -96,7 +96,7 @@ fn a_store_that_cannot_be_opened_stays_and_is_read_as_a_copy_if_the_log_is_incom
             (Intact, Outdated, Some(1)),
             (Intact, Missing, Some(2)),
             (Intact, Damaged, Some(2)),
-            (Unreadable, Missing, None),
+            (Unreadable, Missing, Some(0)),
             (Unreadable, Unreadable, None),
         ] {
             scope.spawn(move || {
