@@ -61,7 +61,15 @@ fn both_command_lines_get_the_same_from_both_agents() {
         let agents = BOTH.map(start);
         let commands = COMMANDS.iter().chain(&sizes);
         support::side_by_side(&commands.collect::<Vec<_>>(), |command| {
-            let at = |agent: &Agent| BOTH.map(|asking| normal(agent.cli_of(asking, command)));
+            let run = |agent: &Agent, asking| {
+                let mut finished = normal(agent.cli_of(asking, command));
+                // Only Fyrd's command warns of a removal without effect.
+                if finished.stderr.starts_with("Warning: no member had the key") {
+                    finished.stderr.clear();
+                }
+                finished
+            };
+            let at = |agent: &Agent| BOTH.map(|asking| run(agent, asking));
             let [fyrd, serf] = &agents;
             let outcomes = at(fyrd);
             assert_eq!(outcomes[0], outcomes[1], "{command:?} at Fyrd");
