@@ -121,6 +121,11 @@ impl InOrder {
         });
         if has_waited {
             Some("late: after the timeout")
+        } else if self
+            .origins_from(late.ltime + KEPT)
+            .any(|origin| origin.sent <= overtaker.at)
+        {
+            Some("late: no longer among the last 512")
         } else if is_hidden {
             self.reason_for_no_name(sight, late, overtaker)
         } else {
@@ -159,16 +164,8 @@ impl InOrder {
             Some("late: too large to name its predecessor")
         } else if chain().any(|key| self.origins[key].len() > 1) {
             Some("late: merged with another sender's event")
-        } else if self
-            .origins_from(late.ltime + KEPT)
-            .any(|origin| origin.sent <= overtaker.at)
-        {
-            Some("late: no longer among the last 512")
-        } else if world
-            .hosts()
-            .any(|id| self.has_lost_name(sight, id, late, overtaker))
-        {
-            Some("late: through a member that skipped it and restarted")
+        } else if self.may_have_lost_name(sight, late, overtaker) {
+            Some("late: through a snapshot and a member that skipped it")
         } else if world
             .hosts()
             .any(|id| world.host(id).config.profile.behaves_as_serf())
@@ -179,20 +176,24 @@ impl InOrder {
         }
     }
 
-    /// Returns true if this host had a successor of `late` only from its snapshot, which has no names, and lacked `late`.
-    fn has_lost_name(&self, sight: &Sight<'_>, id: HostId, late: &Delivery, overtaker: &Delivery) -> bool {
-        let mut starts = sight.world.host(id).sent.starts.iter().map(|(at, _)| *at);
-        let Some(restart) = starts.rfind(|at| *at <= overtaker.at) else {
-            return false;
-        };
-        let had = |ltimes: RangeInclusive<u64>, until: Time| {
+    /// Returns true if a host has restored a successor of `late` from its snapshot, which has no names, and a host has
+    /// had one without `late`.
+    fn may_have_lost_name(&self, sight: &Sight<'_>, late: &Delivery, overtaker: &Delivery) -> bool {
+        let had = |id: HostId, ltimes: RangeInclusive<u64>, before: Time| {
             self.hosts[&id].deliveries.iter().any(|delivery| {
                 delivery.origin.sender == late.origin.sender
                     && ltimes.contains(&delivery.ltime)
-                    && delivery.at <= until
+                    && delivery.at < before
             })
         };
-        had(late.ltime + 1..=overtaker.ltime, restart) && !had(late.ltime..=late.ltime, overtaker.at)
+        let successors = || late.ltime + 1..=overtaker.ltime;
+        let has_restored = |id| {
+            let mut starts = sight.world.host(id).sent.starts.iter();
+            starts.any(|(at, _)| *at <= overtaker.at && had(id, successors(), *at))
+        };
+        let has_skipped =
+            |id| had(id, successors(), overtaker.at) && !had(id, late.ltime..=late.ltime, overtaker.at);
+        sight.world.hosts().any(has_restored) && sight.world.hosts().any(has_skipped)
     }
 
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {

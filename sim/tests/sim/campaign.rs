@@ -131,7 +131,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("late: no longer among the last 512", 60),
     ("late: the sender restarted in between", 45),
     ("late: through a Serf member", 10),
-    ("late: through a member that skipped it and restarted", 10),
+    ("late: through a snapshot and a member that skipped it", 10),
     ("late: too large to name its predecessor", 10),
     ("lost: the sender crashed before its join", 80),
     ("merged: equal to a concurrent event", 560),
