@@ -6,6 +6,7 @@ use std::time::Duration;
 use fyrd_core::serf::{Answer, Command, MemberEventKind, MemberStatus, QueryParams};
 use fyrd_core::swim::profile::Profile;
 use fyrd_sim::check::Watch;
+use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
 use crate::secs;
@@ -331,6 +332,12 @@ fn all_promises_hold_in_a_cluster_with_guests() {
     }
 }
 
+/// A gateway announces its end in a single datagram. A guest that loses it stays until its next refresh.
+fn deliver_notice(world: &mut World, gateway: HostId, guest: HostId) {
+    let lossless = Link::steady(Duration::from_millis(20));
+    world.net.links.set_one_way(gateway, guest, lossless);
+}
+
 /// Waits until all these hosts list a guest at the gateway, which may take five seconds. Returns the number of events that
 /// a host has sent in that time.
 fn moves(world: &mut World, hosts: &[HostId], guest: HostId, gateway: HostId) -> usize {
@@ -380,6 +387,7 @@ fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
 fn a_gateway_that_leaves_sends_its_guests_away_first() {
     for seed in SEEDS {
         let (mut world, hosts, laptop) = at_two_gateways(seed);
+        deliver_notice(&mut world, hosts[0], laptop);
         world.command(hosts[0], Command::Leave);
         moves(&mut world, &hosts[1..], laptop, hosts[1]);
         world.run_for(secs(20));
@@ -397,6 +405,7 @@ fn a_gateway_that_leaves_sends_its_guests_away_first() {
 fn a_guest_that_leaves_a_living_gateway_does_not_answer_there() {
     for seed in SEEDS {
         let (mut world, hosts, laptop) = at_two_gateways(seed);
+        deliver_notice(&mut world, hosts[0], laptop);
         world.end_gateway(hosts[0], true);
         world.end_gateway(hosts[0], false);
         moves(&mut world, &hosts, laptop, hosts[1]);
