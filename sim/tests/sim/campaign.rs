@@ -126,9 +126,9 @@ const FLOORS: &[(&str, u64)] = &[
 /// The greatest number of cases that each exemption may excuse in the fixed seeds. These are about one and a half times
 /// the actual numbers, and at least 10.
 const CEILINGS: &[(&str, u64)] = &[
-    ("late: after the timeout", 40),
+    ("late: after the timeout", 10),
     ("late: merged with another sender's event", 165),
-    ("late: no longer among the last 512", 60),
+    ("late: no longer among the last 512", 30),
     ("late: the sender restarted in between", 45),
     ("late: through a Serf member", 10),
     ("late: through a snapshot and a member that skipped it", 10),
@@ -137,8 +137,8 @@ const CEILINGS: &[(&str, u64)] = &[
     ("merged: equal to a concurrent event", 560),
     ("missed: a clock jump misled a founder", 55),
     ("missed: no longer among the last 512", 10),
-    ("missed: no running host offers it", 1100),
-    ("missed: the host arrived while the sender was out of touch", 240),
+    ("missed: no running host offers it", 960),
+    ("missed: the host arrived while the sender was out of touch", 120),
     ("missed: the host's seed knew none of the cluster's events", 10),
     ("slow return: a member is listed at a lost address", 10),
     ("suspected: while waiting for the first port", 2),
