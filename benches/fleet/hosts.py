@@ -45,13 +45,13 @@ class Fleet:
 
     def __init__(self, program: Program, count: int):
         self.program, self.name, self.count = program, program.name, count
-        self.folder = Path(tempfile.gettempdir()) / f"trouble-{program.label}-{secrets.token_hex(4)}"
+        self.directory = Path(tempfile.gettempdir()) / f"trouble-{program.label}-{secrets.token_hex(4)}"
         self.state = Path("var/lib") / self.name
         self.heard = self.state / "heard"
         self.key = new_key()
 
     def hosts(self, *words: object, check: bool = True) -> str:
-        command = [HOSTS, words[0], self.folder, *words[1:]]
+        command = [HOSTS, words[0], self.directory, *words[1:]]
         done = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False)
         if check and done.returncode != 0:
             raise RuntimeError(f"{' '.join(map(str, command))}: {done.stderr.strip()[-600:]}")
@@ -74,7 +74,7 @@ class Fleet:
             raise RuntimeError(f"the hosts with {self.program.label} formed no cluster within {AGREEMENT_S:g} s")
 
     def down(self) -> None:
-        if self.folder.exists():
+        if self.directory.exists():
             self.hosts("down", check=False)
 
     def each(self, task: Callable[[int], object]) -> None:

@@ -109,7 +109,7 @@ class Scenario(Fleet):
         self.write(f"etc/{self.name}/wan.json", json.dumps(settings))
         for host in range(1, self.count + 1):
             self.hosts("plug", host, region_of(host))
-        inside = ["ip", "netns", "exec", (self.folder / "net").read_text().strip()]
+        inside = ["ip", "netns", "exec", (self.directory / "net").read_text().strip()]
         link = [sys.executable, str(Path(__file__).with_name("regions.py")), str(ONE_WAY_S), str(LOSS_PERCENT)]
         self.link = subprocess.Popen([*inside, *link, *REGIONS[: self.count]], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         if not (self.link.stdout and self.link.stdout.readline()):

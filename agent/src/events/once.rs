@@ -290,7 +290,8 @@ mod tests {
 
     #[test]
     fn the_owner_at_the_arrival_stays_the_owner_unless_it_fails() {
-        let (held, equal) = (event(1), event(1));
+        let held = event(1);
+        let equal = event(1);
         let first = Owner::Other("a".into());
         for (failed, next, expected) in [
             ("b", Owner::Me, Some(first.clone())),

@@ -437,7 +437,8 @@ pub(crate) mod testing {
             incarnation: 1,
             seed,
         };
-        let (shared, delegate) = (Shared::new(config), RecordingDelegate::default());
+        let shared = Shared::new(config);
+        let delegate = RecordingDelegate::default();
         let mut lab = Lab { shared, delegate };
         (Swim::new(&mut lab.at(Time::ZERO), Vec::new()), lab)
     }

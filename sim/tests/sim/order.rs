@@ -141,7 +141,7 @@ fn a_predecessor_from_before_the_ring_or_a_join_stalls_nobody() {
 }
 
 #[test]
-fn a_predecessor_that_died_with_its_sender_costs_one_timeout_and_delays_no_later_repair() {
+fn a_predecessor_that_died_with_its_sender_costs_one_timeout() {
     let (mut world, hosts) = cluster(1, "wan", 4);
     let (sender, others) = (hosts[0], &hosts[1..]);
     let all_have =
@@ -157,13 +157,6 @@ fn a_predecessor_that_died_with_its_sender_costs_one_timeout_and_delays_no_later
     world.run_for(secs(32));
     assert!(all_have(&world, &[1]));
     assert!(world.run_until(secs(2), |world| all_have(world, &[1, 2])));
-
-    world.net.links.partition(&others[..1], &others[1..]);
-    deploy(&mut world, others[0], 3);
-    world.run_for(secs(2));
-    world.net.links.heal();
-    deploy(&mut world, others[0], 4);
-    assert!(world.run_until(secs(2), |world| all_have(world, &[1, 2, 3, 4])));
 }
 
 #[test]

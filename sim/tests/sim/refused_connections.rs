@@ -30,7 +30,7 @@ fn world(seed: u64, profile: &str, evidence: bool) -> World {
 }
 
 /// The number of times that any of these hosts reported another one failed.
-fn mistakes(world: &World, hosts: &[HostId]) -> usize {
+fn false_positives(world: &World, hosts: &[HostId]) -> usize {
     world.failures(hosts, hosts).len()
 }
 
@@ -56,7 +56,7 @@ fn notice(world: &mut World, hosts: &[HostId], end: End) -> (Duration, Duration)
     assert!(world.run_until(secs(600), known), "never noticed");
     let times = world.failures(rest, &[victim]);
     assert_eq!(times.len(), rest.len(), "it fails once at each");
-    assert_eq!(mistakes(world, rest), 0, "and nobody else does");
+    assert_eq!(false_positives(world, rest), 0, "and nobody else does");
     let after = |at_host: Option<&Time>| at_host.map_or(Duration::ZERO, |time| time.since(at));
     (after(times.iter().min()), after(times.iter().max()))
 }
@@ -196,7 +196,7 @@ fn a_host_that_is_silent_has_the_time_that_serf_gives_it() {
     }
 }
 
-/// The figures of docs/internals/membership.md#refused-connections-as-evidence.
+/// The measurements in docs/internals/membership.md#refused-connections-as-evidence.
 #[test]
 #[ignore = "manual"]
 fn table_of_detection_times() {
@@ -229,7 +229,11 @@ fn a_process_restarted_in_place_within_two_seconds_never_fails() {
             }
             world.run_for(secs(60));
             assert!(world.all_alive(&hosts), "{profile} {count}, seed {seed}");
-            assert_eq!(mistakes(&world, &hosts), 0, "{profile} {count}, seed {seed}");
+            assert_eq!(
+                false_positives(&world, &hosts),
+                0,
+                "{profile} {count}, seed {seed}"
+            );
         }
     }
 }
@@ -244,7 +248,11 @@ fn a_host_that_refuses_one_sender_while_others_reach_it_never_fails() {
             world.net.links.refuse(sender, target);
             world.net.links.cut_one_way(sender, target);
             world.run_for(secs(300));
-            assert_eq!(mistakes(&world, &hosts), 0, "{profile} {count}, seed {seed}");
+            assert_eq!(
+                false_positives(&world, &hosts),
+                0,
+                "{profile} {count}, seed {seed}"
+            );
         }
     }
 }
@@ -263,7 +271,7 @@ fn a_host_that_refuses_the_only_member_who_knows_of_refusals_seldom_fails() {
         world.net.links.refuse(sender, target);
         world.net.links.cut_one_way(sender, target);
         world.run_for(secs(300));
-        if mistakes(&world, &hosts) > 0 {
+        if false_positives(&world, &hosts) > 0 {
             failed.push(seed);
         }
     }
@@ -282,7 +290,11 @@ fn a_host_whose_tcp_port_alone_is_closed_never_fails() {
                 world.net.links.refuse(other, hosts[0]);
             }
             world.run_for(secs(300));
-            assert_eq!(mistakes(&world, &hosts), 0, "{profile} {count}, seed {seed}");
+            assert_eq!(
+                false_positives(&world, &hosts),
+                0,
+                "{profile} {count}, seed {seed}"
+            );
         }
     }
 }

@@ -336,7 +336,8 @@ mod tests {
     #[tokio::test(flavor = "local")]
     async fn jobs_are_taken_over_in_order_even_after_a_reload_and_the_owners_return() {
         let file = NamedTempFile::new().unwrap();
-        let (first, mut second) = (job(&file, "x"), job(&file, "y"));
+        let first = job(&file, "x");
+        let mut second = job(&file, "y");
         let host = TestHost::start(OTHER, Cluster::Single, &[&first, &second]).await;
         let owner = TestHost::start(OWNER, Cluster::Single, &[]).await;
         host.node.join(&owner.node).await;
@@ -367,7 +368,8 @@ mod tests {
     async fn an_isolated_host_keeps_jobs_and_later_runs_its_own_before_newer_ones() {
         for (name, peer, expected) in [(OWNER, OTHER, "1 2 3 4 "), (OTHER, OWNER, "")] {
             let file = NamedTempFile::new().unwrap();
-            let (job, plain) = (job(&file, ""), spec(json!({"command": "true"})));
+            let job = job(&file, "");
+            let plain = spec(json!({"command": "true"}));
             let host = TestHost::start(name, Cluster::Unreachable, &[&job, &plain]).await;
             // The last agent has kept one job, and has crashed before it had matched the next event.
             host.resume(run_of(&job, Stage::NeedsQuorum));

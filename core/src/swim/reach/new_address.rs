@@ -304,7 +304,9 @@ mod tests {
             .next()
             .expect("a dispute");
         if answers {
-            let (seq_no, payload, from) = (dispute.seq_no, &[][..], dispute.target.socket());
+            let seq_no = dispute.seq_no;
+            let payload = &[][..];
+            let from = dispute.target.socket();
             swim.detector.handle_ack(
                 &mut lab.at(T),
                 from,
