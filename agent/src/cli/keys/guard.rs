@@ -69,7 +69,8 @@ pub(super) fn still_used(key: &Key, survey: &Survey) -> Option<String> {
 
 /// The warning after the removal of a key that no member had. The key that the operator meant is still valid then.
 pub(super) fn nothing_to_remove(key: &Key, survey: &Survey) -> Option<String> {
-    (survey.holders(key) == 0 && !survey.is_truncated).then(|| {
+    let is_complete = survey.answered == survey.asked && !survey.is_truncated;
+    (is_complete && survey.holders(key) == 0).then(|| {
         format!(
             "Warning: no member had the key {}, so nothing was removed. 'fyrd keys list' shows the keys that are \
              still valid.\n",
@@ -172,9 +173,10 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_list_does_not_show_that_no_member_had_a_key() {
+    fn an_incomplete_list_does_not_show_that_no_member_had_a_key() {
         let key = K1.parse().unwrap();
         assert!(nothing_to_remove(&key, &survey(&[(K2, 3)], 3, &[])).is_some());
         assert!(nothing_to_remove(&key, &truncated(&[(K2, 3)])).is_none());
+        assert!(nothing_to_remove(&key, &survey(&[(K2, 2)], 2, &[])).is_none());
     }
 }
