@@ -218,11 +218,16 @@ fn assert_no_checker_is_idle(outcomes: &[Outcome]) {
     assert!(sums.is_empty(), "too few cases, or no floor: {sums:#?}");
 }
 
-fn assert_exemptions_are_rare(outcomes: &[Outcome]) {
+fn count_exemptions(outcomes: &[Outcome]) -> BTreeMap<&'static str, u64> {
     let mut sums = BTreeMap::new();
     for (&reason, count) in outcomes.iter().flat_map(|outcome| &outcome.exemptions) {
         *sums.entry(reason).or_insert(0) += count;
     }
+    sums
+}
+
+fn assert_exemptions_are_rare(outcomes: &[Outcome]) {
+    let mut sums = count_exemptions(outcomes);
     println!("excused: {sums:#?}");
     sums.retain(|reason, sum| {
         !CEILINGS
@@ -290,8 +295,11 @@ fn fresh_seeds() {
     let first = clock.as_secs() << 24;
     let seeds = chosen_seeds(first).unwrap_or(first..first + 1000);
     println!("seeds {seeds:?}");
-    // In portions, so that a broken promise is reported soon.
-    for start in seeds.clone().step_by(500) {
-        judge(&run_seeds(start..seeds.end.min(start + 500)));
+    // In portions, so that a long campaign reports a broken promise soon.
+    for start in seeds.clone().step_by(1000) {
+        let portion = start..seeds.end.min(start + 1000);
+        let outcomes = run_seeds(portion.clone());
+        println!("excused in {portion:?}: {:#?}", count_exemptions(&outcomes));
+        judge(&outcomes);
     }
 }
