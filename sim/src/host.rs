@@ -317,6 +317,12 @@ impl Host {
         self.tell_news(net);
     }
 
+    pub(super) fn stop(&mut self, net: &mut Net) {
+        self.call(net, |endpoint, now| endpoint.flush_early_events(now));
+        self.drain_outputs(net);
+        self.crash(net);
+    }
+
     fn queue_early_events(&mut self, net: &Net) {
         #[cfg(feature = "campaign")]
         {

@@ -502,6 +502,11 @@ impl World {
         self.hosts[id.0].crash(&mut self.net);
     }
 
+    /// Like [`World::crash`], but the node first sends its waiting user events, as an agent does at a clean stop.
+    pub fn stop(&mut self, id: HostId) {
+        self.hosts[id.0].stop(&mut self.net);
+    }
+
     /// Erases the disk of a host that is down for good, to free its memory.
     pub(crate) fn scrap(&mut self, id: HostId) {
         self.hosts[id.0].scrap();

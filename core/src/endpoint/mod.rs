@@ -118,7 +118,7 @@ impl Endpoint {
         self.node.queue_early_events(has_seeds);
     }
 
-    /// Stamps, records and sends the user events that wait for the join.
+    /// Stamps, records and sends the user events that wait for the join, and sends those that wait for gossip.
     #[doc(hidden)]
     pub fn flush_early_events(&mut self, now: Time) {
         self.now = now;

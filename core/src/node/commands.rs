@@ -37,6 +37,7 @@ impl Node {
 
     pub(crate) fn flush_early_events(&mut self, now: Time) {
         self.serf.flush_early_events(now);
+        self.swim.flush_events(&mut self.shared.at(now, &mut self.serf));
         self.collect(now);
     }
 

@@ -173,8 +173,13 @@ impl Delegate for Serf {
         self.cx.tell(Event::Isolation { isolated });
     }
 
-    fn contact_regained(&mut self, last_contact: Time) {
-        self.events.repeat_since(&mut self.cx, last_contact);
+    fn contact_regained(&mut self, now: Time, last_contact: Time) {
+        self.cx.now = now;
+        self.events.sent.repeat_since(&mut self.cx, last_contact);
+    }
+
+    fn discard_queued_events(&mut self) -> bool {
+        self.cx.repairs() && self.cx.broadcasts.events.prune(0) > 0
     }
 
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>> {

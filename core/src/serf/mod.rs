@@ -114,6 +114,8 @@ enum Timer {
     Gap,
     /// Send the events that have waited for the join long enough.
     EarlyEvents,
+    /// Gossip the next of this node's delayed events.
+    DelayedEvents,
     /// Treat the events from before the timer was set as complete. They have had the time to reach all
     /// members.
     Settled,
@@ -202,10 +204,11 @@ impl Serf {
         }
     }
 
-    /// Sends all queued events, because the node is about to stop.
+    /// Queues all early and delayed events for gossip, because the node is about to stop.
     pub(crate) fn flush_early_events(&mut self, now: Time) {
         self.events.give_up_join();
         self.send_early_events(now);
+        self.events.sent.flush(&mut self.cx);
     }
 
     pub(crate) fn early_events(&self) -> usize {
@@ -248,6 +251,7 @@ impl Serf {
                 }
                 Timer::Gap => self.events.handle_timeout(cx, members.len()),
                 Timer::EarlyEvents => self.send_early_events(now),
+                Timer::DelayedEvents => self.events.sent.gossip_due(cx),
                 Timer::Settled => self.events.fade_settled(cx),
                 Timer::Dial => self.dialer.dial(cx, members),
                 Timer::Absent => members.list_absent(cx),

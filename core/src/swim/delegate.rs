@@ -74,7 +74,12 @@ pub trait Delegate {
     fn isolation_changed(&mut self, now: Time, isolated: bool);
     /// Called when a member answers after a probe has got no ack. Gossip since `last_contact` may have been lost.
     #[doc(hidden)]
-    fn contact_regained(&mut self, _last_contact: Time) {}
+    fn contact_regained(&mut self, _now: Time, _last_contact: Time) {}
+    /// Ends the gossip of user events, because it has no target. Returns true if any were queued.
+    #[doc(hidden)]
+    fn discard_queued_events(&mut self) -> bool {
+        false
+    }
     /// The members that have failed at `at` or later, and have not returned. Called after a partition.
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
     /// The nodes that the delegate tries to join by their names: failed members, and those of the last run.
@@ -184,6 +189,7 @@ pub(crate) struct RecordingDelegate {
     /// The digest of the delegate.
     pub digest: Vec<u8>,
     pub gap: Option<u64>,
+    pub has_queued_events: bool,
     /// The members that have failed, with the times of their failure.
     pub failed: Vec<(Time, Arc<Facts>)>,
     /// The nodes that have pinged this node by its name.
@@ -220,6 +226,9 @@ impl Delegate for RecordingDelegate {
     }
     fn isolation_changed(&mut self, _: Time, isolated: bool) {
         self.isolation.push(isolated);
+    }
+    fn discard_queued_events(&mut self) -> bool {
+        std::mem::take(&mut self.has_queued_events)
     }
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>> {
         let failed = self.failed.iter().filter(|(since, _)| *since >= at);

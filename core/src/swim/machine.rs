@@ -138,8 +138,20 @@ impl Swim {
 
     /// Plans the sending of new broadcasts. Call this after each input.
     pub fn spread(&mut self, cx: &mut Context<'_>) {
-        if self.path.may_announce(&self.detector) {
+        let may_announce = self.path.may_announce(&self.detector);
+        if !may_announce || !self.has_peers() {
+            self.detector.liveness.after_outage.note_no_gossip_target(cx);
+        }
+        if may_announce {
             self.detector.spread(cx);
+        }
+    }
+
+    /// Sends the queued user events without waiting for a timer, because the node is about to stop.
+    pub(crate) fn flush_events(&mut self, cx: &mut Context<'_>) {
+        if self.path.may_announce(&self.detector) {
+            let view = &mut self.detector.liveness.view;
+            view.sender.flush_urgent(cx, &mut view.members, &view.relays);
         }
     }
 

@@ -89,20 +89,17 @@ impl Host {
             else {
                 unreachable!("only user events are logged")
             };
-            let key = (ltime, name.clone(), payload.clone());
-            let own = Event::User {
-                ltime,
-                name,
-                payload,
-                coalesce,
-            };
+            let key = (ltime, name, payload);
+            // An event that has waited for the join may have lost its coalescing flag.
+            let is_this = |event: &Event| matches!(event, Event::User { ltime, name, payload, .. } if (ltime, name, payload) == (&key.0, &key.1, &key.2));
             let mut told = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
+            let is_handled = told.any(|(_, event)| is_this(event));
             self.sent.events.push(Sent {
                 key,
                 coalesce,
                 sender: self.id,
                 at: net.now,
-                is_handled: told.any(|(_, event)| **event == own),
+                is_handled,
                 is_hasty: should_wait && now.since(accepted) < JOIN_WAIT,
             });
         }

@@ -8,6 +8,7 @@ mod campaign;
 mod checkers;
 mod churn;
 mod cluster_merging;
+mod coalescing;
 mod cross_site_gossip;
 mod encryption;
 mod event_traffic;

@@ -1,4 +1,5 @@
-//! The `wan` scenario of benches/trouble: six hosts in three regions all send events, while hosts or regions have outages.
+//! The `wan` scenario of benches/trouble: three or six hosts in three regions all send events, while hosts or regions
+//! have outages.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,9 +18,13 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::campaign::chosen_seeds;
+use crate::coalescing::handled_payloads;
 use crate::secs;
 
 const REGIONS: usize = 3;
+
+/// The least time between two coalescable events of a host. It exceeds the coalescing period, so all must be handled.
+const COALESCABLE_SPACING: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
 enum Outage {
@@ -37,11 +42,13 @@ struct Fleet {
     rng: Xoshiro256PlusPlus,
     /// When each host sends its next event.
     due: Vec<Time>,
+    /// When each host sent its last coalescable event.
+    last_coalescable: Vec<Time>,
     sent: usize,
 }
 
 impl Fleet {
-    fn new(seed: u64) -> Fleet {
+    fn new(seed: u64, count: usize) -> Fleet {
         let mut world = World::new(WorldConfig {
             key: Some(key(0)),
             profile: Profile::builtin("wan").unwrap(),
@@ -54,8 +61,8 @@ impl Fleet {
                 config.rejoin_after_leave = true;
             })
         };
-        let hosts: Vec<HostId> = (0..2 * REGIONS).map(add).collect();
-        for region in 0..REGIONS {
+        let hosts: Vec<HostId> = (0..count).map(add).collect();
+        for region in 0..count - REGIONS {
             world
                 .net
                 .links
@@ -73,6 +80,7 @@ impl Fleet {
         Fleet {
             due: vec![world.now(); hosts.len()],
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
+            last_coalescable: vec![Time::ZERO; hosts.len()],
             sent: 0,
             seed,
             world,
@@ -93,15 +101,26 @@ impl Fleet {
             }
             self.due[host.0] = self.world.now() + self.rng.random_range(secs(2)..secs(20));
             if self.world.host(host).node().is_some() {
-                let event = Command::UserEvent {
-                    name: format!("tick {}", self.sent),
-                    payload: Vec::new(),
-                    coalesce: false,
-                };
-                assert_eq!(self.world.ask(host, event), Answer::Done);
-                self.sent += 1;
+                self.send(host);
             }
         }
+    }
+
+    /// Sends an event with the host's own name. About half of the events are coalescable.
+    fn send(&mut self, host: HostId) {
+        let now = self.world.now();
+        let is_spaced = now.since(self.last_coalescable[host.0]) >= COALESCABLE_SPACING;
+        let coalesce = is_spaced && self.rng.random_bool(0.55);
+        if coalesce {
+            self.last_coalescable[host.0] = now;
+        }
+        let event = Command::UserEvent {
+            name: format!("tick-{}", host.0),
+            payload: self.sent.to_string().into(),
+            coalesce,
+        };
+        assert_eq!(self.world.ask(host, event), Answer::Done);
+        self.sent += 1;
     }
 
     fn suffer(&mut self, outage: Outage, seconds: Range<u64>) {
@@ -146,6 +165,13 @@ impl Fleet {
         self.world.now().since(began)
     }
 
+    fn assert_none_is_coalesced_away(&self) {
+        for &host in &self.hosts {
+            let handled = BTreeSet::from_iter(handled_payloads(&self.world, host));
+            assert_eq!(handled.len(), self.sent, "seed {}, {host:?}", self.seed);
+        }
+    }
+
     fn assert_order(&self) {
         let seed = self.seed;
         assert_eq!(self.watch.findings(), [], "seed {seed}");
@@ -162,9 +188,9 @@ fn key(number: u8) -> Key {
     Key::from_bytes(Cipher::Aes256Gcm, &[number; 32]).unwrap()
 }
 
-fn assert_order_despite(outages: &[Outage]) {
+fn assert_order_despite(outages: &[Outage], hosts: usize) {
     for seed in chosen_seeds(0).unwrap_or(0..6) {
-        let mut fleet = Fleet::new(seed);
+        let mut fleet = Fleet::new(seed, hosts);
         for round in 1..=10 {
             fleet.send_for(20..40);
             if round % 3 == 0 && fleet.world.all_alive(&fleet.hosts) {
@@ -179,19 +205,22 @@ fn assert_order_despite(outages: &[Outage]) {
         }
         fleet.settle();
         fleet.assert_order();
+        fleet.assert_none_is_coalesced_away();
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn events_keep_their_order_while_hosts_lose_their_link_or_power() {
-    assert_order_despite(&[Outage::Link, Outage::Power, Outage::Restart]);
+    for hosts in [3, 6] {
+        assert_order_despite(&[Outage::Link, Outage::Power, Outage::Restart], hosts);
+    }
 }
 
 #[test]
 #[ignore = "slow"]
 fn events_keep_their_order_while_regions_are_cut_off() {
-    assert_order_despite(&[Outage::Region]);
+    assert_order_despite(&[Outage::Region], 6);
 }
 
 #[test]
@@ -206,11 +235,12 @@ fn events_arrive_soon_after_an_outage_although_nobody_sends_more() {
         (Outage::Region, 5..80, 60),
     ] {
         let delay = |seed| {
-            let mut fleet = Fleet::new(seed);
+            let mut fleet = Fleet::new(seed, 6);
             fleet.send_for(20..40);
             fleet.suffer(outage, seconds.clone());
             let delay = fleet.settle();
             fleet.assert_order();
+            fleet.assert_none_is_coalesced_away();
             (delay, seed)
         };
         let (longest, seed) = chosen_seeds(0).unwrap_or(0..15).map(delay).max().unwrap();

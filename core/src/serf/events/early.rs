@@ -41,14 +41,33 @@ impl Unstamped {
     }
 }
 
+/// An event that waits for the join.
+#[derive(Debug)]
+pub(super) struct EarlyEvent {
+    pub event: Unstamped,
+    accepted: Time,
+    /// True if several coalescable events of its name wait, and all were accepted within one coalescing period.
+    is_in_burst: bool,
+}
+
+impl EarlyEvent {
+    /// Returns true if the event has waited so long that coalescing could merge it with one that was sent more than a
+    /// period later. A burst stays coalescable, so that its handler runs once.
+    pub fn loses_coalescing(&self, cx: &Context) -> bool {
+        let serf = &cx.config.profile.serf;
+        let is_delayed = cx.now.since(self.accepted) + serf.user_quiescent_period > serf.user_coalesce_period;
+        self.event.coalesce && is_delayed && !self.is_in_burst
+    }
+}
+
 /// The events that wait for the join. The default queues nothing.
 #[derive(Debug, Default)]
 pub(super) struct EarlyEvents {
     /// The end of the time in which events are queued; `None` once the wait is over.
     until: Option<Time>,
     first_peer: Option<Time>,
-    /// The events in the order of their commands, each with its deadline.
-    queue: VecDeque<(Time, Unstamped)>,
+    /// The events in the order of their commands.
+    queue: VecDeque<EarlyEvent>,
     /// True if the wait has ended without a join.
     has_given_up: bool,
 }
@@ -62,8 +81,22 @@ impl EarlyEvents {
         self.until.is_some_and(|until| now < until)
     }
 
-    pub fn push(&mut self, now: Time, event: Unstamped) {
-        self.queue.push_back((now + START, event));
+    pub fn push(&mut self, cx: &Context, event: Unstamped) {
+        let mut is_in_burst = false;
+        if event.coalesce {
+            let coalesces_with = |other: &EarlyEvent| other.event.coalesce && other.event.name == event.name;
+            let period = cx.config.profile.serf.user_coalesce_period;
+            let oldest = self.queue.iter().find(|other| coalesces_with(other));
+            is_in_burst = oldest.is_some_and(|oldest| cx.now.since(oldest.accepted) <= period);
+            for other in self.queue.iter_mut().filter(|other| coalesces_with(other)) {
+                other.is_in_burst = is_in_burst;
+            }
+        }
+        self.queue.push_back(EarlyEvent {
+            event,
+            accepted: cx.now,
+            is_in_burst,
+        });
     }
 
     /// Call this after each input.
@@ -80,24 +113,24 @@ impl EarlyEvents {
     }
 
     /// The next event that is due. If it is not due yet, this sets the timer.
-    pub fn pop(&mut self, cx: &mut Context) -> Option<Unstamped> {
-        let &(deadline, _) = self.queue.front()?;
+    pub fn pop(&mut self, cx: &mut Context) -> Option<EarlyEvent> {
+        let deadline = self.queue.front()?.accepted + START;
         let waits = self.until.is_some();
         if waits && cx.now < deadline && self.len() <= EARLY_EVENTS_MAX {
             let joined = self.first_peer.map_or(deadline, |met| met + AFTER_FIRST_PEER);
             cx.timers.set_earliest(deadline.min(joined), Timer::EarlyEvents);
             return None;
         }
-        let (_, event) = self.queue.pop_front()?;
+        let due = self.queue.pop_front()?;
         if waits || self.has_given_up {
             warn!(
                 target: "serf",
                 "Sending user event '{}' before this agent has joined its cluster: members may skip it as old, so \
                  send it again after the join",
-                event.name.escape_debug()
+                due.event.name.escape_debug()
             );
         }
-        Some(event)
+        Some(due)
     }
 
     pub fn len(&self) -> usize {

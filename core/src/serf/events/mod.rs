@@ -14,8 +14,7 @@ mod push_pull;
 mod reassigned;
 mod remembered;
 mod send;
-
-use std::collections::VecDeque;
+mod sent;
 
 use tracing::debug;
 
@@ -42,7 +41,7 @@ use last_cluster::LastCluster;
 use order::EventOrder;
 use reassigned::Reassigned;
 use remembered::Remembered;
-use send::SentEvent;
+use sent::SentEvents;
 
 #[derive(Debug)]
 pub(super) struct UserEvents {
@@ -57,8 +56,7 @@ pub(super) struct UserEvents {
     clock_at_start: u64,
     /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
     tie: Option<(u64, Box<str>, Time)>,
-    /// The last events of this node, oldest first.
-    sent: VecDeque<SentEvent>,
+    pub sent: SentEvents,
     /// True if the agent has left and is about to end. No event handler runs then, so the next run handles
     /// the events.
     has_ended: bool,
@@ -80,7 +78,7 @@ impl UserEvents {
             reassigned: Reassigned::new(cx.now, &cx.config.profile),
             clock_at_start: memory.marks.event,
             tie: None,
-            sent: VecDeque::new(),
+            sent: SentEvents::default(),
             has_ended: false,
             checked: None,
         }

@@ -30,8 +30,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 struct Held {
     event: SeenEvent,
     coalesce: bool,
-    /// The event that this one follows, and the time since which this one waits for it.
-    after: Option<(Previous, Time)>,
+    arrived: Time,
+    /// The event that this one follows, until the wait for it has timed out.
+    previous: Option<Previous>,
 }
 
 /// Decides when each event of a peer is delivered.
@@ -101,7 +102,8 @@ impl EventOrder {
             while self.missing_previous(known, floor).is_none()
                 && let Some(held) = self.pop(cx.now)
             {
-                tell(cx, known, held.event, held.coalesce);
+                let coalesce = held.coalesce && self.stays_coalescable(cx, &held);
+                tell(cx, known, held.event, coalesce);
             }
             if !self.make_room() {
                 break;
@@ -112,6 +114,14 @@ impl EventOrder {
             cx.timers
                 .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
         }
+    }
+
+    /// Returns true if the event that was just released has hardly waited, or if the next one would have superseded it even
+    /// without the gap. Otherwise coalescing would merge events that were sent far apart.
+    fn stays_coalescable(&self, cx: &Context, released: &Held) -> bool {
+        let quiet_end = released.arrived + cx.config.profile.serf.user_quiescent_period;
+        let supersedes = |next: &Held| next.event.name == released.event.name && next.arrived < quiet_end;
+        cx.now <= quiet_end || self.held.values().next().is_some_and(supersedes)
     }
 
     /// The first Lamport time whose event has not arrived, and is worth waiting for.
@@ -181,20 +191,21 @@ impl EventOrder {
     /// The predecessor for which the first held event waits, and since when. Peers need not offer one from before the
     /// ring, and this node would not take one from below its floor.
     fn missing_previous(&self, known: &Remembered, floor: u64) -> Option<(Previous, Time)> {
-        let (previous, since) = self.held.values().next()?.after?;
+        let first = self.held.values().next()?;
+        let previous = first.previous?;
         let can_arrive = previous.ltime >= floor.max(self.history_before).max(known.ring_start());
         let may_wait = can_arrive && self.bytes <= HELD_EVENT_BYTES_MAX;
-        (may_wait && !known.contains(previous)).then_some((previous, since))
+        (may_wait && !known.contains(previous)).then_some((previous, first.arrived))
     }
 
     /// Takes a new event. Even one that is in order waits for [`EventOrder::pop`], which sorts the events of one
     /// datagram or push/pull.
     pub fn push(&mut self, now: Time, event: SeenEvent, coalesce: bool, previous: Option<Previous>) {
-        let after = previous.map(|previous| (previous, now));
         let held = Held {
             event,
             coalesce,
-            after,
+            arrived: now,
+            previous,
         };
         let SeenEvent { ltime, place, .. } = held.event;
         if self.arrivals.back().is_none_or(|(_, highest)| *highest < ltime) {
@@ -219,7 +230,9 @@ impl EventOrder {
     pub fn expire(&mut self, until: Time) {
         self.has_changed = true;
         for held in self.held.values_mut() {
-            held.after.take_if(|(_, arrived)| *arrived <= until);
+            if held.arrived <= until {
+                held.previous = None;
+            }
         }
         while let Some((_, ltime)) = self.arrivals.pop_front_if(|(arrived, _)| *arrived <= until) {
             self.skip_to(ltime.saturating_add(1));

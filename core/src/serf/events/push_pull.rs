@@ -1,7 +1,7 @@
 //! The events in a push/pull: when this node needs one, what it offers, and what it takes from the peer.
 
 use super::admission::Source;
-use super::send::{REPEATED_EVENTS_MAX, gossip_message};
+use super::sent::{REPEATED_EVENTS_MAX, gossip_message};
 use super::{Peer, UserEvents};
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
@@ -152,7 +152,8 @@ impl UserEvents {
                 }
             }
         }
-        for &(event, previous) in awaited.iter().rev().take(REPEATED_EVENTS_MAX) {
+        let first = awaited.len().saturating_sub(REPEATED_EVENTS_MAX);
+        for &(event, previous) in &awaited[first..] {
             let message = gossip_message(cx, event, previous);
             cx.broadcasts.events.push(None, message, None);
         }

@@ -17,18 +17,6 @@ use crate::wire::{SerfMessage, UserEvent};
 /// hosts share one too, and scripts rely on that.
 const TIE_WINDOW: Duration = Duration::from_millis(500);
 
-/// The most events that are gossiped again after an outage, or after a push/pull has closed a gap. The first of them
-/// names its predecessor, so members fetch any earlier ones.
-pub(super) const REPEATED_EVENTS_MAX: usize = 32;
-
-/// An event of this node.
-#[derive(Debug)]
-pub(super) struct SentEvent {
-    name: Previous,
-    at: Time,
-    message: Vec<u8>,
-}
-
 /// How far a node has come in its first join.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::serf) struct JoinProgress {
@@ -82,7 +70,7 @@ impl UserEvents {
         let message = user_message(&SerfMessage::UserEvent(event.stamped(self.known.clock.time())));
         check(message.len() - 1, "encoded user event", "reasonable", "after")?;
         if self.early.is_open(cx.now) {
-            self.early.push(cx.now, event);
+            self.early.push(cx, event);
             return Ok(());
         }
         // This event must not overtake those that still wait.
@@ -132,42 +120,36 @@ impl UserEvents {
 
     /// Stamps and sends the queued events that are due.
     pub fn send_early(&mut self, cx: &mut Context) {
-        while let Some(event) = self.early.pop(cx) {
-            let ltime = self.known.clock.stamp();
-            self.broadcast(cx, event.stamped(ltime));
+        while let Some(due) = self.early.pop(cx) {
+            let mut event = due.event.stamped(self.known.clock.stamp());
+            if due.loses_coalescing(cx) {
+                event.coalesce = false;
+                let previous = self.deliver_own(cx, event);
+                self.sent.gossip_in_turn(cx, event, previous);
+            } else {
+                self.broadcast(cx, event);
+            }
         }
     }
 
     /// Handles and gossips an event of this node.
     fn broadcast(&mut self, cx: &mut Context, event: UserEvent<'_>) {
-        let last = self.sent.back().map(|sent| sent.name);
-        let previous = last.filter(|last| last.ltime >= self.known.ring_start());
-        let message = gossip_message(cx, event, previous);
-        if cx.repairs() {
-            if self.sent.len() == REPEATED_EVENTS_MAX {
-                self.sent.pop_front();
-            }
-            self.sent.push_back(SentEvent {
-                name: Previous::naming(event.ltime, event.name, event.payload),
-                at: cx.now,
-                message: message.clone(),
-            });
-        }
+        let previous = self.deliver_own(cx, event);
+        self.sent.gossip_now(cx, event, previous);
+    }
+
+    /// Gives an event of this node to its own listeners. Returns the name of its predecessor, if that is in the ring.
+    fn deliver_own(&mut self, cx: &mut Context, event: UserEvent<'_>) -> Option<Previous> {
+        let previous = self
+            .sent
+            .last()
+            .filter(|last| last.ltime >= self.known.ring_start());
         // The node's own event is never held: the caller is told that it was sent, so it has to be in the store.
         if let Some(seen) = self.accept(cx, &event, Source::Other) {
             self.known.note_previous(&seen, previous);
             tell(cx, &self.known, seen, event.coalesce);
         }
-        cx.broadcasts.events.push(None, message, None);
-    }
-
-    /// Gossips this node's events since this time again, because they may have reached nobody.
-    pub fn repeat_since(&self, cx: &mut Context, since: Time) {
-        for sent in &self.sent {
-            if sent.at >= since && sent.message.len() <= cx.gossip_room() {
-                cx.broadcasts.events.push(None, sent.message.clone(), None);
-            }
-        }
+        previous
     }
 
     /// Call this when a member has joined. It skips the Lamport times that are in use, so the next event needs a new one.
@@ -175,13 +157,4 @@ impl UserEvents {
         self.tie = None;
         self.absence.note_joined(self.known.clock.time());
     }
-}
-
-/// Encodes an event for gossip, with the name of its predecessor if that fits.
-pub(super) fn gossip_message(cx: &Context, event: UserEvent<'_>, previous: Option<Previous>) -> Vec<u8> {
-    let mut message = user_message(&SerfMessage::UserEvent(event));
-    if let Some(previous) = previous {
-        previous.add_to(&mut message, event.ltime, cx.gossip_room());
-    }
-    message
 }

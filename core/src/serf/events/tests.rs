@@ -7,8 +7,8 @@ mod sending;
 use std::time::Duration;
 
 use super::*;
-use crate::serf::Serf;
 use crate::serf::tests::{NOW, encoded, event, facts, gossip, handled, with_window};
+use crate::serf::{Effect, Event, Serf};
 use crate::swim::delegate::Delegate;
 use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvents as WireSlot};
 
@@ -32,4 +32,17 @@ fn named<'a>(ltime: u64, name: &'a str, payload: &'a [u8], coalesce: bool) -> Se
         payload,
         coalesce,
     })
+}
+
+/// The coalescing flags of the user events that listeners get.
+fn coalescing_flags(serf: &mut Serf) -> Vec<bool> {
+    let mut flags = Vec::new();
+    while let Some(effect) = serf.poll_effect() {
+        if let Effect::Event(event) = effect
+            && let Event::User { coalesce, .. } = *event
+        {
+            flags.push(coalesce);
+        }
+    }
+    flags
 }

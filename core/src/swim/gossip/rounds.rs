@@ -1,5 +1,6 @@
 //! When gossip is sent: in a round at each gossip interval, and in [`waves`] between them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Sender;
@@ -9,7 +10,7 @@ use super::targets::neighbours;
 use super::waves::{self, Waiting};
 use crate::swim::Context;
 use crate::swim::local_health::slowness::OVERLOAD_INTERVAL;
-use crate::swim::members::{Members, NodeId, State};
+use crate::swim::members::{Facts, Members, NodeId, State};
 use crate::swim::timers::Timer;
 
 /// If the packets of a round cannot hold all messages, the next round follows after this fraction of the
@@ -19,6 +20,9 @@ pub(super) const BACKLOG_INTERVAL_DIVISOR: u32 = 4;
 /// While a node leaves, it sends each message as often as the limit says within this time, even if the
 /// profile's gossip interval is longer.
 const LEAVE_GOSSIP_TIME: Duration = Duration::from_millis(600);
+
+/// The most waves that a stopping node sends at once. They hold the 32 events that it may repeat after an outage.
+const FINAL_WAVES_MAX: usize = 32;
 
 impl Sender {
     /// Sets the timers for the queued messages. Call this after each input.
@@ -71,10 +75,7 @@ impl Sender {
         let Some(is_repeated) = self.waves.begin(cx, members, waiting) else {
             return;
         };
-        let me = members.me();
-        let targets = members.pick(cx.rng, cx.config.profile.gossip_nodes, |id, record| {
-            id != me && !relays.needs_relay(id) && matches!(record.state, State::Alive | State::Suspect)
-        });
+        let targets = wave_targets(cx, members, relays);
         if targets.is_empty() {
             // There is no live member that this node reaches, so the next wave waits for one gossip interval.
             self.waves.postpone(cx.now + cx.config.profile.gossip_interval);
@@ -84,6 +85,18 @@ impl Sender {
         let ring = neighbours(cx, members, relays);
         let sent = self.spread(cx, members, relays, &ring, targets, part);
         self.waves.end(cx, waiting, sent.packets, sent.has_backlog);
+    }
+
+    /// Makes the remaining sends of user events and queries at once.
+    pub fn flush_urgent(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) {
+        for _ in 0..FINAL_WAVES_MAX {
+            if !cx.delegate.has_urgent(Pace::ALL) {
+                return;
+            }
+            let targets = wave_targets(cx, members, relays);
+            let ring = neighbours(cx, members, relays);
+            self.spread(cx, members, relays, &ring, targets, Part::All);
+        }
     }
 
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.
@@ -161,4 +174,12 @@ impl Sender {
         cx.timers
             .set(cx.now + pause.max(cx.slowness.slack()), Timer::Gossip);
     }
+}
+
+/// Random live members that this node reaches directly.
+fn wave_targets(cx: &mut Context<'_>, members: &Members, relays: &Relays) -> Vec<Arc<Facts>> {
+    let me = members.me();
+    members.pick(cx.rng, cx.config.profile.gossip_nodes, |id, record| {
+        id != me && !relays.needs_relay(id) && matches!(record.state, State::Alive | State::Suspect)
+    })
 }

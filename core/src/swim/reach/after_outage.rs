@@ -67,6 +67,12 @@ impl AfterOutage {
         }
     }
 
+    /// Treats user events that cannot be gossiped to anyone as lost in an outage. If they stayed in the queue, they would
+    /// leave together, and coalescing would merge them.
+    pub fn note_no_gossip_target(&mut self, cx: &mut Context<'_>) {
+        self.is_check_due |= cx.delegate.discard_queued_events();
+    }
+
     /// Call this for each datagram of a peer.
     pub fn note_heard(&mut self, cx: &mut Context<'_>, view: &mut View, from: SocketAddr) {
         let is_open = |check: &Check| cx.now.since(check.sent) < cx.config.profile.probe_timeout;
@@ -101,7 +107,7 @@ impl AfterOutage {
         self.is_check_due = false;
         // Equal digests do not make this unnecessary: the member may be the only one to have got the events, by a
         // push/pull.
-        cx.delegate.contact_regained(self.last_contact);
+        cx.delegate.contact_regained(cx.now, self.last_contact);
         if !events_differ(cx, ack.digest) {
             return None;
         }
@@ -135,6 +141,24 @@ mod tests {
             outage.note_contact(at(6000));
             assert_eq!(outage.is_check_due, is_outage, "{silence_ms} {end}");
             assert_eq!(outage.last_contact, at(if is_outage { 0 } else { 6000 }));
+        }
+    }
+
+    #[test]
+    fn events_leave_the_gossip_queue_while_the_node_lacks_a_peer_or_an_address() {
+        for (has_peer, has_address) in [(true, true), (true, false), (false, true)] {
+            let (mut swim, mut lab) = start(1);
+            if has_peer {
+                swim.detector
+                    .liveness
+                    .handle_alive(&mut lab.at(at(0)), &alive("peer", 2, 1));
+            }
+            if !has_address {
+                swim.visit(&mut lab.at(at(0)), None);
+            }
+            lab.has_queued_events = true;
+            swim.spread(&mut lab.at(at(0)));
+            assert_eq!(lab.has_queued_events, has_peer && has_address);
         }
     }
 

@@ -426,3 +426,25 @@ fn unreadable_events_count_only_within_the_window() {
     assert!(serf.events.known.ltimes(0..u64::MAX).eq([2 * WINDOW]));
     assert_eq!(serf.events.known.clock.time(), 2 * WINDOW + 1);
 }
+
+#[test]
+fn an_event_that_was_held_for_long_stays_coalescable_only_inside_a_burst() {
+    // The name and arrival of the event after a held "deploy", the end of the gap, and whether "deploy" keeps its flag.
+    for (name, arrives, gap_closes, is_coalescable) in [
+        ("other", 0, 1000, true),
+        ("other", 0, 1001, false),
+        ("deploy", 999, 9000, true),
+        ("deploy", 1000, 9000, false),
+    ] {
+        let mut serf = fresh();
+        serf.user_message(NOW, &encoded(named(2, "deploy", b"", true)));
+        serf.user_message(after(arrives), &encoded(named(3, name, b"", true)));
+        serf.user_message(after(gap_closes), &encoded(named(1, "first", b"", false)));
+        let flags = coalescing_flags(&mut serf);
+        assert_eq!(
+            flags[..2],
+            [false, is_coalescable],
+            "{name} {arrives} {gap_closes}"
+        );
+    }
+}

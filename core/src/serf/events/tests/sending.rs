@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::swim::packet::PacketBuilder;
-use crate::swim::queue::Pace;
+use crate::swim::queue::{Pace, Token};
 use crate::wire::{Message, Scratch, decode_datagram};
 
 /// A peer's event "deploy" arrives at Lamport time 1, and this node then sends one.
@@ -147,8 +147,61 @@ fn only_the_last_events_since_the_last_contact_are_gossiped_again() {
             serf.cx.now = after(millis);
             serf.user_event("deploy", &vec![0; payload], false).unwrap();
         }
-        serf.contact_regained(after(last_contact));
+        serf.contact_regained(after(41), after(last_contact));
+        assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated.min(1));
+        // A second outage neither skips nor hurries the pending repeats.
+        serf.contact_regained(after(42), after(42));
+        assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated.min(1));
+        serf.flush_early_events(after(42));
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated);
+    }
+}
+
+#[test]
+fn a_leaving_node_repeats_all_events_at_once() {
+    let mut serf = fresh();
+    for _ in 0..3 {
+        serf.user_event("deploy", b"", true).unwrap();
+    }
+    serf.begin_leave(NOW, Token(1));
+    serf.contact_regained(NOW, NOW);
+    assert_eq!(serf.cx.broadcasts.events.len(), 6);
+}
+
+#[test]
+fn events_that_waited_long_for_the_join_stay_coalescable_only_as_a_burst() {
+    /// The time of the command in milliseconds, the name, and the coalescing flag.
+    type Command = (u64, &'static str, bool);
+    let many: Vec<Command> = (0..40).map(|number| (number * 100, "a", true)).collect();
+    // The commands before a join at 10 s, and the number of events that stay coalescable, and that leave at once.
+    let table: [(&[Command], usize, usize); 10] = [
+        (&[(8000, "a", true)], 1, 1),
+        (&[(7999, "a", true)], 0, 1),
+        (&[(0, "a", true), (3000, "a", true)], 2, 2),
+        (&[(0, "a", true), (1, "a", true), (3001, "a", true)], 0, 1),
+        (&[(0, "a", true), (1, "b", true)], 0, 1),
+        (&[(0, "a", true), (1, "a", false)], 0, 2),
+        (&[(0, "a", false), (1, "a", true)], 0, 2),
+        (&[(0, "a", false), (1, "a", false)], 0, 2),
+        (&[(0, "a", true), (4000, "a", true), (9000, "a", true)], 1, 3),
+        (&many, 0, 8),
+    ];
+    for (commands, coalescable, at_once) in table {
+        let mut serf = fresh();
+        serf.queue_early_events(true);
+        for &(millis, name, coalesce) in commands {
+            serf.send_early_events(after(millis));
+            serf.user_event(name, b"", coalesce).unwrap();
+        }
+        serf.events.give_up_join();
+        serf.send_early_events(after(10_000));
+        assert_eq!(serf.cx.broadcasts.events.len(), at_once, "{commands:?}");
+        let flags = coalescing_flags(&mut serf);
+        assert_eq!(
+            flags.iter().filter(|flag| **flag).count(),
+            coalescable,
+            "{commands:?}"
+        );
     }
 }
 
