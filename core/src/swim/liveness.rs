@@ -28,6 +28,7 @@ use crate::swim::reach::after_partition::AfterPartition;
 use crate::swim::reach::new_address::Disputes;
 use crate::swim::suspects::evidence::{self, Suspects};
 use crate::swim::suspects::outages::{DetectionTimes, Outages};
+use crate::swim::suspects::reminders;
 use crate::swim::suspects::suspicion::{IndirectProbe, Suspicion};
 use crate::time::Time;
 use crate::wire::message::{Alive, Dead, Suspect};
@@ -451,6 +452,7 @@ impl Liveness {
         let Some(suspicion) = self.suspects.get_mut(id) else {
             return;
         };
+        reminders::begin(cx, suspicion, id);
         let Some(fast) = &mut suspicion.fast else {
             return;
         };

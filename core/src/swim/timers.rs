@@ -17,6 +17,8 @@ pub enum Timer {
     Relay(u32),
     /// The suspicion may have timed out: declare the member failed.
     Suspicion(NodeId),
+    /// Tell this suspect again that it has to refute.
+    PingSuspect(NodeId),
     /// The ack of the ping with this sequence number is late: ping the target over a stream as well.
     LateAck(u32),
     /// Take the next step in gathering evidence about this suspect.

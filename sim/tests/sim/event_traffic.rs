@@ -48,7 +48,7 @@ fn send(world: &mut World, rng: &mut Xoshiro256PlusPlus, count: usize, mean_paus
     }
 }
 
-fn bytes_sent(world: &World) -> u64 {
+pub(crate) fn bytes_sent(world: &World) -> u64 {
     let of = |host| {
         let sent = world.host(host).counters();
         let headers = sent.datagrams_sent * DATAGRAM_OVERHEAD + sent.streams_dialled * STREAM_OVERHEAD;

@@ -36,6 +36,7 @@ mod restarts;
 mod rotation;
 mod senders;
 mod serf;
+mod short_outages;
 mod site_addresses;
 mod site_failure_detection;
 mod sites;

@@ -197,7 +197,6 @@ fn gossip_stays_at_the_announced_address_while_that_answers_and_returns_there() 
 #[test]
 #[ignore = "slow"]
 fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
-    let mut failed = Vec::new();
     for (seed, size) in SEEDS.zip([3, 6, 6, 12, 30]) {
         let (mut world, hosts) = together(seed, size, true);
         world.run_for(secs(60));
@@ -210,14 +209,8 @@ fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
         world.net.links.heal();
         world.net.links.set_hairpin(0, true);
         world.run_for(secs(120));
-        assert_eq!(world.failures(&site, &site), [], "seed {seed}");
-        assert!(world.all_alive(&hosts), "seed {seed}");
-        if !world.failures(&hosts, &hosts).is_empty() {
-            failed.push(seed);
-        }
+        assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
     }
-    // In about one world of a hundred, a suspicion across the partition is not refuted in time.
-    assert!(failed.len() <= 1, "seeds {failed:?}");
 }
 
 #[test]

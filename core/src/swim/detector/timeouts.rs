@@ -10,6 +10,7 @@ use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::formulas::push_pull_interval;
 use crate::swim::members::{Members, Record, State};
 use crate::swim::probe::answers;
+use crate::swim::suspects::reminders;
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::swim::{Context, SyncReason};
@@ -29,6 +30,7 @@ impl Detector {
             Timer::LateAck(seq_no) => prober.handle_late_ack(cx, seq_no),
             Timer::Relay(seq_no) => answers::end_relay(cx, &mut liveness.view, seq_no, false),
             Timer::Suspicion(id) => liveness.handle_suspicion_timeout(cx, id),
+            Timer::PingSuspect(id) => reminders::send(cx, &liveness.view.members, &liveness.suspects, id),
             Timer::Evidence(id) => liveness.tick_evidence(cx, id),
             Timer::Dispute(id) => liveness.tick_dispute(cx, id),
             Timer::Return(id) => liveness.returns.tick(cx, &liveness.view.members, id),

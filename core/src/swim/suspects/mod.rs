@@ -3,4 +3,5 @@
 pub mod checkers;
 pub mod evidence;
 pub mod outages;
+pub mod reminders;
 pub mod suspicion;

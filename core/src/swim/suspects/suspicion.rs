@@ -28,6 +28,8 @@ pub struct Suspicion {
     pub evidence: Evidence,
     /// The shorter time to refute of a neighbour, once another neighbour has accused it.
     pub fast: Option<FastTime>,
+    /// True if the suspect has not answered a probe of this node.
+    pub has_failed_own_probe: bool,
 }
 
 impl Suspicion {
@@ -41,6 +43,7 @@ impl Suspicion {
             accusers: vec![initiator.into()],
             evidence: Evidence::default(),
             fast: None,
+            has_failed_own_probe: false,
         }
     }
 

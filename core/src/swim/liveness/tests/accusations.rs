@@ -217,3 +217,21 @@ fn only_a_failure_in_the_accused_incarnation_or_a_later_one_is_repeated() {
         assert_eq!(lab.sent.len(), told, "{declared_by} {incarnation}");
     }
 }
+
+#[test]
+fn a_suspect_is_pinged_only_during_the_suspicion_in_which_it_has_failed_a_probe_of_this_node() {
+    for (has_refuted, is_accused_again, pings) in [(false, false, 1), (true, false, 0), (true, true, 0)] {
+        let (mut swim, mut lab) = among(&["b", "c"]);
+        let liveness = &mut swim.detector.liveness;
+        let id = liveness.view.members.find("b").expect("a member");
+        liveness.accuse_after_probe(&mut lab.at(T), id, &accusation("b", "me"), 7);
+        if has_refuted {
+            liveness.handle_alive(&mut lab.at(T), &alive("b", 2, 2));
+        }
+        if is_accused_again {
+            liveness.suspect(&mut lab.at(T), "b", 2, "c");
+        }
+        swim.detector.handle_timer(&mut lab.at(T), Timer::PingSuspect(id));
+        assert_eq!(lab.sent.len(), pings, "{has_refuted} {is_accused_again}");
+    }
+}
