@@ -332,12 +332,6 @@ fn all_promises_hold_in_a_cluster_with_guests() {
     }
 }
 
-/// A gateway announces its end in a single datagram. A guest that loses it stays until its next refresh.
-fn deliver_notice(world: &mut World, gateway: HostId, guest: HostId) {
-    let lossless = Link::steady(Duration::from_millis(20));
-    world.net.links.set_one_way(gateway, guest, lossless);
-}
-
 /// Waits until all these hosts list a guest at the gateway, which may take five seconds. Returns the number of events that
 /// a host has sent in that time.
 fn moves(world: &mut World, hosts: &[HostId], guest: HostId, gateway: HostId) -> usize {
@@ -387,7 +381,6 @@ fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
 fn a_gateway_that_leaves_sends_its_guests_away_first() {
     for seed in SEEDS {
         let (mut world, hosts, laptop) = at_two_gateways(seed);
-        deliver_notice(&mut world, hosts[0], laptop);
         world.command(hosts[0], Command::Leave);
         moves(&mut world, &hosts[1..], laptop, hosts[1]);
         world.run_for(secs(20));
@@ -400,12 +393,31 @@ fn a_gateway_that_leaves_sends_its_guests_away_first() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_guest_moves_at_once_although_packets_of_its_stopping_gateway_are_lost() {
+    let is_slow = |&seed: &u64| {
+        let (mut world, hosts, laptop) = at_two_gateways(seed);
+        let lossless = Link::steady(Duration::from_millis(20));
+        world.net.links.set_usual(lossless);
+        world
+            .net
+            .links
+            .set_one_way(hosts[0], laptop, lossless.losing(0.3));
+        world.end_gateway(hosts[0], true);
+        world.stop(hosts[0]);
+        !world.run_until(secs(1), |world| is_at(world, &[laptop], laptop, hosts[1]))
+    };
+    // A single notice would be lost in about 18 of these worlds.
+    let slow: Vec<u64> = (0..60).filter(is_slow).collect();
+    assert!(slow.len() <= 7, "seeds {slow:?}");
+}
+
 /// Members ask the old address before they believe the new one, and the old gateway still passes packets on.
 #[test]
 fn a_guest_that_leaves_a_living_gateway_does_not_answer_there() {
     for seed in SEEDS {
         let (mut world, hosts, laptop) = at_two_gateways(seed);
-        deliver_notice(&mut world, hosts[0], laptop);
         world.end_gateway(hosts[0], true);
         world.end_gateway(hosts[0], false);
         moves(&mut world, &hosts, laptop, hosts[1]);

@@ -44,6 +44,9 @@ const KEPT: Duration = Duration::from_secs(24 * 3600);
 /// come at once.
 const RELAYED_STREAMS_MAX: usize = 128;
 
+/// How often a gateway tells each guest to move. The copies leave at once, because the process may be about to exit.
+const END_NOTICE_COPIES: usize = 3;
+
 /// The limits of a gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewayLimits {
@@ -149,9 +152,11 @@ impl Gateway {
         if std::mem::replace(&mut self.is_ending, is_ending) || !is_ending {
             return;
         }
-        for (&port, guest) in &self.guests {
-            if let Some(route) = guest.live_route(cx.now) {
-                answer(cx, route, guest.number, Ok(port), 0, true);
+        for _ in 0..END_NOTICE_COPIES {
+            for (&port, guest) in &self.guests {
+                if let Some(route) = guest.live_route(cx.now) {
+                    answer(cx, route, guest.number, Ok(port), 0, true);
+                }
             }
         }
     }
