@@ -9,7 +9,7 @@ use std::time::Duration;
 use tracing::{error, info, warn};
 
 use super::broadcasts::sends;
-use super::events::Peer;
+use super::events::{Peer, WireRing};
 use super::queries::{Asker, Vote};
 use super::responses::CONFLICT_QUERY;
 use super::types::{Effect, Event, Member, MemberStatus, QueryParams};
@@ -346,14 +346,44 @@ impl Delegate for Serf {
         !self.members.has_company() || self.events.is_catching_up()
     }
 
+    fn local_state(&self, with_older_events: bool) -> Vec<u8> {
+        self.encode_state(self.events.wire_ring(with_older_events))
+    }
+
+    fn state_with_withheld_events(&self) -> Option<Vec<u8>> {
+        Some(self.encode_state(self.events.ring_with_withheld()?))
+    }
+
+    fn event_bytes(&self) -> usize {
+        self.events.bytes()
+    }
+
+    fn unknown_suspect(&mut self, facts: Facts) {
+        self.members.note_unknown_suspect(facts);
+    }
+
+    fn came_back(&mut self) {
+        self.events.came_back(self.cx.now);
+        self.members.came_back(&self.cx);
+    }
+
+    fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool) {
+        self.merge(now, state, ignore_old, false);
+    }
+
+    fn merge_request(&mut self, now: Time, state: &[u8]) {
+        self.merge(now, state, false, true);
+    }
+}
+
+impl Serf {
     /// Serf's part of a push/pull: the clocks, the last intent about each member, and recent events
     /// (docs/internals/protocol.md#b4-state-in-a-pushpull).
-    fn local_state(&self, with_older_events: bool) -> Vec<u8> {
+    fn encode_state(&self, (events, predecessors): WireRing<'_>) -> Vec<u8> {
         let left = self
             .members
             .iter()
             .filter(|entry| entry.status == MemberStatus::Left);
-        let (events, predecessors) = self.events.wire_ring(with_older_events);
         let state = PushPullState {
             ltime: self.members.clock.time(),
             status_ltimes: self
@@ -376,25 +406,6 @@ impl Delegate for Serf {
         out
     }
 
-    fn unknown_suspect(&mut self, facts: Facts) {
-        self.members.note_unknown_suspect(facts);
-    }
-
-    fn came_back(&mut self) {
-        self.events.came_back(self.cx.now);
-        self.members.came_back(&self.cx);
-    }
-
-    fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool) {
-        self.merge(now, state, ignore_old, false);
-    }
-
-    fn merge_request(&mut self, now: Time, state: &[u8]) {
-        self.merge(now, state, false, true);
-    }
-}
-
-impl Serf {
     /// Merges Serf's part of a push/pull. [`Peer`] describes the flags.
     fn merge(&mut self, now: Time, state: &[u8], ignore_old: bool, is_caller: bool) {
         self.cx.now = now;

@@ -151,6 +151,17 @@ pub trait Delegate {
     }
     /// The state of the delegate, for a push/pull.
     fn local_state(&self, with_older_events: bool) -> Vec<u8>;
+    /// Like [`Delegate::local_state`], with the restored events that this node does not offer yet; `None` if there are
+    /// none. A peer probably has the same events. Only digests of this state may leave the node.
+    #[doc(hidden)]
+    fn state_with_withheld_events(&self) -> Option<Vec<u8>> {
+        None
+    }
+    /// The approximate size of the user events that this node remembers, in bytes.
+    #[doc(hidden)]
+    fn event_bytes(&self) -> usize {
+        0
+    }
     /// Called with the peer's part of a push/pull. `ignore_old` is true if the push/pull is a join of this
     /// node that ignores older events.
     fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool);

@@ -540,3 +540,42 @@ fn events_count_as_fetched_from_every_peer_but_only_just_after_a_restart() {
         assert_eq!(fetched_after_join(&mut world, ahead), 3, "seed {seed}");
     }
 }
+
+#[test]
+fn a_host_recognises_its_cluster_by_a_large_history_that_it_does_not_download() {
+    for is_same_cluster in [true, false] {
+        let mut world = encrypted(SEEDS[0]);
+        let old = cluster(&mut world, &["a", "away"], &key(1));
+        let away = old[1];
+        // These fill whole ranges, so the range of the next event has no earlier one.
+        let send_history = |world: &mut World, from: HostId, name: &str| {
+            for _ in 1..128 {
+                send(world, from, &name.repeat(100));
+            }
+            world.run_for(secs(30));
+        };
+        send_history(&mut world, away, "old");
+        world.net.links.cut(old[0], away);
+        send(&mut world, away, "unsent");
+        world.run_for(secs(3));
+        world.crash(away);
+        world.net.links.heal();
+        let mut peer = old[0];
+        if !is_same_cluster {
+            world.vanish(peer);
+            peer = cluster(&mut world, &["a", "b"], &key(1))[0];
+            send_history(&mut world, peer, "new");
+        }
+        // With mostly unknown members, the names prove nothing.
+        for newcomer in cluster(&mut world, &["c", "d"], &key(1)) {
+            join(&mut world, newcomer, &[peer]);
+        }
+        start(&mut world, away);
+        join(&mut world, away, &[peer]);
+        world.run_for(secs(1));
+        assert_eq!(
+            heard(&world, peer).contains(&"unsent".to_owned()),
+            is_same_cluster
+        );
+    }
+}

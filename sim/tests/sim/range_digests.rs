@@ -13,6 +13,8 @@ use fyrd_core::wire::{
 };
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, Tapped, World, WorldConfig};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 
 use crate::secs;
 
@@ -375,4 +377,58 @@ fn traffic_of_400_agents() {
         world.run_for(secs(5));
         Traffic::take(&mut world).print(&format!("40 restarts in {took:?}"), 400);
     }
+}
+
+/// Sends events of 300 bytes that do not compress.
+fn send_large_events(world: &mut World, from: HostId, count: usize) {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(count as u64);
+    for _ in 0..count {
+        let event = Command::UserEvent {
+            name: "report".to_owned(),
+            payload: (0..300).map(|_| rng.random()).collect(),
+            coalesce: false,
+        };
+        world.command(from, event);
+        world.run_for(Duration::from_millis(20));
+    }
+    world.run_for(secs(3));
+}
+
+#[test]
+fn a_restart_in_a_small_cluster_transfers_less_than_one_event_ring() {
+    for count in [3, 5] {
+        let mut world = world(1);
+        let hosts = form(&mut world, count, secs(1));
+        let restarted = hosts[count - 1];
+        send_large_events(&mut world, hosts[0], 512);
+        world.crash(restarted);
+        send_large_events(&mut world, hosts[0], 3);
+        let stream_bytes = |world: &World| -> u64 {
+            let counters = world.hosts().map(|host| world.host(host).counters());
+            counters.map(|counters| counters.stream_bytes_sent).sum()
+        };
+        let before = stream_bytes(&world);
+        start(&mut world, restarted);
+        world.run_for(secs(10));
+        assert_eq!(world.host(restarted).user_events().len(), 515);
+        let transferred = stream_bytes(&world) - before;
+        assert!(transferred < 512 * 300 / 2, "{count} hosts: {transferred} bytes");
+    }
+}
+
+#[test]
+fn a_host_that_has_missed_all_events_does_not_download_them_in_its_previews() {
+    let mut world = world(1);
+    let hosts = form(&mut world, 3, secs(1));
+    send_large_events(&mut world, hosts[0], 128);
+    world.crash(hosts[2]);
+    send_large_events(&mut world, hosts[0], 129);
+    world.tap();
+    start(&mut world, hosts[2]);
+    assert!(world.run_until(secs(10), |world| world.host(hosts[2]).user_events().len() == 257));
+    let replies = world.tapped();
+    let is_list =
+        |packet: &&Tapped| !packet.is_datagram && packet.from != hosts[2] && packet.plain.len() > 100;
+    let preview = replies.iter().find(is_list).unwrap();
+    assert!(preview.bytes.len() < 2000, "{} bytes", preview.bytes.len());
 }

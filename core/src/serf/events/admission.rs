@@ -25,7 +25,7 @@ pub(super) struct Admission {
     /// The next run ignores events before this Lamport time, and so does not offer them.
     next_floor: u64,
     /// The restored events that may belong to another cluster, by Lamport time and place. They serve only to recognise
-    /// repetitions, and are in no push/pull or digest.
+    /// repetitions, and to compare ranges with a peer. They are in no push/pull, and not in the digest of an ack.
     pub withheld: BTreeSet<(u64, u32)>,
     /// Events before this Lamport time are ignored as well, until it is clear whether this node has missed
     /// them.

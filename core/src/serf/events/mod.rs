@@ -21,6 +21,7 @@ use tracing::debug;
 pub(crate) use last_cluster::LastRun;
 pub(super) use last_cluster::Peer;
 pub use order::HELD_EVENT_BYTES_MAX;
+pub(super) use remembered::WireRing;
 pub use remembered::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX};
 pub(super) use send::JoinProgress;
 

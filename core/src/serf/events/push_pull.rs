@@ -1,8 +1,8 @@
 //! The events in a push/pull: when this node needs one, what it offers, and what it takes from the peer.
 
-use super::admission::Source;
+use super::admission::{Admission, Source};
 use super::sent::{REPEATED_EVENTS_MAX, gossip_message};
-use super::{Peer, UserEvents};
+use super::{Peer, UserEvents, WireRing};
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
 use crate::time::Time;
@@ -40,8 +40,22 @@ impl UserEvents {
     }
 
     /// The events that this node offers. With `with_older`, events from before the ring follow the ring.
-    pub fn wire_ring(&self, with_older: bool) -> (Vec<Option<WireSlot<'_>>>, Predecessors) {
+    pub fn wire_ring(&self, with_older: bool) -> WireRing<'_> {
         self.known.wire_ring(&self.admission, with_older)
+    }
+
+    /// The ring with the restored events that this node does not offer yet; `None` if there are none.
+    pub fn ring_with_withheld(&self) -> Option<WireRing<'_>> {
+        if self.admission.withheld.is_empty() {
+            return None;
+        }
+        let nothing_withheld = Admission::default();
+        Some(self.known.wire_ring(&nothing_withheld, false))
+    }
+
+    /// The size of the remembered events, including the restored ones.
+    pub fn bytes(&self) -> usize {
+        self.known.bytes
     }
 
     /// The fields that Fyrd adds to Serf's state.

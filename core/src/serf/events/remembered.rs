@@ -47,6 +47,9 @@ pub(super) fn size(event: &SeenEvent) -> usize {
     event.name.len() + event.payload.len() + EVENT_RING_OVERHEAD
 }
 
+/// The events of a push/pull, and the names of their predecessors.
+pub(in crate::serf) type WireRing<'a> = (Vec<Option<WireSlot<'a>>>, Predecessors);
+
 /// An event whose contents are remembered.
 #[derive(Debug)]
 struct Recent {
@@ -74,7 +77,7 @@ pub(super) struct Remembered {
     /// The remembered events by Lamport time and place.
     recent: BTreeMap<(u64, u32), Recent>,
     /// The size of all recent events.
-    bytes: usize,
+    pub bytes: usize,
     /// The Lamport times and hashes of events whose contents are forgotten, in order.
     older: VecDeque<(u64, u32)>,
     /// The Lamport times of events whose names are not UTF-8. They are neither stored nor part of the digest.
@@ -393,11 +396,7 @@ impl Remembered {
     }
 
     /// The ring in the form for a push/pull. With `with_older`, events from before the ring follow the ring.
-    pub fn wire_ring(
-        &self,
-        admission: &Admission,
-        with_older: bool,
-    ) -> (Vec<Option<WireSlot<'_>>>, Predecessors) {
+    pub fn wire_ring(&self, admission: &Admission, with_older: bool) -> WireRing<'_> {
         let start = self.ring_start();
         let length = if with_older { self.window } else { self.ring };
         let first = self.clock.time().saturating_sub(length);

@@ -23,6 +23,9 @@ use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SE
 /// A list with fewer members is sent in full, because that costs less than the additional streams.
 pub(super) const MIN_MEMBERS_FOR_RANGES: usize = 12;
 
+/// With more bytes of user events, digests pay off in a cluster of any size.
+const MIN_EVENT_BYTES_FOR_RANGES: usize = 32 << 10;
+
 /// A message takes no more ranges of members once they have this many bytes.
 const RANGE_BYTES_MAX: usize = 4 << 20;
 
@@ -30,11 +33,13 @@ const RANGE_BYTES_MAX: usize = 4 << 20;
 const ROUNDS_MAX: u32 = 64;
 
 impl List {
-    /// This node's list, with the members that it remembers from its last run.
+    /// This node's list, with the members and events that it remembers from its last run.
     fn expected(cx: &Context<'_>, members: &Members) -> List {
+        let with_withheld = cx.delegate.state_with_withheld_events();
         List {
             nodes: listed(members).cloned().collect(),
-            state: cx.delegate.local_state(false),
+            has_withheld_events: with_withheld.is_some(),
+            state: with_withheld.unwrap_or_else(|| cx.delegate.local_state(false)),
             unmet: cx.delegate.unmet(),
         }
     }
@@ -57,10 +62,11 @@ pub fn are_enabled(cx: &Context<'_>) -> bool {
     !cx.config.profile.behaves_as_serf()
 }
 
-/// Returns true if this node knows enough members for digests to save anything.
+/// Returns true if this node knows enough members or events for digests to save anything.
 pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
     are_enabled(cx)
         && (members.len() >= MIN_MEMBERS_FOR_RANGES
+            || cx.delegate.event_bytes() > MIN_EVENT_BYTES_FOR_RANGES
             || members.len() + cx.delegate.unmet().len() >= MIN_MEMBERS_FOR_RANGES)
 }
 
@@ -94,7 +100,12 @@ pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: 
 fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr, round: u32) {
     let is_read_only = matches!(exchange, Exchange::Preview(..));
     let me = Subject::member(&cx.config.facts.name);
-    let event_floor = cx.delegate.event_floor();
+    // A preview reads only the members.
+    let event_floor = if is_read_only {
+        u64::MAX
+    } else {
+        cx.delegate.event_floor()
+    };
     let expected = List::expected(cx, members);
     let mut contents = expected.contents();
     contents.retain_events(|ltime| ltime >= event_floor);
@@ -122,6 +133,7 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
         to,
         expected,
         layout,
+        event_floor,
         announced: (!is_read_only).then_some(announced),
         round,
     };
@@ -201,7 +213,8 @@ impl Request {
     pub fn restore<'a>(&'a self, reply: &Reply<'a>, state: &'a mut Vec<u8>) -> PushPull<'a> {
         let mut same = self.expected.contents();
         same.retain_hashed();
-        same.retain_events(|_| false);
+        // A restarted node recognises its cluster by the events that both have. Any other node would only drop them.
+        same.retain_events(|ltime| self.expected.has_withheld_events && ltime >= self.event_floor);
         same.retain(|subject| reply.ranges.verdicts[self.layout.range(subject)] == SAME);
         let mut contents = reply.contents.clone();
         contents.extend(same);
