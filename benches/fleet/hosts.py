@@ -93,7 +93,7 @@ class Fleet:
         config.mkdir(exist_ok=True)
         (config / "agent.json").write_text(self.ours((DIST / "agent.json").read_text()))
         seeds = [f"10.77.0.{seed}" for seed in range(1, min(self.count, 3) + 1)]
-        own = {"retry_join": seeds, "event_handlers": ["user:tick=/usr/local/bin/heard"]}
+        own = {"retry_join": seeds, "event_handlers": ["user=/usr/local/bin/heard"]}
         (config / "cluster.json").write_text(json.dumps({**own, **self.program.settings}))
         (root / self.state).mkdir(exist_ok=True)
         (root / self.state / "keyring").write_text(json.dumps([self.key]))

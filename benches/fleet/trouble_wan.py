@@ -20,6 +20,10 @@ ONE_WAY_S = 0.06
 LOSS_PERCENT = 2
 # The time between two events of a host.
 EVERY_S = (2.0, 20.0)
+# About half of the events have default flags. Those of one host are further apart than the coalescing period, and have
+# their own name, so all must be handled.
+COALESCED_CHANCE = 0.55
+COALESCED_SPACING_S = 5.0
 LASTS_S = (5.0, 80.0)
 # The time from the end of one trouble to the beginning of the next.
 PAUSE_S = (20.0, 40.0)
@@ -35,7 +39,7 @@ read -r event
 echo "${{event:--}} $(date +%s.%N)" >>{heard}
 """
 JOB = """#!/bin/sh
-# fyrd-on: user:tick
+# fyrd-on: user
 # fyrd-once: yes
 read -r event
 echo "${{event:--}} {job}" >>{jobs}
@@ -61,6 +65,7 @@ class Event:
     sender: int
     # Like all times that are compared with those of handlers, this is a Unix time.
     sent: float
+    is_coalesced: bool
 
 
 @dataclasses.dataclass(frozen=True)
@@ -167,12 +172,17 @@ class Scenario(Fleet):
     def send(self, host: int, begin: float, seconds: float) -> None:
         chance = random.Random(f"{self.seed} {host}")
         at = 0.0
+        coalesced_at = -COALESCED_SPACING_S
         while (at := at + chance.uniform(*EVERY_S)) < seconds:
             wait_until(begin + at)
             payload = f"h{host}-{at:.0f}"
-            script = f"now=$(date +%s.%N); {self.name} event -coalesce=false tick {payload} >&2 && echo $now"
+            flags = "-coalesce=false"
+            if chance.random() < COALESCED_CHANCE and at - coalesced_at >= COALESCED_SPACING_S:
+                flags = ""
+                coalesced_at = at
+            script = f"now=$(date +%s.%N); {self.name} event {flags} tick-{host} {payload} >&2 && echo $now"
             if sent := self.on(host, "sh", "-c", script, check=False):
-                self.events[payload] = Event(host, float(sent))
+                self.events[payload] = Event(host, float(sent), is_coalesced=not flags)
 
     def rotate(self, moments: list[float]) -> int:
         """Rotates the key as a careful operator does: a step waits until all hosts are up, and is repeated if it fails."""
@@ -233,7 +243,7 @@ class Scenario(Fleet):
 
     def delays(self) -> dict[str, float]:
         """The time to a handler on another host: from the command, or from the end of either host's outage."""
-        usual, after_outage = [], []
+        usual, coalesced, after_outage = [], [], []
         for host in range(1, self.count + 1):
             first_runs = {payload: float(at) for payload, at in reversed(self.read_lines(host, self.heard))}
             for payload, at in first_runs.items():
@@ -244,10 +254,12 @@ class Scenario(Fleet):
                 ends = [outage.ended for outage in outages if outage.began < at and outage.ended > event.sent]
                 if ends:
                     after_outage.append(max(0.0, at - max(ends)))
+                elif event.is_coalesced:
+                    coalesced.append(at - event.sent)
                 else:
                     usual.append(at - event.sent)
         delays = {}
-        for key, times in (("delay", usual), ("catch_up", after_outage)):
+        for key, times in (("delay", usual), ("coalesced_delay", coalesced), ("catch_up", after_outage)):
             if times:
                 delays[key] = statistics.median(times)
                 delays[f"{key}_max"] = max(times)
