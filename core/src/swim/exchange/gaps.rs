@@ -1,17 +1,21 @@
 //! Asks peers for missing user events while later ones are held (docs/internals/user-events.md#the-order-of-events).
 //!
-//! Gossip closes most gaps within a gossip interval. For a gap that lasts longer, this node starts push/pulls, within
-//! the rate limit of [`Repair`].
+//! Gossip closes most gaps within a gossip interval. For a gap that lasts longer, this node starts push/pulls, at the rate
+//! of [`Repair`]. Exchanges for other reasons do not delay them: this node may be the only one to know whom to ask.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use rand::RngExt;
 
 use super::scheduler::{Peer, sync};
+use crate::swim::formulas::push_pull_interval;
 use crate::swim::gossip::repair::Repair;
 use crate::swim::members::Members;
 use crate::swim::timers::Timer;
 use crate::swim::{Context, SyncReason};
+use crate::time::Time;
+use crate::timers::Backoff;
 
 /// Schedules the push/pulls for the first gap.
 #[derive(Debug, Default)]
@@ -20,6 +24,8 @@ pub struct Gaps {
     watched: Option<u64>,
     /// The number of push/pulls that have not closed it.
     attempts: u32,
+    /// When the last push/pull for any gap began.
+    last_attempt: Option<Time>,
     /// The sender of the last gossip.
     last_sender: Option<SocketAddr>,
     /// The peer whose gossip revealed the gap. It is closer to the events' origin, so it is asked first.
@@ -58,7 +64,7 @@ impl Gaps {
             self.watch(cx);
             return;
         }
-        if repair.next_for_gap(cx, members.len(), self.attempts) <= cx.now {
+        if self.next_attempt(cx, members.len()) <= cx.now {
             let revealed_by = self.revealed_by.take();
             let revealed_by = members
                 .iter()
@@ -66,10 +72,18 @@ impl Gaps {
             let peer = revealed_by.map_or(Peer::Any, |record| Peer::Member(&record.facts));
             sync(cx, members, SyncReason::MissingEvents, peer);
             repair.note_exchange(cx, members.len());
+            self.last_attempt = Some(cx.now);
             self.attempts += 1;
         }
-        let next = repair.next_for_gap(cx, members.len(), self.attempts);
+        let next = self.next_attempt(cx, members.len());
         cx.timers.set(next, Timer::Gap);
+    }
+
+    /// The earliest time for the next push/pull. A new gap is new evidence, so its pauses start again from the least one.
+    fn next_attempt(&self, cx: &Context<'_>, members: usize) -> Time {
+        let min_pause = push_pull_interval(cx.config.profile.repair_interval, members);
+        let pause = Backoff::new(min_pause, Duration::MAX).pause(self.attempts.saturating_sub(1));
+        self.last_attempt.map_or(cx.now, |last| last + pause)
     }
 }
 
@@ -77,7 +91,6 @@ impl Gaps {
 mod tests {
     use super::*;
     use crate::swim::testing::start;
-    use crate::time::Time;
 
     #[test]
     fn a_new_gap_does_not_wait_for_the_long_pause_of_the_last_one() {

@@ -1,6 +1,6 @@
 //! Starts every push/pull outside a join: chooses its peer, and counts it by its reason.
 //!
-//! Only digests and gaps obey the rate limit of [`Repair`](crate::swim::gossip::repair::Repair), because they can repeat
+//! Only digests and gaps are limited to the rate of [`Repair`](crate::swim::gossip::repair::Repair), because they can repeat
 //! without end. The other reasons are single events, and a move has a deadline.
 
 use std::net::SocketAddr;

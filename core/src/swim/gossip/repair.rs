@@ -8,7 +8,6 @@ use crate::swim::formulas::push_pull_interval;
 use crate::swim::local_health::slowness::OVERLOAD_INTERVAL;
 use crate::swim::members::Members;
 use crate::time::Time;
-use crate::timers::Backoff;
 
 /// The minimum pause between two push/pulls with members whose digest differs. Above 32 members it grows like the
 /// interval of push/pulls. It doubles while these exchanges do not help.
@@ -38,8 +37,6 @@ pub struct Repair {
     /// The earliest time for the next exchange. `pause` is the pause after that exchange.
     not_before: Time,
     pause: Duration,
-    /// When the last exchange began.
-    last_exchange: Option<Time>,
     /// The number of agreeing acks since the last push/pull was due. `None` if any ack has not agreed.
     agreed: Option<u32>,
     /// The number of push/pulls in a row that were skipped.
@@ -57,7 +54,6 @@ impl Repair {
             digest_at_mismatch: None,
             not_before: now,
             pause: Duration::ZERO,
-            last_exchange: None,
             agreed: Some(0),
             skipped: 0,
             routine: 0,
@@ -134,15 +130,6 @@ impl Repair {
         now >= self.not_before
     }
 
-    /// The earliest time for an exchange that is to close a gap in the events, after `attempts` that have not. A new
-    /// gap is new evidence, so its pauses start again from the least one.
-    pub fn next_for_gap(&self, cx: &Context<'_>, members: usize, attempts: u32) -> Time {
-        let min_pause = push_pull_interval(cx.config.profile.repair_interval, members);
-        let pause = Backoff::new(min_pause, Duration::MAX).pause(attempts.saturating_sub(1));
-        self.last_exchange
-            .map_or(cx.now, |last_exchange| last_exchange + pause)
-    }
-
     /// Sets the pause until the next exchange. Exchanges may not help, because two nodes never agree, or because
     /// updates arrive all the time. Then the pause grows up to the interval of regular push/pulls.
     pub fn note_exchange(&mut self, cx: &Context<'_>, members: usize) {
@@ -150,7 +137,6 @@ impl Repair {
         let min_pause = push_pull_interval(profile.repair_interval, members);
         let max_pause = push_pull_interval(profile.push_pull_interval, members).max(min_pause);
         let pause = self.pause.clamp(min_pause, max_pause);
-        self.last_exchange = Some(cx.now);
         self.not_before = cx.now + pause;
         self.pause = (pause * 2).min(max_pause);
         self.digest_at_mismatch = None;
