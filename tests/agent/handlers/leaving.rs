@@ -233,3 +233,37 @@ fn the_shutdown_of_a_packaged_host_runs_its_jobs_and_the_boot_repeats_one_that_w
     until("three jobs have started", || jobs().lines().count() >= 3);
     assert_eq!(jobs(), "quick\nslow\nslow\n");
 }
+
+#[test]
+#[ignore = "root"]
+fn a_plain_run_that_a_leave_has_started_is_repeated_after_a_reboot_but_not_after_a_restart() {
+    let hosts = Hosts::cluster(&["a"]);
+    let config = json!({"profile": "/var/lib/fyrd/holding.toml", "event_handlers": [
+        "user=cd /var/lib/fyrd; ./job",
+        {"command": "echo once >>/var/lib/fyrd/jobs", "on": "user", "once": "yes"},
+    ]});
+    let jobs = || hosts.succeed(0, "cat /var/lib/fyrd/jobs");
+    hosts.succeed(
+        0,
+        &format!(
+            "cd /var/lib/fyrd
+        printf %s '{JOB}' >job
+        chmod 755 job
+        printf %s '{HOLDING}' >holding.toml
+        rm /etc/fyrd/test.json
+        echo '{config}' >/etc/fyrd/zz.json
+        systemctl restart fyrd
+        fyrd event deploy slow
+        systemctl restart fyrd
+        touch go"
+        ),
+    );
+    until("the job has run", || jobs().ends_with("once\n"));
+    assert_eq!(jobs(), "slow\nonce\n");
+
+    hosts.succeed(0, "cd /var/lib/fyrd; rm go jobs; fyrd event deploy slow");
+    hosts.reboot(0);
+    hosts.succeed(0, "touch /var/lib/fyrd/go");
+    until("the job has run", || jobs().ends_with("once\n"));
+    assert_eq!(jobs(), "slow\nslow\nonce\n");
+}

@@ -146,13 +146,16 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_job_follows_the_runs_ahead_of_it_and_a_failure_keeps_the_rest_queued() {
+    async fn a_job_follows_the_runs_ahead_of_it_and_an_unfinished_one_keeps_the_rest_queued() {
         use Order::{Independent, Sequential};
         // Each of two events has a plain run, and then a job.
         for row @ (order, is_signal, fetch, migrate, succeeded, stored) in [
             (Sequential, true, "true", "true job", 4, 0),
-            (Sequential, true, "false", "true job", 0, 4),
-            (Sequential, false, "false", "true job", 0, 4),
+            (Sequential, true, "false", "true job", 2, 0),
+            (Sequential, false, "false", "true job", 2, 0),
+            (Sequential, true, "kill -USR1 $$", "true job", 2, 0),
+            (Sequential, true, "kill -TERM $$", "true job", 0, 4),
+            (Sequential, false, "kill -KILL $$", "true job", 0, 4),
             (Sequential, true, "true", "false job", 1, 3),
             (Independent, true, "true", "true job", 2, 2),
             (Independent, false, "false", "true job", 2, 0),
@@ -191,12 +194,25 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_job_that_fails_outside_a_leave_is_not_repeated() {
-        let job = spec(json!({"command": "false", "once": "yes"}));
-        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+    async fn a_run_that_times_out_in_a_leave_does_not_hold_up_a_job() {
+        let plain = spec(json!({"command": "sleep 60", "timeout": "10ms"}));
+        let job = spec(json!({"command": "true", "once": "yes"}));
+        let host = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
+        interrupt(&host);
         host.deliver(&user_event(1)).await;
-        assert_eq!((host.settle().await, host.stored()), (0, vec![]));
+        assert_eq!((host.settle().await, host.stored()), (1, vec![]));
         host.stop().await;
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_job_that_fails_or_is_killed_outside_a_leave_is_not_repeated() {
+        for command in ["false", "kill -TERM $$"] {
+            let job = spec(json!({"command": command, "once": "yes"}));
+            let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+            host.deliver(&user_event(1)).await;
+            assert_eq!((host.settle().await, host.stored()), (0, vec![]), "{command}");
+            host.stop().await;
+        }
     }
 
     #[tokio::test(flavor = "local")]

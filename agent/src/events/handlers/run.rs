@@ -22,10 +22,15 @@ use fyrd_runtime::snapshot::Stage;
 /// The number of output lines that each get a log line. All further output lines share one log line.
 const SHOWN_LINES: usize = 100;
 
+/// SIGHUP, SIGINT, SIGQUIT, SIGKILL and SIGTERM. A script causes others, such as SIGSEGV or SIGPIPE, by itself.
+const STOP_SIGNALS: [i32; 5] = [1, 2, 3, 9, 15];
+
 /// How a script has ended, with the reason to give if its event is a query and stays unanswered.
 enum Exit {
     Success(NoAnswer),
     Failure(NoAnswer),
+    /// Another process has ended it, as the shutdown of its host does.
+    Killed,
     /// It goes on without the agent.
     Outlived,
 }
@@ -56,10 +61,9 @@ impl Handler {
     /// reason to give if the event is a query and stays unanswered.
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
         let is_due = self.is_due(shared, &job.event).await;
-        let is_job = self.spec.rule.once.is_some() && matches!(*job.event, Event::User { .. });
-        let is_in_leave = shared.leave.has_begun();
-        let is_last_job = is_job && is_in_leave;
-        if is_due && !is_last_job {
+        let is_in_leave = shared.leave.has_begun() && matches!(*job.event, Event::User { .. });
+        let is_last_job = is_in_leave && self.spec.rule.once.is_some();
+        if is_due && !is_in_leave {
             job.store_start_if_repeatable(shared).await;
         }
         self.dismiss(&job.event);
@@ -72,26 +76,30 @@ impl Handler {
             shared.forget(job.stored);
             return NoAnswer::NoHandler;
         }
+        if is_in_leave {
+            job.keep_queued();
+        }
         self.running.update(|running| running + 1);
         let exit = if is_last_job {
-            self.invoke_in_leave(shared, &mut job).await
+            self.invoke_last_job(shared, &mut job).await
         } else {
             self.invoke(shared, &mut job).await
         };
         self.running.update(|running| running - 1);
-        let is_needed = is_in_leave && (is_job || shared.schedule.borrow().holds_up_job());
-        match exit {
-            Exit::Outlived => NoAnswer::Failed,
-            Exit::Failure(reason) if is_needed && job.can_retry(shared) => {
-                job.retry_after_restart(shared);
-                reason
-            }
-            Exit::Success(reason) | Exit::Failure(reason) => {
-                shared.forget(job.still_queued);
-                shared.forget(job.stored);
-                reason
-            }
+        let (reason, is_finished) = match exit {
+            Exit::Outlived => return NoAnswer::Failed,
+            Exit::Success(reason) => (reason, true),
+            // A job may have needed the agent, or a service that is stopping.
+            Exit::Failure(reason) => (reason, !is_last_job),
+            Exit::Killed => (NoAnswer::Failed, false),
+        };
+        if !is_finished && job.can_retry(shared) {
+            job.retry_after_restart(shared);
+        } else {
+            shared.forget(job.still_queued);
+            shared.forget(job.stored);
         }
+        reason
     }
 
     async fn is_due(&self, shared: &Shared, event: &Arc<Event>) -> bool {
@@ -108,8 +116,7 @@ impl Handler {
         }
     }
 
-    async fn invoke_in_leave(&self, shared: &Shared, job: &mut Job) -> Exit {
-        job.keep_queued();
+    async fn invoke_last_job(&self, shared: &Shared, job: &mut Job) -> Exit {
         shared.leave.note_start();
         let ended = self.invoke(shared, job).await;
         shared.leave.note_exit();
@@ -167,6 +174,9 @@ impl Handler {
                 let said = outcome.last_words();
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
                 self.note_failure(format!("{failure}{said}"));
+                if matches!(failure, Failure::Signal(signal) if STOP_SIGNALS.contains(signal)) {
+                    return Exit::Killed;
+                }
                 Exit::Failure(match *failure {
                     Failure::Status(status) | Failure::NotRunnable { status, .. } => {
                         NoAnswer::ExitStatus(status)

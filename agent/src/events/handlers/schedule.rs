@@ -177,16 +177,6 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         *first = ticket.min(*first);
     }
 
-    /// True if a job waits behind the running script in a leave.
-    pub fn holds_up_job(&self) -> bool {
-        let mut places = self
-            .finishing
-            .iter()
-            .filter_map(|lane| self.waiting.get(lane))
-            .flatten();
-        self.order == Order::Sequential && places.any(|(_, run)| !matches!(run, Some((_, Origin::Unstored))))
-    }
-
     /// The number of runs that are left to the next agent unless a job needs them.
     pub fn parked(&self) -> usize {
         self.parked.len()

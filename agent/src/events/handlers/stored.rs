@@ -55,6 +55,15 @@ impl Reserved {
     }
 }
 
+/// Whether a run that the last agent has started runs again. Only one that has started in a leave can.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repeat {
+    Never,
+    Now,
+    /// This entry keeps it queued while its script runs, because the host may still go down.
+    IfKilled(RunId),
+}
+
 /// Identifies a handler by its command line, so that a new timeout or condition does not cost it its runs.
 pub(super) fn identify(spec: &HandlerSpec) -> HandlerId {
     Arc::new(HandlerFacts {
@@ -63,10 +72,11 @@ pub(super) fn identify(spec: &HandlerSpec) -> HandlerId {
     })
 }
 
-/// True if both entries are for the same handler and event.
-fn is_same_run(one: &Run, other: &Run) -> bool {
-    (&one.handler, one.ltime, &one.name, &one.payload)
-        == (&other.handler, other.ltime, &other.name, &other.payload)
+/// True if the first entry keeps the run of the second one queued; see [`Job::keep_queued`].
+fn keeps_queued(queued: &Run, started: &Run) -> bool {
+    queued.stage == Stage::Waiting
+        && (&queued.handler, queued.ltime, &queued.name, &queued.payload)
+            == (&started.handler, started.ltime, &started.name, &started.payload)
 }
 
 fn was_killed(run: &Run) -> bool {
@@ -121,14 +131,19 @@ impl Handlers {
 
     /// Queues the runs of the last agent. Call this before any other event is queued.
     pub fn resume(&self, runs: Vec<(RunId, Arc<Run>)>) {
-        let (started, waiting): (Vec<_>, Vec<_>) = runs
+        let (started, mut waiting): (Vec<_>, Vec<_>) = runs
             .into_iter()
             .partition(|(_, run)| matches!(run.stage, Stage::Started(_)));
         for (id, run) in started {
-            let is_queued = waiting
+            let place = waiting
                 .iter()
-                .any(|(earlier, queued)| *earlier < id && is_same_run(queued, &run));
-            self.report_interrupted(id, &run, is_queued);
+                .position(|(earlier, queued)| *earlier < id && keeps_queued(queued, &run));
+            let repeat = match place {
+                None => Repeat::Never,
+                Some(_) if was_killed(&run) || self.is_job(&run) => Repeat::Now,
+                Some(place) => Repeat::IfKilled(waiting.remove(place).0),
+            };
+            self.report_interrupted(id, &run, repeat);
         }
         let (mut resumed, mut dropped) = (0, BTreeMap::<&str, usize>::new());
         for (id, run) in &waiting {
@@ -188,23 +203,29 @@ impl Handlers {
     }
 
     /// Logs and counts a run that the last agent has started and not seen finish. If its script still runs, it
-    /// counts as running, and the handler's queue waits for it unless it handles a query. A job that has started in a
-    /// leave `is_queued` as well.
-    fn report_interrupted(&self, id: RunId, run: &Run, is_queued: bool) {
+    /// counts as running, and the handler's queue waits for it unless it handles a query.
+    fn report_interrupted(&self, id: RunId, run: &Run, repeat: Repeat) {
+        let forget = move |shared: &Shared| {
+            if let Repeat::IfKilled(queued) = repeat {
+                shared.forget(Some(queued));
+            }
+            shared.forget(Some(id));
+        };
         let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
-            return self.shared.forget(Some(id));
+            forget(&self.shared);
+            return;
         };
         let event = (run.ltime != NO_LTIME).then(|| run.event());
         let found = self.find(wanted, event.as_ref());
         let ltime = event.as_ref().map(|_| format!(" (Lamport time {})", run.ltime));
         let (label, name, ltime) = (&wanted.label, &run.name, ltime.unwrap_or_default());
         let what = format!("Handler '{label}' was running for event '{name}'{ltime} when the agent stopped");
-        if is_queued {
+        if repeat == Repeat::Now {
             warn!(target: "agent", "{what}. It had started during the leave, and may have failed. Running it again");
         }
         let Some(process) = process.clone().filter(survivor::is_running) else {
-            if is_queued {
-                self.shared.forget(Some(id));
+            if repeat == Repeat::Now {
+                forget(&self.shared);
                 return;
             }
             if event.is_some() {
@@ -213,7 +234,8 @@ impl Handlers {
             // Each shutdown starts the scripts for the last member events, so their end is no failure.
             let killed = found.filter(|_| event.is_some() && was_killed(run));
             killed.inspect(|handler| handler.note_ended("the host or container stopped during the run"));
-            return self.shared.forget(Some(id));
+            forget(&self.shared);
+            return;
         };
         let blocks = !run.is_query();
         let effect = if blocks { ". Later runs wait for it" } else { "" };
@@ -232,7 +254,7 @@ impl Handlers {
             tokio::select! {
                 is_ended = survivor::adopt(&process, limit) => {
                     found.as_ref().filter(|_| is_ended).inspect(|handler| handler.note_ended("timed out"));
-                    shared.forget(Some(id));
+                    forget(&shared);
                 }
                 never = survivor::remind(&process, &what), if blocks => match never {},
                 // The next agent takes over the wait.
@@ -246,6 +268,15 @@ impl Handlers {
                 shared.change_schedule(|schedule| schedule.release(&lane));
             }
         });
+    }
+
+    /// True if the handler of this run for a user event has `once`.
+    fn is_job(&self, run: &Run) -> bool {
+        let handler = run
+            .handler
+            .as_ref()
+            .and_then(|id| self.find(id, Some(&run.event())));
+        handler.is_some_and(|handler| handler.spec.rule.once.is_some())
     }
 
     /// The handler with this command line whose filters match the event, if that is known.
@@ -325,25 +356,20 @@ impl Job {
         });
     }
 
-    /// Keeps the run queued in the snapshot until its script has succeeded, and gives its start a second, later entry. A job
-    /// that starts in a leave may need the agent, or a service that is stopping.
+    /// Keeps the run queued in the snapshot while its script runs, and gives its start a second, later entry. A script that
+    /// starts in a leave may go down with its host.
     pub(super) fn keep_queued(&mut self) {
         self.still_queued = self.stored.take();
     }
 
     /// True if the next agent could run this again.
     pub(super) fn can_retry(&self, shared: &Shared) -> bool {
-        let is_stored = self.stored.or(self.still_queued).is_some();
-        is_stored && matches!(*self.event, Event::User { .. }) && shared.is_recording()
+        self.still_queued.is_some() && shared.is_recording()
     }
 
     /// Leaves a run that has failed in a leave to the next agent, with all that are stored behind it.
-    pub(super) fn retry_after_restart(mut self, shared: &Shared) {
-        if self.still_queued.is_some() {
-            shared.forget(self.stored);
-        } else {
-            self.store(shared, Stage::Waiting);
-        }
+    pub(super) fn retry_after_restart(self, shared: &Shared) {
+        shared.forget(self.stored);
         shared.schedule.borrow_mut().halt(&self.handler.lane);
         warn!(
             target: "agent",
@@ -485,6 +511,56 @@ mod tests {
             assert_eq!(lines.count(), repeats, "{case}");
             host.stop().await;
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test(flavor = "local")]
+    async fn a_plain_run_that_started_in_a_leave_runs_again_only_after_a_reboot() {
+        let plain = spec(json!({"command": "true"}));
+        let own = survivor::identify(std::process::id(), None).unwrap();
+        let this_boot = format!("{}1", own.birth);
+        for (earlier, birth, runs) in [
+            (Stage::Waiting, "last-boot 1", 1),
+            (Stage::Waiting, &this_boot, 0),
+            // This entry has never started, so it belongs to another handler with the same command.
+            (Stage::NeedsQuorum, &this_boot, 1),
+        ] {
+            let host = TestHost::start("a", Cluster::Single, &[&plain]).await;
+            let mut process = own.clone();
+            process.birth = birth.to_owned();
+            let entries = [earlier.clone(), Stage::Started(Some(process))].map(|stage| run_of(&plain, stage));
+            let entries = entries.map(|run| (host.store(run.clone()), Arc::new(run)));
+            host.handlers.resume(entries.into());
+            host.become_ready();
+            assert_eq!(
+                (host.settle().await, host.stored()),
+                (runs, vec![]),
+                "{earlier:?}, {birth}"
+            );
+            host.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn a_plain_run_of_a_leave_stays_queued_until_the_next_agent_sees_it_exit() {
+        let last = TestHost::start("a", Cluster::Single, &[]).await;
+        let slow = spec(json!({"command": last.slow_command()}));
+        last.reload(&[&slow]);
+        last.handlers.begin_leave();
+        last.become_ready();
+        last.resume(run_of(&slow, Stage::Waiting));
+        last.slow_command_started().await;
+        assert!(matches!(last.stored()[..], [Stage::Waiting, Stage::Started(_)]));
+
+        let next = TestHost::start("a", Cluster::Single, &[&slow]).await;
+        let runs = last.stored().into_iter().map(|stage| run_of(&slow, stage));
+        next.handlers
+            .resume(runs.map(|run| (next.store(run.clone()), Arc::new(run))).collect());
+        next.become_ready();
+        assert_eq!(next.stored(), last.stored());
+        last.stop().await;
+        assert_eq!((next.settle().await, next.stored()), (0, vec![]));
+        next.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
