@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::rule::Rule;
 use super::spec::HandlerSpec;
 use fyrd_core::node::Node;
+use fyrd_core::serf::tags::GUEST;
 use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
@@ -53,6 +54,8 @@ pub(super) enum Owner {
 pub(super) struct View {
     /// The members, sorted by name, each with the time at which it came.
     members: Vec<(Arc<Member>, Option<Time>)>,
+    /// Members that the node knows but does not list, such as those that have left while it was down.
+    unlisted: Vec<Arc<Member>>,
     /// The version of the list `members`; `None` before the first list.
     version: Option<u64>,
     /// True if the member list cannot be trusted. This host would otherwise own every handler.
@@ -79,6 +82,7 @@ impl View {
             // The list is read only after a change, because it takes milliseconds with thousands of members.
             let changed = (version != known).then(|| View {
                 members: counted(node).into_iter().map(with_time).collect(),
+                unlisted: node.unlisted_members(),
                 version,
                 is_alone: false,
                 unconfirmed: node.unconfirmed_failures(),
@@ -134,6 +138,17 @@ impl View {
         let mut candidates = self.candidates(&spec.rule, event);
         set_status(&mut candidates, me, MemberStatus::Alive);
         owner::owner(&spec.name, &candidates, Quorum::None) == Ok(me)
+    }
+
+    /// True if a member other than `me` can own this handler. Its status does not matter: it may have run a job before it
+    /// went down.
+    pub(super) fn has_other_candidate(&self, me: &str, rule: &Rule) -> bool {
+        let listed = self.members.iter().map(|(member, _)| member);
+        listed.chain(&self.unlisted).any(|member| {
+            *member.name != *me
+                && !member.tags.contains_key(GUEST)
+                && rule.at.as_ref().is_none_or(|at| at.is_in(&member.tags))
+        })
     }
 
     /// The members that can own a handler for this event. Only members that were there before can own a join: a new
@@ -276,6 +291,26 @@ mod tests {
         let view = view(&[("a", MemberStatus::Leaving)]);
         assert_eq!(view.owner("a", &spec, &event(1), None), Owner::Me);
         assert_eq!(view.owner("a", &spec, &failure(&["x"]), None), Owner::Nobody);
+    }
+
+    #[test]
+    fn tags_alone_decide_whether_another_member_could_have_run_a_job() {
+        use MemberStatus::{Alive, Failed, Left};
+        let spec = HandlerSpec::parse(r#"{"command": "job", "at": "db=1"}"#, Shell::System).unwrap();
+        for row @ (name, status, tags, expected) in [
+            ("me", Alive, &["db"][..], false),
+            ("b", Alive, &["web"], false),
+            ("b", Alive, &["db", GUEST], false),
+            ("b", Alive, &["db"], true),
+            ("b", Failed, &["db"], true),
+            ("b", Left, &["db"], true),
+        ] {
+            let mut view = view(&[(name, status)]);
+            let tags = tags.iter().map(|&tag| (tag.to_owned(), "1".to_owned()));
+            Arc::make_mut(&mut view.members[0].0).tags = tags.collect();
+            view.is_alone = true;
+            assert_eq!(view.has_other_candidate("me", &spec.rule), expected, "{row:?}");
+        }
     }
 
     #[test]

@@ -87,21 +87,27 @@ impl Fleet {
         }
     }
 
-    /// Each host runs the jobs that it owns for its new events, unless it has missed those.
+    /// Each host runs the jobs that it owns for its new events, unless its peers have reassigned those.
     fn decide(&mut self) {
         for (number, &host) in self.hosts.iter().enumerate() {
             for (_, event) in self.world.take_events(host) {
-                let (Event::User { name, ltime, .. }, Some(node)) = (&*event, self.world.host(host).node())
+                let (
+                    Event::User {
+                        name, ltime, payload, ..
+                    },
+                    Some(node),
+                ) = (&*event, self.world.host(host).node())
                 else {
                     continue;
                 };
                 let is_alive =
                     |other: &usize| node.status_of(&format!("n{other}")) == Some(MemberStatus::Alive);
+                let is_reassigned = node.was_reassigned(*ltime, name, payload);
                 let count = self.hosts.len();
                 for job in 0..count {
                     let owner = (job..count).chain(0..job).find(is_alive);
                     let runs = self.runs.entry((name.clone(), job)).or_default();
-                    runs.extend((owner == Some(number) && *ltime >= node.missed_before()).then_some(host));
+                    runs.extend((owner == Some(number) && !is_reassigned).then_some(host));
                 }
             }
         }

@@ -4,6 +4,7 @@ mod directory;
 mod examples;
 mod leaving;
 mod once;
+mod only_candidate;
 mod outages;
 mod restarts;
 mod scripts;

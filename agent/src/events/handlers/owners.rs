@@ -148,7 +148,12 @@ impl Handler {
         if self.spec.rule.once.is_none() {
             return Some(Stage::Waiting);
         }
-        let owner = if is_reassigned {
+        let owner = if is_reassigned
+            && shared
+                .view
+                .borrow()
+                .has_other_candidate(&shared.name, &self.spec.rule)
+        {
             Owner::Reassigned
         } else {
             self.owner(shared, event, None)
