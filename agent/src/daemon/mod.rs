@@ -18,6 +18,7 @@ pub mod telemetry;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tracing::{error, info};
 
@@ -108,9 +109,19 @@ impl Agent {
 
     /// Runs this host's `once` jobs, and leaves the cluster. Returns when the node has left.
     pub async fn leave_cluster(&self) -> Result<(), Problem> {
+        self.retry_snapshot().await;
         self.0.handlers.begin_leave();
         self.0.handlers.finish_jobs().await;
         self.announce_leave().await
+    }
+
+    /// Tries a failed snapshot again. Call this first in a stop, because its state decides whether queued handlers run now or
+    /// after the restart.
+    async fn retry_snapshot(&self) {
+        const MAX_WAIT: Duration = Duration::from_secs(2);
+        if let Some(snapshot) = &self.0.snapshot {
+            snapshot.retry(MAX_WAIT).await;
+        }
     }
 
     async fn announce_leave(&self) -> Result<(), Problem> {

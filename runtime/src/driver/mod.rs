@@ -37,6 +37,7 @@ mod tunnels;
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
@@ -48,7 +49,7 @@ use crate::clock;
 use crate::members::outlook::Search;
 use crate::problem::Problem;
 use crate::queue;
-use crate::snapshot::Recorder;
+use crate::snapshot::{Recorder, Watch};
 use fyrd_core::endpoint::{Addresses, Endpoint, Link, LinkEvent, NatMode};
 use fyrd_core::envelope::Drawn;
 use fyrd_core::node::{Input, StoreNews};
@@ -90,7 +91,7 @@ use tunnels::{TunnelEvent, Tunnels};
 /// about a millisecond.
 const DATAGRAM_BATCH: usize = 64;
 
-/// The time to write the snapshot to the disk when the agent ends.
+/// The time to write the keyring and the snapshot to the disk when the agent ends.
 const LAST_FLUSH: Duration = Duration::from_secs(5);
 
 /// The reason why a driver ended.
@@ -489,14 +490,35 @@ impl Driver {
         self.flush();
         // The node commits the changes to other members that it has deferred.
         self.command(Command::Settle, oneshot::channel().0, None);
+        let time_left = self.retry_failed_writes().await;
         self.datagrams.finish().await;
         self.tunnels.finish().await;
         self.streams.close().await;
         drop(self.datagrams);
         if let Some(recorder) = self.recorder {
-            recorder.finish(LAST_FLUSH).await;
+            recorder.finish(time_left).await;
         }
         drop(self.requests);
+    }
+
+    /// Makes a last attempt to save what the disk has refused. Returns what is left of [`LAST_FLUSH`].
+    async fn retry_failed_writes(&mut self) -> Duration {
+        let snapshot = self.recorder.as_ref().map(Recorder::watch);
+        let waited = snapshot.as_ref().map_or(Duration::ZERO, Watch::retrying_for);
+        let deadline = Instant::now() + LAST_FLUSH.saturating_sub(waited);
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        // The keyring comes first, because its loss can lock this host out.
+        self.keys.store().finish().await;
+        if let Some(snapshot) = snapshot {
+            let mut retry = pin!(snapshot.retry(time_left()));
+            loop {
+                tokio::select! {
+                    () = &mut retry => break,
+                    news = store_news(&mut self.recorder) => self.feed(Input::Store(news)),
+                }
+            }
+        }
+        time_left()
     }
 }
 

@@ -56,6 +56,8 @@ pub(super) struct PendingWrite {
     pub overflowed: bool,
     /// The number of the last commit that the thread has taken.
     pub taken_commit: u64,
+    /// True if a failed disk is to be tried before its pause is over.
+    pub retry_now: bool,
     /// True once the thread has been told to stop.
     pub is_stopping: bool,
 }
@@ -65,6 +67,8 @@ pub(super) enum Task {
     Write(Box<PendingWrite>),
     /// Ask the node for all its records.
     RequestFullState,
+    /// Try a failed disk again.
+    Retry,
     /// Nothing is due until the given time.
     Idle,
     Stop,
@@ -115,6 +119,12 @@ impl Mailbox {
         self.change(|pending| change(pending, &mut self.runs()))
     }
 
+    /// Tells the thread to try a failed disk at once.
+    pub fn retry_now(&self) {
+        self.lock().retry_now = true;
+        self.changed.notify_one();
+    }
+
     /// Tells the thread to end. The thread first writes the commits that wait.
     pub fn stop(&self) {
         self.change(|pending| pending.is_stopping = true);
@@ -129,6 +139,9 @@ impl Mailbox {
             let is_urgent = pending.is_urgent();
             if mem::take(&mut pending.overflowed) {
                 return Task::RequestFullState;
+            }
+            if mem::take(&mut pending.retry_now) {
+                return Task::Retry;
             }
             if is_ready && (is_urgent || now >= flush_at) {
                 let rest = PendingWrite {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::batch::max_marks;
 use super::codec::key_tag;
@@ -28,6 +29,8 @@ const MAX_PENDING_RECORDS: usize = 2 * MAX_MEMBERS;
 /// The time that the node waits for a disk that does not answer. It is shorter than the shortest suspicion timeout, so
 /// that a slow disk does not make the node look dead.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+const NOT_RESPONDING: &str = "the disk is not responding";
 
 /// Tells whether the node's records reach the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +81,28 @@ impl Watch {
         self.backlog.clone()
     }
 
+    /// Tries a failed disk at once, and waits for the result. The driver must supply the records meanwhile.
+    pub async fn retry(&self, max_wait: Duration) {
+        let mut progress = self.progress.clone();
+        let before = progress.borrow().clone();
+        if before.failure.is_none() {
+            return;
+        }
+        self.backlog.0.retry_now();
+        let tried =
+            progress.wait_for(|now| now.failure.is_none() || now.failed_attempts > before.failed_attempts);
+        let _ = timeout(max_wait, tried).await;
+    }
+
+    /// The time for which a failed disk has kept the current attempt waiting.
+    pub(crate) fn retrying_for(&self) -> Duration {
+        let progress = self.progress.borrow();
+        match progress.busy_since {
+            Some(since) if progress.failure.is_some() => clock::now().since(since),
+            _ => Duration::ZERO,
+        }
+    }
+
     /// The current status.
     pub fn status(&self) -> Status {
         let progress = self.progress.borrow();
@@ -86,7 +111,7 @@ impl Watch {
             .filter(|since| clock::now().since(*since) > DISK_STALL_TIMEOUT)
             .map(|since| Failure {
                 since,
-                reason: "the disk is not responding".to_owned(),
+                reason: NOT_RESPONDING.to_owned(),
             });
         let state = match progress.failure.clone().or(stalled) {
             None => State::Recording,
@@ -282,11 +307,23 @@ impl Recorder {
         }
     }
 
-    /// Writes all commits, and waits until the thread has released the lock. Gives up after `max_wait`.
+    /// Writes all commits, and waits until the thread has released the lock. Gives up after `max_wait`. Warns if the
+    /// snapshot is out of date.
     pub async fn finish(mut self, max_wait: Duration) {
         self.mailbox.stop();
         let ended = async { while self.progress.changed().await.is_ok() {} };
-        let _ = timeout(max_wait, ended).await;
+        let has_ended = timeout(max_wait, ended).await.is_ok();
+        let reason = match self.progress.borrow().failure.clone() {
+            _ if !has_ended => NOT_RESPONDING.to_owned(),
+            Some(failure) => failure.reason,
+            None => return,
+        };
+        warn!(
+            target: "serf",
+            "snapshot: {} could not be saved at shutdown: {reason}; the next start may have an older state, and run \
+             handlers again",
+            self.path.display()
+        );
     }
 }
 
@@ -466,6 +503,38 @@ mod tests {
                 ..all(5)
             };
             assert_eq!(bench.pending().unwrap().batch.marks, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_retry_waits_only_until_a_failed_disk_has_been_tried() {
+        let fail: fn(&mut Progress) = |progress| progress.fail("full".to_owned());
+        for result in [fail, |progress| progress.failure = None] {
+            let bench = bench();
+            let watch = bench.recorder.watch();
+            let hour = Duration::from_secs(3600);
+            assert!(timeout(Duration::ZERO, watch.retry(hour)).await.is_ok());
+            assert!(matches!(bench.next(true), Task::Idle));
+            bench.progress.send_modify(fail);
+            let mut retry = std::pin::pin!(watch.retry(hour));
+            assert!(timeout(Duration::ZERO, &mut retry).await.is_err());
+            assert!(matches!(bench.next(true), Task::Retry));
+            bench.progress.send_modify(result);
+            assert!(timeout(Duration::ZERO, retry).await.is_ok());
+        }
+    }
+
+    #[test]
+    fn only_a_hanging_retry_uses_up_the_time_of_the_last_flush() {
+        for has_failed in [false, true] {
+            let bench = bench();
+            bench.progress.send_modify(|progress| {
+                if has_failed {
+                    progress.fail("full".to_owned());
+                }
+                progress.busy_since = Some(Time::ZERO);
+            });
+            assert_eq!(bench.recorder.watch().retrying_for() > Duration::ZERO, has_failed);
         }
     }
 }

@@ -58,6 +58,8 @@ pub(super) struct Progress {
     pub records: u64,
     pub flushes: u64,
     pub failures: u64,
+    /// Unlike `failures`, this also counts each retry that fails.
+    pub failed_attempts: u64,
     pub last_flush: Option<Time>,
 }
 
@@ -88,6 +90,7 @@ impl Progress {
                 reason,
             });
         }
+        self.failed_attempts += 1;
         self.failed_epoch = self.epoch;
         self.busy_since = None;
     }
@@ -165,6 +168,7 @@ impl Worker {
             match self.mailbox.next_task(self.flush_at, deadline) {
                 Task::Write(pending) => self.write(&pending),
                 Task::RequestFullState => self.request_full_state(),
+                Task::Retry => self.retry_at = Instant::now(),
                 Task::Idle => self.check_files(),
                 Task::Stop => break,
             }
@@ -289,6 +293,7 @@ impl Worker {
         if self.disk.is_some() || self.awaits_full_state || Instant::now() < self.retry_at {
             return;
         }
+        self.mark_busy();
         match self.ensure_directory() {
             Ok(()) => self.request_full_state(),
             Err(error) => self.fail(&error),

@@ -12,4 +12,5 @@ mod mixed_cluster;
 mod power_cuts;
 mod rejoin;
 mod serf_format;
+mod stop;
 mod sync_order;

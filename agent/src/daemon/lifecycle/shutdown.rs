@@ -162,6 +162,7 @@ async fn end_by_signal(signal: Signal, running: &mut Running, console: &Console)
     } else {
         Scripts::LetGo
     };
+    running.agent.retry_snapshot().await;
     if !graceful {
         return (FAILED, scripts);
     }

@@ -345,6 +345,26 @@ impl KeyStore {
         }
     }
 
+    /// Tries a failed write once more when the node stops, and warns if the keys stay unsaved.
+    pub(in crate::driver) async fn finish(&self) {
+        if !self.is_unsaved() {
+            return;
+        }
+        let stored = self.run_blocking(|shared| {
+            shared.rewrite_file();
+            shared.verify_stored();
+        });
+        // The state has the result.
+        let _ = timeout(STORE_TIMEOUT, stored).await;
+        if let Some(reason) = &self.0.state().write_error {
+            warn!(
+                target: "agent",
+                "The keyring could not be saved at shutdown: {reason}. The next start may lack the latest key \
+                 changes; if it cannot join, give it the cluster's current key"
+            );
+        }
+    }
+
     /// Runs a job on another thread, because a sync to disk would delay gossip. A job that has begun runs to its end,
     /// even if the caller stops waiting.
     async fn run_blocking<T: Send + 'static>(
@@ -743,5 +763,18 @@ mod tests {
         store.run_blocking(Shared::delete_obsolete).await.unwrap();
         assert_eq!(start(3, Some(dir.path())).1, fingerprints(&ring(&[4])));
         assert_eq!(start(1, Some(dir.path())).1, fingerprints(&ring(&[1])));
+    }
+
+    #[tokio::test]
+    async fn a_stop_writes_the_keyring_file_that_an_exclusive_rotation_could_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keyring.json");
+        let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
+        store.0.state().pending_keyring = Some(ring(&[2]));
+        store.0.state().write_error = Some("full".to_owned());
+        store.finish().await;
+        // On a busy machine, the write may outlast the wait.
+        let _written = store.0.disk.lock().await;
+        assert!(file::load(&path).unwrap().keys().eq(ring(&[2]).keys()));
     }
 }
