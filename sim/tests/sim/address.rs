@@ -2,6 +2,7 @@
 
 mod checkers;
 mod fallbacks;
+mod former_members;
 mod gateways;
 mod moves;
 mod start;

@@ -7,7 +7,7 @@ use super::candidates::GRACE;
 use super::check::Evidence;
 use super::holds::Holds;
 use super::retest::Retest;
-use super::survey::Survey;
+use super::survey::{Survey, is_foreign};
 use super::transition::{Reason, incarnation};
 use super::watch::Witnesses;
 use super::{Address, Goal, LocalAddress, Role, State};
@@ -324,7 +324,8 @@ impl Address {
                 sync(cx, detector.members(), SyncReason::NotListed, Peer::At(peer));
             }
             self.plan_first(cx, detector, survey);
-        } else {
+        } else if is_merged || self.is_unreachable() || !is_foreign(cx, detector.members(), list) {
+            // A foreign list is no sign of a fault, but its sender can help an unreachable node to test an address.
             self.judge(cx, detector, survey, is_merged);
         }
         self.step(cx, detector);

@@ -1,12 +1,13 @@
 //! What a peer's member list says about this node's address.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use rand::seq::{IteratorRandom, SliceRandom};
 
 use crate::addr::RawAddr;
 use crate::swim::Context;
-use crate::swim::members::State;
+use crate::swim::members::{Members, State};
 use crate::wire::message::{PushNodeState, PushPull};
 use crate::wire::{GATEWAY, GUEST, has_tag};
 
@@ -87,6 +88,21 @@ impl Survey {
     }
 }
 
+/// Returns true if this list belongs to another cluster: it names neither this node nor any of its live or failed
+/// members. A host that has left and started on its own sends such a list.
+pub fn is_foreign(cx: &Context<'_>, members: &Members, list: &PushPull<'_>) -> bool {
+    let sought = cx.delegate.sought();
+    let sought: BTreeSet<&str> = sought.iter().map(|facts| &*facts.name).collect();
+    let is_member = |name: &str| {
+        cx.is_me(name)
+            || sought.contains(name)
+            || members
+                .by_name(name)
+                .is_some_and(|record| !record.state.is_gone())
+    };
+    !list.nodes.is_empty() && !list.nodes.iter().any(|node| is_member(node.name))
+}
+
 impl Listing {
     fn of(node: &PushNodeState<'_>) -> Option<Listing> {
         Some(Listing {
@@ -105,4 +121,47 @@ impl Listing {
 
 fn address_of(node: &PushNodeState<'_>) -> Option<SocketAddr> {
     Some(RawAddr::from_bytes(node.addr)?.socket(node.port))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::swim::members::Facts;
+    use crate::swim::testing::{alive, start};
+    use crate::time::Time;
+
+    #[test]
+    fn a_list_is_foreign_only_if_it_names_nobody_but_strangers() {
+        let (mut swim, mut lab) = start(1);
+        let liveness = &mut swim.detector.liveness;
+        liveness.handle_alive(&mut lab.at(Time::ZERO), &alive("live", 2, 1));
+        let failed = Facts {
+            name: "failed".into(),
+            ..(*swim.members().own().unwrap().facts).clone()
+        };
+        lab.failed.push((Time::ZERO, Arc::new(failed)));
+        for (names, expected) in [
+            ("x y", true),
+            ("x me", false),
+            ("x live", false),
+            ("x failed", false),
+            ("", false),
+        ] {
+            let node = |name| PushNodeState {
+                name,
+                ..Default::default()
+            };
+            let list = PushPull {
+                nodes: names.split_whitespace().map(node).collect(),
+                ..Default::default()
+            };
+            assert_eq!(
+                is_foreign(&lab.at(Time::ZERO), swim.members(), &list),
+                expected,
+                "{names}"
+            );
+        }
+    }
 }
