@@ -44,7 +44,8 @@ impl<K: Ord + Copy> Repeats<K> {
         self.times.len()
     }
 
-    fn count(&mut self, kind: K, name: &str) -> u32 {
+    /// Counts an event, and returns how often it has occurred.
+    pub(crate) fn count(&mut self, kind: K, name: &str) -> u32 {
         if self.times.len() >= REPEATS_MAX {
             // When the table is full, all counts are forgotten. Some lines are then logged again, which is
             // better than leaving lines out.

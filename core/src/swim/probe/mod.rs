@@ -35,6 +35,10 @@ use crate::wire::message::{Ack, Suspect};
 /// Their own neighbours probe them more often.
 const TURNS_PER_REMOTE_PROBE: u32 = 4;
 
+/// This many probes in a row without a UDP answer suggest a firewall. A pair of hosts has no indirect pings, so at 1 % loss it
+/// misses two in a row about once an hour on `lan`.
+const LASTING_UDP_MISSES: u32 = 3;
+
 /// The members among which a probe chooses its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scope {
@@ -112,6 +116,8 @@ pub struct Prober {
     all: Cycle,
     site: Cycle,
     pub turns: Turns,
+    /// The probes since the last ack that were answered only over a stream.
+    udp_misses: u32,
 }
 
 impl Prober {
@@ -457,6 +463,7 @@ impl Prober {
                 sync(cx, &view.members, reason, Peer::Member(&probe.facts));
             }
         }
+        self.udp_misses = 0;
         cx.peer_errors
             .repeats
             .over(PeerError::Datagrams, &probe.facts.name);
@@ -501,8 +508,13 @@ impl Prober {
         cx.questions.close(probe.seq_no);
         let name = &probe.facts.name;
         if probe.stream == StreamPing::Answered {
-            if cx.peer_errors.repeats.again(PeerError::Datagrams, name) {
-                warn!(target: "memberlist", "Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured");
+            let text = format!(
+                "Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
+            );
+            if self.note_udp_miss(cx, name) {
+                warn!(target: "memberlist", "{text}");
+            } else {
+                debug!(target: "memberlist", "{text}");
             }
             liveness.note_reached(cx, probe.target);
             cx.slowness.change_health(cx.config, -1);
@@ -527,6 +539,15 @@ impl Prober {
             debug!(target: "memberlist", "The state of {name} is unknown: this host could not send it a probe");
         }
         self.end(cx, liveness, &probe);
+    }
+
+    /// Counts a probe that was answered only over a stream. Returns true if it is worth a warning. Misses in a row count
+    /// across members too, because in a large cluster the next probe of the same member is minutes away.
+    fn note_udp_miss(&mut self, cx: &mut Context<'_>, name: &str) -> bool {
+        self.udp_misses = self.udp_misses.saturating_add(1);
+        let of_member = cx.peer_errors.repeats.count(PeerError::Datagrams, name);
+        let is_lasting = of_member.max(self.udp_misses) >= LASTING_UDP_MISSES;
+        is_lasting && (of_member == LASTING_UDP_MISSES || of_member.is_power_of_two())
     }
 
     /// Extends a probe that is about to fail by one more ping, while its target may still be restarting.

@@ -421,3 +421,26 @@ fn a_failed_probe_does_not_count_if_another_member_has_taken_the_id_and_the_addr
     bench.expire();
     assert!(!bench.has_suspect());
 }
+
+#[test]
+fn only_lasting_udp_misses_are_worth_a_warning() {
+    // Each probe is a miss of the named member, or an ack of n2.
+    for (probes, warnings) in [
+        ("n2 ack n2 n2 ack n2", &[][..]),
+        ("n2 n2 n2 n2 n2 n2 n2 n2", &[3, 4, 8]),
+        ("a ack a ack a", &[5]),
+        ("a b c d", &[3, 4]),
+    ] {
+        let mut bench = Bench::among(1);
+        let mut warned = Vec::new();
+        for (number, name) in (1..).zip(probes.split(' ')) {
+            if name == "ack" {
+                bench.start(Scope::All);
+                bench.ack(Ack::default());
+            } else if bench.prober.note_udp_miss(&mut bench.lab.at(bench.now), name) {
+                warned.push(number);
+            }
+        }
+        assert_eq!(warned, warnings, "{probes}");
+    }
+}
