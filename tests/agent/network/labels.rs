@@ -101,7 +101,11 @@ fn a_member_that_comes_back_with_another_label_is_a_stranger() {
         }
         moves.says("with unacceptable label \"\": this cluster's label is \"green\" (-label) from=");
         moves.says("; not joining it");
-        assert!(moves.log().contains("does not answer as stays, so its -label"));
+        assert!(
+            moves
+                .log()
+                .contains("without answering as stays (a shutdown, congestion, or another name or -label)")
+        );
         assert_eq!(moves.times_said("is not named"), 0);
         all_alive(&[&moves]);
         // A member with the same label is found again from the snapshot.

@@ -475,6 +475,11 @@ impl Dialer {
                 info!(target: "serf", "attempting reconnect to {} {}", member.name, member.addr);
                 vec![member.contact()]
             }
+            // A member goes on probing while it announces its leave.
+            Dial::Pinger(member) if members.status_of(&member.name) == Some(MemberStatus::Left) => {
+                debug!(target: "serf", "{member} has left, but pinged this node; checking whether it is back");
+                vec![member.contact()]
+            }
             Dial::Pinger(member) => {
                 info!(target: "serf", "No other member is known, but {member} pinged this node; joining it");
                 vec![member.contact()]
@@ -512,7 +517,9 @@ impl Dialer {
             Dial::Failed(member) if contacted > 0 => {
                 debug!(target: "serf", "reconnected to {} {}", member.name, member.addr);
             }
-            Dial::Pinger(member) if contacted > 0 => {
+            Dial::Pinger(member)
+                if contacted > 0 && members.status_of(&member.name) != Some(MemberStatus::Left) =>
+            {
                 info!(target: "serf", "Joined {}, which had pinged this node", member.name);
             }
             Dial::Seed { name, .. } if contacted > 0 => {

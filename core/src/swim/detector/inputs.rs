@@ -223,7 +223,7 @@ impl Detector {
             }
             Exchange::Identify(id, to, name) => {
                 let members = &self.liveness.view.members;
-                let list = push_pull::state_in(result).ok();
+                let list = push_pull::state_in(result);
                 self.joins.handle_identity(cx, members, (id, to), &name, list);
             }
             Exchange::MoveNotice(member) => {

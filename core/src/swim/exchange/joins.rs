@@ -239,7 +239,8 @@ impl Joins {
                 cx.dial(exchange, to, empty_state(), cx.config.profile.tcp_timeout);
                 return;
             }
-            _ => unidentified_failure(cx, to, name),
+            StreamPingResult::Failed(failure) if !is_hang_up(&failure) => failure,
+            _ => unidentified_failure(cx, members, to, name),
         };
         self.end_target(cx, members, id, to, Err(failure));
     }
@@ -255,10 +256,10 @@ impl Joins {
         members: &Members,
         (id, to): (JoinId, SocketAddr),
         name: &str,
-        list: Option<&PushPull<'_>>,
+        list: Result<&PushPull<'_>, Failure>,
     ) {
         let sought = cx.delegate.sought();
-        let nodes = list.into_iter().flat_map(|list| &list.nodes);
+        let nodes = list.iter().flat_map(|list| &list.nodes);
         let live = nodes.clone().filter(|node| node.state < State::Dead.code());
         let is_lone_seed = live.count() == 1 && cx.delegate.is_encrypted_seed(to);
         let mut at_target = nodes.filter(|node| {
@@ -273,8 +274,9 @@ impl Joins {
             return;
         }
         let failure = match list {
-            Some(_) => wrong_name_failure(cx, to, name),
-            None => unidentified_failure(cx, to, name),
+            Ok(_) => wrong_name_failure(cx, to, name),
+            Err(failure) if !is_hang_up(&failure) => failure,
+            Err(_) => unidentified_failure(cx, members, to, name),
         };
         self.end_target(cx, members, id, to, Err(failure));
     }
@@ -364,11 +366,43 @@ fn wrong_name_failure(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failu
     Failure::protocol(format!("the node at that address is not named {name}"))
 }
 
+/// Returns true if the peer has ended the stream. A timeout or a refused connection says nothing about who it is.
+fn is_hang_up(failure: &Failure) -> bool {
+    matches!(failure.cause, Cause::Closed | Cause::Reset | Cause::Protocol)
+}
+
 /// Like [`wrong_name_failure`], for a target that has not told its name. A node with another label answers nothing.
-fn unidentified_failure(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failure {
-    let reason = format!("does not answer as {name}, so its -label or its name may differ");
+fn unidentified_failure(cx: &mut Context<'_>, members: &Members, to: SocketAddr, name: &str) -> Failure {
+    if members
+        .by_name(name)
+        .is_some_and(|record| record.state == State::Left)
+    {
+        return Failure::protocol(format!("{name} has left, and closed the connection"));
+    }
+    let reason = format!(
+        "closed the connection without answering as {name} (a shutdown, congestion, or another name or -label)"
+    );
     if cx.peer_errors.repeats.again(PeerError::Stranger, name) {
         warn!(target: "memberlist", "The node at {to} {reason}; not joining it");
     }
     Failure::protocol(format!("the node at that address {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::swim::testing::{alive, start};
+    use crate::time::Time;
+
+    #[test]
+    fn a_member_that_hangs_up_after_its_leave_is_not_suspected_of_another_label() {
+        for (from, blames_label) in [("b", false), ("c", true)] {
+            let (mut swim, mut lab) = start(1);
+            let cx = &mut lab.at(Time::ZERO);
+            swim.detector.liveness.handle_alive(cx, &alive("b", 2, 1));
+            swim.detector.liveness.handle_dead(cx, "b", 1, from);
+            let failure = unidentified_failure(cx, swim.members(), ([10, 0, 0, 2], 7946).into(), "b");
+            assert_eq!(failure.text.contains("-label"), blames_label, "{failure}");
+        }
+    }
 }
