@@ -170,7 +170,7 @@ pub(super) fn find<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Arg> {
 }
 
 /// The name in a word that has the form of a flag.
-pub(super) fn name(word: &OsStr) -> Option<String> {
+fn name(word: &OsStr) -> Option<String> {
     split_flag(&flag_text(word)?).map(|(name, _)| name.to_owned())
 }
 

@@ -47,16 +47,46 @@ pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<
     Ok(())
 }
 
-/// The first key flag among arguments that the parser ignores.
+/// The first key flag among arguments that the parser ignores, even if it has lost its hyphen.
 pub(super) fn find(words: &[OsString]) -> Option<&'static str> {
-    words
-        .iter()
-        .find_map(|word| named_by(word).or_else(|| after_quote(word)))
+    let mut is_tag = false;
+    for word in words {
+        if let Some(key_flag) = named_by(word).or_else(|| after_quote(word)) {
+            return Some(key_flag);
+        }
+        let text = word.to_string_lossy();
+        if !is_tag
+            && let Some((name, _)) = text.trim_start().split_once('=')
+            && let Some(key_flag) = key_flag(name)
+        {
+            return Some(key_flag);
+        }
+        is_tag = after_dashes(&text) == Some("tag");
+    }
+    None
+}
+
+/// True for the dashes and quotes that web pages and word processors put in place of ASCII ones.
+pub(super) fn is_typographic(character: char) -> bool {
+    !character.is_ascii() && !character.is_alphanumeric()
 }
 
 fn named_by(word: &OsStr) -> Option<&'static str> {
+    key_flag(after_dashes(&word.to_string_lossy())?.split('=').next()?)
+}
+
+/// The rest of a word that is meant as a flag.
+fn after_dashes(word: &str) -> Option<&str> {
+    let is_dash = |character| character == '-' || is_typographic(character);
     // When a command's lines are joined, a leftover backslash makes the space part of the next flag.
-    let name = flags::name(word.to_string_lossy().trim_start().as_ref())?;
+    Some(
+        word.trim_start()
+            .strip_prefix(is_dash)?
+            .trim_start_matches(is_dash),
+    )
+}
+
+fn key_flag(name: &str) -> Option<&'static str> {
     let entry = TABLE.iter().find(|entry| entry.flag == name)?;
     KEY_OPTIONS.contains(&entry.key).then_some(entry.flag)
 }

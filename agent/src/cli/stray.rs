@@ -44,6 +44,10 @@ impl<'a> Stray<'a> {
             "'--' ends the flags. Remove it".to_owned()
         } else if self.word.is_empty() {
             format!("argument {} is empty. Remove it", self.before.len() + 1)
+        } else if self.lacks_hyphen() {
+            format!(
+                "{self} does not begin with an ASCII hyphen. Type '-' before the flag's name, and nothing else"
+            )
         } else {
             format!(
                 "{self} is not a flag. Write a boolean as in -rejoin=true, repeat a flag for each of its values, and \
@@ -64,6 +68,11 @@ impl<'a> Stray<'a> {
              that whole flag in quotes",
             including.unwrap_or_default()
         )
+    }
+
+    fn lacks_hyphen(&self) -> bool {
+        self.word.to_string_lossy().starts_with(key_flags::is_typographic)
+            || key_flags::find(&[self.word.to_owned()]).is_some()
     }
 }
 

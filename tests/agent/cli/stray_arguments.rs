@@ -82,6 +82,37 @@ fn an_agent_whose_only_key_flag_is_ignored_does_not_start() {
 }
 
 #[test]
+fn a_key_flag_with_a_pasted_dash_or_none_is_refused() {
+    for (before_key, reason) in [
+        ("–encrypt=", "ASCII hyphen"),
+        ("—encrypt|", "ASCII hyphen"),
+        ("“-encrypt=", "ASCII hyphen"),
+        ("encrypt=", "ASCII hyphen"),
+        (
+            "–rejoin|–encrypt=",
+            "'–rejoin' does not begin with an ASCII hyphen",
+        ),
+        ("x|-tag|a=1|keyring-file=", "-keyring-file would be ignored"),
+        ("-tag|–encrypt=", "-tag has no value"),
+    ] {
+        assert_refused(&format!("{before_key}{KEY_32}"), reason, KEY_32);
+    }
+}
+
+#[test]
+fn a_word_like_a_key_flag_is_accepted_as_a_tag_or_beside_another_key() {
+    for (key, line) in [
+        (None, "-tag|encrypt=yes"),
+        (None, "x|-tag|encrypt=yes|encrypt|–encrypted=yes|=|-"),
+        (Some(KEY_16), "–encrypt=KEY"),
+        (Some(KEY_16), "encrypt=KEY"),
+    ] {
+        let agent = Plan::new(Kind::Fyrd, "a").key(key).args(line.split('|')).start();
+        agent.says(&format!("Encrypted: {}", key.is_some()));
+    }
+}
+
+#[test]
 fn an_ignored_key_flag_is_only_a_warning_beside_another_key() {
     let plan = Plan::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{KEY_16}"}}"#));
     let variable = ["env".to_owned(), format!("FYRD_ENCRYPT_KEY={KEY_16}")];
