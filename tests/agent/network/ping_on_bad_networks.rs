@@ -72,7 +72,9 @@ fn each_broken_path_to_a_serf_member_is_named() {
     let from_a = format!("ip saddr {}", network.address(0));
     // 1,400 bytes and the headers of IPv4 and UDP.
     filter(&network, 1, &format!("{from_a} ip length 1428 drop"));
-    expect(&a, "old", 2, &["mtu"]);
+    let advice = expect(&a, "old", 2, &["mtu"]).to_string();
+    let (first, _) = advice.split_once("udp_buffer_size").expect("the last step");
+    assert!(first.contains("Lower the interface MTU"), "{advice}");
     filter(
         &network,
         1,

@@ -114,8 +114,9 @@ impl Fault {
             ),
             Fault::Mtu => format!(
                 "Datagrams of {size} bytes are dropped in transit, so some gossip is lost. The path MTU is probably \
-                 too small, as in a VPN or tunnel. Set udp_buffer_size in the profile of all members to the MTU \
-                 minus 48, for example 1232."
+                 too small, as in a VPN or tunnel. Lower the interface MTU on both hosts to that of the path, for \
+                 example 1280, or clamp the TCP MSS; otherwise joins can hang too. If datagrams are still dropped, \
+                 set udp_buffer_size in the profile of all members to the MTU minus 48, for example 1232."
             ),
             Fault::TcpBlocked => format!(
                 "UDP works, but TCP does not, so joins and state exchanges with this host fail. Allow TCP to port \
