@@ -393,6 +393,13 @@ class LargeTest(BrowserTest):
         until(lambda: member["name"] in self.browser.events(), "the change is an event", self.browser.events)
         self.assertIn(f"{member['name']} changed", self.browser.events())
 
+    def test_events_that_share_a_line_name_the_last_payload(self):
+        cluster = self.cluster(5, in_trouble=False)
+        sent = large_cluster.stamp(60)
+        cluster.events = [{"event": "user", "name": "deploy", "payload": payload, "time": sent} for payload in ("v1", "v2")]
+        self.browser.open(cluster.address)
+        until(lambda: "deploy \u00d7 2, last payload: v2" in self.browser.events(), "the events share a line", self.browser.events)
+
     def test_sites_are_counted_and_a_silent_one_is_named_once(self):
         cluster = self.cluster(60, sites=["fra", "nyc"], in_trouble=False)
         site = {"own": False, "members": 30, "ready": 30, "rtt": 80.1, "silent_since": None}
