@@ -36,7 +36,7 @@ pub(super) fn define() -> Command {
              fyrd agent -node=web-1 -bind=10.0.0.1 -encrypt-file=cluster.key\n\
              # Join it from a second host that has a copy of the key\n\
              fyrd agent -node=web-2 -bind=10.0.0.2 -encrypt-file=cluster.key \\\n\
-             \t-retry-join=10.0.0.1 -tag role=web -snapshot=/var/lib/fyrd/snapshot\n\
+             \t-retry-join=10.0.0.1 -tag role=web -snapshot=snapshot -rejoin\n\
              # Load the options from config files\n\
              fyrd agent -config-dir=/etc/fyrd",
         )

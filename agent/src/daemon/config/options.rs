@@ -300,7 +300,8 @@ options! {
         versions of Serf."
         { flag: "protocol", default: Is("5"), check: |o| Ok(limits::check_protocol(o.protocol).map(drop)?) }
     Text snapshot_path: "Directory in which the agent saves its state. After a restart, it uses this snapshot
-        to rejoin the cluster and to avoid replaying old events."
+        to rejoin the cluster and to avoid replaying old events. After a graceful leave, as with Ctrl-C, it
+        rejoins only with -rejoin."
         { flag: "snapshot", value: "<path>" }
     Switch rejoin_after_leave: "Rejoin the cluster from the snapshot even after a graceful leave."
         { flag: "rejoin" }
