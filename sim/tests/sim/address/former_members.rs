@@ -6,12 +6,21 @@ use super::*;
 
 #[test]
 fn a_host_that_has_left_and_runs_alone_raises_no_alarm_and_is_not_pulled_back() {
-    for (seed, has_failed_member) in [(1, false), (2, false), (1, true), (2, true)] {
-        let mut world = World::new(WorldConfig::new(seed));
+    for row @ (is_joiner, pause, has_failed_member) in [
+        (true, 2, false),
+        (false, 2, false),
+        (true, 8, true),
+        (false, 60, true),
+    ] {
+        let mut world = World::new(WorldConfig::new(1));
         let leaver = world.add("leaver");
         let stays = add(&mut world, "stays");
         world.start(stays);
-        world.join(stays, leaver);
+        if is_joiner {
+            world.join(stays, leaver);
+        } else {
+            world.join(leaver, stays);
+        }
         world.run_for(secs(10));
         if has_failed_member {
             let third = world.add("third");
@@ -21,13 +30,14 @@ fn a_host_that_has_left_and_runs_alone_raises_no_alarm_and_is_not_pulled_back() 
         }
         world.ask(leaver, Command::Leave);
         world.crash(leaver);
-        world.run_for(secs(60));
+        world.run_for(secs(pause));
         world.start(leaver);
-        let is_wrong = |world: &World| obstacle(world, stays).is_some() || world.node(leaver).known() > 1;
-        assert!(
-            !world.run_until(secs(300), is_wrong),
-            "seed {seed}, {has_failed_member}"
-        );
+        let is_wrong = |world: &World| {
+            world.node(stays).stats().accused > 0
+                || obstacle(world, stays).is_some()
+                || world.node(leaver).known() > 1
+        };
+        assert!(!world.run_until(secs(300), is_wrong), "{row:?}");
     }
 }
 
