@@ -297,4 +297,10 @@ mod tests {
             known.get("h00000").is_some() && known.get("h00002").is_some() && known.get("h00003").is_none()
         );
     }
+
+    #[test]
+    fn a_line_with_a_control_character_in_its_name_is_no_host() {
+        let known = KnownHosts::parse(&format!("2026-03-01 {} a\x1b[0m", id(1)));
+        assert_eq!((known.iter().count(), known.records().count()), (0, 1));
+    }
 }

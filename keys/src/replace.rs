@@ -575,7 +575,7 @@ mod tests {
         for name in names.iter().chain(&[".keyring-aB3dEf"]) {
             std::fs::write(dir.path().join(name), "x").unwrap();
         }
-        fs::create_dir(dir.path().join(".keyring-folder")).unwrap();
+        fs::create_dir(dir.path().join(".keyring-f0lDer")).unwrap();
         // Windows may write the way there in another form.
         let found: Vec<_> = leftovers(&path)
             .iter()

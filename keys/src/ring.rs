@@ -570,4 +570,45 @@ mod tests {
         assert_eq!(shown, format!("Keyring [{}, {}]", prints[0], prints[1]));
         assert!(!shown.contains(&K1[..8]) && !shown.contains(&K2[..8]));
     }
+
+    #[test]
+    fn the_key_in_use_is_refused_as_its_own_replacement() {
+        let known = HoldError::Known(numbered(1).fingerprint());
+        assert_eq!(ring(&[1]).hold_by_hand(numbered(1)), Err(known));
+    }
+
+    #[test]
+    fn a_finished_manual_replacement_does_not_affect_the_next_key_change() {
+        let mut ring = ring(&[1]);
+        for n in [2, 3] {
+            ring.hold_by_hand(numbered(n)).unwrap();
+            ring.use_held("").unwrap();
+            assert_order(&ring, &[n, n - 1]);
+            ring.remove_others().unwrap();
+        }
+        assert_eq!(ring.use_held("12345678"), Err(HoldError::NoneHeld));
+        ring.hold(numbered(4)).unwrap();
+        assert!(!ring.is_locked(), "a rotation can go on");
+    }
+
+    #[test]
+    fn stopping_a_key_that_is_unused_or_not_held_back_keeps_the_primary() {
+        let mut ring = ring(&[1, 2]);
+        ring.hold(numbered(3)).unwrap();
+        for n in [1, 3] {
+            ring.stop_using(&numbered(n));
+            assert_order(&ring, &[1, 2, 3]);
+        }
+    }
+
+    #[test]
+    fn the_only_key_is_not_held_back_even_if_the_others_were_removed_one_by_one() {
+        let mut ring = ring(&[1]);
+        ring.hold_by_hand(numbered(2)).unwrap();
+        ring.use_held("").unwrap();
+        ring.remove(&numbered(1)).unwrap();
+        assert!(!ring.holds_back() && !ring.is_locked());
+        assert_eq!(ring.held().chain(ring.held_by_hand()).count(), 0);
+        assert!(ring.told().eq([&numbered(2)]));
+    }
 }

@@ -562,6 +562,12 @@ mod tests {
         let checksum = Sha256::digest(&later);
         later.extend_from_slice(&checksum);
         assert_eq!(start_with([Some(&later), None]), "newer");
+
+        // An agent with a keyring file does not need the copy, and starts.
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        fs::write(&stored.copies(KEYRING)[0], later).unwrap();
+        assert!(stored.load(None).is_ok());
     }
 
     #[test]
