@@ -364,4 +364,15 @@ pub(super) mod tests {
         );
         assert!(list.first.get("laptop").is_some() && list.first.get("left").is_none());
     }
+
+    #[test]
+    fn a_mistyped_fingerprint_is_reported_and_a_blank_line_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("list");
+        std::fs::write(&path, " \nprimary O123abcd\n").unwrap();
+        assert_eq!(
+            List::load(&path).unwrap().invalid,
+            [(2, "primary O123abcd".to_owned())]
+        );
+    }
 }

@@ -378,4 +378,55 @@ mod tests {
         assert!(trust.needs(key(THIEF), &list.entries[1].statement));
         assert!(!trust.needs(key(B), &list.entries[1].statement));
     }
+
+    #[test]
+    fn an_excluded_host_is_not_admitted_even_if_it_is_old_or_trusted() {
+        let mut theft = theft();
+        theft.trusted.insert("thief".to_owned());
+        assert!(!theft.admits("thief", "2026-03-01"));
+    }
+
+    #[test]
+    fn a_renewed_key_needs_no_other_hosts_confirmation() {
+        let mut list = list();
+        confirm(&mut list, A, "a", 10);
+        assert_eq!(Trust::of(&list, Basis::FirstHand).key("a"), Some(key(10)));
+    }
+
+    #[test]
+    fn a_key_that_the_operator_has_replaced_gets_no_token_and_leads_no_rotation() {
+        let mut list = list();
+        confirm(&mut list, B, "a", 10);
+        list.entries[0].serial = 1;
+        let trust = Trust::of(&list, Basis::All);
+        assert_eq!(trust.token_key("a"), None);
+        assert_eq!(trust.senders("a"), [key(10)]);
+    }
+
+    #[test]
+    fn a_confirmation_of_the_first_key_is_not_stored() {
+        let statement = Statement::parse(&format!("confirms 1 {} {} a", key(A), key(10))).unwrap();
+        assert!(!Trust::of(&list(), Basis::All).needs(key(B), &statement));
+    }
+
+    #[test]
+    fn a_flood_of_statements_is_limited_and_leaves_room_for_revocations() {
+        let void = Statement {
+            id: u64::MAX,
+            claim: Claim::Void(0),
+        };
+        let revocation = Statement {
+            id: u64::MAX,
+            claim: Claim::Revoke(key(THIEF)),
+        };
+        for (count, has_room_for_others) in [(MAX_STATEMENTS_PER_HOST, true), (MAX_STATEMENTS, false)] {
+            let mut list = list();
+            state(&mut list, THIEF, Claim::Void(0));
+            list.entries.resize(count, list.entries[0].clone());
+            let trust = Trust::of(&list, Basis::All);
+            assert!(!trust.needs(key(THIEF), &void));
+            assert_eq!(trust.needs(key(A), &void), has_room_for_others);
+            assert!(trust.needs(key(A), &revocation));
+        }
+    }
 }

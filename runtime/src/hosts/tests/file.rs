@@ -1,0 +1,142 @@
+//! What `known-hosts` keeps when members come and go, and when an operator edits it.
+
+use super::*;
+use fyrd_core::serf::JoinTarget;
+use fyrd_core::serf::host_keys::Peer;
+
+impl Host {
+    async fn join(&self, other: &Host) {
+        let targets = vec![JoinTarget {
+            name: None,
+            addr: other.addr,
+        }];
+        let join = Command::Join {
+            targets,
+            ignore_old: true,
+        };
+        self.hosts.driver.command(join).await.unwrap();
+    }
+
+    /// What the exchange of host keys knows about a member. It asks those that it does not know.
+    async fn peer(&self, name: &str) -> Option<Peer> {
+        let name = name.to_owned();
+        self.hosts
+            .driver
+            .read(move |node| node.host_keys()?.peer(&name))
+            .await
+            .unwrap()
+    }
+
+    /// Joins a host, and waits until it has answered with its key.
+    async fn meet(&self, other: &Host) {
+        self.join(other).await;
+        other.hosts.read().await.unwrap();
+        self.hosts.read().await.unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while self.peer(&other.hosts.name).await.and_then(|peer| peer.key) != Some(other.hosts.own()) {
+            assert!(Instant::now() < deadline, "no answer");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        self.hosts.read().await.unwrap();
+    }
+
+    fn replace_text(&self, old: &str, new: &str) {
+        let text = std::fs::read_to_string(self.path()).unwrap();
+        assert!(text.contains(old), "{text}");
+        std::fs::write(self.path(), text.replace(old, new)).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_renamed_host_keeps_a_key_that_was_never_used_under_its_old_name() {
+    let mut a = Host::start("a").await;
+    let provisioned = HostKey::replace(&a.hosts.keyring).unwrap().id();
+    a.reopen("renamed");
+    assert_eq!(a.hosts.own(), provisioned);
+}
+
+#[tokio::test]
+async fn an_invalid_line_does_not_hide_that_a_host_answers_with_another_key() {
+    let line = format!("{OLD} {} b", key(1));
+    let check = async |edited: String, state: KeyState| {
+        let a = Host::start("a").await;
+        a.add("b", key(1), OLD).await;
+        a.replace_text(&line, &edited);
+        a.meet(&Host::start("b").await).await;
+        assert_eq!(a.listed("b").await.state, state, "{edited}");
+        assert!(a.hosts.trusted().await.unwrap().is_empty(), "{edited}");
+    };
+    tokio::join!(
+        check(format!("x{line}"), KeyState::Unknown),
+        check(format!("{line}\nx{line}"), KeyState::Changed),
+    );
+}
+
+#[tokio::test]
+async fn a_name_that_differs_only_by_a_space_does_not_change_the_record_of_another_host() {
+    let mut a = Host::start("a").await;
+    a.add("b", key(1), OLD).await;
+    a.meet(&Host::start("b ").await).await;
+    a.reopen("a");
+    assert_eq!(a.listed("b").await.state, KeyState::Trusted);
+}
+
+#[tokio::test]
+async fn the_later_keys_of_a_host_are_forgotten_if_its_line_is_removed_but_not_if_it_is_mistyped() {
+    let line = format!("{OLD} {} b\n", key(1));
+    for (edited, expected) in [(String::new(), key(1)), (format!("x{line}"), key(3))] {
+        let a = Host::start("a").await;
+        a.add("b", key(1), OLD).await;
+        let renewal = Statement::parse(&format!("confirms 1 {} {} b", key(2), key(1))).unwrap();
+        a.edit(|list| delivery::store(list, "b", key(1), &renewal, OLD))
+            .await;
+        a.present("b", key(3)).await;
+        a.hosts.trust(&key(3).fingerprint()).await.unwrap();
+
+        a.replace_text(&line, &edited);
+        a.add("b", key(1), OLD).await;
+        assert_eq!(a.listed("b").await.key, Some(expected), "{edited}");
+    }
+}
+
+#[tokio::test]
+async fn a_member_without_a_key_is_forgotten_a_day_after_it_has_gone_and_one_with_a_key_is_not() {
+    let a = Host::start("a").await;
+    a.join(&Host::start("live").await).await;
+    let long_ago = "2020-01-01".parse().unwrap();
+    a.edit(|list| {
+        for name in ["live", "gone"] {
+            list.seen_mut(name, long_ago).answer = Answer::NoKey;
+        }
+        add(list, "offline", key(1), OLD);
+        list.seen_mut("offline", long_ago).delivered = 7;
+    })
+    .await;
+    assert_eq!(a.peer("live").await, Some(Peer::new(None, 0)));
+    assert_eq!(a.peer("gone").await, None);
+    assert_eq!(a.peer("offline").await, Some(Peer::new(Some(key(1)), 7)));
+    assert_eq!(a.listed("offline").await.last_seen, "2020-01-01");
+}
+
+#[tokio::test]
+async fn a_new_member_raises_an_alert_if_its_key_is_revoked_but_not_before_it_has_answered() {
+    let a = Host::start("a").await;
+    let b = Host::start("b").await;
+    a.join(&b).await;
+    a.hosts.read().await.unwrap();
+    assert_eq!(a.hosts.problems(), 0);
+
+    a.meet(&b).await;
+    a.add("b before a rename", b.hosts.own(), OLD).await;
+    assert_eq!(a.hosts.problems(), 0);
+    a.revoke("a", b.hosts.own()).await;
+    assert_eq!(a.hosts.problems(), 1);
+}
+
+#[tokio::test]
+async fn a_list_that_was_copied_from_another_host_does_not_say_that_this_one_has_no_key() {
+    let a = Host::start("a").await;
+    a.edit(|list| list.seen_mut("a", today()).answer = Answer::NoKey)
+        .await;
+    assert_eq!(a.listed("a").await.state, KeyState::Trusted);
+}

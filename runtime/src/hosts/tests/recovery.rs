@@ -1,0 +1,124 @@
+//! Recovery tokens, and the grants with which offline hosts fetch them.
+
+use super::*;
+use fyrd_core::serf::host_keys::ticket;
+use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+impl Host {
+    async fn change_key(&self, op: KeyOp, number: u8) {
+        let key = KeyBytes(cluster_key(number).to_wire());
+        self.hosts
+            .driver
+            .command(Command::Keys { op, key })
+            .await
+            .unwrap();
+        self.hosts.read().await.unwrap();
+    }
+
+    /// Rotates to this key from the one before, with a grant for the offline hosts.
+    async fn rotate(&self, new: u8, offline: &[&str], duration: Duration) {
+        self.change_key(KeyOp::Install, new).await;
+        self.change_key(KeyOp::Use, new).await;
+        let offline: Vec<String> = offline.iter().map(ToString::to_string).collect();
+        self.hosts.grant(&offline, duration).await.unwrap();
+        self.change_key(KeyOp::Remove, new - 1).await;
+    }
+
+    /// The token that a host with this cluster key can fetch.
+    async fn granted(&self, name: &str, number: u8) -> Option<String> {
+        self.hosts
+            .granted_token(name, &ticket(&cluster_key(number)))
+            .await
+    }
+
+    async fn token(&self, name: &str) -> Result<String, Problem> {
+        let tokens = away::tokens(&self.hosts, "", vec![name.to_owned()]).await?;
+        Ok(tokens[name].clone())
+    }
+
+    async fn install(&self, token: &str) -> Result<String, Problem> {
+        away::open(&self.hosts, &self.hosts.driver, token).await
+    }
+
+    fn has_only(&self, number: u8) -> bool {
+        let ring = fyrd_keys::file::load(&self.hosts.keyring).unwrap();
+        ring.keys().eq([&cluster_key(number)])
+    }
+}
+
+#[tokio::test]
+async fn a_token_can_be_installed_twice_but_never_brings_back_a_retired_key() {
+    let (a, b) = pair().await;
+    a.rotate(2, &[], HOUR).await;
+    let outdated = a.token("b").await.unwrap();
+    a.rotate(3, &[], HOUR).await;
+    a.revoke("a", key(1)).await;
+    let current = a.token("b").await.unwrap();
+    for _ in 0..2 {
+        b.install(&current).await.unwrap();
+    }
+    b.install(&outdated).await.unwrap_err();
+    assert!(b.has_only(3));
+    assert_eq!(b.revoked(), [key(1)]);
+}
+
+#[tokio::test]
+async fn a_grant_admits_only_its_host_with_the_key_that_it_had_until_it_is_revoked() {
+    let (a, b) = pair().await;
+    a.add("c", key(1), OLD).await;
+    a.rotate(2, &["b"], HOUR).await;
+    assert_eq!(a.granted("c", 1).await, None);
+    assert_eq!(a.granted("b", 9).await, None);
+    b.install(&a.granted("b", 1).await.unwrap()).await.unwrap();
+    assert!(b.has_only(2));
+
+    a.revoke("a", b.hosts.own()).await;
+    assert_eq!(a.granted("b", 1).await, None);
+    a.token("b").await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_rotation_carries_a_grant_over_if_it_is_valid_or_its_host_is_named_again() {
+    for (first, named, returns) in [
+        (HOUR, &[][..], true),
+        (Duration::ZERO, &["b"], true),
+        (Duration::ZERO, &[], false),
+    ] {
+        let a = Host::start("a").await;
+        a.add("b", key(1), OLD).await;
+        a.rotate(2, &["b"], first).await;
+        assert_eq!(a.granted("b", 1).await.is_some(), first == HOUR);
+        a.rotate(3, named, HOUR).await;
+        assert_eq!(a.granted("b", 1).await.is_some(), returns, "{first:?} {named:?}");
+        let (granted, behind) = a.hosts.absent_hosts().await.unwrap();
+        assert_eq!((granted.contains("b"), behind.contains("b")), (returns, !returns));
+    }
+}
+
+#[tokio::test]
+async fn a_grant_that_arrives_before_its_key_is_kept() {
+    let (a, b) = pair().await;
+    for host in [&a, &b] {
+        host.add("c", key(1), OLD).await;
+    }
+    a.rotate(2, &["c"], HOUR).await;
+    let grant = &a.stored().entries[0];
+    b.edit(|list| delivery::store(list, "a", grant.by, &grant.statement, OLD))
+        .await;
+    assert_eq!(b.granted("c", 1).await, None);
+    b.install(&a.token("b").await.unwrap()).await.unwrap();
+    assert!(b.granted("c", 1).await.is_some());
+}
+
+#[tokio::test]
+async fn an_offline_host_is_behind_only_once_its_key_is_removed() {
+    let a = Host::start("a").await;
+    a.add("b", key(1), OLD).await;
+    for (op, number) in [(KeyOp::Install, 2), (KeyOp::Use, 2), (KeyOp::Remove, 1)] {
+        a.change_key(op, number).await;
+        let (_, behind) = a.hosts.absent_hosts().await.unwrap();
+        assert_eq!(behind.contains("b"), op == KeyOp::Remove, "{op:?}");
+    }
+}

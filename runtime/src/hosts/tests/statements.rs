@@ -1,0 +1,176 @@
+//! Which confirmations and revocations a host makes, and how they reach the others.
+
+use super::*;
+use fyrd_core::serf::host_keys::Input;
+
+/// Delivers all statements. Returns the size of each message, or `None` if one gets no receipt.
+async fn deliver(from: &Host, to: &Host) -> Option<Vec<usize>> {
+    let (from, to) = (&from.hosts, &to.hosts);
+    let mut sizes = Vec::new();
+    let mut delivered = 0;
+    while let Input::Send { body, .. } = from
+        .deliver(to.name.as_str().into(), to.own(), delivered, true)
+        .unwrap()
+    {
+        sizes.push(body.len());
+        let Input::Send { body, .. } = to.receive(from.name.as_str().into(), &body).await? else {
+            panic!("the reply is no receipt");
+        };
+        match from.receive(to.name.as_str().into(), &body).await {
+            Some(Input::Delivered { serial, .. }) if serial > delivered => delivered = serial,
+            other => panic!("no progress after statement {delivered}: {other:?}"),
+        }
+    }
+    Some(sizes)
+}
+
+#[tokio::test]
+async fn many_revocations_arrive_in_few_messages_that_fit_into_datagrams() {
+    let (a, b) = pair().await;
+    for number in 1..=15 {
+        a.revoke("a", key(number)).await;
+    }
+    let sizes = deliver(&a, &b).await.unwrap();
+    assert!(
+        sizes.len() <= 4 && sizes.iter().all(|size| *size < 800),
+        "{sizes:?}"
+    );
+    assert_eq!(b.revoked().len(), 15);
+    deliver(&a, &b).await.unwrap();
+    assert_eq!(b.revoked().len(), 15, "a repetition adds nothing");
+}
+
+#[tokio::test]
+async fn a_revocation_from_an_unknown_host_gets_no_receipt_until_it_is_stored() {
+    let mut a = Host::start("a").await;
+    let b = Host::start("b").await;
+    a.add("b", b.hosts.own(), OLD).await;
+    // The receiver never learns the old key, so the renewal must not block what follows it.
+    a.hosts.renew().await.unwrap();
+    a.revoke("a", key(1)).await;
+    assert_eq!(deliver(&a, &b).await, None);
+    assert_eq!(b.revoked(), []);
+
+    a.reopen("a");
+    b.add("a", a.hosts.own(), OLD).await;
+    deliver(&a, &b).await.unwrap();
+    assert_eq!(b.revoked(), [key(1)]);
+}
+
+#[tokio::test]
+async fn a_renewal_survives_a_restart_and_arrives_before_the_hosts_own_earlier_statements() {
+    let (mut a, b) = pair().await;
+    a.revoke("a", key(1)).await;
+    a.revoke("b", key(2)).await;
+    a.hosts.renew().await.unwrap();
+    a.reopen("a");
+    assert_eq!(deliver(&a, &b).await.unwrap().len(), 2);
+    assert_eq!(b.listed("a").await.key, Some(a.hosts.own()));
+    assert_eq!(b.revoked(), [key(1)]);
+}
+
+#[tokio::test]
+async fn a_leader_sends_its_note_once_even_if_another_host_has_sent_the_same() {
+    let (a, b) = pair().await;
+    let note = Statement::new(Claim::Revoke(key(1))).unwrap().to_string();
+    for leader in ["b", "a", "a"] {
+        a.hosts.store_note(leader, &note).await.unwrap();
+    }
+    assert_eq!(a.stored().serial(), 1);
+    deliver(&a, &b).await.unwrap();
+    assert_eq!(b.revoked(), [key(1)]);
+}
+
+#[tokio::test]
+async fn a_confirmation_goes_only_to_other_hosts_that_may_know_the_old_key() {
+    let a = Host::start("a").await;
+    let table = [
+        ("reinstalled", OLD, false),
+        ("old", &*today().to_string(), true),
+        ("later", FUTURE, false),
+    ];
+    for (name, day, _) in table {
+        a.add(name, key(1), day).await;
+    }
+    a.present("reinstalled", key(2)).await;
+    a.hosts.trust(&key(2).fingerprint()).await.unwrap();
+    for (name, _, is_sent) in table {
+        let next = a.hosts.deliver(name.into(), a.hosts.own(), 0, true);
+        assert_eq!(matches!(next, Some(Input::Send { .. })), is_sent, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_confirmation_outlasts_the_theft_of_the_host_that_made_the_first() {
+    let (a, b) = pair().await;
+    for host in [&a, &b] {
+        host.add("c", key(1), OLD).await;
+        host.present("c", key(2)).await;
+    }
+    b.hosts.trust(&key(2).fingerprint()).await.unwrap();
+    deliver(&b, &a).await.unwrap();
+    assert!(a.hosts.recipients(&theft("b")).await.unwrap().is_empty());
+
+    a.hosts.trust(&key(2).fingerprint()).await.unwrap();
+    let recipients = a.hosts.recipients(&theft("b")).await.unwrap();
+    assert_eq!(recipients, [("c".to_owned(), key(2))].into());
+}
+
+#[tokio::test]
+async fn a_revoked_host_gets_no_key_until_an_operator_trusts_it_on_any_host() {
+    let (a, b) = pair().await;
+    b.add("c", key(1), OLD).await;
+    a.revoke("a", key(1)).await;
+    deliver(&a, &b).await.unwrap();
+    assert!(b.hosts.trusted().await.unwrap().keys().eq(["a"]));
+
+    b.hosts.trust(&key(1).fingerprint()).await.unwrap();
+    assert!(b.hosts.trusted().await.unwrap().keys().eq(["a", "c"]));
+    deliver(&b, &a).await.unwrap();
+    assert_eq!(a.revoked(), []);
+}
+
+#[tokio::test]
+async fn new_hosts_are_revoked_once_and_never_with_a_key_that_they_have_copied() {
+    let a = Host::start("a").await;
+    for (name, key, day) in [
+        ("thief", key(1), OLD),
+        ("old", key(2), OLD),
+        ("new", key(3), YOUNG),
+        ("poses as old", key(2), YOUNG),
+        ("poses as the leader", a.hosts.own(), YOUNG),
+    ] {
+        a.add(name, key, day).await;
+    }
+    // The notes of the rotation revoke the thief.
+    for _ in 0..2 {
+        a.hosts.revoke_new_hosts(&theft("thief")).await.unwrap();
+        assert_eq!(a.revoked(), [key(3)]);
+    }
+}
+
+#[tokio::test]
+async fn a_clone_keeps_what_its_original_has_learned_but_announces_none_of_its_renewals() {
+    let (mut a, b) = pair().await;
+    b.hosts.renew().await.unwrap();
+    deliver(&b, &a).await.unwrap();
+    a.revoke("a", key(1)).await;
+    a.hosts.renew().await.unwrap();
+    let original = a.hosts.own();
+
+    a.reopen("clone");
+    assert_ne!(a.hosts.own(), original);
+    assert_eq!(a.listed("b").await.key, Some(b.hosts.own()));
+    a.present("b", b.hosts.own()).await;
+    b.add("clone", a.hosts.own(), OLD).await;
+    assert_eq!(deliver(&a, &b).await.unwrap().len(), 1);
+    assert_eq!(b.revoked(), [key(1)]);
+}
+
+fn theft(name: &str) -> Exclusion {
+    Exclusion {
+        without: [name.to_owned()].into(),
+        since: YOUNG.to_owned(),
+        ..Exclusion::default()
+    }
+}
