@@ -1,6 +1,8 @@
 //! Does the I/O for the endpoint's [key management](fyrd_core::rotation): saves keyrings, and connects operators and
 //! the keys of hosts with it.
 
+#[cfg(test)]
+mod restart_tests;
 mod store;
 
 use std::collections::HashMap;
