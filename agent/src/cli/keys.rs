@@ -601,3 +601,8 @@ async fn object(
     terminal.line("");
     Err(Failure::error(format!("{failure}: {advice}")))
 }
+
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;

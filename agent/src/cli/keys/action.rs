@@ -209,6 +209,7 @@ mod tests {
         }
         // As with Serf, everything from the first argument on is ignored.
         assert!(matches!(parse("-list junk -nosuch"), Ok((Action::Serf(..), _))));
+        assert!(matches!(parse("junk -list"), Ok((Action::Serf(..), _))));
         assert!(matches!(
             parse("rotate -nosuch"),
             Err(Failure::Flags(FlagError::Unknown(_)))
@@ -218,6 +219,7 @@ mod tests {
 
     #[test]
     fn contradictory_command_lines_are_refused() {
+        let stray = "-since and -trust can only be used with 'rotate -without=NAME'.";
         for (line, problem) in [
             ("list abc", "list takes no key."),
             ("install", "A key must be specified."),
@@ -230,11 +232,15 @@ mod tests {
             ("rotate -without=b -install=abc", WITHOUT),
             ("rotate -without=b abc", WITHOUT),
             ("install -here -without=b", WITHOUT),
+            ("rotate -here -without=b", WITHOUT),
             ("token a -without=b", WITHOUT),
             ("list -remove=abc", CONFLICT),
             ("rotate -list", CONFLICT),
             ("remove abc -remove=def", CONFLICT),
             ("use abc -offline=1h", OFFLINE),
+            ("rotate -without=b -offline=1h", OFFLINE),
+            ("rotate -since=2026-03-01", stray),
+            ("rotate -trust=b", stray),
             ("use abc -format=json", FORMAT),
             ("renew -format=json", FORMAT),
         ] {
@@ -246,6 +252,7 @@ mod tests {
     fn flags_without_an_effect_are_named() {
         for (line, ignored) in [
             ("rotate -format=json -force -print", "force format"),
+            ("rotate -cipher=aes256gcm", ""),
             ("rotate -without=b -old=abc -trust=c", "old"),
             ("-list -format=json", "format"),
             ("list -here -print", "print"),

@@ -107,6 +107,13 @@ mod tests {
     use super::super::survey::tests::{K1, K2, K3, survey};
     use super::*;
 
+    fn refused(keys: &[(&str, i64)]) -> Survey {
+        Survey {
+            refusals: [("n3".to_owned(), "no keyring".to_owned())].into(),
+            ..survey(keys, 3, &[])
+        }
+    }
+
     /// Members may hold keys that this survey does not list.
     fn truncated(keys: &[(&str, i64)]) -> Survey {
         Survey {
@@ -127,10 +134,16 @@ mod tests {
             (survey(&[(K1, 3), (K2, 3)], 3, failed), Some("n4|failed")),
             (survey(&[(K1, 2), (K2, 2)], 2, &[]), Some("2 of 3 members answered")),
             (truncated(&[(K2, 2)]), Some("1 of 3 members lack key")),
+            (survey(&[(K2, 2)], 2, &[]), Some("2 of 3 members answered")),
+            (survey(&[], 0, &[]), Some("0 of 3 members answered")),
+            (refused(&[(K1, 2), (K2, 2)]), Some("n3|no keyring")),
+            // The agent's own error says that encryption is off.
+            (refused(&[]), None),
             // Serf refuses to remove the only key, and ignores a key that is not there.
             (survey(&[(K1, 3)], 3, &[]), None),
             (survey(&[(K1, 3)], 3, failed), None),
             (survey(&[(K2, 3), (K3, 2)], 3, &[]), None),
+            (survey(&[(K2, 2), (K3, 2)], 3, &[]), None),
         ];
         for (number, (survey, expected)) in table.into_iter().enumerate() {
             let found = objections_to_removal(&K1.parse().unwrap(), &survey, &BTreeSet::new());
@@ -176,6 +189,7 @@ mod tests {
     fn an_incomplete_list_does_not_show_that_no_member_had_a_key() {
         let key = K1.parse().unwrap();
         assert!(nothing_to_remove(&key, &survey(&[(K2, 3)], 3, &[])).is_some());
+        assert!(nothing_to_remove(&key, &survey(&[(K1, 1), (K2, 3)], 3, &[])).is_none());
         assert!(nothing_to_remove(&key, &truncated(&[(K2, 3)])).is_none());
         assert!(nothing_to_remove(&key, &survey(&[(K2, 2)], 2, &[])).is_none());
     }

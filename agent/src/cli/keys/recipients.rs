@@ -364,6 +364,14 @@ mod tests {
         }
     }
 
+    fn tagged(name: &str, tag: &str, addr: u8) -> Member {
+        Member {
+            tags: [(tag.to_owned(), "1".to_owned())].into(),
+            addr: vec![10, 0, 0, addr],
+            ..member(name, "alive")
+        }
+    }
+
     fn host(name: &str, day: &str) -> HostReport {
         HostReport {
             name: name.to_owned(),
@@ -423,6 +431,7 @@ mod tests {
         );
         assert_eq!(all(&found.away), ["away", "laptop"]);
         assert_eq!(found.former, ["retired", "excluded"]);
+        assert!(members.iter().all(|member| found.has(&member.name)) && !found.has("latecomer"));
         assert_eq!(
             rows[1..3],
             [
@@ -475,11 +484,6 @@ mod tests {
 
     #[test]
     fn a_guest_of_an_excluded_gateway_gets_a_token_unless_it_can_move() {
-        let tagged = |name, tag: &str, addr| Member {
-            tags: [(tag.to_owned(), "1".to_owned())].into(),
-            addr: vec![10, 0, 0, addr],
-            ..member(name, "alive")
-        };
         let hosts = ["me", "lost", "guest", "second"].map(|name| host(name, OLD));
         let mut members = vec![
             member("me", "alive"),
@@ -509,5 +513,39 @@ mod tests {
         ] {
             assert_eq!(is_yes(answer.as_bytes()), expected, "{answer:?}");
         }
+    }
+
+    #[test]
+    fn a_host_can_be_excluded_if_it_is_no_longer_a_member_or_has_no_known_key() {
+        let members = [member("me", "alive"), member("keyless", "failed")];
+        let hosts = [host("me", ""), host("reaped", OLD)];
+        let (found, _) = plan(&members, &hosts, &["keyless", "reaped"], &[]).unwrap();
+        assert!(found.left_out.keys().eq(["keyless", "reaped"]));
+        assert!(found.away.is_empty());
+    }
+
+    #[test]
+    fn only_the_former_members_that_were_seen_last_get_a_token_at_once() {
+        let mut hosts = vec![host("me", OLD), host("lost", OLD), host("ancient", "2026-01-01")];
+        hosts.extend((0..FORMER_MEMBERS).map(|number| host(&format!("job-{number}"), OLD)));
+        let (found, _) = plan(&[member("me", "alive")], &hosts, &["lost"], &[]).unwrap();
+        assert_eq!(found.away.len(), FORMER_MEMBERS);
+        assert_eq!(found.former, ["ancient"]);
+    }
+
+    #[test]
+    fn a_leader_that_excludes_its_last_live_gateway_is_warned_and_needs_no_token() {
+        let failed = Member {
+            status: "failed".to_owned(),
+            ..tagged("second", GATEWAY, 2)
+        };
+        let members = [tagged("me", GUEST, 1), tagged("lost", GATEWAY, 1), failed];
+        let hosts = ["me", "lost", "second"].map(|name| host(name, OLD));
+        let (found, rows) = plan(&members, &hosts, &["lost"], &[]).unwrap();
+        assert_eq!(all(&found.away), ["second"]);
+        assert!(
+            rows.concat().contains("me is a guest of lost, and is cut off"),
+            "{rows:?}"
+        );
     }
 }

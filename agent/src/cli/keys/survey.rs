@@ -383,4 +383,31 @@ pub(super) mod tests {
         );
         assert!(survey.all_hold(&K1.parse().unwrap()) && !survey.all_hold(&K3.parse().unwrap()));
     }
+
+    #[test]
+    fn an_error_or_a_missing_answer_alone_leaves_a_step_unconfirmed() {
+        for (answered, error) in [(3, "1/3 nodes reported failure"), (2, "")] {
+            let survey = Survey {
+                error: error.to_owned(),
+                ..survey(&[(K1, 3)], answered, &[])
+            };
+            assert!(!survey.is_unanimous(), "{answered} {error}");
+        }
+    }
+
+    #[test]
+    fn a_message_is_a_refusal_if_a_member_has_failed_and_otherwise_marks_a_truncated_list() {
+        for (num_err, is_refused) in [(0, false), (1, true)] {
+            let response = KeyResponse {
+                messages: [("n1".to_owned(), "a message".to_owned())].into(),
+                num_err,
+                ..KeyResponse::default()
+            };
+            let survey = Survey::new(response, String::new(), &[]);
+            assert_eq!(
+                (survey.is_refused(), survey.is_truncated),
+                (is_refused, !is_refused)
+            );
+        }
+    }
 }

@@ -294,3 +294,50 @@ fn state(step: &str) -> &'static str {
         _ => "No host encrypts with the new key yet, and all hosts can still communicate.",
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::action::Action;
+    use super::super::testing::Agent;
+    use super::*;
+
+    /// The command for an older agent, after the operator's confirmation on standard input.
+    fn confirmed(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
+        let (Action::LockOut(options), flags) = Action::parse(words)? else {
+            panic!("no -without")
+        };
+        let mut plan = Plan::default();
+        plan.own.push('a');
+        plan.chosen.extend(["b", "c"].map(str::to_owned));
+        plan.away.insert("d".to_owned());
+        rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+            let mut steps = Steps {
+                terminal,
+                client: &mut client,
+                timeout: options.timeout,
+            };
+            steps.take_all(&plan, &options).await.map(drop)
+        })
+    }
+
+    #[test]
+    fn an_older_agent_repeats_a_step_for_the_missing_hosts_until_the_timeout() {
+        let all = [
+            "begin a",
+            "install b c",
+            "install c",
+            "use b c",
+            "use a",
+            "seal d",
+            "remove b c",
+            "remove a",
+        ];
+        for (timeout, steps) in [("1m", &all[..]), ("0s", &all[..2])] {
+            let mut agent = Agent::new();
+            agent.doubts = [BTreeMap::new(), [("c".to_owned(), "no answer".to_owned())].into()].into();
+            let outcome = agent.run_as(confirmed, &format!("rotate -without=thief -timeout={timeout}"));
+            assert_eq!(agent.changes, steps);
+            assert_eq!(outcome.is_ok, steps == all, "{outcome:?}");
+        }
+    }
+}

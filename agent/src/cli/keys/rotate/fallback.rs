@@ -340,6 +340,10 @@ mod tests {
         Replacement,
         /// The agent asks no member.
         Refusal,
+        /// A member reports an error from then on.
+        Rejection,
+        /// All members lose all but the old key.
+        Reset,
     }
 
     impl Model {
@@ -371,6 +375,7 @@ mod tests {
                     });
                 }
                 Fault::Forgets if now == at => self.nodes[2].ring = old,
+                Fault::Reset if now == at => self.nodes.iter_mut().for_each(|node| node.ring = old.clone()),
                 Fault::Rival if now == at => {
                     let install = |node: &mut Node| node.ring.extend(keys(&[K3]));
                     self.nodes.iter_mut().for_each(install);
@@ -411,6 +416,13 @@ mod tests {
                 response.num_resp += 1;
                 let ring = &mut self.nodes[index].ring;
                 match operation {
+                    _ if self.fault.0 == Fault::Rejection
+                        && self.operations >= self.fault.1
+                        && index == 2 =>
+                    {
+                        response.num_err += 1;
+                        response.messages.insert("n3".to_owned(), "I/O error".to_owned());
+                    }
                     Request::InstallKey(body) if !ring.contains(&body.key.parse().unwrap()) => {
                         ring.push(body.key.parse().unwrap());
                     }
@@ -629,5 +641,39 @@ mod tests {
         );
         let (done, said) = block_on(rotate_model(&mut Model::new(Fault::None, 0), 5000));
         assert!(done && !said.contains("waiting"), "{said}");
+    }
+
+    #[test]
+    fn a_refusal_stops_the_rotation_at_once_and_no_rollback_is_claimed() {
+        // The survey, the installation, and the list before the removal.
+        for at in [1, 2, 6] {
+            let (done, said) = block_on(rotate_model(&mut Model::new(Fault::Rejection, at), 2000));
+            assert!(!done && said.contains("I/O error"), "{at}: {said}");
+            assert!(
+                !said.contains("waiting") && !said.contains("Rolled back"),
+                "{at}: {said}"
+            );
+        }
+    }
+
+    #[test]
+    fn no_step_begins_unless_the_list_before_it_shows_the_new_key_on_all_members() {
+        for (at, next) in [
+            (3, "Changing primary key"),
+            (5, "Removing key"),
+            (6, "Successfully"),
+        ] {
+            for fault in [Fault::Crash, Fault::Forgets, Fault::Reset] {
+                let mut model = Model::new(fault, at);
+                let (done, said) = block_on(rotate_model(&mut model, 0));
+                assert!(!done && !said.contains(next), "{fault:?} at {at}: {said}");
+                assert!(
+                    model
+                        .nodes
+                        .iter()
+                        .all(|node| node.ring.starts_with(&keys(&[K1])) || !node.is_up)
+                );
+            }
+        }
     }
 }

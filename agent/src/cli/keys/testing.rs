@@ -1,0 +1,190 @@
+//! An agent with scripted answers, for states that are slow or impossible to reach with a real cluster.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ffi::OsString;
+
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+
+use super::survey::tests::{K1, K2};
+use crate::cli::{Failure, Terminal};
+use crate::rpc::codec::encode_into;
+use crate::rpc::frame::{FrameReader, MAX_REQUEST_BYTES};
+use crate::rpc::stats::Stat;
+use crate::rpc::types::*;
+
+#[derive(Default)]
+pub struct Agent {
+    pub members: Vec<Member>,
+    pub stats: StatsResponse,
+    /// The answer to each key operation.
+    pub keys: KeyResponse,
+    pub hosts: HostsResponse,
+    /// The answer to the requests of a rotation that only report.
+    pub report: RotateResponse,
+    /// The answers to its other requests, in order.
+    pub progress: VecDeque<RotateResponse>,
+    /// The hosts that do not confirm each of the next steps of a stepwise rotation.
+    pub doubts: VecDeque<BTreeMap<String, String>>,
+    /// The changes that the command has requested.
+    pub changes: Vec<String>,
+    pub is_screen: bool,
+}
+
+/// The result of a command.
+#[derive(Debug)]
+pub struct Outcome {
+    pub is_ok: bool,
+    pub stdout: String,
+    /// The warnings, and then the error.
+    pub stderr: String,
+}
+
+impl Agent {
+    /// The live members "a" and "b", which both have two keys.
+    pub fn new() -> Agent {
+        Agent {
+            members: vec![member("a", "alive"), member("b", "alive")],
+            keys: listing(&[K1, K2]),
+            ..Agent::default()
+        }
+    }
+
+    pub fn set(&mut self, stat: Stat, value: &str) {
+        let group = self.stats.0.entry(stat.group.to_owned()).or_default();
+        group.insert(stat.key.to_owned(), value.to_owned());
+    }
+
+    /// Runs `keys` with these arguments.
+    pub fn run(&mut self, line: &str) -> Outcome {
+        self.run_as(super::run, line)
+    }
+
+    /// Runs a command with these arguments, behind the flag with this agent's address.
+    pub fn run_as(
+        &mut self,
+        command: fn(&mut Terminal<'_>, &[OsString]) -> Result<(), Failure>,
+        line: &str,
+    ) -> Outcome {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let line = format!("-rpc-addr={} {line}", listener.local_addr().unwrap());
+        let is_screen = self.is_screen;
+        let running = runtime.spawn_blocking(move || {
+            let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+            let mut terminal = Terminal::new("fyrd".into(), &mut stdout, &mut stderr).with_screen(is_screen);
+            let result = command(
+                &mut terminal,
+                &Vec::from_iter(line.split_whitespace().map(OsString::from)),
+            );
+            if let Err(Failure::Error(problem)) = &result {
+                stderr.extend(problem.to_string().bytes());
+            }
+            Outcome {
+                is_ok: result.is_ok(),
+                stdout: String::from_utf8(stdout).unwrap(),
+                stderr: String::from_utf8(stderr).unwrap(),
+            }
+        });
+        runtime.block_on(async {
+            let serving = async {
+                self.serve(listener.accept().await.unwrap().0).await;
+                tokio::time::sleep(TIMEOUT).await;
+            };
+            tokio::select! {
+                outcome = running => outcome.unwrap(),
+                _ = tokio::time::timeout(TIMEOUT, serving) => panic!("the command does not exit"),
+            }
+        })
+    }
+
+    async fn serve(&mut self, stream: TcpStream) {
+        let (reader, mut writer) = stream.into_split();
+        let mut frames = FrameReader::new(reader, MAX_REQUEST_BYTES);
+        while let Ok(Some(frame)) = frames.next().await {
+            let header = RequestHeader::decode_after(&RequestHeader::default(), frame).unwrap();
+            let body = match Request::has_body(&header.command) {
+                Some(true) => frames.next().await.unwrap().unwrap().to_vec(),
+                _ => Vec::new(),
+            };
+            let request = Request::decode(&header.command, &body).unwrap().unwrap();
+            let (error, body) = self.answer(&header.command, &request);
+            let header = ResponseHeader {
+                error: error.to_owned(),
+                seq: header.seq,
+            };
+            writer.write_all(&[encode(&header), body].concat()).await.unwrap();
+        }
+    }
+
+    /// Returns the error and the body.
+    fn answer(&mut self, command: &str, request: &Request) -> (&'static str, Vec<u8>) {
+        let body = match request {
+            Request::Handshake(_) | Request::Auth(_) => Vec::new(),
+            Request::Query(_) => return ("no pings here", Vec::new()),
+            Request::Stats => encode(&self.stats),
+            Request::Members | Request::MembersFiltered(_) => encode(&MembersResponse {
+                members: self.members.clone(),
+            }),
+            Request::MembersLong(_) => encode(&MembersLongResponse::default()),
+            Request::Hosts(_) => encode(&self.hosts),
+            Request::ListKeys | Request::InstallKey(_) | Request::UseKey(_) | Request::RemoveKey(_) => {
+                if !matches!(request, Request::ListKeys) {
+                    self.changes.push(command.to_owned());
+                }
+                if self.keys.num_resp - self.keys.num_err < self.keys.num_nodes {
+                    return ("not all members have confirmed", encode(&self.keys));
+                }
+                encode(&self.keys)
+            }
+            Request::Rotate(RotateRequest {
+                action: RotateAction::Grants | RotateAction::Inspect,
+                ..
+            }) => encode(&self.report),
+            Request::Rotate(request) => {
+                self.changes.push(format!("{:?}", request.action));
+                encode(&self.progress.pop_front().expect("a scripted answer"))
+            }
+            Request::RotateWithout(request) => {
+                self.changes
+                    .push(format!("{} {}", request.step, request.members.join(" ")));
+                let doubts = self.doubts.pop_front().unwrap_or_default();
+                encode(&RotateWithoutResponse {
+                    doubts,
+                    texts: BTreeMap::new(),
+                })
+            }
+            _ => panic!("unexpected request {command}"),
+        };
+        ("", body)
+    }
+}
+
+pub fn member(name: &str, status: &str) -> Member {
+    Member {
+        name: name.to_owned(),
+        status: status.to_owned(),
+        ..Member::default()
+    }
+}
+
+/// The answer of two members that both have these keys.
+pub fn listing(keys: &[&str]) -> KeyResponse {
+    KeyResponse {
+        keys: Some(keys.iter().map(|key| ((*key).to_owned().into(), 2)).collect()),
+        num_nodes: 2,
+        num_resp: 2,
+        ..KeyResponse::default()
+    }
+}
+
+fn encode(value: &impl serde::Serialize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode_into(value, &mut bytes).unwrap();
+    bytes
+}
+
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
