@@ -323,4 +323,21 @@ mod tests {
         let result = apply(using(NEW), [keep_only(), keep_only()]);
         assert_eq!(result, (vec![true, true], vec![NEW]));
     }
+
+    #[test]
+    fn a_step_out_of_order_or_on_a_locked_keyring_changes_no_key() {
+        let mut locked = ring(&[OLD]);
+        locked.hold_by_hand(key(OTHER)).unwrap();
+        let mut using_another = using(OTHER);
+        using_another.hold(key(NEW)).unwrap();
+        for (before, edit, succeeds, keys) in [
+            (locked, Edit::Hold, false, vec![OLD, OTHER]),
+            (ring(&[OLD, NEW]), Edit::Use, false, vec![OLD, NEW]),
+            (using_another, Edit::KeepOnly, false, vec![OTHER, OLD, NEW]),
+            (ring(&[OLD]), Edit::Withdraw, true, vec![OLD]),
+        ] {
+            let result = apply(before, [Request::Step(edit, key(NEW))]);
+            assert_eq!(result, (vec![succeeds], keys), "{edit:?}");
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use super::survey::tests::{K1, K2, K3};
 use super::testing::{Agent, listing, member};
 use crate::rpc::stats;
-use crate::rpc::types::{HostReport, RotateEvent, RotateResponse};
+use crate::rpc::types::{HostReport, RotateEvent, RotateResponse, StopCause};
 
 const OLD: &str = "2026-01-01";
 const YOUNG: &str = "2999-01-01";
@@ -183,5 +183,49 @@ fn a_cluster_is_ready_for_a_theft_only_if_all_live_hosts_would_get_the_key() {
         agent.is_screen = true;
         let shown = agent.run("hosts").stdout;
         assert_eq!(shown.contains("would reach all live hosts"), is_ready, "{shown}");
+    }
+}
+
+#[test]
+fn a_rotation_changes_no_key_if_the_agent_cannot_skip_offline_hosts_or_list_all_keys() {
+    let mut older = Agent::new();
+    assert!(!older.run(&format!("rotate -offline=1h {K2}")).is_ok);
+    assert!(older.changes.is_empty());
+
+    let mut agent = leader(&[K1]);
+    let messages = &mut agent.progress[0].survey.messages;
+    messages.insert("b".to_owned(), "truncated key list response".to_owned());
+    assert!(!agent.run("rotate").is_ok);
+    assert_eq!(agent.changes, ["Start"]);
+}
+
+#[test]
+fn a_stopped_rotation_advises_only_what_can_help() {
+    for (cause, has_host_keys) in [
+        (StopCause::Timeout, true),
+        (StopCause::Timeout, false),
+        (StopCause::Refused, false),
+    ] {
+        let mut agent = leader(&[K1]);
+        if has_host_keys {
+            agent.set(stats::HOST_KEY, "key-of-a");
+        }
+        agent.progress[1] = RotateResponse {
+            cause,
+            doubts: [("c".to_owned(), "failed".to_owned())].into(),
+            ..event(RotateEvent::Stopped)
+        };
+        let advice = agent.run(&format!("rotate {K2}")).stderr;
+        assert_eq!(agent.changes, ["Start", "Switch"]);
+        assert!(
+            advice.contains(&format!("keys rotate {}' to resume", fingerprint(K2))),
+            "{advice}"
+        );
+        assert_eq!(advice.contains("-offline"), has_host_keys, "{advice}");
+        assert_eq!(
+            advice.contains("force-leave"),
+            cause == StopCause::Timeout,
+            "{advice}"
+        );
     }
 }

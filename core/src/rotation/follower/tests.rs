@@ -157,3 +157,112 @@ fn a_leader_that_never_had_its_own_lease_names_its_rival() {
     assert_eq!(cluster.stop().cause, Cause::Rival("b".to_owned()));
     assert_eq!(cluster.b.progress.last().unwrap().1, Progress::Switched);
 }
+
+/// Handles a request of an exclusive rotation. Returns the answer, if it comes at once.
+fn request(host: &mut Host, request: ext::Request<'_>) -> Option<Vec<u8>> {
+    host.shared.own_answers.clear();
+    host.with(|manager, cx| {
+        manager
+            .follower
+            .handle_request(cx, Source::Own(1), "a", &request.encode())
+    });
+    host.shared
+        .own_answers
+        .pop_front()
+        .map(|(_, answer)| answer.to_vec())
+}
+
+#[test]
+fn leaders_share_a_challenge_for_a_while_and_then_get_another() {
+    let mut host = Host::new("a", 0);
+    let first = request(&mut host, ext::Request::Challenge);
+    assert_eq!(request(&mut host, ext::Request::Challenge), first);
+    host.now += CHALLENGE_LIFETIME / 2;
+    assert_ne!(request(&mut host, ext::Request::Challenge), first);
+}
+
+#[test]
+fn a_sealed_key_is_refused_if_it_is_late_or_the_operator_replaces_the_key_meanwhile() {
+    for (delay, is_replaced, keys) in [
+        (Duration::ZERO, false, &[OLD, NEW][..]),
+        (CHALLENGE_LIFETIME, false, &[OLD]),
+        (Duration::ZERO, true, &[OTHER]),
+    ] {
+        let mut host = Host::new("a", 0);
+        request(&mut host, ext::Request::Challenge);
+        host.now += delay;
+        request(&mut host, ext::Request::Key(b"sealed"));
+        let job = host.shared.outputs.pop_front();
+        if is_replaced {
+            host.with(|manager, cx| {
+                manager
+                    .follower
+                    .handle_operator(cx, 1, Change::Replace(key(OTHER)))
+            });
+            assert!(save(&mut host, Input::Saved(Ok(()))));
+            assert!(matches!(
+                host.shared.outputs.pop_front(),
+                Some(Output::Changed { .. })
+            ));
+        }
+        if let Some(Output::Job { id, .. }) = job {
+            let result = Ok(KeyBytes(key(NEW).to_text().as_bytes().to_vec().into()));
+            host.with(|manager, cx| manager.handle_input(cx, Input::JobDone { id, result }));
+            save(&mut host, Input::Saved(Ok(())));
+        }
+        assert_eq!(host.keys(), keys, "{delay:?} {is_replaced}");
+    }
+}
+
+#[test]
+fn a_flood_of_sealed_keys_starts_a_limited_number_of_jobs() {
+    let mut host = Host::new("a", 0);
+    request(&mut host, ext::Request::Challenge);
+    for _ in 0..2 * WAITING_STEPS_MAX {
+        request(&mut host, ext::Request::Key(b"sealed"));
+    }
+    let jobs = std::iter::from_fn(|| host.shared.outputs.pop_front());
+    assert_eq!(jobs.count(), WAITING_STEPS_MAX);
+}
+
+/// Sends an order under the key with this number. Returns the reply, if an authentic one comes at once.
+fn order(host: &mut Host, number: u8, step: &str, text: &str) -> Option<Reply> {
+    let challenge = Challenge::default();
+    let binding = Binding::new(b"", step, ("a", "a"), &challenge);
+    let sealed =
+        host.with(|_, cx| messages::seal(cx, &key(number), &binding.context("order"), text).unwrap());
+    let answer = request(host, ext::Request::Step(&[&challenge[..], &sealed].concat()))?;
+    messages::open(&key(number), &binding.context("done"), &answer).map(|text| Reply::parse(&text))
+}
+
+/// A note revokes host keys, and a stolen host knows the cluster's key.
+#[test]
+fn a_note_is_stored_only_if_a_held_back_key_authenticates_it() {
+    for (before, number, is_stored) in [
+        (holding(NEW), NEW, true),
+        (holding(NEW), OLD, false),
+        (ring(&[OLD]), OLD, false),
+    ] {
+        let mut host = Host::new("a", 0);
+        host.set_ring(before);
+        order(&mut host, number, CONTROL, &Control::Note("revokes").to_string());
+        assert_eq!(
+            host.shared.outputs.pop_front().is_some(),
+            is_stored,
+            "{:?}",
+            host.keys()
+        );
+    }
+}
+
+#[test]
+fn a_host_that_has_finished_a_rotation_confirms_the_last_step_again_and_refuses_a_withdrawal() {
+    let mut host = Host::new("a", 0);
+    host.set_ring(ring(&[NEW]));
+    assert_eq!(
+        order(&mut host, NEW, Step::Remove.as_str(), ""),
+        Some(Reply::Done(None))
+    );
+    let reply = order(&mut host, NEW, CONTROL, &Control::Withdraw(1).to_string());
+    assert!(matches!(reply, Some(Reply::Failed(_))), "{reply:?}");
+}

@@ -164,3 +164,20 @@ async fn a_removed_key_is_not_reported_as_the_newest() {
         .unwrap();
     assert_eq!(store.status().await.newest, None);
 }
+
+#[tokio::test]
+async fn a_retry_does_not_bring_back_the_keyring_from_before_a_manual_change() {
+    let directory = tempfile::tempdir().unwrap();
+    let snapshot = directory.path().join("missing");
+    let store = with_snapshot(&snapshot);
+    store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
+    assert!(store.is_unsaved());
+    fs::create_dir(&snapshot).unwrap();
+    store.clone().save(ring(&[2]), ring(&[3]), true).await.unwrap();
+    assert!(!store.is_unsaved());
+    reports(&store, KeysAtRestart::Kept).await;
+
+    let mut keys = Some(ring(&[1]));
+    KeyStore::open(&mut keys, None, Some(&snapshot)).unwrap();
+    assert!(keys.unwrap().keys().eq([&key(3)]));
+}

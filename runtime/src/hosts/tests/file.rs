@@ -1,8 +1,8 @@
 //! What `known-hosts` keeps when members come and go, and when an operator edits it.
 
 use super::*;
-use fyrd_core::serf::JoinTarget;
 use fyrd_core::serf::host_keys::Peer;
+use fyrd_core::serf::{JoinTarget, MemberEventKind};
 
 impl Host {
     async fn join(&self, other: &Host) {
@@ -105,15 +105,17 @@ async fn a_member_without_a_key_is_forgotten_a_day_after_it_has_gone_and_one_wit
     a.join(&Host::start("live").await).await;
     let long_ago = "2020-01-01".parse().unwrap();
     a.edit(|list| {
-        for name in ["live", "gone"] {
+        for name in ["live", "gone", "downgraded"] {
             list.seen_mut(name, long_ago).answer = Answer::NoKey;
         }
         add(list, "offline", key(1), OLD);
+        add(list, "downgraded", key(2), OLD);
         list.seen_mut("offline", long_ago).delivered = 7;
     })
     .await;
     assert_eq!(a.peer("live").await, Some(Peer::new(None, 0)));
     assert_eq!(a.peer("gone").await, None);
+    assert_eq!(a.peer("downgraded").await, Some(Peer::new(None, 0)));
     assert_eq!(a.peer("offline").await, Some(Peer::new(Some(key(1)), 7)));
     assert_eq!(a.listed("offline").await.last_seen, "2020-01-01");
 }
@@ -128,7 +130,7 @@ async fn a_new_member_raises_an_alert_if_its_key_is_revoked_but_not_before_it_ha
 
     a.meet(&b).await;
     a.add("b before a rename", b.hosts.own(), OLD).await;
-    assert_eq!(a.hosts.problems(), 0);
+    assert!(a.hosts.list(None).await.unwrap().problems.is_empty());
     a.revoke("a", b.hosts.own()).await;
     assert_eq!(a.hosts.problems(), 1);
 }
@@ -139,4 +141,41 @@ async fn a_list_that_was_copied_from_another_host_does_not_say_that_this_one_has
     a.edit(|list| list.seen_mut("a", today()).answer = Answer::NoKey)
         .await;
     assert_eq!(a.listed("a").await.state, KeyState::Trusted);
+}
+
+/// A host that has left gets no recovery token unless the operator asks for one.
+#[tokio::test]
+async fn a_leave_is_recorded_even_if_the_member_is_no_longer_listed() {
+    let (a, b) = pair().await;
+    let members = b.hosts.driver.read(|node| node.members()).await.unwrap();
+    a.hosts.note_members(MemberEventKind::Leave, &members);
+    assert!(a.listed("b").await.has_left);
+}
+
+#[tokio::test]
+async fn a_list_that_cannot_be_read_raises_an_alert_and_is_not_overwritten() {
+    let a = Host::start("a").await;
+    let latin_1 = b"# Z\xfcrich\n";
+    std::fs::write(a.path(), latin_1).unwrap();
+    a.hosts.list(None).await.unwrap_err();
+    assert_eq!(a.hosts.problems(), 1);
+    assert_eq!(std::fs::read(a.path()).unwrap(), latin_1);
+}
+
+#[tokio::test]
+async fn an_update_keeps_the_operators_comments() {
+    let a = Host::start("a").await;
+    a.replace_text("\nself ", "\n# rack 7\nself ");
+    a.revoke("a", key(1)).await;
+    assert!(std::fs::read_to_string(a.path()).unwrap().contains("# rack 7"));
+}
+
+/// Other hosts get only the statements above the last number that they have stored.
+#[tokio::test]
+async fn statement_numbers_go_on_if_the_record_of_this_host_is_removed() {
+    let a = Host::start("a").await;
+    a.revoke("a", key(1)).await;
+    a.replace_text("\nself ", "\n# self ");
+    a.revoke("a", key(2)).await;
+    assert_eq!(a.stored().serial(), 2);
 }

@@ -122,3 +122,21 @@ async fn an_offline_host_is_behind_only_once_its_key_is_removed() {
         assert_eq!(behind.contains("b"), op == KeyOp::Remove, "{op:?}");
     }
 }
+
+#[tokio::test]
+async fn an_expired_grant_is_stored_once_and_only_while_rotations_name_its_host() {
+    let a = Host::start("a").await;
+    a.add("b", key(1), OLD).await;
+    for (new, named) in [(2, &["b"][..]), (3, &["b"]), (4, &[])] {
+        a.rotate(new, named, Duration::ZERO).await;
+        assert_eq!(a.stored().entries.len(), named.len(), "key {new}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_whose_key_cannot_be_saved_is_an_error() {
+    let (a, b) = pair().await;
+    a.rotate(2, &[], HOUR).await;
+    std::fs::create_dir(&b.hosts.keyring).unwrap();
+    b.install(&a.token("b").await.unwrap()).await.unwrap_err();
+}

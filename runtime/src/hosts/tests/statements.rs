@@ -30,9 +30,11 @@ async fn many_revocations_arrive_in_few_messages_that_fit_into_datagrams() {
     for number in 1..=15 {
         a.revoke("a", key(number)).await;
     }
+    // A renewal numbers the statements again.
+    a.hosts.renew().await.unwrap();
     let sizes = deliver(&a, &b).await.unwrap();
     assert!(
-        sizes.len() <= 4 && sizes.iter().all(|size| *size < 800),
+        sizes.len() <= 5 && sizes.iter().all(|size| *size < 800),
         "{sizes:?}"
     );
     assert_eq!(b.revoked().len(), 15);
@@ -62,6 +64,7 @@ async fn a_renewal_survives_a_restart_and_arrives_before_the_hosts_own_earlier_s
     let (mut a, b) = pair().await;
     a.revoke("a", key(1)).await;
     a.revoke("b", key(2)).await;
+    assert_eq!(a.revoked().len(), 2);
     a.hosts.renew().await.unwrap();
     a.reopen("a");
     assert_eq!(deliver(&a, &b).await.unwrap().len(), 2);
@@ -164,6 +167,63 @@ async fn a_clone_keeps_what_its_original_has_learned_but_announces_none_of_its_r
     a.present("b", b.hosts.own()).await;
     b.add("clone", a.hosts.own(), OLD).await;
     assert_eq!(deliver(&a, &b).await.unwrap().len(), 1);
+    assert_eq!(b.revoked(), [key(1)]);
+}
+
+#[tokio::test]
+async fn trusting_a_fingerprint_accepts_no_other_changed_or_revoked_key() {
+    let a = Host::start("a").await;
+    a.add("changed", key(1), OLD).await;
+    a.present("changed", key(2)).await;
+    a.revoke("a", key(3)).await;
+    a.hosts.trust(&key(4).fingerprint()).await.unwrap_err();
+    assert_eq!(a.listed("changed").await.state, KeyState::Changed);
+    assert_eq!(a.revoked(), [key(3)]);
+}
+
+#[tokio::test]
+async fn a_rotation_gives_a_young_host_no_key_and_voids_its_confirmations() {
+    let a = Host::start("a").await;
+    a.add("old", key(1), OLD).await;
+    a.add("young", key(2), YOUNG).await;
+    let confirmation = Statement::parse(&format!("confirms 1 {} {} old", key(3), key(1))).unwrap();
+    a.edit(|list| delivery::store(list, "young", key(2), &confirmation, YOUNG))
+        .await;
+    assert!(
+        a.hosts
+            .recipients(&theft("thief"))
+            .await
+            .unwrap()
+            .keys()
+            .eq(["old"])
+    );
+    for note in a.hosts.notes_for(&theft("thief")).await.unwrap() {
+        a.hosts.store_note("a", &note).await.unwrap();
+    }
+    assert_eq!(a.listed("old").await.key, Some(key(1)));
+}
+
+#[tokio::test]
+async fn a_note_of_a_rotation_confirms_no_key() {
+    let (a, _b) = pair().await;
+    a.add("c", key(1), OLD).await;
+    a.hosts
+        .store_note("b", &format!("confirms 1 {} {} c", key(2), key(1)))
+        .await
+        .unwrap();
+    assert_eq!(a.listed("c").await.key, Some(key(1)));
+}
+
+/// Released versions seal in this form (docs/internals/protocol.md#statements-about-host-keys).
+#[tokio::test]
+async fn statements_are_bound_to_the_label_and_both_names() {
+    let (a, b) = pair().await;
+    let [empty, one] = [0, 1].map(u64::to_be_bytes);
+    let context = [&b"fyrd statements\0"[..], &empty, &one, b"a", &one, b"b"].concat();
+    let text = format!("revokes 1 {}", key(1));
+    let sealed = a.hosts.key_pair().seal(&b.hosts.own(), &context, text.as_bytes());
+    let body = [format!("{} ", a.hosts.own()).into_bytes(), sealed.unwrap()].concat();
+    b.hosts.receive("a".into(), &body).await.unwrap();
     assert_eq!(b.revoked(), [key(1)]);
 }
 

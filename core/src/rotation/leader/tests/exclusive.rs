@@ -203,3 +203,21 @@ fn a_withdrawal_stops_at_an_older_release_that_holds_a_key_back() {
     assert_eq!(cluster.stop().cause, Cause::Refused);
     assert_eq!(cluster.a.keys(), [OLD, NEW]);
 }
+
+#[test]
+fn only_a_forced_withdrawal_goes_on_without_a_failed_member() {
+    for is_forced in [false, true] {
+        let mut cluster = Cluster::new();
+        cluster.a.set_ring(holding(NEW));
+        cluster.a.hear_dead("b", "c");
+        let fingerprint = key(NEW).fingerprint().to_string();
+        cluster.start(
+            Plan::Withdrawal {
+                fingerprint,
+                is_forced,
+            },
+            10,
+        );
+        assert_eq!(cluster.a.keys() == [OLD], is_forced);
+    }
+}
