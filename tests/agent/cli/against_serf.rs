@@ -191,7 +191,7 @@ fn normalise(bytes: &[u8]) -> String {
     }
     let mut text = lines.concat();
     for (pattern, replacement) in [
-        (r"(?m)^0\.\d\.\d(-dev)?$", "VERSION"),
+        (r"(?m)^0\.\d+\.\d+(-dev)?$", "VERSION"),
         (
             r"(goroutines|[a-z]+_queue|[a-z]+_time|health_score)( = |\u{22}: \u{22})\d+",
             "$1$2N",
