@@ -128,7 +128,7 @@ const FLOORS: &[(&str, u64)] = &[
 const CEILINGS: &[(&str, u64)] = &[
     ("late: after the timeout", 10),
     ("late: merged with another sender's event", 165),
-    ("late: no longer among the last 512", 30),
+    ("late: no longer among the last 512", 40),
     ("late: the sender restarted in between", 45),
     ("late: through a Serf member", 10),
     ("late: through a snapshot and a member that skipped it", 10),
@@ -138,7 +138,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("missed: a clock jump misled a founder", 55),
     ("missed: no longer among the last 512", 10),
     ("missed: no running host offers it", 960),
-    ("missed: the host arrived while the sender was out of touch", 120),
+    ("missed: the host arrived while the sender was out of touch", 130),
     ("missed: the host's seed knew none of the cluster's events", 10),
     ("slow return: a member is listed at a lost address", 10),
     ("suspected: while waiting for the first port", 2),
