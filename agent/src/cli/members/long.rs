@@ -45,7 +45,7 @@ impl LongOrder {
             _ => 0,
         };
         let text = |(_, report): &(Member, MemberReport)| match self {
-            LongOrder::Version => (report.version.clone(), report.commit.clone()),
+            LongOrder::Version => (sortable_version(&report.version), report.commit.clone()),
             LongOrder::Config => (report.config.clone(), String::new()),
             _ => Default::default(),
         };
@@ -106,6 +106,11 @@ fn site_table(sites: &[SiteReport]) -> String {
     let rows: Vec<Vec<String>> = std::iter::once(header).chain(sites.iter().map(row)).collect();
     let lines = table::cells(&rows);
     lines.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+}
+
+/// Pads each number, so that 0.1.10 follows 0.1.9.
+fn sortable_version(version: &str) -> String {
+    version.split('.').map(|part| format!("{part:0>10}")).collect()
 }
 
 fn text(members: &[(Member, MemberReport)], is_screen: bool) -> String {
@@ -283,6 +288,17 @@ mod tests {
              old   127.0.0.1:7946  alive   5s     -        -       -       -\n\
              slow  127.0.0.1:7946  alive   0s     ?        ?       ?       ?"
         );
+    }
+
+    #[test]
+    fn versions_sort_by_their_numbers() {
+        let mut members = members();
+        for ((_, report), version) in members.iter_mut().zip(["0.1.10", "0.2.0", "0.1.9"]) {
+            report.version = version.to_owned();
+        }
+        LongOrder::Version.sort(&mut members);
+        let versions: Vec<_> = members.iter().map(|(_, report)| &report.version).collect();
+        assert_eq!(versions, ["0.1.9", "0.1.10", "0.2.0"]);
     }
 
     #[test]
