@@ -178,8 +178,12 @@ impl Delegate for Serf {
         self.events.sent.repeat_since(&mut self.cx, last_contact);
     }
 
-    fn discard_queued_events(&mut self) -> bool {
-        self.cx.repairs() && self.cx.broadcasts.events.prune(0) > 0
+    fn has_queued_events(&self) -> bool {
+        !self.cx.broadcasts.events.is_empty()
+    }
+
+    fn discard_queued_events(&mut self) {
+        self.cx.broadcasts.events.prune(0);
     }
 
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>> {

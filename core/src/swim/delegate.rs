@@ -75,11 +75,14 @@ pub trait Delegate {
     /// Called when a member answers after a probe has got no ack. Gossip since `last_contact` may have been lost.
     #[doc(hidden)]
     fn contact_regained(&mut self, _now: Time, _last_contact: Time) {}
-    /// Ends the gossip of user events, because it has no target. Returns true if any were queued.
+    /// Returns true if user events wait for gossip.
     #[doc(hidden)]
-    fn discard_queued_events(&mut self) -> bool {
+    fn has_queued_events(&self) -> bool {
         false
     }
+    /// Ends the gossip of user events, because it has no target.
+    #[doc(hidden)]
+    fn discard_queued_events(&mut self) {}
     /// The members that have failed at `at` or later, and have not returned. Called after a partition.
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
     /// The nodes that the delegate tries to join by their names: failed members, and those of the last run.
@@ -238,8 +241,11 @@ impl Delegate for RecordingDelegate {
     fn isolation_changed(&mut self, _: Time, isolated: bool) {
         self.isolation.push(isolated);
     }
-    fn discard_queued_events(&mut self) -> bool {
-        std::mem::take(&mut self.has_queued_events)
+    fn has_queued_events(&self) -> bool {
+        self.has_queued_events
+    }
+    fn discard_queued_events(&mut self) {
+        self.has_queued_events = false;
     }
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>> {
         let failed = self.failed.iter().filter(|(since, _)| *since >= at);

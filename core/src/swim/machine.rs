@@ -139,7 +139,8 @@ impl Swim {
     /// Plans the sending of new broadcasts. Call this after each input.
     pub fn spread(&mut self, cx: &mut Context<'_>) {
         let may_announce = self.path.may_announce(&self.detector);
-        if !may_announce || !self.has_peers() {
+        // The search for a live peer comes last, because it reads the whole list if there is none.
+        if cx.delegate.has_queued_events() && (!may_announce || !self.has_peers()) {
             self.detector.liveness.after_outage.note_no_gossip_target(cx);
         }
         if may_announce {

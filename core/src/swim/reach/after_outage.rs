@@ -70,7 +70,10 @@ impl AfterOutage {
     /// Treats user events that cannot be gossiped to anyone as lost in an outage. If they stayed in the queue, they would
     /// leave together, and coalescing would merge them.
     pub fn note_no_gossip_target(&mut self, cx: &mut Context<'_>) {
-        self.is_check_due |= cx.delegate.discard_queued_events();
+        if !cx.config.profile.behaves_as_serf() {
+            cx.delegate.discard_queued_events();
+            self.is_check_due = true;
+        }
     }
 
     /// Call this for each datagram of a peer.
