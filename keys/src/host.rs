@@ -407,4 +407,40 @@ mod tests {
             assert_eq!(wrong.parse::<HostId>(), Err(NoHostId), "{wrong}");
         }
     }
+
+    #[test]
+    fn opening_a_key_pair_removes_the_secret_that_a_crash_has_left_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let keyring = dir.path().join("keyring");
+        let id = HostKey::open(&keyring).unwrap().id();
+        let leftover = dir.path().join(".keyring.host-key-a0B3dE");
+        fs::write(&leftover, "x25519-secret:").unwrap();
+        assert_eq!(HostKey::open(&keyring).unwrap().id(), id);
+        assert!(!leftover.exists());
+    }
+
+    #[test]
+    fn comments_may_fill_a_host_key_file_up_to_its_size_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let keyring = dir.path().join("keyring");
+        let id = HostKey::open(&keyring).unwrap().id();
+        let path = dir.path().join("keyring.host-key");
+        let mut content = fs::read(&path).unwrap();
+        content.resize(MAX_FILE_LEN as usize, b'#');
+        fs::write(&path, content).unwrap();
+        assert_eq!(HostKey::open(&keyring).unwrap().id(), id);
+    }
+
+    /// The file may exist, and other hosts know the key in it.
+    #[cfg(unix)]
+    #[test]
+    fn no_key_pair_is_generated_if_the_file_cannot_be_inspected() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("keyring.host-key", dir.path().join("keyring.host-key")).unwrap();
+        let error = HostKey::open(&dir.path().join("keyring")).unwrap_err();
+        assert!(
+            matches!(error, HostFileError::Io { action: "read", .. }),
+            "{error}"
+        );
+    }
 }

@@ -303,4 +303,15 @@ mod tests {
         let known = KnownHosts::parse(&format!("2026-03-01 {} a\x1b[0m", id(1)));
         assert_eq!((known.iter().count(), known.records().count()), (0, 1));
     }
+
+    #[test]
+    fn a_host_with_the_longest_name_is_saved_and_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("list");
+        let name = "a".repeat(MAX_NAME_LEN);
+        let mut known = KnownHosts::default();
+        assert!(known.insert(&name, id(1), "2026-03-01"));
+        known.save(&path).unwrap();
+        assert_eq!(KnownHosts::load(&path).unwrap(), known);
+    }
 }

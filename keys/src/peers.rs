@@ -129,4 +129,15 @@ mod tests {
         peers.remember(&ring, older, primary);
         assert_eq!(peers.hint(&newest), Some(other));
     }
+
+    #[test]
+    fn nearly_all_peers_of_a_small_cluster_keep_their_hints() {
+        let (ring, _, other) = ring();
+        let mut peers = PeerKeys::new();
+        for n in 0..100 {
+            peers.remember(&ring, peer(n), other);
+        }
+        let hinted = (0..100).filter(|n| peers.hint(&peer(*n)) == Some(other));
+        assert!(hinted.count() >= 90);
+    }
 }

@@ -656,4 +656,93 @@ mod tests {
             assert_eq!(staged.commit().unwrap_err().action, REPLACE);
         });
     }
+
+    #[cfg(unix)]
+    #[test]
+    fn an_io_error_is_not_retried_on_unix() {
+        let mut tries = 0;
+        let result = until_free(|| {
+            tries += 1;
+            Err(io::Error::from_raw_os_error(libc::EIO))
+        });
+        assert!(result.is_err());
+        assert_eq!(tries, 1);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_file_that_is_staged_elsewhere_overwrites_its_target_in_place() {
+        use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+        for (access, content, mode) in [
+            (Access::Kept, "longer than before", 0o644),
+            (Access::Owner, "short", 0o600),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("file");
+            fs::write(&path, "old content").unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+            let inode = fs::metadata(&path).unwrap().ino();
+            let elsewhere = tempfile::tempdir().unwrap();
+            let write = |file: &mut File| file.write_all(content.as_bytes());
+            let mut staged = stage_in(elsewhere.path(), path.clone(), access, write).unwrap();
+            staged.apart = true;
+            staged.commit().unwrap();
+
+            assert_eq!(fs::read_to_string(&path).unwrap(), content);
+            let metadata = fs::metadata(&path).unwrap();
+            assert_eq!((metadata.ino(), metadata.mode() & 0o7777), (inode, mode));
+            assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
+        }
+    }
+
+    #[test]
+    fn a_failed_write_or_rename_is_reported_and_keeps_the_old_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        fs::write(&path, "old").unwrap();
+
+        let attempts = std::cell::Cell::new(0);
+        let failed = stage_anywhere(&path, Access::Kept, |_| {
+            attempts.set(attempts.get() + 1);
+            Err(ErrorKind::StorageFull.into())
+        });
+        assert_eq!(failed.unwrap_err().action, "write");
+        assert_eq!(attempts.get(), 1, "no other directory is tried");
+
+        let staged = stage_anywhere(&path, Access::Kept, |file| file.write_all(b"new")).unwrap();
+        fs::remove_file(staged.path()).unwrap();
+        assert_eq!(staged.commit().unwrap_err().action, REPLACE);
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+    }
+
+    /// The name of the temporary file is longer than that of its target, so it cannot be created here.
+    #[cfg(unix)]
+    #[test]
+    fn an_unexpected_error_does_not_cause_a_write_in_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a".repeat(255));
+        // Some file systems have a lower limit for names.
+        if fs::write(&path, "old").is_ok() {
+            assert_eq!(
+                replace_bytes(&path, Access::Kept, b"new").unwrap_err().action,
+                CREATE
+            );
+            assert_eq!(fs::read(&path).unwrap(), b"old");
+        }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_path_below_a_regular_file_has_no_destination() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error = destination(&file.path().join("below")).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::NotADirectory);
+    }
+
+    #[test]
+    fn the_parent_of_a_bare_file_name_is_the_working_directory() {
+        assert_eq!(parent(Path::new("keyring")), Path::new("."));
+        assert_eq!(parent(Path::new("etc/keyring")), Path::new("etc"));
+    }
 }

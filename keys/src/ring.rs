@@ -611,4 +611,25 @@ mod tests {
         assert_eq!(ring.held().chain(ring.held_by_hand()).count(), 0);
         assert!(ring.told().eq([&numbered(2)]));
     }
+
+    #[test]
+    fn a_key_that_a_withdrawal_leaves_alone_is_no_longer_held_back() {
+        let mut ring = ring(&[1]);
+        ring.hold(numbered(2)).unwrap();
+        ring.hold(numbered(3)).unwrap();
+        ring.use_key(&numbered(2)).unwrap();
+        ring.remove(&numbered(1)).unwrap();
+        ring.withdraw(&numbered(3));
+        ring.install(numbered(4)).unwrap();
+        assert!(ring.told().eq([&numbered(2), &numbered(4)]));
+    }
+
+    #[test]
+    fn a_manual_mark_in_a_file_is_ignored_if_its_key_is_not_held_back() {
+        let mut ring = ring(&[1, 2]);
+        ring.hold_listed(&[], &[&numbered(1).fingerprint().to_string()]);
+        ring.remove(&numbered(2)).unwrap();
+        let known = HoldError::Known(numbered(1).fingerprint());
+        assert_eq!(ring.hold_by_hand(numbered(1)), Err(known));
+    }
 }

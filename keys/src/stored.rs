@@ -582,4 +582,76 @@ mod tests {
         let gossip = Keyring::new(key(1));
         assert!(gossip.open_datagram(header, &mut block.to_vec(), None).is_err());
     }
+
+    #[test]
+    fn loading_removes_the_temporary_files_of_a_crash() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["..keyring-1-a0B3dE", "..keyring-slots-2-a0B3dE"] {
+            fs::write(directory.path().join(name), content(1, 2)).unwrap();
+        }
+        let found = StoredKeyring::in_directory(directory.path()).load(Some(&key(1)));
+        assert!(matches!(found, Ok(Found::Nothing)), "{found:?}");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+    }
+
+    /// The agent verifies the copies every few seconds, which must not wear out a flash disk.
+    #[cfg(unix)]
+    #[test]
+    fn storing_rewrites_only_the_copies_that_differ() {
+        use std::os::unix::fs::MetadataExt;
+
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        let content = StorageKey::derive(&key(1))
+            .encrypt(&Keyring::new(key(2)))
+            .unwrap();
+        stored.store(&content).unwrap();
+        let [first, second] = stored.copies(KEYRING);
+        let inode = fs::metadata(&first).unwrap().ino();
+        fs::write(&second, "damaged").unwrap();
+        stored.store(&content).unwrap();
+        assert_eq!(fs::metadata(&first).unwrap().ino(), inode);
+        assert_eq!(fs::read(&second).unwrap(), content.keyring);
+    }
+
+    /// AES-GCM reveals both plaintexts if a nonce is used twice.
+    #[test]
+    fn each_encryption_uses_a_new_nonce() {
+        assert_ne!(content(1, 2), content(1, 2));
+    }
+
+    #[test]
+    fn a_file_of_another_format_counts_as_damaged_despite_a_valid_checksum() {
+        let foreign = with_checksum(b"otherfmt\x01 and more than a header".to_vec());
+        assert_eq!(start_with([Some(&foreign), Some(&content(1, 2))]), "key 2 once");
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_copy_that_is_no_regular_file_counts_as_damaged_and_blocks_no_start() {
+        for program in ["mkdir", "mkfifo"] {
+            let directory = tempfile::tempdir().unwrap();
+            let stored = StoredKeyring::in_directory(directory.path());
+            let [first, second] = stored.copies(KEYRING);
+            assert!(
+                std::process::Command::new(program)
+                    .arg(first)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            fs::write(second, content(1, 2)).unwrap();
+            let found = stored.load(Some(&key(1)));
+            assert!(
+                matches!(
+                    found,
+                    Ok(Found::Keys {
+                        is_only_copy: true,
+                        ..
+                    })
+                ),
+                "{program}: {found:?}"
+            );
+        }
+    }
 }

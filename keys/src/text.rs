@@ -248,4 +248,12 @@ mod tests {
         let decoded = Text::decode(&content).text;
         assert!((300..320).contains(&decoded.capacity()), "{}", decoded.capacity());
     }
+
+    #[test]
+    fn a_byte_order_mark_is_removed_only_at_the_start() {
+        assert_eq!(
+            Text::decode("\u{feff}a\u{feff}b".as_bytes()).as_str(),
+            "a\u{feff}b"
+        );
+    }
 }
