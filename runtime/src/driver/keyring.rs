@@ -239,9 +239,10 @@ mod tests {
 
     use fyrd_keys::file;
 
-    use super::super::{Driver, Handle, Sockets};
+    use super::super::{Driver, Handle, Lead, Sockets};
     use super::*;
     use fyrd_core::node::NodeConfig;
+    use fyrd_core::rotation::{self, Doubt};
     use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
     use fyrd_core::serf::{Answer, Command, KeyReport};
     use fyrd_core::swim::profile::Profile;
@@ -263,6 +264,12 @@ mod tests {
     }
 
     async fn agent(keyring: Option<Keyring>, file: Option<PathBuf>) -> Handle {
+        let (driver, handle) = idle_driver(keyring, file).await;
+        tokio::spawn(driver.run());
+        handle
+    }
+
+    async fn idle_driver(keyring: Option<Keyring>, file: Option<PathBuf>) -> (Driver, Handle) {
         let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let profile = Profile::builtin("local").unwrap();
         let node = NodeConfig::new("n1", sockets.local_addr(), profile, 1);
@@ -271,9 +278,7 @@ mod tests {
             keyring_file: file,
             ..DriverConfig::new(node)
         };
-        let (driver, handle) = Driver::new(sockets, &mut config).unwrap();
-        tokio::spawn(driver.run());
-        handle
+        Driver::new(sockets, &mut config).unwrap()
     }
 
     async fn ask(agent: &Handle, op: KeyOp, key: KeyBytes) -> KeyReport {
@@ -360,5 +365,108 @@ mod tests {
             let report = ask(&agent, op, wire(K1)).await;
             assert_eq!(report.messages.get("n1").map(String::as_str), Some(text));
         }
+    }
+
+    #[tokio::test]
+    async fn simultaneous_manual_changes_each_get_their_own_result() {
+        let dir = tempfile::tempdir().unwrap();
+        let agent = agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
+        let (installed, removed) = tokio::join!(
+            agent.own_keys(Some(Change::Install(key(K2)))),
+            agent.own_keys(Some(Change::RemoveOthers)),
+        );
+        let installed = installed.unwrap().unwrap();
+        let flags = installed
+            .iter()
+            .map(|own| (own.fingerprint, own.is_held, own.locks));
+        assert!(flags.eq([
+            (key(K1).fingerprint(), false, false),
+            (key(K2).fingerprint(), true, true)
+        ]));
+        assert!(
+            removed
+                .unwrap()
+                .unwrap_err()
+                .contains("still encrypts with the old key")
+        );
+    }
+
+    #[tokio::test]
+    async fn an_agent_without_storage_refuses_a_manual_change() {
+        let agent = agent(Some(ring(&[K1])), None).await;
+        let changed = agent.own_keys(Some(Change::Replace(key(K2)))).await;
+        assert_eq!(changed.unwrap().unwrap_err(), NO_STORAGE_ERROR);
+        assert_eq!(primary(&agent).await, (1, vec![K1.to_owned()]));
+    }
+
+    async fn start_rotation(agent: &Handle, plan: Plan) -> Lead {
+        let id = RotationId(std::num::NonZeroU64::MIN);
+        agent.lead(id, plan, Duration::from_secs(30)).await.unwrap()
+    }
+
+    /// The next report of a rotation, other than the start of a stage.
+    async fn next_report(lead: &mut Lead) -> Progress {
+        loop {
+            match tokio::time::timeout(Duration::from_secs(20), lead.next()).await {
+                Ok(Some(News::Progress(Progress::Began(_)))) => {}
+                Ok(Some(News::Progress(progress))) => return progress,
+                other => panic!("unexpected {other:?}"),
+            }
+        }
+    }
+
+    /// Starts an ordinary rotation from `K1` to `K2`, and lets it install the new key.
+    async fn start_switch(agent: &Handle) -> Lead {
+        let skip = Default::default();
+        let mut lead = start_rotation(agent, Plan::Ordinary { skip }).await;
+        assert!(matches!(next_report(&mut lead).await, Progress::Surveyed(_)));
+        let switch = rotation::Command::Switch {
+            new: key(K2),
+            old: vec![key(K1)],
+            fallback: None,
+        };
+        lead.command(switch).await;
+        lead
+    }
+
+    #[tokio::test]
+    async fn the_reports_of_a_rotation_end_after_its_last_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let agent = agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
+        let mut lead = start_switch(&agent).await;
+        assert_eq!(next_report(&mut lead).await, Progress::Switched);
+        lead.command(rotation::Command::Cancel).await;
+        assert!(matches!(next_report(&mut lead).await, Progress::Stopped(_)));
+        let end = tokio::time::timeout(Duration::from_secs(20), lead.next()).await;
+        assert!(end.unwrap().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_rotation_waits_for_an_agent_that_cannot_write_the_new_key_to_its_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut driver, agent) = idle_driver(Some(ring(&[K1])), None).await;
+        let snapshot = dir.path().join("missing");
+        driver.keys.store = KeyStore::open(&mut Some(ring(&[K1])), None, Some(&snapshot)).unwrap();
+        tokio::spawn(driver.run());
+        let mut lead = start_switch(&agent).await;
+        let doubts = [("n1".to_owned(), Doubt::Unsaved)].into();
+        assert_eq!(next_report(&mut lead).await, Progress::Waiting(doubts));
+        assert_eq!(primary(&agent).await, (2, vec![K1.to_owned()]));
+    }
+
+    #[tokio::test]
+    async fn an_agent_without_host_keys_refuses_the_jobs_of_a_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let agent = agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
+        let plan = Plan::Exclusive {
+            key: key(K2),
+            hosts: Default::default(),
+        };
+        let mut lead = start_rotation(&agent, plan).await;
+        assert_eq!(next_report(&mut lead).await, Progress::Switched);
+        lead.command(rotation::Command::Store(vec!["note".to_owned()]))
+            .await;
+        let doubts = [("n1".to_owned(), Doubt::Refused("cannot take part".to_owned()))].into();
+        assert_eq!(next_report(&mut lead).await, Progress::Waiting(doubts));
     }
 }

@@ -372,4 +372,38 @@ mod tests {
         );
         assert!(!is_sealed("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="));
     }
+
+    #[test]
+    fn all_base64_lines_of_a_token_are_full_except_the_last() {
+        let text = letter("b").to_text();
+        let lengths: Vec<usize> = text.lines().map(str::len).collect();
+        assert_eq!(lengths, [24, 64, 64, 64, 64, 64, 38, 22]);
+    }
+
+    #[test]
+    fn a_token_names_each_replaced_key_once_and_the_latest_revocations() {
+        use super::super::list::tests::key;
+
+        let new = Key::from_wire(&[1; 16]).unwrap();
+        let mut list = List::default();
+        list.note_primaries(["0000000a", &new.fingerprint().to_string()]);
+        let revocation = |number: u32| Statement {
+            id: number.into(),
+            claim: Claim::Revoke(key(number)),
+        };
+        // The revocation of the highest key is the latest, so it must displace another one.
+        for number in 1..=MAX_REVOCATIONS as u32 {
+            delivery::store(&mut list, "a", key(0), &revocation(number), "2026-03-01");
+        }
+        delivery::store(&mut list, "a", key(0), &revocation(99), "2026-03-02");
+
+        let content = content(&list, &new, "10.0.0.1:7946", "0000000a junk 0000000b");
+        let lines: Vec<&str> = content.lines().collect();
+        assert_eq!(
+            lines[0],
+            format!("{} 10.0.0.1:7946 0000000b 0000000a ", *new.to_text())
+        );
+        assert_eq!(lines[1], format!("{} {}", key(0), revocation(99)));
+        assert_eq!(lines.len(), 1 + MAX_REVOCATIONS);
+    }
 }

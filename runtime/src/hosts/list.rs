@@ -376,3 +376,31 @@ pub(super) mod tests {
         );
     }
 }
+
+/// A file that cannot be opened may exist, and must not be overwritten.
+#[test]
+fn a_list_whose_file_cannot_be_opened_is_never_current() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("list");
+    assert!(!List::load(&path).unwrap().is_current(&path));
+}
+
+#[test]
+fn only_the_latest_primary_keys_are_kept_and_each_of_them_once() {
+    let fingerprints: Vec<String> = (0..=MAX_RETIRED_KEYS + 1)
+        .map(|number| format!("{number:08x}"))
+        .collect();
+    let mut list = List::default();
+    list.note_primaries([&*fingerprints[1], &*fingerprints[0], &*fingerprints[1]]);
+    assert_eq!(list.primaries, fingerprints[..2]);
+    list.note_primaries(fingerprints.iter().map(String::as_str));
+    assert_eq!(list.primaries, fingerprints[1..]);
+}
+
+#[test]
+fn a_host_whose_line_was_removed_no_longer_counts_as_absent() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("list");
+    std::fs::write(&path, "# absent since key 0123abcd removed\n").unwrap();
+    assert!(List::load(&path).unwrap().absent.is_empty());
+}

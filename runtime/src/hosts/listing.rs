@@ -281,3 +281,154 @@ impl<'v> View<'v> {
         format!("revoked on {} by {}", entry.day, self.sender(entry, ""))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::list::tests::{add, key};
+    use super::super::statement::Statement;
+    use super::super::trust::Exclusion;
+    use super::*;
+
+    const DAY: &str = "2026-03-01";
+
+    fn present(list: &mut List, name: &str, number: u32) {
+        list.seen_mut(name, DAY.parse().unwrap()).answer = Answer::Other(key(number));
+    }
+
+    /// Stores a statement by this key. `serial` is 0 for that of another host.
+    fn store(list: &mut List, by: u32, serial: u64, statement: &str) {
+        list.entries.push(Entry {
+            day: DAY.to_owned(),
+            by: key(by),
+            serial,
+            statement: Statement::parse(statement).unwrap(),
+        });
+    }
+
+    fn alive(names: &[&str]) -> Members {
+        names
+            .iter()
+            .map(|name| ((*name).into(), MemberStatus::Alive))
+            .collect()
+    }
+
+    fn listing(list: &List, members: &Members, basis: Basis<'_>) -> Listing {
+        View::new(list, members, ("own", key(0)), basis).listing()
+    }
+
+    #[test]
+    fn each_host_is_listed_with_its_state_and_only_live_ones_are_problems() {
+        let mut list = List::default();
+        for (name, number) in [
+            ("changed", 1),
+            ("clone 1", 2),
+            ("clone 2", 2),
+            ("healthy", 3),
+            ("offline", 3),
+            ("offline and changed", 4),
+            ("revoked", 5),
+        ] {
+            add(&mut list, name, key(number), DAY);
+        }
+        present(&mut list, "changed", 10);
+        present(&mut list, "offline and changed", 10);
+        list.seen_mut("serf", DAY.parse().unwrap()).answer = Answer::NoKey;
+        list.invalid.push((1, format!("x {} mistyped", key(6))));
+        store(&mut list, 3, 0, &format!("revokes 1 {}", key(5)));
+        let mut members = alive(&[
+            " space", "changed", "clone 1", "clone 2", "healthy", "mistyped", "new", "own", "revoked", "serf",
+        ]);
+        members.insert("failed without a key".into(), MemberStatus::Failed);
+
+        let changed = format!(
+            "has another key now, {}, which is not trusted",
+            key(10).fingerprint()
+        );
+        let no_key = "cannot take part: it runs Serf or an older Fyrd, or has no keyring_file";
+        let expected = [
+            (
+                " space",
+                KeyState::NoKey,
+                "cannot take part: its name does not fit into the list",
+            ),
+            ("changed", KeyState::Changed, &changed),
+            ("clone 1", KeyState::Trusted, "has the key of clone 2"),
+            ("clone 2", KeyState::Trusted, "has the key of clone 1"),
+            ("healthy", KeyState::Trusted, ""),
+            (
+                "mistyped",
+                KeyState::Unknown,
+                "its line in known-hosts is invalid",
+            ),
+            ("new", KeyState::Unknown, "no answer yet"),
+            ("offline", KeyState::Trusted, "away"),
+            ("offline and changed", KeyState::Changed, &changed),
+            ("own", KeyState::Trusted, "this host"),
+            ("revoked", KeyState::Revoked, "revoked on 2026-03-01 by healthy"),
+            ("serf", KeyState::NoKey, no_key),
+        ];
+        let listing = listing(&list, &members, Basis::All);
+        let rows = listing
+            .hosts
+            .iter()
+            .map(|host| (&*host.name, host.state, &*host.remark));
+        assert_eq!(rows.collect::<Vec<_>>(), expected);
+        let problems = listing
+            .problems
+            .iter()
+            .map(|problem| problem.split_once(':').unwrap().0);
+        assert!(problems.eq(["changed", "clone 1", "clone 2", "mistyped", "new", "revoked"]));
+        assert_eq!(View::count_problems(&list, &members, ("own", key(0))), 6);
+        let revocation = format!("{} of revoked, revoked on {DAY} by healthy", key(5).fingerprint());
+        assert_eq!(listing.revocations, [revocation]);
+    }
+
+    #[test]
+    fn a_clone_of_an_excluded_host_is_listed_as_stolen() {
+        let mut list = List::default();
+        add(&mut list, "clone", key(1), DAY);
+        add(&mut list, "thief", key(1), DAY);
+        let theft = Exclusion {
+            without: ["thief".to_owned()].into(),
+            ..Exclusion::default()
+        };
+        let listing = listing(&list, &alive(&["clone"]), Basis::Excluding(&theft));
+        assert_eq!(listing.hosts[0].state, KeyState::Stolen);
+        assert_eq!(listing.problems, ["clone: has the key of thief"]);
+    }
+
+    #[test]
+    fn a_confirmed_key_is_listed_with_the_host_that_has_confirmed_it() {
+        // This host has made its confirmation with a former key, and "b" has renewed its key twice.
+        for (by, serial, replaces, sender) in [(9, 1, 10, "own"), (10, 0, 10, "b"), (2, 0, 10, "c")] {
+            let mut list = List::default();
+            add(&mut list, "b", key(1), DAY);
+            add(&mut list, "c", key(2), DAY);
+            store(&mut list, 1, 0, &format!("confirms 1 {} {} b", key(10), key(1)));
+            store(
+                &mut list,
+                by,
+                serial,
+                &format!("confirms 2 {} {} b", key(11), key(replaces)),
+            );
+            present(&mut list, "b", 11);
+            let host = listing(&list, &alive(&[]), Basis::All).hosts.remove(0);
+            assert_eq!((host.key, host.state), (Some(key(11)), KeyState::Trusted));
+            assert_eq!(host.confirmed, Some((sender.to_owned(), DAY.to_owned())));
+        }
+    }
+
+    #[test]
+    fn the_records_about_this_host_in_a_copied_list_are_ignored() {
+        let mut list = List::default();
+        add(&mut list, "own", key(1), DAY);
+        store(&mut list, 1, 0, &format!("confirms 1 {} {} own", key(2), key(1)));
+        present(&mut list, "own", 2);
+        add(&mut list, "other", key(2), DAY);
+        let listing = listing(&list, &alive(&["own", "other"]), Basis::All);
+        let own = &listing.hosts[1];
+        assert_eq!((own.key, own.state), (Some(key(0)), KeyState::Trusted));
+        assert_eq!((&*own.day, &own.confirmed), ("", &None));
+        assert!(listing.problems.is_empty(), "{:?}", listing.problems);
+    }
+}

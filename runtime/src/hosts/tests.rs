@@ -3,6 +3,7 @@
 
 mod file;
 mod recovery;
+mod rotations;
 mod statements;
 
 use std::net::SocketAddr;
@@ -125,6 +126,15 @@ fn open(keyring: &Path, name: &str, driver: &Handle) -> Arc<Hosts> {
 
 fn cluster_key(number: u8) -> Key {
     Key::from_wire(&[number; 16]).unwrap()
+}
+
+/// Polls until a condition holds.
+async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !holds().await {
+        assert!(Instant::now() < deadline, "{what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 #[tokio::test]

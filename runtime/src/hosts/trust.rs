@@ -429,4 +429,16 @@ mod tests {
             assert!(trust.needs(key(A), &revocation));
         }
     }
+
+    #[test]
+    fn a_young_host_does_not_become_trusted_by_renewing_its_key() {
+        let mut list = list();
+        confirm(&mut list, YOUNG, "young", 40);
+        confirm(&mut list, 40, "a", 10);
+        assert_eq!(Trust::of(&list, Basis::All).key("a"), Some(key(10)));
+        assert_eq!(
+            Trust::of(&list, Basis::Excluding(&theft())).key("a"),
+            Some(key(A))
+        );
+    }
 }

@@ -181,3 +181,248 @@ async fn a_retry_does_not_bring_back_the_keyring_from_before_a_manual_change() {
     KeyStore::open(&mut keys, None, Some(&snapshot)).unwrap();
     assert!(keys.unwrap().keys().eq([&key(3)]));
 }
+
+/// Starts with this configured key. Returns the store and the keys that apply.
+fn restart(directory: &Path, configured: u8) -> (KeyStore, Vec<Key>) {
+    let mut keys = Some(ring(&[configured]));
+    let store = KeyStore::open(&mut keys, None, Some(directory)).unwrap();
+    (store, keys.unwrap().keys().cloned().collect())
+}
+
+/// Stores a keyring that has only the key `new`, under the configured key 1.
+async fn store_key(directory: &Path, new: u8) {
+    let store = with_snapshot(directory);
+    store.save(ring(&[1]), ring(&[new]), true).await.unwrap();
+}
+
+/// Runs the background task of a store until `work` ends. `has_met` gets the number of each pass, from 1.
+async fn while_maintained(store: &KeyStore, has_met: impl Fn(u32) -> bool, work: impl Future<Output = ()>) {
+    let passes = std::cell::Cell::new(0);
+    let next_pass = || {
+        passes.set(passes.get() + 1);
+        assert!(passes.get() < 100, "the task does not pause");
+        std::future::ready(Some(has_met(passes.get())))
+    };
+    tokio::select! {
+        biased;
+        () = store.maintain(next_pass) => unreachable!(),
+        () = work => {}
+    }
+}
+
+/// The pause of the background task if nothing has to be retried.
+const IDLE_PAUSE: Duration = Duration::from_secs(10);
+
+#[tokio::test]
+async fn the_background_task_restores_a_deleted_keyring_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    store_key(directory.path(), 2).await;
+    let store = with_snapshot(directory.path());
+    let files = StoredKeyring::in_directory(directory.path());
+    files.delete().unwrap();
+    let is_restored = async || directory.path().join(".keyring-2").exists();
+    while_maintained(&store, |_| true, until("both copies are back", is_restored)).await;
+    assert_eq!(restart(directory.path(), 1).1, [key(2)]);
+}
+
+#[tokio::test]
+async fn the_background_task_sleeps_until_a_key_change_gives_it_work() {
+    let directory = tempfile::tempdir().unwrap();
+    let unwritable = directory.path().join("missing/keyring");
+    let [before, installed, ..] = replacement(1, 2);
+    let stores = [
+        (with_snapshot(directory.path()), true),
+        (with_snapshot(&directory.path().join("missing")), false),
+        (with_file(&unwritable, ring(&[1])), false),
+    ];
+    for (store, is_manual) in stores {
+        let last_pass = std::cell::Cell::new(0);
+        let has_met = |pass| {
+            last_pass.set(pass);
+            true
+        };
+        let change = async {
+            assert_eq!(last_pass.get(), 1);
+            store
+                .clone()
+                .save(before.clone(), installed.clone(), is_manual)
+                .await
+                .unwrap();
+            until("the task wakes up", async || last_pass.get() > 1).await;
+        };
+        while_maintained(&store, has_met, change).await;
+    }
+}
+
+#[tokio::test]
+async fn a_failed_write_to_the_snapshot_is_retried_soon() {
+    let directory = tempfile::tempdir().unwrap();
+    let snapshot = directory.path().join("missing");
+    let store = with_snapshot(&snapshot);
+    store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
+    assert_eq!(store.describe_location(), "kept in memory only");
+
+    // The change itself causes the second pass, so the third is the first retry.
+    let started = Instant::now();
+    let has_met = |pass| {
+        if pass == 3 {
+            assert!(started.elapsed() < IDLE_PAUSE);
+            fs::create_dir(&snapshot).unwrap();
+        }
+        true
+    };
+    while_maintained(
+        &store,
+        has_met,
+        until("the write succeeds", async || !store.is_unsaved()),
+    )
+    .await;
+    assert!(store.describe_location().starts_with("saved to "));
+    assert_eq!(restart(&snapshot, 1).1, [key(2)]);
+}
+
+/// The configured key may be a typing error, and then the stored keyring has the only copy of the right one.
+#[tokio::test]
+async fn a_keyring_stored_under_another_key_is_deleted_only_after_a_member_was_reached() {
+    let directory = tempfile::tempdir().unwrap();
+    store_key(directory.path(), 2).await;
+    let (store, keys) = restart(directory.path(), 3);
+    assert_eq!(keys, [key(3)]);
+    let reason = format!("stored under the key {}", key(1).fingerprint());
+    assert!(store.join_hint().unwrap().contains(&reason));
+    let status = store.status().await;
+    assert!(status.stored.unwrap().contains(&reason));
+    assert_eq!(status.source, "configured key");
+
+    let files = StoredKeyring::in_directory(directory.path());
+    let started = Instant::now();
+    let has_met = |pass| {
+        if pass == 2 {
+            assert!(files.exists());
+            assert!(started.elapsed() < IDLE_PAUSE);
+        }
+        pass >= 2
+    };
+    let is_deleted = async || store.status().await.stored.is_none();
+    while_maintained(&store, has_met, until("the keyring is deleted", is_deleted)).await;
+    assert!(!files.exists());
+    assert_eq!(store.join_hint(), None);
+}
+
+#[tokio::test]
+async fn a_manual_change_replaces_a_keyring_that_was_stored_under_another_key() {
+    let directory = tempfile::tempdir().unwrap();
+    store_key(directory.path(), 2).await;
+    let (store, _) = restart(directory.path(), 3);
+    store.clone().save(ring(&[3]), ring(&[4]), true).await.unwrap();
+    let status = store.status().await;
+    assert!(status.stored.unwrap().starts_with("to discard it"));
+    assert!(status.source.starts_with("stored keyring, in place of"));
+    assert_eq!(restart(directory.path(), 3).1, [key(4)]);
+}
+
+#[tokio::test]
+async fn a_manual_change_that_cannot_be_stored_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = with_snapshot(&directory.path().join("missing"));
+    store
+        .clone()
+        .save(ring(&[1]), ring(&[2]), true)
+        .await
+        .unwrap_err();
+    let status = store.status().await;
+    assert_eq!(status.source, "configured key");
+    assert_eq!((status.at_restart, status.stored), (KeysAtRestart::Kept, None));
+}
+
+#[tokio::test]
+async fn a_key_change_is_stored_and_rereads_the_configured_key_without_the_background_task() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = with_snapshot(directory.path());
+    store.follow_configuration(|| Some(key(3)));
+    store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
+    until("the keyring is stored", async || !store.is_unsaved()).await;
+    assert_eq!(restart(directory.path(), 1).1, [key(2)]);
+    reports(&store, KeysAtRestart::Reconfigured).await;
+}
+
+#[tokio::test]
+async fn a_stop_stores_the_keyring_that_the_disk_has_refused_before() {
+    let directory = tempfile::tempdir().unwrap();
+    let snapshot = directory.path().join("missing");
+    let store = with_snapshot(&snapshot);
+    store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
+    fs::create_dir(&snapshot).unwrap();
+    store.finish().await;
+    until("the keyring is stored", async || !store.is_unsaved()).await;
+    assert_eq!(restart(&snapshot, 1).1, [key(2)]);
+}
+
+#[tokio::test]
+async fn all_earlier_primary_keys_open_the_keyring_after_a_restart_and_another_change() {
+    let directory = tempfile::tempdir().unwrap();
+    store_key(directory.path(), 2).await;
+    store_key(directory.path(), 3).await;
+    for configured in [1, 2] {
+        let (store, keys) = restart(directory.path(), configured);
+        assert_eq!(keys, [key(3)]);
+        assert!(store.join_hint().unwrap().contains("normal after a rotation"));
+    }
+}
+
+#[tokio::test]
+async fn a_keyring_file_takes_precedence_over_the_stored_keyring_and_the_configured_key() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("keyring");
+    let open = || {
+        let mut keys = Some(ring(&[1]));
+        let store = KeyStore::open(&mut keys, Some(path.clone()), Some(directory.path())).unwrap();
+        assert!(keys.unwrap().keys().eq([&key(1)]));
+        store
+    };
+    let store = open();
+    store.follow_configuration(|| Some(key(3)));
+    assert_eq!(
+        store.reload().await.source,
+        format!("keyring file {}", path.display())
+    );
+    assert_eq!(store.join_hint(), None);
+
+    store_key(directory.path(), 2).await;
+    assert!(open().status().await.stored.unwrap().contains("is not used"));
+}
+
+/// A directory stands in for a pipe here: neither is a regular file.
+#[tokio::test]
+async fn a_keyring_that_came_from_a_pipe_is_not_read_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = with_file(directory.path(), ring(&[1]));
+    assert_eq!(store.reload().await.at_restart, KeysAtRestart::Kept);
+}
+
+#[tokio::test]
+async fn an_agent_without_a_key_reports_each_sign_that_it_should_have_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || KeyStore::open(&mut None, None, Some(directory.path())).unwrap();
+    assert_eq!(open().status().await.danger, None);
+
+    store_key(directory.path(), 2).await;
+    let store = open();
+    store.warn_of_missing_key("the key variable is empty");
+    let danger = store.status().await.danger.unwrap();
+    assert!(
+        danger.contains("is not used") && danger.ends_with("; the key variable is empty"),
+        "{danger}"
+    );
+}
+
+#[tokio::test]
+async fn a_key_change_without_storage_is_reported_as_in_memory_only() {
+    let store = KeyStore::open(&mut Some(ring(&[1])), None, None).unwrap();
+    store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
+    assert_eq!(
+        store.status().await.source,
+        "key changes since the start, in memory only"
+    );
+    assert_eq!(store.describe_location(), "kept in memory only");
+}

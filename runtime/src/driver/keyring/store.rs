@@ -684,6 +684,7 @@ mod tests {
     use fyrd_keys::Cipher;
 
     use super::*;
+    use crate::logged::Lines;
 
     fn ring(keys: &[u8]) -> Keyring {
         let key = |byte: &u8| Key::from_bytes(Cipher::Aes256Gcm, &[*byte; 32]).unwrap();
@@ -713,6 +714,10 @@ mod tests {
         let nowhere = dir.path().join("none/keyring.json");
         let error = save_file(&nowhere, &ring(&[1]), &ring(&[1, 2])).unwrap_err();
         assert!(error.to_string().contains("none"), "{error}");
+        assert!(
+            !error.to_string().contains("holds the changed keyring"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -745,7 +750,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = start(1, Some(dir.path()));
         let hanging = store.0.disk.lock().await;
-        store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
+        assert!(time_to_save(&store).await >= STORE_TIMEOUT);
+        // Later changes wait only briefly. On a busy machine, one of them may be slow all the same.
+        let is_quick = async || time_to_save(&store).await < STORE_TIMEOUT;
+        assert!(is_quick().await || is_quick().await || is_quick().await);
         assert_eq!(store.status().await.at_restart, KeysAtRestart::Unsaved);
         drop(hanging);
         store.run_blocking(Shared::verify_stored).await.unwrap();
@@ -776,5 +784,96 @@ mod tests {
         // On a busy machine, the write may outlast the wait.
         let _written = store.0.disk.lock().await;
         assert!(file::load(&path).unwrap().keys().eq(ring(&[2]).keys()));
+    }
+
+    /// Saves a keyring with the key 2, as a rotation does. Returns how long that took.
+    async fn time_to_save(store: &KeyStore) -> Duration {
+        let started = Instant::now();
+        store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
+        started.elapsed()
+    }
+
+    #[tokio::test]
+    async fn a_change_waits_for_a_slow_disk_even_if_the_last_write_has_failed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = start(1, Some(&dir.path().join("missing")));
+        assert_eq!(change(&store, &[3]).await, KeysAtRestart::Unsaved);
+        let _ = store.0.disk.lock().await;
+        // The configuration is read in the same job as the write, so this function acts as a slow disk.
+        let delay = INSPECT_TIMEOUT + Duration::from_millis(50);
+        store.follow_configuration(move || {
+            std::thread::sleep(delay);
+            None
+        });
+        assert!(time_to_save(&store).await >= delay);
+    }
+
+    /// The status once all disk access has ended, without another inspection of the files.
+    async fn last_result(store: &KeyStore) -> KeysAtRestart {
+        let _idle = store.0.disk.lock().await;
+        store.0.status().at_restart
+    }
+
+    /// Reports show the last result while they are too frequent for an inspection each.
+    #[tokio::test]
+    async fn a_reload_and_each_successful_write_update_the_last_result_for_the_keyring_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keyring.json");
+        let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
+        for _ in 0..INSPECTIONS_PER_SECOND {
+            store.0.state().may_inspect(Instant::now());
+        }
+        store.reload().await;
+        assert_eq!(last_result(&store).await, KeysAtRestart::FileChanged);
+        time_to_save(&store).await;
+        assert_eq!(last_result(&store).await, KeysAtRestart::Kept);
+        assert_eq!(store.describe_location(), format!("saved to {}", path.display()));
+
+        std::fs::remove_dir_all(dir.path()).unwrap();
+        let mut holding = ring(&[2]);
+        holding.hold(ring(&[3]).primary().clone()).unwrap();
+        store.clone().save(ring(&[2]), holding, false).await.unwrap();
+        assert_eq!(store.describe_location(), "kept in memory only");
+        store.0.verify_file();
+        std::fs::create_dir(dir.path()).unwrap();
+        store.0.rewrite_file();
+        assert_eq!(last_result(&store).await, KeysAtRestart::Kept);
+
+        file::save(&path, &ring(&[4])).unwrap();
+        store.0.rewrite_file();
+        let kept = file::load(&path).unwrap();
+        assert!(
+            kept.keys().eq(ring(&[4]).keys()),
+            "the operator's later edit stays"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_failing_write_is_logged_once_and_so_is_its_recovery() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot = dir.path().join("snapshot");
+        std::fs::create_dir(&snapshot).unwrap();
+        let (store, _) = start(1, Some(&snapshot));
+        store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
+        let lines_of_three_attempts = |text| {
+            let lines = Lines::with(text);
+            (0..3).for_each(|_| store.0.verify_stored());
+            lines.count()
+        };
+        std::fs::remove_dir_all(&snapshot).unwrap();
+        assert_eq!(lines_of_three_attempts("Failed to store the keyring"), 1);
+        std::fs::create_dir(&snapshot).unwrap();
+        assert_eq!(lines_of_three_attempts("The keyring is now stored"), 1);
+    }
+
+    #[test]
+    fn a_failing_deletion_is_logged_once() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join(".keyring-1")).unwrap();
+        let (store, _) = start(1, Some(dir.path()));
+        let lines = Lines::with("Failed to delete");
+        (0..3).for_each(|_| store.0.delete_obsolete());
+        assert_eq!(lines.count(), 1);
+        assert!(store.join_hint().unwrap().contains("both copies are damaged"));
     }
 }

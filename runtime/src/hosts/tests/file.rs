@@ -1,11 +1,13 @@
 //! What `known-hosts` keeps when members come and go, and when an operator edits it.
 
 use super::*;
+use crate::logged::Lines;
 use fyrd_core::serf::host_keys::Peer;
+use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{JoinTarget, MemberEventKind};
 
 impl Host {
-    async fn join(&self, other: &Host) {
+    pub(super) async fn join(&self, other: &Host) {
         let targets = vec![JoinTarget {
             name: None,
             addr: other.addr,
@@ -178,4 +180,133 @@ async fn statement_numbers_go_on_if_the_record_of_this_host_is_removed() {
     a.replace_text("\nself ", "\n# self ");
     a.revoke("a", key(2)).await;
     assert_eq!(a.stored().serial(), 2);
+}
+
+#[tokio::test]
+async fn a_leave_is_recorded_once_the_disk_works_again_and_a_failure_is_no_leave() {
+    let (a, b) = pair().await;
+    let members = b.hosts.driver.read(|node| node.members()).await.unwrap();
+    a.hosts.note_members(MemberEventKind::Failed, &members);
+    assert!(!a.listed("b").await.has_left);
+    let wakeup = tokio::time::timeout(Duration::ZERO, a.hosts.changed.notified());
+    wakeup.await.expect("the background task is woken");
+
+    let directory = a.hosts.keyring.parent().unwrap();
+    let text = std::fs::read(a.path()).unwrap();
+    std::fs::remove_dir_all(directory).unwrap();
+    a.hosts.note_members(MemberEventKind::Leave, &members);
+    assert_eq!(a.hosts.list(None).await.unwrap().problems.len(), 1);
+    std::fs::create_dir(directory).unwrap();
+    std::fs::write(a.path(), text).unwrap();
+    assert!(a.listed("b").await.has_left);
+    assert_eq!(a.hosts.problems(), 0);
+
+    a.replace_text("\nleft ", "\nseen ");
+    assert!(!a.listed("b").await.has_left, "the leave is not recorded again");
+}
+
+#[tokio::test]
+async fn a_revocation_that_the_operator_removes_from_the_file_stays_removed() {
+    let (a, _b) = pair().await;
+    a.revoke("b", key(1)).await;
+    a.edit(|list| list.entries.clear()).await;
+    assert_eq!(a.revoked(), []);
+}
+
+#[tokio::test]
+async fn an_invalid_line_is_logged_once_and_reported_until_it_is_corrected() {
+    let a = Host::start("a").await;
+    let lines = Lines::with("needs attention");
+    a.hosts.read().await.unwrap();
+    a.replace_text("\nself ", "\njunk\nself ");
+    for _ in 0..2 {
+        let problems = a.hosts.list(None).await.unwrap().problems;
+        assert!(
+            matches!(&problems[..], [text] if text.contains("invalid line 2 ")),
+            "{problems:?}"
+        );
+    }
+    assert_eq!((lines.count(), a.hosts.problems()), (1, 1));
+    a.replace_text("\njunk", "");
+    assert!(a.hosts.list(None).await.unwrap().problems.is_empty());
+    assert_eq!(a.hosts.problems(), 0);
+}
+
+#[tokio::test]
+async fn only_a_changed_host_key_causes_a_warning_and_only_one() {
+    let lines = Lines::with("has changed");
+    let b = Host::start("b").await;
+    let a = Host::start("a").await;
+    a.meet(&b).await;
+    assert_eq!(a.stored().seen["b"].answer, Answer::First);
+    assert_eq!(lines.count(), 0);
+
+    let b = Host::start("b").await;
+    let a = Host::start("a").await;
+    a.add("b", key(1), OLD).await;
+    a.meet(&b).await;
+    a.hosts.read().await.unwrap();
+    assert_eq!(a.stored().seen["b"].answer, Answer::Other(b.hosts.own()));
+    assert_eq!(lines.count(), 1);
+}
+
+#[tokio::test]
+async fn the_background_tasks_learn_keys_deliver_a_revocation_and_record_its_receipt() {
+    let (a, b) = pair().await;
+    a.revoke("a", key(1)).await;
+    for host in [&a, &b] {
+        tokio::spawn(Arc::clone(&host.hosts).learn());
+    }
+    a.join(&b).await;
+    let has_receipt = async || a.stored().seen.get("b").is_some_and(|seen| seen.delivered == 1);
+    until("the receipt is stored", has_receipt).await;
+    assert_eq!(b.revoked(), [key(1)]);
+}
+
+#[tokio::test]
+async fn each_primary_key_is_recorded_with_the_hosts_that_were_offline_even_if_the_disk_is_slow() {
+    let (a, b) = pair().await;
+    a.add("offline", key(1), OLD).await;
+    a.join(&b).await;
+    let fingerprints = [1, 2, 3].map(|number| cluster_key(number).fingerprint().to_string());
+    // The task restores this record in its first pass, after it has subscribed to key changes.
+    a.replace_text("\nprimary ", "\n# ");
+    tokio::spawn(Arc::clone(&a.hosts).learn());
+    until("the task runs", async || {
+        a.stored().primaries == fingerprints[..1]
+    })
+    .await;
+
+    let slow_disk = a.hosts.file.lock().await;
+    for number in [2, 3] {
+        for op in [KeyOp::Install, KeyOp::Use] {
+            let key = KeyBytes(cluster_key(number).to_wire());
+            a.hosts.driver.command(Command::Keys { op, key }).await.unwrap();
+        }
+    }
+    drop(slow_disk);
+    until("all keys are recorded", async || {
+        a.stored().primaries == fingerprints
+    })
+    .await;
+
+    let add_later = |list: &mut List, _: &str| {
+        add(list, "later", key(2), OLD);
+        Ok(())
+    };
+    a.hosts.change(add_later).await.unwrap();
+    let (list, _) = a.hosts.read().await.unwrap();
+    let absent: Vec<(&str, &str)> = list.absent.iter().map(|(name, key)| (&**name, &**key)).collect();
+    assert_eq!(absent, [("offline", &*fingerprints[0])]);
+}
+
+#[tokio::test]
+async fn the_contact_record_of_a_live_host_expires_while_its_line_is_invalid() {
+    let (a, b) = pair().await;
+    a.join(&b).await;
+    a.hosts.read().await.unwrap();
+    a.replace_text(&format!("\n{OLD} "), "\nmistyped ");
+    a.edit(|list| list.seen_mut("b", today()).day = "2020-01-01".parse().unwrap())
+        .await;
+    assert!(!a.stored().seen.contains_key("b"));
 }

@@ -38,7 +38,7 @@ impl Host {
         Ok(tokens[name].clone())
     }
 
-    async fn install(&self, token: &str) -> Result<String, Problem> {
+    pub(super) async fn install(&self, token: &str) -> Result<String, Problem> {
         away::open(&self.hosts, &self.hosts.driver, token).await
     }
 
@@ -139,4 +139,110 @@ async fn a_token_whose_key_cannot_be_saved_is_an_error() {
     a.rotate(2, &[], HOUR).await;
     std::fs::create_dir(&b.hosts.keyring).unwrap();
     b.install(&a.token("b").await.unwrap()).await.unwrap_err();
+}
+
+fn fingerprint(number: u8) -> String {
+    cluster_key(number).fingerprint().to_string()
+}
+
+#[tokio::test]
+async fn a_token_that_cannot_be_used_says_why() {
+    let (a, b) = pair().await;
+    let token = a.token("b").await.unwrap();
+    let problem = async |host: &Host, token: &str| host.install(token).await.unwrap_err().to_string();
+    assert_eq!(
+        problem(&a, &token).await,
+        "the token is for b, and this host is a"
+    );
+    assert!(
+        problem(&b, &token[..80])
+            .await
+            .starts_with("the token is damaged")
+    );
+    b.revoke("b", a.hosts.own()).await;
+    assert!(
+        problem(&b, &token)
+            .await
+            .starts_with("the host key of a is revoked")
+    );
+}
+
+/// A list that was copied from another host names this one.
+#[tokio::test]
+async fn a_host_makes_no_token_for_itself() {
+    let a = Host::start("a").await;
+    a.add("a", a.hosts.own(), OLD).await;
+    a.token("a").await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_token_teaches_retired_keys_and_revocations_but_nothing_else() {
+    let (a, b) = pair().await;
+    a.rotate(2, &[], HOUR).await;
+    a.rotate(3, &[], HOUR).await;
+    b.add("c", key(1), OLD).await;
+    // The address is the first field that a sender can fill freely, so the other fields are forged after it.
+    let sender = a.hosts.own();
+    let forged = format!(
+        "10.0.0.1:7946 {} junk {}\n{sender} confirms 1 {} {} c\n{sender} revokes 2 {}\n",
+        fingerprint(1),
+        fingerprint(2),
+        key(2),
+        key(1),
+        key(3)
+    );
+    let tokens = away::tokens(&a.hosts, &forged, vec!["b".to_owned()])
+        .await
+        .unwrap();
+    assert_eq!(b.install(&tokens["b"]).await.unwrap(), "10.0.0.1:7946");
+    assert_eq!(b.listed("c").await.key, Some(key(1)));
+    assert_eq!(b.revoked(), [key(3)]);
+    let list = b.stored();
+    assert_eq!(list.primaries, [1, 2, 3].map(fingerprint));
+    assert_eq!(list.invalid, []);
+}
+
+#[tokio::test]
+async fn a_fetched_token_is_ignored_while_a_key_is_held_back_and_otherwise_leads_to_a_join() {
+    use fyrd_core::rotation::Change;
+
+    let (a, b) = pair().await;
+    a.revoke("a", key(1)).await;
+    a.rotate(2, &["b"], HOUR).await;
+    let token = a.granted("b", 1).await.unwrap();
+    let change_by_hand = async |change| b.hosts.driver.own_keys(Some(change)).await.unwrap().unwrap();
+
+    change_by_hand(Change::Install(cluster_key(9))).await;
+    b.hosts.use_fetched(&token, cluster_key(1).fingerprint()).await;
+    assert_eq!(b.revoked(), []);
+
+    change_by_hand(Change::Withdraw(fingerprint(9))).await;
+    b.hosts.use_fetched(&token, cluster_key(1).fingerprint()).await;
+    assert!(b.has_only(2));
+    assert_eq!(b.revoked(), [key(1)]);
+    let has_joined = async || b.hosts.driver.read(|node| node.members().len()).await.unwrap() == 2;
+    until("b joins a", has_joined).await;
+}
+
+#[tokio::test]
+async fn each_ticket_is_accepted_once_and_the_latest_ones_take_precedence() {
+    let a = Host::start("a").await;
+    a.add("b", key(1), OLD).await;
+    a.rotate(2, &["b"], HOUR).await;
+    let mut list = a.stored();
+    let entry = list.entries[0].clone();
+    // There are two grants for each of these tickets, and one more ticket than a keyring has room for.
+    let newer: Vec<Key> = (0..=u8::MAX).map(cluster_key).collect();
+    for ticket in &newer {
+        let mut entry = entry.clone();
+        if let Claim::Grant(grant) = &mut entry.statement.claim {
+            grant.ticket = ticket.clone();
+        }
+        list.entries.extend([entry.clone(), entry]);
+    }
+    assert!(
+        grants::tickets(&list, &cluster_key(2))
+            .iter()
+            .eq(newer.iter().rev())
+    );
 }

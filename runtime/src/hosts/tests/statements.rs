@@ -227,10 +227,139 @@ async fn statements_are_bound_to_the_label_and_both_names() {
     assert_eq!(b.revoked(), [key(1)]);
 }
 
-fn theft(name: &str) -> Exclusion {
+pub(super) fn theft(name: &str) -> Exclusion {
     Exclusion {
         without: [name.to_owned()].into(),
         since: YOUNG.to_owned(),
         ..Exclusion::default()
     }
+}
+
+/// The key that this host's last confirmation says it replaces.
+fn last_replaced_key(host: &Host) -> HostId {
+    match host.stored().entries.pop().unwrap().statement.claim {
+        Claim::Confirm { replaces, .. } => replaces,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_confirmation_names_the_key_that_other_hosts_are_likely_to_have() {
+    let a = Host::start("a").await;
+    a.add("c", key(1), OLD).await;
+    // The last row repeats a confirmation.
+    for (presented, replaced) in [(2, 1), (3, 2), (3, 1)] {
+        a.present("c", key(presented)).await;
+        a.hosts.trust(&key(presented).fingerprint()).await.unwrap();
+        assert_eq!(last_replaced_key(&a), key(replaced), "{presented}");
+    }
+}
+
+#[tokio::test]
+async fn a_host_confirms_the_new_key_of_its_clone_without_renewing_its_own() {
+    let (a, b) = pair().await;
+    for host in [&a, &b] {
+        host.add("clone", a.hosts.own(), OLD).await;
+        host.present("clone", key(1)).await;
+    }
+    a.hosts.trust(&key(1).fingerprint()).await.unwrap();
+    assert!(!a.stored().entries[0].is_renewal());
+    deliver(&a, &b).await.unwrap();
+    let expected = [("a".to_owned(), a.hosts.own()), ("clone".to_owned(), key(1))];
+    assert_eq!(b.hosts.trusted().await.unwrap(), expected.into());
+}
+
+/// A list that was copied from another host names this one.
+#[tokio::test]
+async fn a_host_confirms_no_key_for_its_own_name() {
+    let a = Host::start("a").await;
+    a.add("a", a.hosts.own(), OLD).await;
+    a.present("a", key(1)).await;
+    a.hosts.trust(&key(1).fingerprint()).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_clone_of_the_stolen_host_cannot_lead_the_rotation() {
+    let a = Host::start("a").await;
+    a.add("thief", a.hosts.own(), OLD).await;
+    let problem = a.hosts.recipients(&theft("thief")).await.unwrap_err();
+    assert!(
+        problem.to_string().contains("has the host key of thief"),
+        "{problem}"
+    );
+}
+
+#[tokio::test]
+async fn a_renewal_is_announced_even_if_the_list_was_deleted_just_before() {
+    let a = Host::start("a").await;
+    let old = a.hosts.own();
+    std::fs::remove_file(a.path()).unwrap();
+    a.hosts.renew().await.unwrap();
+    assert_eq!(last_replaced_key(&a), old);
+}
+
+#[tokio::test]
+async fn a_renewal_by_an_untrusted_key_gets_a_receipt_but_is_not_stored() {
+    let a = Host::start("a").await;
+    let b = Host::start("b").await;
+    a.add("b", b.hosts.own(), OLD).await;
+    a.hosts.renew().await.unwrap();
+    b.add("a", key(1), OLD).await;
+    b.present("a", a.hosts.own()).await;
+
+    let Some(Input::Send { body, .. }) = a.hosts.deliver("b".into(), b.hosts.own(), 0, true) else {
+        panic!("nothing is sent");
+    };
+    let Some(Input::Send { body, .. }) = b.hosts.receive("a".into(), &body).await else {
+        panic!("there is no receipt");
+    };
+    let delivered = a.hosts.receive("b".into(), &body).await;
+    assert!(matches!(delivered, Some(Input::Delivered { serial, .. }) if serial == a.stored().serial()));
+    assert_eq!(b.stored().entries, []);
+}
+
+#[tokio::test]
+async fn a_host_that_accepts_no_statements_gets_none_and_is_not_marked_as_up_to_date() {
+    let (a, b) = pair().await;
+    a.revoke("a", key(1)).await;
+    assert!(a.hosts.deliver("b".into(), b.hosts.own(), 0, false).is_none());
+}
+
+/// Each note costs a message to every host.
+#[tokio::test]
+async fn a_rotation_voids_no_confirmation_that_is_void_already_or_falls_with_the_stolen_key() {
+    let a = Host::start("a").await;
+    a.add("old", key(1), OLD).await;
+    a.add("thief", key(2), OLD).await;
+    a.add("young", key(3), YOUNG).await;
+    a.present("old", key(4)).await;
+    a.edit(|list| {
+        // The sender of the last confirmation is unknown.
+        for by in [2, 3, 9] {
+            let confirmation = format!("confirms {by} {} {} old", key(4), key(1));
+            delivery::store(
+                list,
+                "",
+                key(by),
+                &Statement::parse(&confirmation).unwrap(),
+                YOUNG,
+            );
+        }
+    })
+    .await;
+    let notes = a.hosts.notes_for(&theft("thief")).await.unwrap();
+    let claims: Vec<Claim> = notes
+        .iter()
+        .map(|note| Statement::parse(note).unwrap().claim)
+        .collect();
+    assert_eq!(claims, [Claim::Revoke(key(2)), Claim::Void(3)]);
+}
+
+#[test]
+fn a_statement_with_a_missing_field_or_an_unlistable_name_is_invalid() {
+    let confirmation = format!("confirms 1 {} {}", key(2), key(1));
+    assert!(Statement::parse(&format!("{confirmation} web 1")).is_some());
+    assert_eq!(Statement::parse(&format!("{confirmation} web\x1b1")), None);
+    assert_eq!(Statement::parse(&confirmation), None);
+    assert_eq!(statement::words::<2>("one"), None);
 }

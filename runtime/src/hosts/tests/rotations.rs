@@ -1,0 +1,110 @@
+//! Rotations that a host leads, with real messages between the hosts.
+
+use super::super::lead::{ExclusiveOptions, Rotation};
+use super::statements::theft;
+use super::*;
+use fyrd_core::rotation::{self, Plan, Progress};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The next pause or the end of a rotation.
+async fn next_pause(rotation: &mut Rotation) -> Progress {
+    loop {
+        match rotation.progress(TIMEOUT).await.unwrap().expect("a report") {
+            Progress::Began(_) | Progress::Waiting(_) => {}
+            progress => return progress,
+        }
+    }
+}
+
+fn saved_keys(host: &Host) -> Vec<Key> {
+    let ring = fyrd_keys::file::load(&host.hosts.keyring).unwrap();
+    ring.keys().cloned().collect()
+}
+
+#[tokio::test]
+async fn an_exclusive_rotation_replaces_the_key_and_revokes_the_stolen_host_and_the_new_ones() {
+    let (a, b) = pair().await;
+    let offline = Host::start("offline").await;
+    offline.add("a", a.hosts.own(), OLD).await;
+    a.add("offline", offline.hosts.own(), OLD).await;
+    a.add("thief", key(1), OLD).await;
+    a.add("new", key(2), YOUNG).await;
+    for host in [&a, &b] {
+        tokio::spawn(Arc::clone(&host.hosts).serve_rotations());
+    }
+    a.join(&b).await;
+
+    let options = ExclusiveOptions {
+        chosen: Some((["b".to_owned()].into(), theft("thief"))),
+        cipher: None,
+    };
+    let started = Rotation::start_exclusive(&a.hosts.driver, &a.hosts, options, TIMEOUT).await;
+    let mut rotation = started.unwrap();
+    assert_eq!(next_pause(&mut rotation).await, Progress::Switched);
+    assert_eq!(a.revoked(), [key(1), key(2)]);
+    assert_eq!(
+        b.revoked(),
+        [key(1)],
+        "the revocations of new hosts follow in the background"
+    );
+
+    let leading = rotation.leading().unwrap();
+    assert_eq!(leading.key.cipher(), cluster_key(1).cipher());
+    assert!(leading.hosts.keys().eq(["b", "offline"]));
+    let token_for = async |name: &str| away::seal(&a.hosts, leading, "", vec![name.to_owned()]).await;
+    token_for("thief").await.unwrap_err();
+    offline
+        .install(&token_for("offline").await.unwrap()["offline"])
+        .await
+        .unwrap();
+
+    let expected = [leading.key.clone()];
+    rotation.command(rotation::Command::Finish).await.unwrap();
+    let end = next_pause(&mut rotation).await;
+    assert!(matches!(end, Progress::Done { members: 2, .. }), "{end:?}");
+    for host in [&a, &b, &offline] {
+        assert_eq!(saved_keys(host), expected, "{}", host.hosts.name);
+    }
+}
+
+#[tokio::test]
+async fn a_host_that_cannot_save_its_keyring_leads_no_exclusive_rotation() {
+    let a = Host::start("a").await;
+    std::fs::remove_dir_all(a.hosts.keyring.parent().unwrap()).unwrap();
+    // The check waits only briefly for a busy disk.
+    until("the rotation is refused", async || {
+        let options = ExclusiveOptions::default();
+        let started = Rotation::start_exclusive(&a.hosts.driver, &a.hosts, options, TIMEOUT).await;
+        started.is_err_and(|problem| problem.to_string().contains("full or read-only"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_ordinary_rotation_keeps_the_key_of_its_first_switch_for_recovery_tokens() {
+    let a = Host::start("a").await;
+    a.add("offline", key(1), OLD).await;
+    let plan = Plan::Ordinary {
+        skip: BTreeSet::new(),
+    };
+    let mut rotation = Rotation::start(&a.hosts.driver, Some(&a.hosts), plan, TIMEOUT)
+        .await
+        .unwrap();
+    assert!(matches!(next_pause(&mut rotation).await, Progress::Surveyed(_)));
+    rotation.leading().unwrap_err();
+    for new in [2, 3] {
+        let switch = rotation::Command::Switch {
+            new: cluster_key(new),
+            old: vec![cluster_key(1)],
+            fallback: None,
+        };
+        rotation.command(switch).await.unwrap();
+    }
+    assert_eq!(next_pause(&mut rotation).await, Progress::Switched);
+    assert_eq!(saved_keys(&a), [cluster_key(2), cluster_key(1)]);
+    let leading = rotation.leading().unwrap();
+    assert_eq!(leading.key, cluster_key(2));
+    assert_eq!(leading.replaced, cluster_key(1).fingerprint().to_string());
+    assert_eq!(leading.hosts, [("offline".to_owned(), key(1))].into());
+}
