@@ -283,6 +283,12 @@ mod tests {
     fn a_change_that_arrives_during_a_save_builds_on_it() {
         let result = apply(ring(&[OLD]), [install(NEW), install(OTHER)]);
         assert_eq!(result, (vec![true, true], vec![OLD, NEW, OTHER]));
+        let result = apply(ring(&[OLD]), [install(NEW), install(OTHER), install(4)]);
+        assert_eq!(
+            result,
+            (vec![true; 3], vec![OLD, NEW, OTHER, 4]),
+            "in order of arrival"
+        );
     }
 
     #[test]
@@ -339,5 +345,41 @@ mod tests {
             let result = apply(before, [Request::Step(edit, key(NEW))]);
             assert_eq!(result, (vec![succeeds], keys), "{edit:?}");
         }
+    }
+
+    #[test]
+    fn an_operator_can_withdraw_only_a_key_that_is_held_back() {
+        for (withdrawn, succeeds, keys) in [
+            (NEW, true, vec![OLD]),
+            (OLD, false, vec![NEW, OLD]),
+            (OTHER, true, vec![NEW, OLD]),
+        ] {
+            let change = Change::Withdraw(key(withdrawn).fingerprint().to_string());
+            let result = apply(using(NEW), [Request::Operator(change)]);
+            assert_eq!(result, (vec![succeeds], keys), "{withdrawn}");
+        }
+    }
+
+    /// The agent advises a rotation when this counter is high.
+    #[test]
+    fn replacing_the_only_key_by_itself_keeps_its_count_of_encrypted_packets() {
+        let mut keys = ring(&[OLD]);
+        keys.seal_datagram(&[0; 12], b"", &mut Vec::new());
+        apply_by_hand(&mut keys, &Change::Replace(key(OLD))).unwrap();
+        assert_eq!(keys.sealed_by_primary(), 1);
+    }
+
+    #[test]
+    fn the_log_says_whether_a_removal_has_removed_a_key() {
+        let remove = Request::Query {
+            op: KeyOp::Remove,
+            key: KeyBytes(key(NEW).to_wire()),
+            rewrites: true,
+        };
+        assert_eq!(
+            remove.what(false),
+            format!("Removed key {}", key(NEW).fingerprint())
+        );
+        assert!(remove.what(true).starts_with("Nothing to remove"));
     }
 }

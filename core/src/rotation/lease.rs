@@ -183,4 +183,38 @@ mod tests {
             assert_eq!(holder.is_some(), is_held, "{leader} {later:?} {incarnation}");
         }
     }
+
+    #[test]
+    fn a_peer_cannot_make_the_leaders_own_lease_expire_by_repeating_its_claim() {
+        let mut lease = Lease::default();
+        let mut host = Cluster::new().a;
+        for is_own in [true, false] {
+            host.with(|_, cx| lease.claim(cx, ordinary(1, false), "a", is_own))
+                .unwrap();
+        }
+        host.now += LEASE * 2;
+        // An idle time of zero tells the rival that this leader is alive.
+        let busy = Reply::Busy {
+            leader: "a".to_owned(),
+            idle: Duration::ZERO,
+        };
+        assert_eq!(
+            host.with(|_, cx| lease.claim(cx, ordinary(2, false), "b", false)),
+            Err(busy)
+        );
+    }
+
+    #[test]
+    fn the_end_of_a_local_rotation_releases_no_lease_of_another_leader() {
+        for (leader, holder) in [("a", None), ("b", Some("b"))] {
+            let mut lease = Lease::default();
+            Cluster::new().a.with(|_, cx| {
+                lease
+                    .claim(cx, ordinary(1, false), leader, leader == "a")
+                    .unwrap();
+                lease.release_own();
+                assert_eq!(lease.holder(cx), holder);
+            });
+        }
+    }
 }

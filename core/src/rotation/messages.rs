@@ -250,4 +250,14 @@ mod tests {
             assert_eq!(Control::parse(&control.to_string()), Some(control));
         }
     }
+
+    /// Released versions authenticate these bytes.
+    #[test]
+    fn a_context_has_each_field_after_its_length() {
+        let binding = Binding::new(b"blue", "use", ("a", "bc"), &[7, 8]);
+        let expected = b"fyrd rotation\0\
+            \0\0\0\0\0\0\0\x05order\0\0\0\0\0\0\0\x04blue\0\0\0\0\0\0\0\x03use\
+            \0\0\0\0\0\0\0\x01a\0\0\0\0\0\0\0\x02bc\0\0\0\0\0\0\0\x02\x07\x08";
+        assert_eq!(binding.context("order"), expected);
+    }
 }

@@ -1,6 +1,8 @@
 use super::*;
+use crate::node::{self, Effect, Node, NodeConfig, StoreNews};
 use crate::rotation::testing::*;
-use crate::rotation::{Cause, Command, Input, Progress};
+use crate::rotation::{Cause, Command, Input, Plan, Progress};
+use crate::serf::keyring::{Holding, MissedSwitch};
 use crate::serf::{INTERNAL_PREFIX, Outgoing};
 use crate::wire::rotation::RotationRequest;
 use crate::wire::{Message, Query, SerfMessage};
@@ -265,4 +267,214 @@ fn a_host_that_has_finished_a_rotation_confirms_the_last_step_again_and_refuses_
     );
     let reply = order(&mut host, NEW, CONTROL, &Control::Withdraw(1).to_string());
     assert!(matches!(reply, Some(Reply::Failed(_))), "{reply:?}");
+}
+
+fn change_by_hand(host: &mut Host, change: Change) {
+    host.manager.push(Input::Change { id: 1, change });
+}
+
+/// The query may come from a thief, and gossip would encrypt it with the new key.
+#[test]
+fn a_queued_key_query_is_no_longer_gossiped_once_the_operator_has_replaced_the_key() {
+    for is_replaced in [false, true] {
+        let mut cluster = Cluster::new();
+        query(&mut cluster.a, KeyOp::Install, OTHER, None);
+        if is_replaced {
+            change_by_hand(&mut cluster.a, Change::Replace(key(NEW)));
+        }
+        cluster.run(1000);
+        assert_eq!(cluster.b.keys().contains(&OTHER), !is_replaced);
+    }
+}
+
+#[test]
+fn key_queries_are_not_gossiped_from_a_manual_installation_until_its_withdrawal() {
+    let mut cluster = Cluster::new();
+    let withdrawal = Change::Withdraw(key(NEW).fingerprint().to_string());
+    for (change, is_gossiped) in [(Change::Install(key(NEW)), false), (withdrawal, true)] {
+        change_by_hand(&mut cluster.a, change);
+        cluster.run(10);
+        query(&mut cluster.a, KeyOp::Install, OTHER, None);
+        cluster.run(1000);
+        assert_eq!(cluster.b.keys().contains(&OTHER), is_gossiped);
+    }
+}
+
+#[test]
+fn no_key_changes_and_no_rotation_starts_while_the_node_accepts_plaintext() {
+    let mut cluster = Cluster::new();
+    // This change has begun before, and must not end the state.
+    cluster.a.disk = Disk::Hangs;
+    change_by_hand(&mut cluster.a, Change::Replace(key(NEW)));
+    cluster.run(10);
+    cluster.a.node.set_holding(cluster.a.now, Holding::Unencrypted);
+    cluster.a.disk = Disk::Works;
+    cluster.run(10);
+
+    change_by_hand(&mut cluster.a, Change::Replace(key(OTHER)));
+    cluster.start(ordinary(), 10);
+    assert_eq!(cluster.a.keys(), [NEW]);
+    assert_eq!(
+        cluster.stop().cause,
+        Cause::Invalid(keyring::UNENCRYPTED.to_owned())
+    );
+}
+
+#[test]
+fn only_a_saved_change_stops_a_rotation_and_clears_the_warning_about_a_missed_switch() {
+    for (disk, is_saved) in [(Disk::Fails, false), (Disk::Works, true)] {
+        let mut cluster = Cluster::new();
+        cluster.start(ordinary(), 10);
+        cluster.a.node.set_missed_switch(Some(MissedSwitch {
+            member: ([10, 0, 0, 2], 7946).into(),
+            key: key(NEW).fingerprint(),
+            is_held: false,
+        }));
+        cluster.a.disk = disk;
+        change_by_hand(&mut cluster.a, Change::Replace(key(NEW)));
+        cluster.run(100);
+        assert_eq!(matches!(cluster.last(), Progress::Stopped(_)), is_saved);
+        assert_eq!(cluster.a.node.missed_switch().is_none(), is_saved);
+    }
+}
+
+#[test]
+fn a_rotation_without_a_lease_stops_when_another_leader_changes_the_keyring() {
+    let mut cluster = Cluster::new();
+    cluster.start(Plan::Stepwise { key: key(NEW) }, 10);
+    start_exclusive_on_b(&mut cluster);
+    cluster.run(300);
+    assert_eq!(cluster.stop().cause, Cause::Superseded);
+}
+
+#[test]
+fn a_withdrawal_stops_when_the_rotation_of_its_key_renews_its_lease() {
+    let mut cluster = Cluster::new();
+    start_exclusive_on_b(&mut cluster);
+    cluster.run(300);
+    // "b" seems to have restarted, which ends its lease on "a". The others do not hear of the withdrawal.
+    cluster.a.hear_alive("b", 1, 2);
+    cluster.b.is_silent = true;
+    cluster.c.is_silent = true;
+    let plan = Plan::Withdrawal {
+        fingerprint: key(OTHER).fingerprint().to_string(),
+        is_forced: false,
+    };
+    cluster.start(plan, 30);
+    cluster.run(5500);
+    assert_eq!(cluster.stop().cause, Cause::Superseded);
+}
+
+#[test]
+fn a_cancelled_exclusive_rotation_releases_its_leases_at_once() {
+    let mut cluster = Cluster::new();
+    cluster.start(exclusive(NEW), 10);
+    cluster.command(Command::Cancel, 100);
+    assert_eq!(cluster.stop().cause, Cause::Cancelled);
+    assert_eq!(cluster.hosts().map(holder), [None, None, None]);
+}
+
+#[test]
+fn a_key_list_is_answered_during_a_rotation_and_names_no_primary_while_a_key_is_held_back() {
+    let old = key(OLD).to_text();
+    for (plan, primary) in [(ordinary(), old.as_str()), (exclusive(NEW), "")] {
+        let mut cluster = Cluster::new();
+        cluster.start(plan, 10);
+        cluster.b.with(|manager, cx| {
+            let no_key = KeyBytes::default();
+            manager
+                .follower
+                .handle_query(cx, Source::Own(1), KeyOp::List, no_key, None);
+        });
+        let (_, answer) = cluster.b.shared.own_answers.pop_front().unwrap();
+        let Ok(SerfMessage::KeyResponse(response)) = SerfMessage::decode(&answer) else {
+            panic!("no key response");
+        };
+        assert!(response.result, "{}", response.message);
+        assert_eq!(
+            (response.keys, response.primary_key),
+            (vec![old.as_str()], primary)
+        );
+    }
+}
+
+/// Gossip repeats a plain query, so after a crash it could undo a later change. A rotation does not use gossip.
+#[test]
+fn only_the_answer_to_a_plain_key_query_waits_until_the_snapshot_has_recorded_the_query() {
+    for claim in [None, Some((1, Term::Open))] {
+        let mut host = Host::new("a", 0);
+        let config = NodeConfig {
+            records: true,
+            ..NodeConfig::new("a", host.node.address(), host.node.profile().clone(), 1)
+        };
+        host.node = Node::new(config, host.now).unwrap();
+        host.node.set_encrypted(true);
+        let is_answered_after_commit = |host: &mut Host, number| {
+            host.node
+                .handle(host.now, node::Input::Store(StoreNews::Stored(number)));
+            let effects = std::iter::from_fn(|| host.node.poll_effect());
+            effects
+                .filter(|effect| matches!(effect, Effect::Send { .. }))
+                .count()
+                > 0
+        };
+        assert!(!is_answered_after_commit(&mut host, 0));
+        assert!(!is_answered_after_commit(&mut host, 1));
+
+        query(&mut host, KeyOp::Install, NEW, claim);
+        assert!(save(&mut host, Input::Saved(Ok(()))));
+        assert_eq!(is_answered_after_commit(&mut host, 1), claim.is_some());
+        assert_eq!(is_answered_after_commit(&mut host, 9), claim.is_none());
+    }
+}
+
+#[test]
+fn a_locked_keyring_refuses_even_the_first_request_of_an_exclusive_rotation() {
+    let mut host = Host::new("a", 0);
+    host.ring.as_mut().unwrap().hold_by_hand(key(OTHER)).unwrap();
+    let refusal = [REFUSAL, LOCKED.as_bytes()].concat();
+    assert_eq!(request(&mut host, ext::Request::Challenge), Some(refusal));
+}
+
+/// Offers a sealed key for the current challenge. Returns the job that opens it.
+fn offer_sealed_key(host: &mut Host) -> JobId {
+    request(host, ext::Request::Challenge);
+    request(host, ext::Request::Key(b"sealed"));
+    match host.shared.outputs.pop_front() {
+        Some(Output::Job { id, .. }) => id,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_sealed_key_is_refused_after_a_new_challenge_but_not_after_a_plain_key_query() {
+    for has_new_challenge in [true, false] {
+        let mut host = Host::new("a", 0);
+        let id = offer_sealed_key(&mut host);
+        if has_new_challenge {
+            host.now += CHALLENGE_LIFETIME / 2;
+            request(&mut host, ext::Request::Challenge);
+        } else {
+            query(&mut host, KeyOp::Install, OTHER, None);
+            assert!(save(&mut host, Input::Saved(Ok(()))));
+        }
+        let result = Ok(KeyBytes(key(NEW).to_text().as_bytes().to_vec().into()));
+        host.with(|manager, cx| manager.handle_input(cx, Input::JobDone { id, result }));
+        assert_eq!(save(&mut host, Input::Saved(Ok(()))), !has_new_challenge);
+    }
+}
+
+#[test]
+fn no_refusal_has_the_length_of_a_challenge() {
+    let mut host = Host::new("a", 0);
+    for len in 0..2 * size_of::<Challenge>() {
+        let id = offer_sealed_key(&mut host);
+        let result = Err("x".repeat(len));
+        host.with(|manager, cx| manager.handle_input(cx, Input::JobDone { id, result }));
+        let (_, answer) = host.shared.own_answers.pop_front().unwrap();
+        assert!(
+            answer.starts_with(REFUSAL) && answer.len() != size_of::<Challenge>(),
+            "{len}"
+        );
+    }
 }

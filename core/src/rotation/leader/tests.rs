@@ -5,7 +5,8 @@ mod ordinary;
 
 use super::*;
 use crate::rotation::testing::*;
-use crate::rotation::{Input, Manager};
+use crate::rotation::{Change, Input, Manager};
+use crate::serf::MemberStatus;
 
 fn doubts(list: &[(&str, Doubt)]) -> Doubts {
     let named = list.iter().map(|(name, doubt)| (name.to_string(), doubt.clone()));
@@ -71,4 +72,80 @@ fn a_second_rotation_is_refused_if_the_first_has_stopped_before_it_is_cancelled(
 fn start_second(cluster: &mut Cluster) {
     let (id, plan, timeout) = (id(2), ordinary(), Duration::from_secs(10));
     cluster.a.manager.push(Input::Start { id, plan, timeout });
+}
+
+/// Runs the cluster in its smallest time steps until a condition holds, for at most 10 s.
+#[track_caller]
+fn run_until(cluster: &mut Cluster, holds: impl Fn(&Cluster) -> bool) {
+    for _ in 0..1000 {
+        if holds(cluster) {
+            return;
+        }
+        cluster.run(10);
+    }
+    panic!("the condition never holds: {:?}", cluster.a.progress);
+}
+
+fn replace_leaders_key(cluster: &mut Cluster) {
+    let change = Change::Replace(key(OTHER));
+    cluster.a.manager.push(Input::Change { id: 1, change });
+}
+
+#[test]
+fn the_requests_for_a_large_cluster_follow_in_quick_passes() {
+    let mut host = Host::new("a", 0);
+    (1..200).for_each(|place| host.hear_alive(&format!("n{place}"), place, 1));
+    host.manager.push(Input::Start {
+        id: id(1),
+        plan: ordinary(),
+        timeout: Duration::from_secs(10),
+    });
+    for _ in 0..5 {
+        host.with(Manager::work);
+        host.now += PASS_INTERVAL;
+    }
+    assert_eq!(host.manager.leader.unwrap().tickets.len(), 199);
+}
+
+/// The operator of the second rotation has not seen why the first one has stopped.
+#[test]
+fn a_waiting_rotation_is_refused_if_the_first_one_is_superseded() {
+    let mut cluster = Cluster::new();
+    cluster.start(ordinary(), 10);
+    start_second(&mut cluster);
+    replace_leaders_key(&mut cluster);
+    cluster.run(100);
+    assert_eq!(cluster.stop().cause, Cause::Rival("a".to_owned()));
+}
+
+#[test]
+fn a_third_rotation_is_refused_and_does_not_displace_the_waiting_one() {
+    let mut cluster = Cluster::new();
+    cluster.start(ordinary(), 10);
+    start_second(&mut cluster);
+    cluster.a.manager.push(Input::Start {
+        id: id(3),
+        plan: ordinary(),
+        timeout: Duration::from_secs(10),
+    });
+    cluster.a.manager.push(Input::Command {
+        id: id(3),
+        command: Command::Cancel,
+    });
+    cluster.command(Command::Cancel, 1000);
+    let refusal = Progress::Stopped(Stop::at_start(Cause::Rival("a".to_owned())));
+    let reports = cluster.a.progress.iter().filter(|(of, _)| *of == id(3));
+    assert!(reports.eq([&(id(3), refusal)]));
+    assert!(matches!(cluster.a.progress.last(), Some((of, Progress::Surveyed(_))) if *of == id(2)));
+}
+
+/// A member that has restarted from a snapshot of Serf refuses queries with an earlier time.
+#[test]
+fn only_a_rotation_that_reaches_all_members_advances_the_query_clock() {
+    for (plan, advances) in [(ordinary(), true), (exclusive(NEW), false)] {
+        let mut cluster = Cluster::new();
+        let before = cluster.a.node.marks().query;
+        cluster.start(plan, 10);
+        assert_eq!(cluster.a.node.marks().query > before, advances);
+    }
 }

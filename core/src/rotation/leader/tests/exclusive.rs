@@ -221,3 +221,150 @@ fn only_a_forced_withdrawal_goes_on_without_a_failed_member() {
         assert_eq!(cluster.a.keys() == [OLD], is_forced);
     }
 }
+
+#[test]
+fn a_note_beyond_the_size_limit_stops_the_rotation() {
+    let mut cluster = switched();
+    cluster.command(Command::Store(vec!["x".repeat(NOTE_MAX)]), 300);
+    assert_eq!(*cluster.last(), Progress::Switched);
+    assert_eq!(cluster.b.requests, ["order"]);
+    cluster.command(Command::Store(vec![String::new(), "x".repeat(NOTE_MAX + 1)]), 300);
+    assert!(matches!(cluster.stop().cause, Cause::Invalid(_)));
+}
+
+#[test]
+fn a_host_that_gets_a_lost_key_again_still_has_to_switch_to_it() {
+    let mut cluster = Cluster::new();
+    cluster.c.disk = Disk::Hangs;
+    cluster.start(exclusive(NEW), 10);
+    cluster.b.set_ring(ring(&[OLD]));
+    cluster.c.disk = Disk::Works;
+    cluster.run(1000);
+    assert_eq!(*cluster.last(), Progress::Switched);
+    assert_eq!(cluster.b.keys(), [NEW, OLD]);
+}
+
+#[test]
+fn a_leader_stops_and_names_the_hosts_that_another_rotation_has_taken_over() {
+    let mut cluster = switched();
+    // "a" seems to have restarted, which ends its leases.
+    cluster.b.hear_alive("a", 0, 2);
+    cluster.c.hear_alive("a", 0, 2);
+    let plan = Plan::Exclusive {
+        key: key(OTHER),
+        hosts: ["b".to_owned()].into(),
+    };
+    cluster.c.manager.push(Input::Start {
+        id: id(2),
+        plan,
+        timeout: Duration::from_secs(10),
+    });
+    cluster.run(6000);
+    let stop = cluster.stop();
+    assert_eq!(stop.cause, Cause::Rival("c".to_owned()));
+    assert_eq!(stop.doubts.get("b"), Some(&Doubt::Busy("c".to_owned())));
+}
+
+#[test]
+fn a_stepwise_rotation_waits_a_minute_for_its_first_step_whatever_its_timeout() {
+    let mut cluster = stepwise();
+    cluster.run(59_000);
+    assert_eq!(cluster.a.progress, []);
+    cluster.run(2000);
+    assert_eq!(cluster.stop().cause, Cause::Cancelled);
+}
+
+#[test]
+fn a_step_reports_only_its_own_hosts_and_the_end_counts_those_of_all_steps() {
+    let mut cluster = stepwise();
+    step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
+    cluster.b.is_silent = true;
+    let missing = doubts(&[("b", Doubt::Silent), ("typo", Doubt::Absent(None))]);
+    assert_eq!(
+        step(&mut cluster, Step::Use, &["b", "typo"], 3500),
+        [Progress::Stepped(missing)]
+    );
+    assert_eq!(
+        step(&mut cluster, Step::Use, &["a"], 300),
+        [Progress::Stepped(Doubts::new())]
+    );
+    let reports = step(&mut cluster, Step::Remove, &["a"], 2000);
+    assert!(
+        matches!(reports[..], [_, Progress::Done { members: 4, .. }]),
+        "{reports:?}"
+    );
+}
+
+#[test]
+fn a_step_that_has_timed_out_is_not_taken_later() {
+    let mut cluster = stepwise();
+    // The leader installs first, so its slow disk delays the request to "b" until just before the timeout.
+    cluster.a.disk = Disk::Hangs;
+    cluster.b.is_silent = true;
+    step(&mut cluster, Step::Install, &["a", "b"], 2900);
+    cluster.a.disk = Disk::Works;
+    run_until(&mut cluster, |cluster| !cluster.a.progress.is_empty());
+    cluster.b.is_silent = false;
+    cluster.run(3000);
+    assert_eq!(cluster.b.requests, [""; 0]);
+}
+
+#[test]
+fn a_withdrawal_stops_at_a_host_that_keeps_the_key() {
+    let mut locked = ring(&[OLD]);
+    locked.hold_by_hand(key(NEW)).unwrap();
+    for (keys, reason) in [
+        (locked, "installed manually"),
+        (ring(&[NEW]), "has completed that rotation"),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.b.set_ring(keys);
+        withdraw(&mut cluster);
+        let stop = cluster.stop();
+        assert!(stop.doubts["b"].to_string().contains(reason), "{stop:?}");
+        assert_eq!(cluster.a.keys(), [OLD, NEW]);
+    }
+}
+
+#[test]
+fn a_withdrawal_does_not_wait_for_a_member_that_has_just_left() {
+    let mut cluster = Cluster::new();
+    cluster.a.hear_dead("b", "b");
+    withdraw(&mut cluster);
+    assert!(matches!(cluster.last(), Progress::Done { members: 2, .. }));
+}
+
+#[test]
+fn a_forced_withdrawal_includes_a_leader_that_has_begun_to_leave() {
+    let mut cluster = Cluster::new();
+    cluster.a.set_ring(holding(NEW));
+    let leave = crate::node::Input::Command {
+        id: crate::node::CommandId(1),
+        command: crate::serf::Command::Leave,
+    };
+    cluster.a.node.handle(cluster.a.now, leave);
+    let plan = Plan::Withdrawal {
+        fingerprint: key(NEW).fingerprint().to_string(),
+        is_forced: true,
+    };
+    cluster.start(plan, 10);
+    assert_eq!(cluster.a.keys(), [OLD]);
+}
+
+#[test]
+fn a_key_change_while_the_leases_are_released_does_not_turn_a_success_into_a_failure() {
+    let mut cluster = Cluster::new();
+    cluster.a.disk = Disk::Hangs;
+    withdraw(&mut cluster);
+    cluster.b.is_silent = true;
+    cluster.a.disk = Disk::Works;
+    cluster.run(300);
+    assert_eq!(*cluster.last(), Progress::Began(Stage::Withdraw));
+    replace_leaders_key(&mut cluster);
+    cluster.run(10);
+    assert!(
+        matches!(cluster.last(), Progress::Done { .. }),
+        "{:?}",
+        cluster.last()
+    );
+}

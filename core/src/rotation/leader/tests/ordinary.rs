@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::node::{self, CommandId};
-use crate::serf::{self, MemberStatus};
+use crate::serf::{self, QueryUpdateKind};
 
 /// A rotation with this timeout in seconds that has finished its survey.
 fn surveyed(seconds: u64) -> Cluster {
@@ -360,4 +360,311 @@ fn a_leader_that_has_begun_to_leave_does_not_wait_for_itself() {
         .handle(leader.now, node::Input::Command { id, command });
     cluster.command(Command::Finish, 1000);
     cluster.assert_done();
+}
+
+fn reports(cluster: &Cluster) -> Vec<Progress> {
+    cluster
+        .a
+        .progress
+        .iter()
+        .map(|(_, progress)| progress.clone())
+        .collect()
+}
+
+fn last_request_is(host: &Host, request: &str) -> bool {
+    host.requests.last().is_some_and(|last| last == request)
+}
+
+#[test]
+fn each_stage_is_reported_once_and_commands_out_of_turn_are_ignored() {
+    let mut cluster = surveyed(10);
+    cluster.a.progress.clear();
+    cluster.command(Command::Finish, 300);
+    cluster.command(switch(&[OLD]), 0);
+    cluster.command(Command::Finish, 1000);
+    let other_switch = Command::Switch {
+        new: key(OTHER),
+        old: Vec::new(),
+        fallback: None,
+    };
+    cluster.command(other_switch, 300);
+    let expected = [
+        Progress::Began(Stage::Install),
+        Progress::Began(Stage::Use),
+        Progress::Switched,
+    ];
+    assert_eq!(reports(&cluster), expected);
+    assert_eq!(cluster.b.keys(), [NEW, OLD]);
+    cluster.command(Command::Finish, 1000);
+    cluster.assert_done();
+}
+
+#[test]
+fn a_survey_reports_the_remarks_of_members_but_not_their_status() {
+    let mut cluster = Cluster::new();
+    cluster.b.edit_response = |response| response.message = "truncated key list";
+    cluster.start(ordinary(), 10);
+    let Progress::Surveyed(report) = cluster.last() else {
+        panic!("{:?}", cluster.last());
+    };
+    assert_eq!(
+        report.messages,
+        [("b".to_owned(), "truncated key list".to_owned())].into()
+    );
+}
+
+#[test]
+fn a_failure_without_a_message_counts_as_a_refusal() {
+    let mut cluster = Cluster::new();
+    cluster.b.edit_response = |response| {
+        response.result = false;
+        response.message = "";
+    };
+    cluster.start(ordinary(), 10);
+    assert_eq!(
+        cluster.stop().doubts,
+        doubts(&[("b", Doubt::Refused("refused".to_owned()))])
+    );
+}
+
+#[test]
+fn neither_an_ack_nor_the_response_of_another_member_counts_as_an_answer() {
+    let mut cluster = Cluster::new();
+    cluster.b.is_silent = true;
+    cluster.start(ordinary(), 10);
+    cluster.a.with(|manager, cx| {
+        let leader = manager.leader.as_mut().unwrap();
+        let Some(&Ticket::Query(query)) = leader.tickets.keys().next() else {
+            panic!("no request is open");
+        };
+        let forged = QueryUpdateKind::Response {
+            from: "c".to_owned(),
+            payload: leader.peers["c"].listing.0.to_vec(),
+        };
+        leader.handle_update(cx, query, forged);
+        leader.handle_update(cx, query, QueryUpdateKind::Ack { from: "b".to_owned() });
+    });
+    cluster.run(3000);
+    assert_eq!(
+        *cluster.last(),
+        Progress::Waiting(doubts(&[("b", Doubt::Silent)]))
+    );
+}
+
+#[test]
+fn a_missing_member_is_reported_in_each_stage_but_not_at_once() {
+    let mut cluster = Cluster::new();
+    cluster.a.hear_dead("b", "c");
+    cluster.start(ordinary(), 10);
+    assert_eq!(reports(&cluster), [Progress::Began(Stage::Survey)]);
+    cluster.run(500);
+    let waiting = Progress::Waiting(doubts(&[("b", Doubt::Absent(Some(MemberStatus::Failed)))]));
+    assert_eq!(*cluster.last(), waiting);
+
+    cluster.a.hear_alive("b", 1, 2);
+    cluster.run(300);
+    cluster.command(switch(&[OLD]), 10);
+    cluster.a.hear_dead("b", "c");
+    cluster.run(1000);
+    assert_eq!(*cluster.last(), waiting);
+}
+
+#[test]
+fn a_cancelled_rotation_names_failed_members_but_none_that_has_merely_not_answered_yet() {
+    let mut cluster = Cluster::new();
+    cluster.b.is_silent = true;
+    cluster.a.hear_dead("c", "b");
+    cluster.start(ordinary(), 10);
+    cluster.command(Command::Cancel, 1500);
+    let expected = Stop {
+        cause: Cause::Cancelled,
+        stage: Some(Stage::Survey),
+        doubts: doubts(&[("c", Doubt::Absent(Some(MemberStatus::Failed)))]),
+        members: 2,
+        holders: 0,
+        primary: Primary::Unchanged,
+    };
+    assert_eq!(*cluster.stop(), expected);
+}
+
+#[test]
+fn a_late_cancellation_does_not_hide_why_a_rotation_has_stopped() {
+    let mut cluster = Cluster::new();
+    cluster.b.is_silent = true;
+    cluster.start(ordinary(), 1);
+    cluster.run(1000);
+    cluster.command(Command::Cancel, 2000);
+    assert_eq!(cluster.stop().cause, Cause::Timeout);
+}
+
+#[test]
+fn each_step_has_the_whole_timeout() {
+    let mut cluster = surveyed(3);
+    cluster.b.disk = Disk::Hangs;
+    cluster.command(switch(&[OLD]), 2000);
+    cluster.b.disk = Disk::Works;
+    cluster.c.disk = Disk::Hangs;
+    cluster.run(2000);
+    cluster.c.disk = Disk::Works;
+    cluster.run(300);
+    assert_eq!(*cluster.last(), Progress::Switched);
+}
+
+#[test]
+fn a_member_that_keeps_vanishing_at_the_switch_does_not_extend_the_timeout() {
+    let mut cluster = installed(switch(&[OLD]), 20);
+    cluster.b.is_silent = true;
+    cluster.run(15_000);
+    cluster.b.is_silent = false;
+    cluster.b.requests.clear();
+    run_until(&mut cluster, |cluster| last_request_is(&cluster.b, "install"));
+    cluster.b.is_silent = true;
+    cluster.run(12_000);
+    assert_eq!(cluster.stop().cause, Cause::Timeout);
+}
+
+#[test]
+fn after_a_return_to_the_old_key_only_the_missing_member_starts_again() {
+    for disk in [Disk::Works, Disk::Fails] {
+        let mut cluster = installed(switch(&[OLD]), 20);
+        cluster.b.is_silent = true;
+        cluster.run(100);
+        cluster.c.disk = disk;
+        cluster.run(3500);
+        cluster.c.disk = Disk::Works;
+        cluster.b.is_silent = false;
+        cluster.run(1200);
+        assert_eq!(*cluster.last(), Progress::Switched);
+        assert_eq!(
+            cluster.b.requests,
+            ["list", "install", "list", "install", "use", "list"]
+        );
+        assert_eq!(
+            cluster.c.requests,
+            ["list", "install", "use", "use", "use", "list"],
+            "{disk:?}"
+        );
+    }
+}
+
+#[test]
+fn a_timeout_undoes_the_switch_only_where_it_was_ordered_and_then_releases_the_members() {
+    let mut cluster = Cluster::new();
+    cluster.a.set_ring(ring(&[OTHER, OLD]));
+    cluster.start(ordinary(), 1);
+    cluster.command(switch(&[OLD, OTHER]), 20);
+    cluster.b.is_silent = true;
+    cluster.run(6000);
+    assert_eq!(cluster.stop().primary, Primary::Restored);
+    assert_eq!(cluster.a.keys(), [OTHER, OLD, NEW]);
+    assert_eq!(cluster.c.requests, ["list", "install", "use", "use", "last list"]);
+}
+
+#[test]
+fn no_member_removes_the_old_key_before_a_restarted_one_has_proved_the_new_key_again() {
+    let mut cluster = switched(&[OLD], 10);
+    cluster.b.is_silent = true;
+    cluster.c.is_silent = true;
+    cluster.command(Command::Finish, 1000);
+    cluster.a.hear_dead("b", "other");
+    cluster.a.hear_dead("c", "other");
+    cluster.run(300);
+
+    cluster.b.requests.clear();
+    cluster.b.is_silent = false;
+    cluster.c.is_silent = false;
+    cluster.a.hear_alive("b", 1, 2);
+    cluster.a.hear_alive("c", 2, 2);
+    run_until(&mut cluster, |cluster| last_request_is(&cluster.b, "use"));
+    cluster.b.is_silent = true;
+    cluster.run(12_000);
+    assert_eq!(cluster.c.keys(), [NEW, OLD]);
+    assert_eq!(
+        cluster.stop().primary,
+        Primary::New,
+        "a removal may have arrived earlier"
+    );
+}
+
+#[test]
+fn a_member_that_has_confirmed_the_last_step_is_not_reported_as_missing() {
+    let mut cluster = switched(&[OLD], 20);
+    cluster.b.is_silent = true;
+    cluster.command(Command::Finish, 1000);
+    cluster.a.hear_dead("c", "b");
+    cluster.run(4000);
+    assert_eq!(
+        *cluster.last(),
+        Progress::Waiting(doubts(&[("b", Doubt::Silent)]))
+    );
+}
+
+#[test]
+fn an_exclusive_rotation_cannot_take_over_once_all_members_use_the_new_key() {
+    let mut cluster = switched(&[OLD], 10);
+    cluster.b.manager.push(Input::Start {
+        id: id(2),
+        plan: exclusive(OTHER),
+        timeout: Duration::from_secs(1),
+    });
+    cluster.run(2000);
+    cluster.command(Command::Finish, 1000);
+    cluster.assert_done();
+}
+
+#[test]
+fn a_member_that_restarts_just_before_its_next_request_starts_again() {
+    let mut cluster = surveyed(10);
+    cluster.a.disk = Disk::Hangs;
+    cluster.command(switch(&[OLD]), 100);
+    cluster.a.hear_alive("b", 1, 2);
+    cluster.a.disk = Disk::Works;
+    cluster.run(500);
+    assert_eq!(
+        cluster.b.requests,
+        ["list", "install", "list", "install", "use", "list"]
+    );
+}
+
+#[test]
+fn a_restart_that_only_the_members_answer_reveals_makes_it_start_again() {
+    let mut cluster = switched(&[OLD], 10);
+    cluster.b.manager = Manager::default();
+    cluster.b.requests.clear();
+    cluster.run(6000);
+    assert_eq!(cluster.b.requests, ["list", "list", "install", "use", "list"]);
+}
+
+#[test]
+fn an_answer_from_before_a_members_failure_confirms_no_other_step() {
+    let mut cluster = surveyed(10);
+    cluster.b.disk = Disk::Hangs;
+    cluster.command(switch(&[OLD]), 100);
+    cluster.a.hear_dead("b", "c");
+    cluster.run(300);
+    cluster.a.hear_alive("b", 1, 2);
+    cluster.b.requests.clear();
+    cluster.b.disk = Disk::Works;
+    cluster.run(600);
+    assert_eq!(cluster.b.requests, ["list", "install", "use", "list"]);
+}
+
+#[test]
+fn a_foreign_key_that_appears_after_the_verification_does_not_stop_the_rotation() {
+    let mut cluster = switched(&[OLD], 10);
+    cluster.b.set_ring(ring(&[NEW, OLD, OTHER]));
+    cluster.run(6000);
+    assert_eq!(*cluster.last(), Progress::Switched);
+}
+
+#[test]
+fn a_skipped_member_that_fails_is_dropped_together_with_its_open_request() {
+    let mut cluster = Cluster::new();
+    cluster.b.is_silent = true;
+    let skip = ["b".to_owned()].into();
+    cluster.start(Plan::Ordinary { skip }, 10);
+    cluster.a.hear_dead("b", "c");
+    cluster.run(300);
+    assert!(matches!(cluster.last(), Progress::Surveyed(report) if report.nodes == 2));
+    assert!(cluster.a.manager.leader.unwrap().tickets.is_empty());
 }
