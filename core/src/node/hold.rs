@@ -761,4 +761,44 @@ mod tests {
         assert_eq!(scene.settle(1), ["done 1"]);
         assert_eq!(scene.commit, Commit::default());
     }
+
+    #[test]
+    fn a_member_clock_that_this_node_has_broadcast_is_committed_at_once() {
+        let mut scene = joined();
+        let marks = Marks {
+            member: 1,
+            ..Marks::default()
+        };
+        scene.hold.observe(scene.now, marks, marks, scene.live);
+        assert!(matches!(scene.hold.poll_commit(), Some(Effect::Commit(commit)) if commit.marks == marks));
+    }
+
+    #[test]
+    fn output_bypasses_a_slow_disk_until_it_has_stored_everything_from_before_the_timeout() {
+        let mut scene = joined();
+        scene.say("one");
+        scene.step(vec![forget("deferred")]);
+        assert_eq!(scene.pass_time(250), ["one", "record"]);
+        scene.handle_store(StoreNews::Stored(2));
+        assert_eq!(scene.say("two"), ["two"]);
+        scene.step(vec![forget("deferred")]);
+        assert_eq!(scene.settle(1), ["done 1", "record"]);
+    }
+
+    #[test]
+    fn a_store_that_starts_again_releases_all_output_and_gets_a_commit_even_without_records() {
+        let mut scene = joined();
+        scene.say("one");
+        assert_eq!(scene.handle_store(StoreNews::WantsEverything), ["one"]);
+        assert_eq!(scene.commit.number, 3);
+    }
+
+    #[test]
+    fn neither_a_failed_store_nor_a_missing_one_counts_as_durable() {
+        let mut scene = joined();
+        scene.handle_store(StoreNews::Fails);
+        assert_eq!(scene.step(vec![Effect::Record(Record::Query((1, 1)))]), NOTHING);
+        assert!(!scene.hold.vouches());
+        assert!(!Hold::new(false, Marks::default(), Time::ZERO).vouches());
+    }
 }

@@ -109,8 +109,8 @@ mod tests {
         let sites = sites(&[
             ("a", "east", Alive, 1),
             ("b", "west", Alive, 80),
-            ("c", "west", Alive, 90),
-            ("d", "west", Alive, 900),
+            ("c", "west", Alive, 900),
+            ("d", "west", Alive, 90),
             ("e", "west", Failed, 0),
             ("f", "west", Left, 0),
             ("g", "", Alive, 5),

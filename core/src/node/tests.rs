@@ -8,6 +8,8 @@ use crate::serf::{Answer, Command, MemberStatus, QueryParams};
 use crate::swim::members::Facts;
 use crate::swim::profile::Profile;
 use crate::wire::guest::{GuestMessage, Visit, Welcome};
+use crate::wire::message::Dead;
+use crate::wire::{FLAG_ACK, QueryResponse, SerfMessage};
 
 fn config() -> NodeConfig {
     let bound = ([10, 0, 0, 1], 7946).into();
@@ -259,4 +261,288 @@ fn a_guest_exchanges_states_when_a_connection_to_its_gateway_is_open() {
     assert_eq!(exchanges(&mut node), 0);
     node.handle(now, carrier(true));
     assert_eq!(exchanges(&mut node), 1);
+}
+
+fn peer_address(number: u8) -> SocketAddr {
+    ([10, 0, 1, number], 7946).into()
+}
+
+/// A node that knows the members "p1", "p2" and so on. They never answer.
+fn with_peers(config: NodeConfig, count: u8) -> Node {
+    let peer = |number| {
+        let config = NodeConfig::new(
+            &format!("p{number}"),
+            peer_address(number),
+            config.profile.clone(),
+            1,
+        );
+        Node::new(config, Time::ZERO).unwrap()
+    };
+    let peers: Vec<Node> = (1..=count).map(peer).collect();
+    let mut node = Node::new(config, Time::ZERO).unwrap();
+    node.acquaint(Time::ZERO, &Company::of(peers.iter().chain([&node])));
+    while node.poll_effect().is_some() {}
+    node
+}
+
+fn submit(node: &mut Node, now: Time, id: u64, command: Command) {
+    let id = CommandId(id);
+    node.handle(now, Input::Command { id, command });
+}
+
+/// Submits a command at the start. Returns how long its answer has taken, and the answer.
+fn run_command(node: &mut Node, command: Command) -> (Duration, Answer) {
+    submit(node, Time::ZERO, 1, command);
+    let (at, answer) = answered(node, Time::ZERO, CommandId(1));
+    (at.since(Time::ZERO), answer)
+}
+
+fn receive(node: &mut Node, from: SocketAddr, message: Message<'_>) {
+    let messages = &[message];
+    node.handle(
+        Time::ZERO,
+        Input::Datagram {
+            from,
+            len: 100,
+            messages,
+        },
+    );
+}
+
+fn declare_failed(node: &mut Node, name: &str) {
+    let dead = Dead {
+        incarnation: 1,
+        node: name,
+        from: "other",
+    };
+    receive(node, peer_address(9), Message::Dead(dead));
+}
+
+fn set_role() -> Command {
+    Command::SetTags(Tags::from([("role".to_owned(), "db".to_owned())]))
+}
+
+fn user_event() -> Command {
+    Command::UserEvent {
+        name: "deploy".to_owned(),
+        payload: vec![0; 400],
+        coalesce: false,
+    }
+}
+
+fn install_key() -> Command {
+    Command::Keys {
+        op: crate::serf::keyring::KeyOp::Install,
+        key: crate::serf::keyring::KeyBytes(vec![7; 16].into()),
+    }
+}
+
+#[test]
+fn a_label_that_leaves_no_room_in_a_datagram_is_refused() {
+    let config = NodeConfig {
+        label_overhead: 1000,
+        ..config()
+    };
+    assert!(
+        Node::new(config, Time::ZERO)
+            .unwrap_err()
+            .contains("too little room after the label")
+    );
+}
+
+#[test]
+fn queries_need_protocol_version_4() {
+    for (protocol, is_supported) in [(3, false), (4, true)] {
+        let mut node = with_peers(NodeConfig { protocol, ..config() }, 0);
+        let params = QueryParams {
+            name: "q".to_owned(),
+            ..QueryParams::default()
+        };
+        let (_, answer) = run_command(&mut node, Command::Query(params));
+        assert_eq!(
+            answer != Answer::Failed("Feature not supported".to_owned()),
+            is_supported
+        );
+    }
+}
+
+#[test]
+fn a_tag_update_waits_for_its_broadcast_only_if_there_is_a_change_and_a_member_to_tell() {
+    for (peers, command, waits) in [
+        (8, set_role(), true),
+        (8, Command::SetTags(Tags::new()), false),
+        (0, set_role(), false),
+    ] {
+        let (time, answer) = run_command(&mut with_peers(config(), peers), command);
+        assert_eq!((answer, !time.is_zero()), (Answer::Done, waits), "{peers}");
+    }
+}
+
+#[test]
+fn the_end_of_one_broadcast_does_not_answer_the_command_of_another() {
+    let (first_takes, _) = run_command(&mut with_peers(config(), 8), set_role());
+    let mut node = with_peers(config(), 8);
+    submit(&mut node, Time::ZERO, 1, set_role());
+    let mut now = Time::ZERO;
+    while let Some(due) = node.next_deadline().filter(|due| *due < Time::ZERO + first_takes) {
+        now = due;
+        node.handle(now, Input::Tick);
+    }
+    // This update replaces the first in the queue, which ends the first broadcast.
+    submit(&mut node, now, 2, Command::SetTags(Tags::new()));
+    assert!(answered(&mut node, now, CommandId(2)).0 > now);
+}
+
+#[test]
+fn a_broadcast_timeout_fails_a_tag_update_but_only_delays_a_leave() {
+    let timeout = Duration::from_millis(1);
+    let mut config = config();
+    config.profile.serf.broadcast_timeout = timeout;
+    let spreading = config.profile.serf.leave_propagate_delay;
+    let failure = Answer::Failed("timeout waiting for update broadcast".to_owned());
+    assert_eq!(
+        run_command(&mut with_peers(config.clone(), 8), set_role()),
+        (timeout, failure)
+    );
+    assert_eq!(
+        run_command(&mut with_peers(config, 8), Command::Leave),
+        (2 * timeout + spreading, Answer::Done)
+    );
+}
+
+#[test]
+fn a_second_leave_ends_with_the_first_and_no_user_event_follows() {
+    let mut node = with_peers(config(), 8);
+    let (first_takes, _) = run_command(&mut with_peers(config(), 8), Command::Leave);
+    submit(&mut node, Time::ZERO, 2, Command::Leave);
+    assert_eq!(
+        run_command(&mut node, Command::Leave),
+        (first_takes, Answer::Done)
+    );
+    let end = Time::ZERO + first_takes;
+    submit(&mut node, end, 3, user_event());
+    assert!(matches!(
+        answered(&mut node, end, CommandId(3)).1,
+        Answer::Failed(_)
+    ));
+}
+
+#[test]
+fn a_leave_stops_waiting_for_its_broadcasts_when_the_last_peer_fails() {
+    let mut node = with_peers(config(), 1);
+    submit(&mut node, Time::ZERO, 1, Command::Leave);
+    declare_failed(&mut node, "p1");
+    let (at, _) = answered(&mut node, Time::ZERO, CommandId(1));
+    assert_eq!(at.since(Time::ZERO), node.profile().serf.leave_propagate_delay);
+}
+
+#[test]
+fn a_flood_of_user_events_is_throttled_only_while_there_is_a_peer() {
+    let mut node = with_peers(config(), 1);
+    for id in 0..10_000 {
+        if node.takes_events() {
+            submit(&mut node, Time::ZERO, id, user_event());
+        }
+    }
+    assert!(!node.takes_events());
+    declare_failed(&mut node, "p1");
+    assert!(node.takes_events());
+}
+
+#[test]
+fn a_node_has_lost_its_cluster_once_half_of_the_members_have_failed_or_it_is_isolated() {
+    assert!(with_peers(config(), 0).has_lost_cluster());
+    let mut node = with_peers(config(), 3);
+    for (name, is_lost) in [("p1", false), ("p2", true)] {
+        declare_failed(&mut node, name);
+        assert_eq!(node.has_lost_cluster(), is_lost, "{name}");
+    }
+
+    let mut node = with_peers(config(), 30);
+    while !node.stats().isolated {
+        assert!(!node.has_lost_cluster());
+        node.handle(node.next_deadline().unwrap(), Input::Tick);
+    }
+    assert!(node.has_lost_cluster());
+}
+
+#[test]
+fn an_ack_counts_as_relayed_while_it_comes_from_the_address_of_another_member() {
+    let mut node = with_peers(config(), 2);
+    for (flags, from, is_relayed) in [
+        (0, 2, false),
+        (FLAG_ACK, 2, true),
+        (0, 1, true),
+        (FLAG_ACK, 1, false),
+        (FLAG_ACK, 9, false),
+    ] {
+        let response = QueryResponse {
+            flags,
+            from: "p1",
+            id: 1,
+            ltime: 1,
+            payload: &[],
+        };
+        let mut bytes = Vec::new();
+        SerfMessage::QueryResponse(response).encode(&mut bytes);
+        receive(&mut node, peer_address(from), Message::User(&bytes));
+        let relay = node.relayed_acks().get("p1").map(|relay| &**relay);
+        assert_eq!(relay, is_relayed.then_some("p2"), "{flags} {from}");
+    }
+}
+
+/// The datagrams that a node sends in its first second. Its store is always up to date.
+fn first_datagrams(node: &mut Node) -> Vec<Vec<u8>> {
+    let mut datagrams = Vec::new();
+    node.handle(Time::ZERO, Input::Store(StoreNews::Stored(u64::MAX)));
+    while let Some(due) = node
+        .next_deadline()
+        .filter(|due| due.since(Time::ZERO).as_secs() < 1)
+    {
+        node.handle(due, Input::Tick);
+        while let Some(effect) = node.poll_effect() {
+            if let Effect::Send { plain, .. } = effect {
+                datagrams.push(plain);
+            }
+        }
+    }
+    datagrams
+}
+
+#[test]
+fn a_node_that_holds_a_key_back_starts_no_key_change() {
+    for is_held in [false, true] {
+        let mut node = with_peers(
+            NodeConfig {
+                compress: false,
+                ..config()
+            },
+            2,
+        );
+        node.hold_key_back(is_held);
+        submit(&mut node, Time::ZERO, 1, install_key());
+        let has_key = |datagram: &Vec<u8>| datagram.windows(16).any(|bytes| bytes == [7; 16]);
+        assert_eq!(first_datagrams(&mut node).iter().any(has_key), !is_held);
+    }
+}
+
+#[test]
+fn dropping_key_messages_also_removes_those_that_wait_for_the_disk_but_no_user_event() {
+    for (command, stays) in [(install_key(), false), (user_event(), true)] {
+        let mut node = with_peers(
+            NodeConfig {
+                records: true,
+                ..config()
+            },
+            2,
+        );
+        submit(&mut node, Time::ZERO, 1, command);
+        while node.hold.waiting() == 0 {
+            node.handle(node.next_deadline().unwrap(), Input::Tick);
+            while node.poll_effect().is_some() {}
+        }
+        let before = node.hold.waiting();
+        node.drop_key_messages();
+        assert_eq!(node.hold.waiting() == before, stays);
+    }
 }
