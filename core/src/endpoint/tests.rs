@@ -1,16 +1,22 @@
+mod guests;
+mod network;
+mod pings;
+mod recovery;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use fyrd_keys::Keyring;
 
 use super::*;
-use crate::envelope::{Drawn, Mismatch, Sealed};
+use crate::envelope::{Assembly, Drawn, Mismatch, Received, Sealed, Unreadable};
 use crate::node::Effect;
 use crate::node::{Cause, GatewayLimits, NodeConfig};
 use crate::serf::{Answer, JoinTarget};
 use crate::swim::profile::Profile;
 use crate::wire::guest::{CARRIER as PREAMBLE, GuestMessage, Visit, put_source};
 use crate::wire::{Message, StreamMessage, decode_datagram};
+use network::Network;
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
@@ -163,6 +169,7 @@ fn without_a_nonce_a_join_fails_and_nothing_is_sent() {
 fn settings_hold_from_the_start() {
     let too_long = Endpoint::new(config(1).with_label([b'x'; 256]), Time::ZERO);
     assert_eq!(too_long.err(), Some(ConfigError::LabelTooLong(256)));
+    start(config(1).with_label([b'x'; 255]));
     let endpoint = start(gateway_config().with_inside_address(addr(7), "dc"));
     let members = endpoint.node().members();
     let tags: Vec<&str> = members[0].tags.keys().map(String::as_str).collect();
@@ -316,6 +323,7 @@ fn a_diagnostic_ping_goes_to_one_unicast_address_only() {
         "224.0.0.1:1",
         "[ff02::1]:1",
         "[::ffff:255.255.255.255]:1",
+        "10.0.0.2:0",
     ] {
         let started = endpoint.ping(at(0), &PingTarget::Address(to.parse().unwrap()));
         assert!(matches!(started, Err(PingError::NotUnicast(_))), "{to}");
@@ -337,4 +345,189 @@ fn a_diagnostic_ping_sends_three_small_and_three_full_size_datagrams() {
     }
     let full = sizes.iter().filter(|size| **size == 1400).count();
     assert_eq!((sizes.len(), full), (6, 3), "{sizes:?}");
+}
+
+/// Reads the whole message of a stream.
+fn assemble(mut assembly: Assembly<'_>, bytes: Vec<u8>) -> Result<Received, Unreadable> {
+    assembly.bytes = bytes;
+    assembly.advance().transpose().expect("the message is whole")
+}
+
+/// A host that sends no probes, so that it declares no member failed.
+fn config_without_probes(host: u8) -> Config {
+    let mut profile = Profile::builtin("lan").unwrap();
+    profile.probe_interval = Duration::ZERO;
+    Config::new(NodeConfig::new(&format!("n{host}"), addr(host), profile, 1)).with_keyring(ring(KEY))
+}
+
+/// Encrypts a datagram with these encoded messages.
+fn compound(parts: &[&[u8]]) -> Vec<u8> {
+    let mut plain = vec![7, parts.len() as u8];
+    plain.extend(parts.iter().flat_map(|part| (part.len() as u16).to_be_bytes()));
+    plain.extend(parts.concat());
+    envelope(KEY)
+        .close_datagram(nonce, &plain, false)
+        .unwrap()
+        .to_vec()
+}
+
+/// The message that host 2 is alive, encoded.
+fn alive_message() -> Vec<u8> {
+    let mut plain = Vec::new();
+    let alive = crate::wire::message::Alive {
+        incarnation: 1,
+        node: "n2",
+        addr: &[10, 0, 0, 2],
+        port: 7946,
+        meta: &[],
+        vsn: &[1, 5, 2, 2, 5, 5],
+        reached: true,
+    };
+    Message::Alive(alive).encode(&mut plain);
+    plain
+}
+
+#[test]
+fn an_empty_datagram_is_ignored_and_a_partly_malformed_one_is_handled_and_reported() {
+    let mut endpoint = start(config(1));
+    endpoint.handle_datagram(at(0), Link::Gossip, addr(2), &mut []);
+    assert!(outputs(&mut endpoint).is_empty());
+    assert_eq!(endpoint.counters(), Counters::default());
+
+    let mut packet = compound(&[&alive_message(), &[0, 0xc1]]);
+    endpoint.handle_datagram(at(0), Link::Gossip, addr(2), &mut packet);
+    let is_report = |output: &Output| {
+        matches!(
+            output,
+            Output::Rejected {
+                reason: Rejection::PartlyMalformed(_),
+                ..
+            }
+        )
+    };
+    assert!(outputs(&mut endpoint).iter().any(is_report));
+    assert_eq!(endpoint.node().known(), 2);
+}
+
+#[test]
+fn each_stream_gets_either_one_reply_or_one_close() {
+    let mut endpoint = start(config(1));
+    let messages = [
+        StreamMessage::User(b"\x63"),
+        StreamMessage::Ping(Default::default()),
+    ];
+    for (id, message) in (1..).zip(messages) {
+        let mut plain = Vec::new();
+        message.encode(&mut plain);
+        let bytes = envelope(KEY).close_request(nonce, plain).unwrap();
+        let request = assemble(endpoint.framing().request(), bytes);
+        endpoint.handle_stream(at(0), Link::Gossip, addr(9), StreamId(id), request);
+    }
+    let found = outputs(&mut endpoint);
+    assert!(
+        matches!(
+            found[..],
+            [Output::Reply { id: StreamId(2), .. }, Output::Close(StreamId(1))]
+        ),
+        "{found:?}"
+    );
+}
+
+/// The time of the last input is the only clock of the work that runs during a poll.
+#[test]
+fn every_input_advances_the_clock_of_the_key_management() {
+    use crate::rotation::{self, Plan, Progress, RotationId};
+
+    let inputs: [fn(&mut Endpoint, Time); 11] = [
+        |endpoint, now| endpoint.handle_keys(now, rotation::Input::Unsaved),
+        |endpoint, now| endpoint.flush_early_events(now),
+        |endpoint, now| endpoint.finish_query(now, (1, 1)),
+        |endpoint, now| endpoint.decline_query(now, (1, 1), NoAnswer::Silent, true),
+        |endpoint, now| endpoint.handle_addresses(now, Vec::new()),
+        |endpoint, now| endpoint.handle_host_keys(now, host_keys::Input::Tickets(Vec::new())),
+        |endpoint, now| endpoint.set_encryption_step(now, EncryptionStep::Done),
+        |endpoint, now| endpoint.handle_dialled(now, super::recovery::FETCH, addr(2), Ok(None)),
+        |endpoint, now| assert!(endpoint.ping(now, &PingTarget::Address(addr(2))).is_ok()),
+        |endpoint, now| assert!(!endpoint.handle_tunnel(now, TunnelId(1), &[])),
+        |endpoint, now| {
+            let request = assemble(endpoint.framing().request(), allocate(KEY, 0));
+            endpoint.handle_stream(now, Link::Gossip, addr(2), StreamId(1), request);
+        },
+    ];
+    for (row, input) in inputs.into_iter().enumerate() {
+        let mut endpoint = start(config(1).with_key_management());
+        // This rotation stops after a minute without a command.
+        let rotation = rotation::Input::Start {
+            id: RotationId(std::num::NonZeroU64::MIN),
+            plan: Plan::Stepwise {
+                key: OTHER_KEY.parse().unwrap(),
+            },
+            timeout: Duration::ZERO,
+        };
+        endpoint.handle_keys(at(0), rotation);
+        outputs(&mut endpoint);
+        input(&mut endpoint, at(100));
+        let is_stop = |output: &Output| {
+            matches!(
+                output,
+                Output::Keys(rotation::Output::Progress {
+                    progress: Progress::Stopped(_),
+                    ..
+                })
+            )
+        };
+        assert!(outputs(&mut endpoint).iter().any(is_stop), "row {row}");
+    }
+}
+
+/// The query of host 3 for the keys of all members, encoded.
+fn key_query() -> Vec<u8> {
+    let query = crate::wire::Query {
+        ltime: 1,
+        id: 1,
+        addr: &[10, 0, 0, 3],
+        port: 7946,
+        source_node: "n3",
+        filters: Vec::new(),
+        flags: 0,
+        relay_factor: 0,
+        timeout_ns: 1_000_000_000,
+        name: &format!("{}list-keys", crate::serf::INTERNAL_PREFIX),
+        payload: &[],
+    };
+    let mut message = Vec::new();
+    crate::wire::SerfMessage::Query(query).encode(&mut message);
+    message
+}
+
+/// A keyring with [`KEY`] that holds another key back.
+fn holding_ring() -> Keyring {
+    let mut keys = ring(KEY);
+    keys.hold(fyrd_keys::Key::from_wire(&[9; 16]).unwrap()).unwrap();
+    keys
+}
+
+#[test]
+fn the_asker_learns_that_all_handlers_have_finished_without_an_answer() {
+    let mut network = Network::new([1, 2].map(config)).joined();
+    let params = crate::serf::QueryParams {
+        name: "load".to_owned(),
+        ..Default::default()
+    };
+    network.command(1, Command::Query(params));
+    network.run(300);
+    let query = network.outputs.iter().find_map(|(_, output)| match output {
+        Output::Node(Effect::Answer {
+            answer: Answer::QueryStarted { ltime, id, .. },
+            ..
+        }) => Some((*ltime, *id)),
+        _ => None,
+    });
+    let now = network.now;
+    network.host(2).finish_query(now, query.unwrap());
+    network.run(1000);
+    let is_status = |(host, output): &(u8, Output)| {
+        *host == 1 && matches!(output, Output::QueryStatus(status) if status.from == "n2" && status.is_final)
+    };
+    assert!(network.outputs.iter().any(is_status), "{:?}", network.outputs);
 }

@@ -1,0 +1,85 @@
+//! Gateways and their guests: ports, tunnels and relayed streams.
+
+use super::network::host_at;
+use super::*;
+
+#[test]
+fn a_gateway_forgets_a_tunnel_that_its_guest_has_closed() {
+    let (mut gateway, id) = gateway_with_guest();
+    gateway.handle_link(at(0), LinkEvent::TunnelClosed(id));
+    // The same address now asks for a port by UDP.
+    gateway.handle_datagram(at(0), Link::Gossip, addr(5), &mut allocate(KEY, 0));
+    assert!(matches!(outputs(&mut gateway)[..], [Output::Transmit { .. }]));
+    gateway.handle_timeout(at(100));
+    assert!(
+        !outputs(&mut gateway)
+            .iter()
+            .any(|output| matches!(output, Output::CloseTunnel(_)))
+    );
+}
+
+#[test]
+fn a_gateway_forwards_no_tunnelled_packet_with_another_key() {
+    let (mut gateway, id) = gateway_with_guest();
+    gateway.handle_tunnel(at(0), id, &frame(Some(addr(1)), &allocate(OTHER_KEY, 0)));
+    assert!(matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]));
+}
+
+/// Passes a key query to the guest's port, on stream 1.
+fn send_key_query_to_guest(gateway: &mut Endpoint) {
+    let mut plain = Vec::new();
+    StreamMessage::User(&key_query()).encode(&mut plain);
+    let request = assemble(
+        gateway.framing().request(),
+        envelope(KEY).close_request(nonce, plain).unwrap(),
+    );
+    gateway.handle_stream(at(0), Link::GuestPort(GUEST_PORT), addr(3), StreamId(1), request);
+}
+
+/// The gateway would encrypt the query with a key that its sender may not have.
+#[test]
+fn a_gateway_relays_no_key_query_to_a_guest_once_it_holds_a_key_back() {
+    let calls_guest = |gateway: &mut Endpoint| {
+        outputs(gateway)
+            .iter()
+            .any(|output| matches!(output, Output::WriteTunnel { .. }))
+    };
+    for is_held in [false, true] {
+        let (mut gateway, _) = gateway_with_guest();
+        send_key_query_to_guest(&mut gateway);
+        assert!(calls_guest(&mut gateway));
+        if is_held {
+            gateway.change_keyring(|keys| *keys = Some(holding_ring()));
+        }
+        gateway.handle_timeout(at(1));
+        assert_eq!(calls_guest(&mut gateway), !is_held, "the first call is repeated");
+        send_key_query_to_guest(&mut gateway);
+        assert_eq!(calls_guest(&mut gateway), !is_held);
+    }
+}
+
+#[test]
+fn a_guest_prefers_a_gateway_that_is_neither_draining_nor_leaving() {
+    let limits = GatewayLimits {
+        ports: GUEST_PORT..=GUEST_PORT,
+        rate: 1 << 20,
+    };
+    for (is_draining, leaves, expected) in [(false, false, 1), (true, false, 2), (false, true, 2)] {
+        let mut network = Network::new([
+            gateway_config().with_draining(is_draining),
+            config(2).with_nat_mode(NatMode::Gateway(limits.clone())),
+            config(3).with_nat_mode(NatMode::Guest(Some(addr(1)))),
+        ])
+        .joined();
+        network.run(30_000);
+        if leaves {
+            network.command(1, Command::Leave);
+            network.run(50);
+        }
+        assert_eq!(
+            host_at(network.host(3).node().address()),
+            expected,
+            "{is_draining} {leaves}"
+        );
+    }
+}

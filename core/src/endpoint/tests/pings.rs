@@ -1,0 +1,302 @@
+//! Diagnostic pings from host 1.
+
+use super::network::{Datagram, STEP, host_at};
+use super::*;
+use crate::node::Failure;
+use crate::serf::Tags;
+use crate::wire::message::Ack;
+
+const ROUND_TRIP: Option<Duration> = Some(STEP.saturating_mul(2));
+
+fn three_members() -> Network {
+    Network::new([1, 2, 3].map(config_without_probes)).joined()
+}
+
+fn member(name: &str) -> PingTarget {
+    PingTarget::Member(name.to_owned())
+}
+
+/// Runs a ping to its end. Returns the report, and the time that it has taken in milliseconds.
+fn ping(network: &mut Network, target: &PingTarget) -> (PingReport, u128) {
+    let started = network.now;
+    let id = network.host(1).ping(started, target).unwrap();
+    for _ in 0..1000 {
+        network.run(10);
+        for (_, output) in std::mem::take(&mut network.outputs) {
+            if let Output::Pinged { id: ended, report } = output {
+                assert_eq!(ended, id);
+                return (*report, network.now.since(started).as_millis());
+            }
+        }
+    }
+    panic!("the ping never ends");
+}
+
+fn is_between(datagram: &Datagram, from: u8, to: u8) -> bool {
+    host_at(datagram.from) == from && host_at(datagram.to) == to
+}
+
+fn count_sent(network: &Network, from: u8, to: u8) -> usize {
+    network
+        .sent
+        .iter()
+        .filter(|datagram| is_between(datagram, from, to))
+        .count()
+}
+
+#[test]
+fn a_healthy_member_answers_every_kind_of_ping() {
+    let mut network = three_members();
+    let expected = PingReport {
+        name: Some("n2".into()),
+        to: addr(2),
+        route: Route::Direct,
+        is_tunnelled: false,
+        has_label: false,
+        is_encrypted: true,
+        udp: ROUND_TRIP,
+        full_udp: ROUND_TRIP,
+        full_size: 1400,
+        tcp: TcpResult::Answered(Duration::ZERO),
+        through: None,
+        unreached: None,
+        sent: 20,
+        answered: 20,
+    };
+    for target in [member("n2"), PingTarget::Address(addr(2))] {
+        network.sent.clear();
+        assert_eq!(ping(&mut network, &target), (expected.clone(), 420));
+        assert_eq!((count_sent(&network, 1, 2), count_sent(&network, 1, 3)), (21, 0));
+    }
+}
+
+#[test]
+fn the_loss_of_one_size_of_datagrams_is_reported_a_second_after_the_last_ping() {
+    let only_small: fn(&mut Datagram) -> bool = |datagram| datagram.bytes.len() < 1400;
+    let only_full: fn(&mut Datagram) -> bool =
+        |datagram| !is_between(datagram, 1, 2) || datagram.bytes.len() == 1400;
+    for (filter, full_udp, answered) in [(only_small, None, 20), (only_full, ROUND_TRIP, 0)] {
+        let mut network = three_members();
+        network.filter = filter;
+        let (report, millis) = ping(&mut network, &member("n2"));
+        assert_eq!((report.udp, report.full_udp), (ROUND_TRIP, full_udp));
+        assert_eq!((report.sent, report.answered, millis), (20, answered, 1420));
+    }
+}
+
+#[test]
+fn another_member_is_asked_once_if_the_direct_path_is_blocked() {
+    let mut network = three_members();
+    network.filter = |datagram| !is_between(datagram, 1, 2);
+    let (report, millis) = ping(&mut network, &member("n2"));
+    assert_eq!(
+        (report.udp, report.through, report.unreached),
+        (None, Some("n3".into()), None)
+    );
+    assert_eq!((report.sent, report.answered, millis), (3, 0, 3000));
+    // Each round has two datagrams, and each after the first also one without a source address.
+    assert_eq!([1, 2, 3].map(|to| count_sent(&network, 1, to)), [0, 8, 1]);
+}
+
+#[test]
+fn a_late_direct_answer_outweighs_that_through_another_member() {
+    let mut network = three_members();
+    network.filter = |datagram| !is_between(datagram, 1, 2);
+    let now = network.now;
+    network.host(1).ping(now, &member("n2")).unwrap();
+    network.run(1500);
+    network.filter = |_| true;
+    network.run(3000);
+    let [(1, Output::Pinged { report, .. })] = &network.outputs[..] else {
+        panic!("{:?}", network.outputs);
+    };
+    assert_eq!(
+        (report.udp, &report.through, report.unreached),
+        (ROUND_TRIP, &None, None)
+    );
+    assert_eq!((report.sent, report.answered), (20, 18));
+}
+
+#[test]
+fn an_announced_address_that_acks_do_not_reach_is_named() {
+    let mut network = three_members();
+    network.filter = |datagram| {
+        if datagram.from == addr(1) {
+            datagram.from = ([172, 16, 0, 1], 7946).into();
+        }
+        datagram.to != addr(1)
+    };
+    let (report, _) = ping(&mut network, &member("n2"));
+    assert_eq!(
+        (report.udp, report.through, report.unreached),
+        (None, None, Some(addr(1)))
+    );
+}
+
+#[test]
+fn neither_this_host_nor_a_member_that_has_left_is_pinged_through_others() {
+    for name in ["n1", "n2"] {
+        let mut network = three_members();
+        network.command(2, Command::Leave);
+        network.run(10_000);
+        network.sent.clear();
+        network.filter = |_| false;
+        let (report, _) = ping(&mut network, &member(name));
+        assert_eq!(report.name, Some(name.into()));
+        assert_eq!(network.sent.len(), 6, "{name}");
+        assert_eq!(ping(&mut network, &PingTarget::Address(addr(2))).0.name, None);
+    }
+}
+
+#[test]
+fn pinging_a_host_of_another_cluster_causes_no_join() {
+    let mut network = Network::new([1, 2].map(config));
+    let (report, _) = ping(&mut network, &PingTarget::Address(addr(2)));
+    assert_eq!((report.name, report.answered), (None, 20));
+    network.run(5000);
+    assert_eq!([1, 2].map(|host| network.host(host).node().known()), [1, 1]);
+}
+
+#[test]
+fn the_gossip_on_the_ack_of_a_host_that_is_no_member_is_dropped_for_five_minutes() {
+    for (seconds, is_dropped) in [(0, true), (300, true), (301, false)] {
+        let mut endpoint = start(config(1));
+        endpoint.ping(at(0), &PingTarget::Address(addr(2))).unwrap();
+        let mut packet = ack_with_gossip(first_ping_number(&mut endpoint));
+        endpoint.handle_datagram(at(seconds), Link::Gossip, addr(2), &mut packet);
+        assert_eq!(endpoint.node().known() == 1, is_dropped, "{seconds}");
+    }
+}
+
+#[test]
+fn the_gossip_on_the_ack_of_a_member_is_handled() {
+    let mut network = Network::new([
+        config_without_probes(1),
+        config_without_probes(2),
+        config_without_probes(3),
+    ]);
+    network.join(3, 1);
+    network.run(10_000);
+    let now = network.now;
+    let endpoint = network.host(1);
+    endpoint.ping(now, &member("n3")).unwrap();
+    let mut packet = ack_with_gossip(first_ping_number(endpoint));
+    endpoint.handle_datagram(now, Link::Gossip, addr(3), &mut packet);
+    assert_eq!(endpoint.node().known(), 3);
+}
+
+/// The sequence number of the first ping that an endpoint sends by UDP.
+fn first_ping_number(endpoint: &mut Endpoint) -> u32 {
+    for output in outputs(endpoint) {
+        if let Output::Transmit { mut bytes, .. } = output {
+            let plain = envelope(KEY).open_datagram(addr(1), &mut bytes).unwrap();
+            if let [Message::Ping(ping)] =
+                &decode_datagram(plain, &mut Scratch::default()).unwrap().messages[..]
+            {
+                return ping.seq_no;
+            }
+        }
+    }
+    panic!("no ping");
+}
+
+/// An ack that carries the message that host 2 is alive.
+fn ack_with_gossip(seq_no: u32) -> Vec<u8> {
+    let mut ack = Vec::new();
+    Message::Ack(Ack {
+        seq_no,
+        ..Ack::default()
+    })
+    .encode(&mut ack);
+    compound(&[&ack, &alive_message()])
+}
+
+#[test]
+fn a_ping_ends_only_with_the_result_of_its_tcp_connection() {
+    let mut error = Vec::new();
+    StreamMessage::Err("no").encode(&mut error);
+    let error = envelope(KEY).close_reply(nonce, error).unwrap();
+    let error = assemble(start(config(1)).framing().reply(), error).unwrap();
+    for (reply, expected) in [
+        (Ok(Some(error)), TcpResult::Rejected),
+        (Ok(None), TcpResult::Failed(Cause::Closed)),
+        (
+            Err(Failure::protocol("junk".to_owned())),
+            TcpResult::Failed(Cause::Protocol),
+        ),
+    ] {
+        let mut endpoint = start(config(1));
+        endpoint.ping(at(0), &PingTarget::Address(addr(2))).unwrap();
+        let Output::Dial { id, to, .. } = outputs(&mut endpoint).remove(0) else {
+            panic!("no dial");
+        };
+        for second in 1..10 {
+            endpoint.handle_timeout(at(second));
+        }
+        assert!(
+            outputs(&mut endpoint)
+                .iter()
+                .all(|output| matches!(output, Output::Transmit { .. }))
+        );
+        endpoint.handle_dialled(at(10), id, to, reply);
+        assert!(
+            matches!(&outputs(&mut endpoint)[..], [Output::Pinged { report, .. }] if report.tcp == expected)
+        );
+    }
+}
+
+#[test]
+fn the_number_of_running_pings_is_limited() {
+    let mut endpoint = start(config(1));
+    let target = PingTarget::Address(addr(2));
+    let ids: BTreeSet<PingId> = (0..256).map(|_| endpoint.ping(at(0), &target).unwrap()).collect();
+    assert_eq!(ids.len(), 256);
+    assert_eq!(endpoint.ping(at(0), &target), Err(PingError::Busy));
+}
+
+#[test]
+fn a_member_whose_name_leaves_no_room_for_padding_answers_small_pings() {
+    let lan = Profile::builtin("lan").unwrap();
+    let name = "n".repeat(100);
+    let long = Config::new(NodeConfig::new(&name, addr(2), lan, 1)).with_keyring(ring(KEY));
+    let mut network = Network::new([config(1), long]).joined();
+    assert_eq!(ping(&mut network, &member(&name)).0.answered, 20);
+}
+
+#[test]
+fn a_member_of_the_same_site_is_pinged_at_its_inside_address() {
+    let inside = |host| SocketAddr::from(([192, 168, 0, host], 7946));
+    let in_site = |host| {
+        let lan = Profile::builtin("lan").unwrap();
+        let node = NodeConfig {
+            tags: Tags::from([("dc".to_owned(), "east".to_owned())]),
+            ..NodeConfig::new(&format!("n{host}"), addr(host), lan, 1)
+        };
+        Config::new(node)
+            .with_keyring(ring(KEY))
+            .with_inside_address(inside(host), "dc")
+    };
+    let mut network = Network::new([1, 2].map(in_site)).joined();
+    let (report, _) = ping(&mut network, &member("n2"));
+    assert_eq!((report.route, report.to), (Route::Inside, inside(2)));
+    assert_eq!(network.host(1).node().nearby(), [("n2".into(), inside(2))].into());
+}
+
+#[test]
+fn a_guest_is_pinged_at_its_port_of_the_gateway_in_use() {
+    let gateway = |host| {
+        let limits = GatewayLimits {
+            ports: GUEST_PORT..=GUEST_PORT,
+            rate: 1 << 20,
+        };
+        config(host).with_nat_mode(NatMode::Gateway(limits))
+    };
+    for in_use in [1, 2] {
+        let guest = config(3).with_nat_mode(NatMode::Guest(Some(addr(in_use))));
+        let mut network = Network::new([gateway(1), gateway(2), guest]).joined();
+        let (report, _) = ping(&mut network, &member("n3"));
+        assert_eq!(report.route, Route::Gateway(Some(format!("n{in_use}").into())));
+        assert_eq!(report.to, SocketAddr::new(addr(in_use).ip(), GUEST_PORT));
+        assert_eq!(report.answered, 20);
+    }
+}
