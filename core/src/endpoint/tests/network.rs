@@ -28,7 +28,7 @@ pub struct Network {
     /// The other end of each open tunnel.
     tunnels: BTreeMap<(u8, TunnelId), (u8, TunnelId)>,
     in_flight: Vec<Datagram>,
-    /// For each stream that may get a reply: the host that has dialled, its exchange, and the dialled address.
+    /// For each stream that may get a reply: the dialling host, its exchange, and the dialled address.
     streams: BTreeMap<StreamId, (u8, ExchangeId, SocketAddr)>,
     last_stream: u64,
 }

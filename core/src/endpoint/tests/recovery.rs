@@ -154,7 +154,7 @@ fn a_guest_without_udp_fetches_its_token_when_the_gateway_closes_its_tunnel() {
     assert_eq!(token_requests(&mut network).len(), 1);
 }
 
-/// Passes a request with a valid ticket and a name of this length. Returns true if the caller is asked for a token.
+/// Passes a request with a valid ticket and a name of this length. Returns true if it is accepted.
 fn is_asked_for_token(endpoint: &mut Endpoint, now: Time, stream: u64, name_len: usize) -> bool {
     let bytes = Keyring::new(ticket(&old_key())).seal_stream(&[1; 12], b"", &vec![b'n'; name_len]);
     let request = assemble(endpoint.framing().request(), bytes.unwrap());

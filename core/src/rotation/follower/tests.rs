@@ -398,7 +398,7 @@ fn a_key_list_is_answered_during_a_rotation_and_names_no_primary_while_a_key_is_
     }
 }
 
-/// Gossip repeats a plain query, so after a crash it could undo a later change. A rotation does not use gossip.
+/// Gossip repeats a plain query, so after a crash it could undo a later change. Rotations use no gossip.
 #[test]
 fn only_the_answer_to_a_plain_key_query_waits_until_the_snapshot_has_recorded_the_query() {
     for claim in [None, Some((1, Term::Open))] {

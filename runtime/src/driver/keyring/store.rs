@@ -798,7 +798,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = start(1, Some(&dir.path().join("missing")));
         assert_eq!(change(&store, &[3]).await, KeysAtRestart::Unsaved);
-        let _ = store.0.disk.lock().await;
+        drop(store.0.disk.lock().await);
         // The configuration is read in the same job as the write, so this function acts as a slow disk.
         let delay = INSPECT_TIMEOUT + Duration::from_millis(50);
         store.follow_configuration(move || {
