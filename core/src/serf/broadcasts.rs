@@ -144,3 +144,48 @@ pub(super) fn user_message(message: &SerfMessage<'_>) -> Vec<u8> {
 pub(super) fn verbatim(message: &[u8]) -> Vec<u8> {
     [&[USER], message].concat()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Queues whose messages fill a packet each, and consist of the queue's initial.
+    fn queues(intents: usize, queries: usize, events: usize) -> Broadcasts {
+        let mut broadcasts = Broadcasts::default();
+        let contents = [(b'i', intents), (b'q', queries), (b'e', events)];
+        for (queue, (initial, count)) in broadcasts.all_mut().into_iter().zip(contents) {
+            for _ in 0..count {
+                queue.push(None, vec![initial; 60], None);
+            }
+        }
+        broadcasts
+    }
+
+    #[test]
+    fn the_queues_take_turns_only_while_many_intents_and_queries_wait() {
+        for (queries, expected) in [(12, "iiiiiiiiiiiiiiii"), (13, "iiiiiiiqqqqeeeei")] {
+            let mut broadcasts = queues(12, queries, 1);
+            let mut measures = SerfMeasures::default();
+            let mut initials = String::new();
+            for _ in 0..16 {
+                let mut packet = PacketBuilder::new(100, 0);
+                assert!(broadcasts.fill(&mut packet, Pace::ALL, 100, &mut measures));
+                initials.push(packet.finish()[0].into());
+            }
+            assert_eq!(initials, expected);
+            assert_eq!((measures.sent.count, measures.sent.sum), (16, 16.0 * 59.0));
+        }
+    }
+
+    #[test]
+    fn long_queues_are_cut_to_the_maximum_depth_or_to_twice_the_cluster_size() {
+        for (min_depth, members, expected) in [(0, 9, 5), (3, 1, 3), (3, 4, 8)] {
+            let mut profile = Profile::builtin("lan").unwrap();
+            profile.serf.max_queue_depth = 5;
+            profile.serf.min_queue_depth = min_depth;
+            let mut broadcasts = queues(10, 2, 10);
+            broadcasts.check(&profile, members, &mut SerfMeasures::default());
+            assert_eq!(broadcasts.all().map(GossipQueue::len), [expected, 2, expected]);
+        }
+    }
+}

@@ -495,3 +495,6 @@ impl Serf {
         (peer.lists_me_as_failed || has_forgotten_me) && 2 * failed < self.members.len()
     }
 }
+
+#[cfg(test)]
+mod tests;

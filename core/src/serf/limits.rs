@@ -70,3 +70,22 @@ pub fn check_user_event_size(limit: usize) -> Result<(), String> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_limit_accepts_its_boundary_and_rejects_the_next_value() {
+        let name = |len| check_name(&"n".repeat(len)).is_ok();
+        assert_eq!([0, 1, 128, 129].map(name), [false, true, true, false]);
+        let label = |len| check_label(&"l".repeat(len)).is_ok();
+        assert_eq!([0, 255, 256].map(label), [true, true, false]);
+        assert!(check_label("a\n").is_err());
+        let size = |limit| check_user_event_size(limit).is_ok();
+        assert_eq!([9216, 9217].map(size), [true, false]);
+        assert_eq!([2, 5].map(check_protocol), [Ok(2), Ok(5)]);
+        assert!(check_protocol(1).unwrap_err().contains("too low"));
+        assert!(check_protocol(6).unwrap_err().contains("too high"));
+    }
+}

@@ -22,6 +22,8 @@ mod queries;
 mod responses;
 pub mod tags;
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;
 mod types;
 

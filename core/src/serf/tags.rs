@@ -66,4 +66,10 @@ mod tests {
         let error = write(&tags(&[("k", &"v".repeat(fits + 1))]), 5).expect_err("too long");
         assert_eq!(error, "Encoded length of tags exceeds limit of 512 bytes");
     }
+
+    #[test]
+    fn protocol_3_is_the_first_with_all_tags() {
+        let both = tags(&[("role", "web"), ("dc", "x1")]);
+        assert_eq!(read(&write(&both, 3).expect("fits")), both);
+    }
 }

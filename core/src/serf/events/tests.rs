@@ -1,5 +1,7 @@
 //! Tests of user events that need the whole Serf layer.
 
+mod catch_up;
+mod delivery;
 mod joins;
 mod receiving;
 mod sending;

@@ -575,3 +575,6 @@ impl Dialer {
         ]
     }
 }
+
+#[cfg(test)]
+mod tests;

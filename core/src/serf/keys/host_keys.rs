@@ -434,3 +434,6 @@ fn send(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) -> u32 {
     send_direct(cx, to, message);
     id
 }
+
+#[cfg(test)]
+mod tests;

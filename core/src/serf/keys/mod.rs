@@ -83,3 +83,6 @@ impl Serf {
         self.queries.end(&mut self.cx, key);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -290,4 +290,78 @@ mod tests {
         assert!((own.own().adjustment - sample / 40.0).abs() < 1e-12);
         assert!((magnitude(&own.own().vec) - force).abs() < 1e-6);
     }
+
+    #[test]
+    fn the_adjustment_counts_only_while_the_distance_stays_positive() {
+        for (adjustment, expected) in [(0.25, 0.75), (-0.25, 0.25), (-0.5, 0.5), (-1.0, 0.5)] {
+            let flat = WireCoordinate {
+                height: 0.0,
+                ..ORIGIN
+            };
+            let other = WireCoordinate {
+                height: 0.5,
+                adjustment,
+                ..ORIGIN
+            };
+            assert_eq!(distance(&flat, &other), expected);
+        }
+    }
+
+    #[test]
+    fn a_peers_last_coordinate_and_last_three_round_trips_count() {
+        let mut own = node(1);
+        let name: Arc<str> = Arc::from("x");
+        let moved = WireCoordinate {
+            height: 0.5,
+            ..ORIGIN
+        };
+        let filtered = [9.0, 9.0, 9.0, 0.1, 0.1].map(|rtt| own.filter(&name, &ORIGIN, rtt));
+        assert_eq!(filtered[3..], [9.0, 0.1]);
+        assert!(own.observe(&name, &moved, RTT_MAX).is_some());
+        assert_eq!(own.of("x"), Some(&moved));
+    }
+
+    #[test]
+    fn a_later_update_matches_the_formulas_for_height_adjustment_and_gravity() {
+        let mut own = node(1);
+        own.own.vec[0] = 3.0;
+        own.own.height = 0.5;
+        own.update_adjustment(&ORIGIN, 4.5 + HEIGHT_MIN);
+        own.update_adjustment(&ORIGIN, 6.5 + HEIGHT_MIN);
+        assert!((own.own.adjustment - (1.0 + 3.0) / 40.0).abs() < 1e-12);
+
+        // The round trip is as estimated, so only gravity moves the node.
+        let estimate = distance(&own.own, &ORIGIN);
+        own.observe(&Arc::from("x"), &ORIGIN, Duration::from_secs_f64(estimate));
+        let force = -(3.6025_f64 / 150.0).powi(2);
+        assert!((own.own.vec[0] - (3.0 + force)).abs() < 1e-7, "{:?}", own.own);
+        assert!(
+            (own.own.height - (0.5 + 0.5 * force / 3.0)).abs() < 1e-7,
+            "{:?}",
+            own.own
+        );
+    }
+
+    #[test]
+    fn nodes_with_the_same_coordinate_move_in_different_directions() {
+        let [one, other] = [1, 2].map(|seed| {
+            let mut own = node(seed);
+            own.observe(&Arc::from("x"), &ORIGIN, Duration::from_millis(10));
+            own.own().vec
+        });
+        assert!(magnitude(&difference(&one, &other)) > 1e-4);
+    }
+
+    #[test]
+    fn a_coordinate_that_overflows_is_reset_to_the_origin() {
+        let mut own = node(1);
+        let far = WireCoordinate {
+            vec: [f64::MAX; DIMENSIONS],
+            ..ORIGIN
+        };
+        own.observe(&Arc::from("x"), &far, Duration::from_millis(1));
+        assert_eq!((own.own(), own.resets()), (&ORIGIN, 1));
+        own.observe(&Arc::from("y"), &ORIGIN, Duration::from_millis(1));
+        assert_eq!(own.resets(), 1);
+    }
 }

@@ -400,3 +400,6 @@ impl MemberList {
         ]
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -346,3 +346,6 @@ impl Queries {
         ]
     }
 }
+
+#[cfg(test)]
+mod tests;

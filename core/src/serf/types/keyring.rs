@@ -471,4 +471,33 @@ mod tests {
         assert_eq!((report.keys.len(), report.primary_keys.len()), (1, 1));
         assert!(!format!("{bytes:?}{list:?}{report:?}").contains("secret"));
     }
+
+    #[test]
+    fn a_report_keeps_every_error_and_remark_but_no_empty_success() {
+        let mut report = KeyReport {
+            nodes: 4,
+            ..KeyReport::default()
+        };
+        for (from, result, message) in [("a", true, ""), ("b", true, "holds back"), ("c", false, "")] {
+            let response = KeyResponse {
+                result,
+                message,
+                ..KeyResponse::default()
+            };
+            assert!(!answer(&mut report, from, response));
+        }
+        assert!(report.count("d", b"junk"));
+        assert_eq!(Vec::from_iter(report.messages.keys()), ["b", "c", "d"]);
+        assert_eq!((report.errors, report.primary_keys.len()), (2, 0));
+    }
+
+    #[test]
+    fn the_restriction_depends_on_whether_the_held_back_key_is_the_primary() {
+        let mut ring = ring(&[K1]);
+        assert_eq!(Holding::of(Some(&ring)), Holding::Nothing);
+        ring.hold(K2.parse().unwrap()).unwrap();
+        assert_eq!(Holding::of(Some(&ring)), Holding::Unused);
+        ring.use_key(&K2.parse().unwrap()).unwrap();
+        assert_eq!(Holding::of(Some(&ring)), Holding::Primary);
+    }
 }

@@ -1,0 +1,316 @@
+//! Scenario tests of the queries that change and list keyrings.
+
+use zeroize::Zeroizing;
+
+use super::*;
+use crate::serf::keyring::{HELD_BACK, KeyBytes, KeyList, UNENCRYPTED};
+use crate::serf::testing::{TestNode, encode, millis, query_from_a, secs};
+use crate::serf::{CommandId, PING_QUERY, QueryParams};
+use crate::swim::delegate::Delegate;
+use crate::wire::retry::{FLAG_STATUS, Retry};
+use crate::wire::{
+    FLAG_NO_BROADCAST, FLAG_STREAM_ANSWERS, KeyRequest, KeyResponse, Query, Relay, SerfMessage,
+};
+
+const INSTALL: &str = "_serf_install-key";
+const LIST: &str = "_serf_list-keys";
+
+/// The ID of the keyring operation for [`key_query`].
+const ID: KeyringId = KeyringId((5, 7));
+
+fn cluster(names: &[&str]) -> TestNode {
+    TestNode::in_cluster(names).ignoring(&["store", "fallback", "dial"])
+}
+
+/// Encodes a key query of member "a" for the key "k1".
+fn key_query(name: &str, flags: u32) -> Vec<u8> {
+    encode(&SerfMessage::Query(Query {
+        payload: &encode(&SerfMessage::KeyRequest(KeyRequest { key: b"k1" })),
+        flags,
+        ..query_from_a(5, name)
+    }))
+}
+
+fn receive(node: &mut TestNode, message: &[u8]) {
+    node.serf.user_message(node.now, message);
+}
+
+fn receive_retry(node: &mut TestNode, name: &str) {
+    let mut message = key_query(name, FLAG_STATUS | FLAG_NO_BROADCAST);
+    let retry = Retry {
+        ltime: 5,
+        id: 7,
+        ..Retry::default()
+    };
+    retry.add_to(&mut message, 1);
+    receive(node, &message);
+}
+
+/// Starts a key operation on all members, and returns its query's Lamport time and ID.
+fn start(node: &mut TestNode, op: KeyOp) -> QueryKey {
+    let key = KeyBytes(Zeroizing::new(b"k1".to_vec()));
+    node.serf.key_query(node.now, CommandId(1), op, &key);
+    node.take();
+    (node.last_query().ltime, node.last_query().id)
+}
+
+fn confirm(node: &mut TestNode, query: QueryKey, from: &str, result: bool) {
+    let response = KeyResponse {
+        result,
+        ..KeyResponse::default()
+    };
+    node.response(query, from, 0, &encode(&SerfMessage::KeyResponse(response)));
+}
+
+/// The names of the queries that are retried in the next second.
+fn retried(node: &mut TestNode) -> Vec<String> {
+    node.wait(secs(1));
+    let lines = node.take();
+    let retries = lines.iter().filter(|line| line.starts_with("udp a: retry"));
+    let mut names: Vec<_> = retries
+        .map(|line| line.rsplit(' ').next().unwrap().to_owned())
+        .collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+#[test]
+fn a_key_query_is_applied_once_and_a_retry_gets_the_same_result() {
+    for (result, expected) in [
+        (
+            Ok(KeyList::default()),
+            "udp a: answer ok=true keys=0 primary= 'fine'",
+        ),
+        (
+            Err("no".to_owned()),
+            "udp a: answer ok=false keys=0 primary= 'no'",
+        ),
+    ] {
+        let mut node = cluster(&["a"]);
+        receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
+        receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
+        node.expect(&["keys: Install k1", "gossip: query 5 _serf_install-key"]);
+        node.serf.answer_key_query(ID, &result, "fine");
+        node.serf.handle_keyring(ID, &result);
+        receive_retry(&mut node, INSTALL);
+        node.expect(&[expected; 2]);
+        assert_eq!(node.length("open key queries"), 0);
+    }
+}
+
+#[test]
+fn a_malformed_key_query_and_one_too_many_reach_no_keyring() {
+    let mut node = cluster(&["a"]).ignoring(&["gossip"]);
+    node.receive(SerfMessage::Query(query_from_a(5, INSTALL)));
+    node.expect(&[]);
+    assert_eq!(node.serf.stats().refused_messages, 1);
+
+    let payload = &encode(&SerfMessage::KeyRequest(KeyRequest { key: b"k1" }));
+    for ltime in 10..=10 + MAX_OPEN_QUERIES as u64 {
+        node.receive(SerfMessage::Query(Query {
+            payload,
+            ..query_from_a(ltime, INSTALL)
+        }));
+    }
+    assert_eq!(node.length("open key queries"), MAX_OPEN_QUERIES);
+}
+
+#[test]
+fn a_key_list_is_truncated_to_fit_and_names_no_primary_while_a_key_is_held_back() {
+    let truncated = "primary=k00 'truncated key list response, showing first";
+    for (keys, len, flags, is_held, expected) in [
+        (
+            2,
+            3,
+            0,
+            false,
+            "udp a: answer ok=true keys=2 primary=k00 ''".to_owned(),
+        ),
+        (
+            2,
+            3,
+            0,
+            true,
+            "udp a: answer ok=true keys=2 primary= ''".to_owned(),
+        ),
+        (
+            50,
+            3,
+            0,
+            false,
+            format!("udp a: answer ok=true keys=40 {truncated} 40 of 50 keys'"),
+        ),
+        (
+            50,
+            44,
+            0,
+            false,
+            format!("udp a: answer ok=true keys=19 {truncated} 19 of 50 keys'"),
+        ),
+        (
+            2,
+            1000,
+            0,
+            false,
+            format!("udp a: answer ok=true keys=1 {truncated} 1 of 2 keys'"),
+        ),
+        (
+            50,
+            44,
+            FLAG_STREAM_ANSWERS,
+            false,
+            "tcp a: answer ok=true keys=50 primary=k00 ''".to_owned(),
+        ),
+    ] {
+        let mut node = cluster(&["a"]);
+        node.serf.hold_key_back(is_held);
+        receive(&mut node, &key_query(LIST, FLAG_STATUS | flags));
+        node.take();
+        let others = std::iter::repeat_n("x".repeat(len), keys - 1);
+        let list = ["k00".to_owned()]
+            .into_iter()
+            .chain(others)
+            .map(Zeroizing::new)
+            .collect();
+        node.serf.handle_keyring(ID, &Ok(KeyList(list)));
+        node.expect(&[&expected]);
+    }
+}
+
+#[test]
+fn a_key_list_that_cannot_be_sent_ends_the_retries_of_its_sender() {
+    let mut node = cluster(&["a"]);
+    receive(&mut node, &key_query(LIST, FLAG_STATUS));
+    node.take();
+    let list = KeyList(vec![Zeroizing::new("x".repeat(1000))]);
+    node.serf.handle_keyring(ID, &Ok(list));
+    node.expect(&["udp a: ack+finished"]);
+}
+
+#[test]
+fn a_key_operation_ends_when_all_live_members_have_answered() {
+    let mut node = cluster(&["a", "b", "c"]);
+    node.dead("c");
+    let query = start(&mut node, KeyOp::Install);
+    node.serf
+        .handle_keyring(KeyringId(query), &Ok(KeyList::default()));
+    confirm(&mut node, query, "a", true);
+    confirm(&mut node, query, "a", false);
+    // A node that was not listed at the start counts as one more, and does not replace the answer of "b".
+    node.response(query, "x", crate::wire::FLAG_ACK, b"");
+    confirm(&mut node, query, "x", true);
+    node.expect(&[]);
+    confirm(&mut node, query, "b", false);
+    node.expect(&["4 of 4 answered, 1 failed"]);
+
+    let query = start(&mut node, KeyOp::List);
+    node.response(query, "a", 0, b"junk");
+    node.wait(secs(4));
+    assert_eq!(node.take().last().unwrap(), "1 of 3 answered, 1 failed");
+}
+
+#[test]
+fn a_key_operation_in_a_small_cluster_gets_an_early_retry_with_its_own_id() {
+    for (members, expected) in [(32, [200, 800, 1000]), (33, [800, 1000, 1300])] {
+        let names: Vec<String> = (2..members).map(|number| format!("n{number}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let mut node = cluster(&["a"]).joined(&names);
+        let query = start(&mut node, KeyOp::Use);
+        for name in names.into_iter().chain(["me"]) {
+            confirm(&mut node, query, name, true);
+        }
+        let mut elapsed = 0;
+        for (round, time) in expected.into_iter().enumerate() {
+            elapsed += node.wait_for_output(secs(1)).as_millis();
+            let copies = node.take().len();
+            assert_eq!(elapsed, time, "{members}");
+            assert_eq!(node.last_query().id == query.1, time == 200);
+            assert_eq!(copies, 1 + round.saturating_sub(usize::from(members == 32)));
+        }
+    }
+}
+
+#[test]
+fn a_keyring_change_stops_the_retries_of_all_other_key_changes() {
+    let mut node = cluster(&["a"]);
+    let install = start(&mut node, KeyOp::Install);
+    start(&mut node, KeyOp::Use);
+    start(&mut node, KeyOp::List);
+    let load = QueryParams {
+        name: "load".to_owned(),
+        ..QueryParams::default()
+    };
+    node.serf.query(node.now, &load).unwrap();
+    node.serf.stop_repeating_key_changes(Some(KeyringId(install)));
+    assert_eq!(retried(&mut node), [INSTALL, LIST, "load"]);
+    node.serf.stop_repeating_key_changes(None);
+    assert_eq!(retried(&mut node), [LIST, "load"]);
+    node.serf.set_holding(Holding::Unencrypted);
+    assert_eq!(retried(&mut node), ["load"]);
+}
+
+#[test]
+fn a_node_that_holds_a_key_back_or_accepts_plaintext_starts_no_key_change() {
+    for (holding, op, error) in [
+        (Holding::Unused, KeyOp::Install, Some(HELD_BACK)),
+        (Holding::Primary, KeyOp::Remove, Some(HELD_BACK)),
+        (Holding::Primary, KeyOp::List, None),
+        (Holding::Unencrypted, KeyOp::Install, Some(UNENCRYPTED)),
+        (Holding::Unencrypted, KeyOp::List, Some(UNENCRYPTED)),
+    ] {
+        let mut node = cluster(&["a"]);
+        node.serf.set_holding(holding);
+        node.serf
+            .key_query(node.now, CommandId(1), op, &KeyBytes::default());
+        match error {
+            Some(error) => node.expect(&[&format!("error: {error}")]),
+            None => node.expect(&["keys: List", "gossip: query 1 _serf_list-keys"]),
+        }
+    }
+}
+
+#[test]
+fn a_node_that_holds_a_key_back_forwards_no_key_message() {
+    let mut node = cluster(&["a", "b"]).ignoring(&["keys", "query"]);
+    receive(&mut node, &key_query(LIST, 0));
+    node.receive(SerfMessage::Query(query_from_a(6, "load")));
+    node.serf.hold_key_back(true);
+    node.serf.drop_key_broadcasts();
+    node.receive(SerfMessage::Query(query_from_a(7, LIST)));
+    node.receive(SerfMessage::Relay(Relay {
+        dest_addr: &[10, 0, 0, b'b'],
+        dest_port: 7946,
+        dest_name: "b",
+        inner: &key_query(INSTALL, 0),
+    }));
+    node.expect(&["gossip: query 6 load"]);
+}
+
+#[test]
+fn a_node_that_accepts_plaintext_answers_key_commands_only_with_an_error() {
+    let refusal = format!("udp a: answer ok=false keys=0 primary= '{UNENCRYPTED}'");
+    let mut node = cluster(&["a"]);
+    node.serf.set_holding(Holding::Unencrypted);
+    receive(&mut node, &key_query(INSTALL, 0));
+    receive(&mut node, &key_query(INSTALL, 0));
+    node.expect(&[&refusal]);
+    node.wait(millis(1));
+    receive_retry(&mut node, INSTALL);
+    node.expect(&[&refusal]);
+    for (ltime, payload) in [
+        (6, &b"rotate?"[..]),
+        (7, b"rotate=x"),
+        (8, b"rotate!x"),
+        (9, b"hostkeyx"),
+    ] {
+        node.receive(SerfMessage::Query(Query {
+            payload,
+            ..query_from_a(ltime, PING_QUERY)
+        }));
+        node.expect(&[&refusal]);
+    }
+    assert_eq!(node.serf.stats().refused_messages, 6);
+    node.receive(SerfMessage::Query(query_from_a(10, "load")));
+    node.expect(&["query 10 load", "gossip: query 10 load"]);
+}
