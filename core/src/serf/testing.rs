@@ -1,5 +1,5 @@
-//! Drives one [`Serf`] in simulated time, in place of the SWIM layer and the driver, and describes each of its
-//! outputs in one line of text.
+//! Drives one [`Serf`] in simulated time, in place of the SWIM layer and the driver, and describes each
+//! of its outputs in one line of text.
 //!
 //! The node under test is "me". Its peers are named by single letters, and each name has a fixed address.
 

@@ -30,7 +30,7 @@ fn record(name: &str, status: MemberStatus) -> MemberRecord {
     }
 }
 
-/// A node whose last run had these live members, and the event clock 5. They are dialled in alphabetical order.
+/// A node whose last run had the event clock 5 and these live members, which it dials in alphabetical order.
 fn restarted(names: &[&str], configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
     let mut memory = Memory::default();
     memory.marks.event = 5;
@@ -241,6 +241,19 @@ fn an_old_address_that_another_member_has_is_not_dialled_for_a_swap() {
     let mut node = restarted(&["a", "b", "c", "d", "e"], |_| {});
     node.serf.member_joined(node.now, &facts_at("d", "x"), true);
     node.serf.member_joined(node.now, &facts_at("y", "d"), true);
+    for name in ["a", "b", "c"] {
+        expect_next(&mut node, &[&format!("dial {name}@{name}")]);
+        succeed(&mut node, &[name]);
+    }
+    node.wait(secs(5));
+    node.expect(&["dial e@e"]);
+}
+
+#[test]
+fn a_peer_that_has_left_at_its_old_address_is_not_dialled_for_a_swap() {
+    let mut node = restarted(&["a", "b", "c", "d", "e"], |_| {});
+    node.alive("d");
+    node.left("d");
     for name in ["a", "b", "c"] {
         expect_next(&mut node, &[&format!("dial {name}@{name}")]);
         succeed(&mut node, &[name]);

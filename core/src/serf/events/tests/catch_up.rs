@@ -1,5 +1,5 @@
-//! Scenario tests of the catch-up: which events a node takes and shares after a start or an outage, and whose jobs
-//! count as reassigned.
+//! Scenario tests of the catch-up: which events a node takes and shares after a start or an outage, and
+//! whose jobs count as reassigned.
 
 use super::*;
 use crate::serf::testing::{START, TestNode, addr_of, encode, secs};
@@ -488,7 +488,7 @@ fn queued_events_wait_for_the_catch_up_and_after_a_leave_for_an_up_to_date_peer(
 
 #[test]
 fn after_a_failure_earlier_jobs_are_reassigned_but_not_those_gossiped_after_the_catch_up() {
-    // The peer's failures and its `behind`, and whether the jobs of a fetched and of a gossiped event are reassigned.
+    // The peer's failures and `behind`, and whether a fetched and a gossiped event are reassigned.
     for (failed, behind, expected) in [
         (&["me"][..], 0, [true, false]),
         (&["me"], 5, [true, true]),

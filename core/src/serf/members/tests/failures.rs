@@ -246,7 +246,7 @@ fn a_node_that_has_left_does_not_erase_itself_for_a_tombstone() {
 
 #[test]
 fn reaped_members_are_still_dialled_if_half_of_the_cluster_failed_together() {
-    // The live peers, the seconds at which "a", "b" and "c" fail, and the members that are dialled in the end.
+    // The live peers, the seconds at which "a", "b" and "c" fail, and the members still dialled.
     for (live, failures, expected) in [
         (&["x", "y"][..], [0, 0, 0], &["a", "b", "c"][..]),
         (&["x", "y"], [1, 2, 3], &["a", "b", "c"]),
