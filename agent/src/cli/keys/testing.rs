@@ -1,5 +1,7 @@
 //! An agent with scripted answers, for states that are slow or impossible to reach with a real cluster.
 
+mod transcript;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 
@@ -10,8 +12,9 @@ use super::survey::tests::{K1, K2};
 use crate::cli::{Failure, Terminal};
 use crate::rpc::codec::encode_into;
 use crate::rpc::frame::{FrameReader, MAX_REQUEST_BYTES};
-use crate::rpc::stats::Stat;
+use crate::rpc::stats::{RESTARTING, Stat};
 use crate::rpc::types::*;
+use transcript::Transcript;
 
 #[derive(Default)]
 pub struct Agent {
@@ -29,6 +32,17 @@ pub struct Agent {
     /// The changes that the command has requested.
     pub changes: Vec<String>,
     pub is_screen: bool,
+    /// The live members that do not ack a ping.
+    pub silent: Vec<&'static str>,
+    /// The members that report that a restart would lose their keys.
+    pub without_storage: Vec<&'static str>,
+    /// The number of further `stats` responses in which the member "c" may be restarting.
+    pub restart_polls: u32,
+    /// The agent's own keyring, for `-here`.
+    pub own_keys: Vec<OwnKeyReport>,
+    /// True if the agent closes the connection once it has given all scripted rotation responses.
+    pub stops_during_rotation: bool,
+    transcript: Transcript,
 }
 
 /// The result of a command.
@@ -38,6 +52,7 @@ pub struct Outcome {
     pub stdout: String,
     /// The warnings, and then the error.
     pub stderr: String,
+    pub transcript: Transcript,
 }
 
 impl Agent {
@@ -73,20 +88,27 @@ impl Agent {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let line = format!("-rpc-addr={} {line}", listener.local_addr().unwrap());
         let is_screen = self.is_screen;
+        let transcript = Transcript::default();
+        self.transcript = transcript.clone();
         let running = runtime.spawn_blocking(move || {
-            let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+            let mut stdout = transcript.writer("");
+            let mut stderr = transcript.writer("stderr: ");
             let mut terminal = Terminal::new("fyrd".into(), &mut stdout, &mut stderr).with_screen(is_screen);
             let result = command(
                 &mut terminal,
                 &Vec::from_iter(line.split_whitespace().map(OsString::from)),
             );
             if let Err(Failure::Error(problem)) = &result {
-                stderr.extend(problem.to_string().bytes());
+                stderr.text.push_str(&problem.to_string());
+                transcript.record("error: ", &problem.to_string());
+            } else if let Err(failure) = &result {
+                transcript.record("error: ", &format!("{failure:?}"));
             }
             Outcome {
                 is_ok: result.is_ok(),
-                stdout: String::from_utf8(stdout).unwrap(),
-                stderr: String::from_utf8(stderr).unwrap(),
+                stdout: stdout.text,
+                stderr: stderr.text,
+                transcript,
             }
         });
         runtime.block_on(async {
@@ -111,11 +133,19 @@ impl Agent {
                 _ => Vec::new(),
             };
             let request = Request::decode(&header.command, &body).unwrap().unwrap();
-            let (error, body) = self.answer(&header.command, &request);
+            self.transcript.record_request(&request);
+            if matches!(request, Request::Rotate(_)) && self.stops_during_rotation && self.progress.is_empty()
+            {
+                return;
+            }
+            let (error, mut body) = self.answer(&header.command, &request);
             let header = ResponseHeader {
                 error: error.to_owned(),
                 seq: header.seq,
             };
+            if matches!(request, Request::Query(_)) {
+                body = self.ping_records(&header);
+            }
             writer.write_all(&[encode(&header), body].concat()).await.unwrap();
         }
     }
@@ -123,13 +153,26 @@ impl Agent {
     /// Returns the error and the body.
     fn answer(&mut self, command: &str, request: &Request) -> (&'static str, Vec<u8>) {
         let body = match request {
-            Request::Handshake(_) | Request::Auth(_) => Vec::new(),
-            Request::Query(_) => return ("no pings here", Vec::new()),
+            Request::Handshake(_) | Request::Auth(_) | Request::Query(_) => Vec::new(),
+            Request::Join(_) => encode(&JoinResponse::default()),
+            Request::OwnKeys(_) => encode(&OwnKeysResponse {
+                keys: self.own_keys.clone(),
+            }),
+            Request::Stats if self.restart_polls > 0 => {
+                self.restart_polls -= 1;
+                let mut restarting = Agent::default();
+                restarting.set(RESTARTING, "c");
+                encode(&restarting.stats)
+            }
             Request::Stats => encode(&self.stats),
             Request::Members | Request::MembersFiltered(_) => encode(&MembersResponse {
                 members: self.members.clone(),
             }),
-            Request::MembersLong(_) => encode(&MembersLongResponse::default()),
+            Request::MembersLong(_) => encode(&MembersLongResponse {
+                members: self.members.clone(),
+                reports: self.members.iter().map(|member| self.report_of(member)).collect(),
+                sites: Vec::new(),
+            }),
             Request::Hosts(_) => encode(&self.hosts),
             Request::ListKeys | Request::InstallKey(_) | Request::UseKey(_) | Request::RemoveKey(_) => {
                 if !matches!(request, Request::ListKeys) {
@@ -154,12 +197,38 @@ impl Agent {
                 let doubts = self.doubts.pop_front().unwrap_or_default();
                 encode(&RotateWithoutResponse {
                     doubts,
-                    texts: BTreeMap::new(),
+                    texts: self.hosts.tokens.clone(),
                 })
             }
             _ => panic!("unexpected request {command}"),
         };
         ("", body)
+    }
+
+    /// An ack from each live member that is not silent, and then the end of the query.
+    fn ping_records(&self, header: &ResponseHeader) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for member in &self.members {
+            if member.status == "alive" && !self.silent.contains(&member.name.as_str()) {
+                bytes.extend(encode(header));
+                bytes.extend(encode(&QueryRecord {
+                    from: member.name.clone(),
+                    payload: Vec::new(),
+                    r#type: QueryRecordKind::Ack,
+                }));
+            }
+        }
+        bytes.extend(encode(header));
+        bytes.extend(encode(&QueryRecord::default()));
+        bytes
+    }
+
+    fn report_of(&self, member: &Member) -> MemberReport {
+        let loses_keys = self.without_storage.contains(&member.name.as_str());
+        MemberReport {
+            keys: if loses_keys { "no-storage" } else { "kept" }.to_owned(),
+            ..MemberReport::default()
+        }
     }
 }
 

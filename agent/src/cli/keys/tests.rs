@@ -1,5 +1,9 @@
 //! Whole command lines against a scripted agent: which changes they request, and what they warn of.
 
+mod changes;
+mod listings;
+mod rotations;
+
 use super::survey::tests::{K1, K2, K3};
 use super::testing::{Agent, listing, member};
 use crate::rpc::stats;
@@ -16,6 +20,15 @@ fn event(event: RotateEvent) -> RotateResponse {
     RotateResponse {
         event,
         ..RotateResponse::default()
+    }
+}
+
+/// The response of a rotation that has stopped while the member "c" is failed.
+fn stopped(cause: StopCause) -> RotateResponse {
+    RotateResponse {
+        cause,
+        doubts: [("c".to_owned(), "failed".to_owned())].into(),
+        ..event(RotateEvent::Stopped)
     }
 }
 

@@ -1,0 +1,328 @@
+//! The complete output and requests of `install`, `use` and `remove`.
+
+use super::*;
+use crate::rpc::types::OwnKeyReport;
+
+/// A cluster in which all members confirm a change, "b" loses it at a restart, and "c" has left.
+fn cluster_with_warnings() -> Agent {
+    let mut agent = Agent::new();
+    agent.members.push(member("c", "left"));
+    agent.without_storage.push("b");
+    agent.report.granted.insert("d".to_owned());
+    agent.set(stats::HOST_KEY, "key-of-a");
+    agent
+}
+
+/// A cluster in which "b" is listed as alive but does not answer.
+fn cluster_with_silent_member() -> Agent {
+    let mut agent = Agent::new();
+    agent.silent.push("b");
+    agent.keys.num_resp = 1;
+    agent
+}
+
+#[test]
+fn install_warns_that_members_that_have_left_or_failed_miss_the_key() {
+    let mut agent = cluster_with_warnings();
+    agent.members.push(member("e", "failed"));
+    agent.set(stats::DOUBTS, "no seed has answered");
+    agent.run(&format!("install -print {K2}")).transcript.assert_is(
+        "stderr: Warning: -print has no effect on this command
+         stderr: Warning: the member list may be incomplete: no seed has answered
+         ==> Installing key on all members...
+         request: install <K2>
+         ==> Successfully installed key!
+         stderr: c has left and will not receive the new key. Before 'keys use', *
+         not asked: e failed",
+    );
+}
+
+#[test]
+fn use_and_remove_warn_of_members_that_miss_or_will_lose_the_change() {
+    let mut agent = cluster_with_warnings();
+    agent
+        .run(&format!("use {}", fingerprint(K2)))
+        .transcript
+        .assert_is(
+            "==> Changing primary key on all members...
+         request: list
+         stderr: Warning: the new key cancels the pending grants of d. *
+         request: use <K2>
+         ==> Successfully changed primary key!
+         stderr: These members did not answer: c (left). They are locked out * 'fyrd keys token NAME' *
+         stderr: Warning: b will lose this change at the next restart: *",
+        );
+    agent.run(&format!("remove {K3}")).transcript.assert_is(
+        "==> Removing key on all members...
+         request: list
+         request: remove <K3>
+         ==> Successfully removed key!
+         stderr: Warning: no member had the key K3 *
+         stderr: These members did not answer: c (left). *
+         stderr: Warning: b will lose this change at the next restart: *",
+    );
+}
+
+#[test]
+fn using_the_current_primary_key_again_cancels_no_grants() {
+    let mut agent = cluster_with_warnings();
+    agent.keys.primary_keys = listing(&[K2]).keys;
+    let outcome = agent.run(&format!("use {K2}"));
+    assert!(outcome.is_ok && !outcome.stderr.contains("grants"), "{outcome:?}");
+}
+
+#[test]
+fn serf_form_gives_the_same_warnings_and_resolves_fingerprints() {
+    let mut agent = cluster_with_warnings();
+    agent.keys.keys = None;
+    agent.run(&format!("-install={K2}")).transcript.assert_is(
+        "==> Installing key on all members...
+         request: install <K2>
+         ==> Successfully installed key!
+         stderr: c has left and will not receive the new key. *",
+    );
+    agent.run(&format!("-remove={K3}")).transcript.assert_is(
+        "==> Removing key on all members...
+         request: list
+         request: remove <K3>
+         ==> Successfully removed key!
+         stderr: Warning: no member had the key K3 *
+         stderr: These members did not answer: c (left). *
+         stderr: Warning: b will lose this change at the next restart: *",
+    );
+    // The mock lists the keys in every response, so the command prints them after the change.
+    let mut agent = Agent::new();
+    agent
+        .run(&format!("-use={}", fingerprint(K2)))
+        .transcript
+        .assert_is(
+            "==> Changing primary key on all members...
+         request: list
+         request: use <K2>
+         ==> Successfully changed primary key!
+         <K1> [2/2]
+         <K2> [2/2]",
+        );
+}
+
+#[test]
+fn removal_is_refused_while_some_members_encrypt_with_the_key_but_use_is_not() {
+    let mut agent = Agent::new();
+    agent.keys.primary_keys = Some(vec![(K1.to_owned().into(), 1), (K2.to_owned().into(), 1)]);
+    for form in ["remove ", "-remove="] {
+        agent.run(&format!("{form}{K1}")).transcript.assert_is(
+            "==> Removing key on all members...
+             request: list
+             error: Error removing key: K1 * is still the primary key on 1 of 2 members*",
+        );
+    }
+    assert!(agent.run(&format!("use {K1}")).is_ok);
+}
+
+#[test]
+fn use_is_refused_if_a_member_lacks_the_key() {
+    let mut agent = Agent::new();
+    agent.keys.keys.as_mut().unwrap()[1].1 = 1;
+    agent.run(&format!("use {K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         request: list
+         in doubt: 1 of 2 members lack key K2 *
+         stderr: A host may have joined after the new key was installed: *
+         error: Error changing primary key: cannot confirm that every member has K2 *",
+    );
+}
+
+#[test]
+fn refused_removal_lists_silent_members_on_stderr_unless_on_a_terminal() {
+    let mut agent = cluster_with_silent_member();
+    agent.run(&format!("remove {K2}")).transcript.assert_is(
+        "==> Removing key on all members...
+         request: list
+         request: ping
+         in doubt: b no answer
+         stderr: These members did not answer: b.
+         error: Error removing key: cannot confirm that every member has a key other than K2 *",
+    );
+    agent.is_screen = true;
+    assert!(
+        !agent
+            .run(&format!("remove {K2}"))
+            .stderr
+            .contains("did not answer")
+    );
+
+    let mut agent = Agent::new();
+    agent.members.push(member("c", "failed"));
+    agent.run(&format!("remove {K2}")).transcript.assert_is(
+        "==> Removing key on all members...
+         request: list
+         in doubt: c failed
+         error: Error removing key: cannot confirm *",
+    );
+}
+
+#[test]
+fn partial_change_names_the_silent_member_and_how_to_restore_it() {
+    let mut agent = cluster_with_silent_member();
+    agent.run(&format!("-use={K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         request: use <K2>
+         request: ping
+         stderr: These members did not answer: b. They are locked out * configure the current key on that host *
+         error: Error changing primary key: not all members have confirmed",
+    );
+}
+
+#[test]
+fn change_that_a_member_refuses_shows_its_error_and_warns_of_no_lockout() {
+    let mut agent = cluster_with_warnings();
+    agent.keys.num_err = 1;
+    agent.keys.messages = [
+        ("a".to_owned(), format!("holds back {}", fingerprint(K3))),
+        ("b".to_owned(), "disk full".to_owned()),
+    ]
+    .into();
+    agent.run(&format!("-use={K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         request: use <K2>
+         K3 is held back on a
+         stderr: A rotation with -without or -here is unfinished *
+         failed: b disk full
+         error: Error changing primary key: not all members have confirmed",
+    );
+}
+
+#[test]
+fn use_waits_for_a_restarting_member_unless_forced() {
+    let mut agent = Agent::new();
+    // The command reads the statistics twice before it begins to wait.
+    agent.restart_polls = 4;
+    agent.run(&format!("use {K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         stderr: Waiting for members that may be restarting: c
+         request: list
+         request: use <K2>
+         ==> Successfully changed primary key!",
+    );
+    agent.restart_polls = 4;
+    assert_eq!(agent.run(&format!("use -force {K2}")).stderr, "");
+}
+
+#[test]
+fn host_that_missed_a_rotation_switches_and_rejoins_only_if_it_is_in_a_minority() {
+    let mut agent = Agent::new();
+    agent.set(stats::MISSED_KEY, &fingerprint(K2));
+    agent.set(stats::MISSED_KEY_AT, "address-of-b");
+    agent.run(&format!("use {K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         request: list
+         request: list
+         request: use <K2>
+         ==> Successfully changed primary key!",
+    );
+
+    agent.silent.push("b");
+    agent.keys.num_resp = 1;
+    agent
+        .run(&format!("use {}", fingerprint(K2)))
+        .transcript
+        .assert_is(
+            "==> Changing primary key on all members...
+         request: list
+         request: ping
+         stderr: These members did not answer: b.
+         stderr: This host seems to have missed a rotation, *
+         request: use <K2>
+         request: ping
+         stderr: These members did not answer: b. They are locked out *
+         request: join address-of-b
+         error: Error changing primary key: not all members have confirmed",
+        );
+
+    agent.members[1] = member("b", "failed");
+    agent.keys.num_nodes = 1;
+    agent.run(&format!("use {K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         request: list
+         stderr: These members did not answer: b (failed).
+         stderr: This host seems to have missed a rotation, *
+         request: use <K2>
+         request: join address-of-b
+         ==> Successfully changed primary key!
+         stderr: This host still accepts the old key. *",
+    );
+    agent.changes.clear();
+    assert!(!agent.run(&format!("use {K1}")).is_ok);
+    assert!(agent.changes.is_empty(), "no other key skips the lockout check");
+
+    agent.members.pop();
+    agent.run(&format!("use {K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         request: list
+         request: use <K2>
+         request: join address-of-b
+         ==> Successfully changed primary key!
+         stderr: This host still accepts the old key. *",
+    );
+}
+
+#[test]
+fn removing_a_held_back_key_reports_the_result_of_the_withdrawal() {
+    let mut agent = Agent::new();
+    agent.set(
+        stats::HELD_BACK,
+        &format!("{} (installed by hand)", fingerprint(K3)),
+    );
+    agent.progress = [event(RotateEvent::Done), stopped(StopCause::Timeout)].into();
+    let command = format!("remove -force {}", fingerprint(K3).to_uppercase());
+    agent.run(&command).transcript.assert_is(
+        "==> Removing held-back key K3 from all members...
+         request: Withdraw key=K3 force
+         ==> Successfully removed key!",
+    );
+    agent
+        .run(&format!("remove {}", fingerprint(K3)))
+        .transcript
+        .assert_is(
+            "==> Removing held-back key K3 from all members...
+         request: Withdraw key=K3
+         in doubt: c failed
+         error: Error removing key: not every member answered. *",
+        );
+    agent.changes.clear();
+    assert!(!agent.run("remove hand").is_ok);
+    assert!(agent.run(&format!("remove {}", fingerprint(K2))).is_ok);
+    assert_eq!(agent.changes, ["remove-key"]);
+}
+
+#[test]
+fn here_shows_the_local_keyring_and_whether_the_step_was_already_done() {
+    let own_key = |key, held_back| OwnKeyReport {
+        cipher: "aes".to_owned(),
+        fingerprint: fingerprint(key),
+        held_back,
+    };
+    let mut agent = Agent::new();
+    agent.set(stats::DOUBTS, "no seed has answered");
+    agent.own_keys = vec![own_key(K2, true), own_key(K1, false)];
+    agent.run("use -here").transcript.assert_is(
+        "request: use -here
+         K2 aes encrypts held back
+         K1 aes decrypts",
+    );
+    agent.own_keys = vec![own_key(K2, false)];
+    agent.run("use -here").transcript.assert_is(
+        "request: use -here
+         K2 aes encrypts
+         stderr: Nothing was changed: *",
+    );
+    agent.set(stats::KEY_WARNING, "the keyring cannot be written");
+    agent.hosts.revocations.push("c by b".to_owned());
+    agent.run("remove -here").transcript.assert_is(
+        "request: remove -here
+         K2 aes encrypts
+         stderr: Warning: the keyring cannot be written.
+         stderr: Revoked host keys *
+         stderr: c by b",
+    );
+}

@@ -1,0 +1,312 @@
+//! The complete output and requests of `rotate`, with an agent that runs the rotation.
+
+use super::*;
+use crate::rpc::types::{RotationPrimary, RotationStage};
+
+fn began(stage: RotationStage, removes: &str) -> RotateResponse {
+    RotateResponse {
+        stage,
+        removes: removes.to_owned(),
+        ..event(RotateEvent::Began)
+    }
+}
+
+#[test]
+fn rotation_prints_each_stage_and_each_warning_once() {
+    let waiting = RotateResponse {
+        event: RotateEvent::Waiting,
+        ..stopped(StopCause::Timeout)
+    };
+    let mut agent = leader(&[K1]);
+    agent.set(stats::HOST_KEY, "key-of-a");
+    agent.members.push(member("d", "left"));
+    agent.without_storage.push("b");
+    agent.report.granted.insert("e".to_owned());
+    agent.progress.truncate(1);
+    agent.progress.extend([
+        began(RotationStage::Install, ""),
+        waiting.clone(),
+        waiting,
+        began(RotationStage::Use, ""),
+        event(RotateEvent::Switched),
+        began(RotationStage::Remove, &fingerprint(K1)),
+        RotateResponse {
+            members: 2,
+            ..event(RotateEvent::Done)
+        },
+    ]);
+    agent.run(&format!("rotate {K2}")).transcript.assert_is(
+        "request: Start
+         stderr: d has left and will not receive the new key. *
+         ==> Rotating from K1 (AES-256-GCM) to K2 (AES-128-GCM)...
+         stderr: Warning: the new key cancels the pending grants of e. *
+         request: Switch key=<K2> old=<K1> fallback=<K1>
+         ==> Installing key K2 * on all members...
+         waiting for c (failed)
+         ==> Changing primary key on all members...
+         request: Finish
+         ==> Removing key K1 * from all members...
+         ==> Successfully rotated! All 2 members encrypt with K2 *
+         New members need this key.
+         'fyrd keys list -print' shows it.
+         stderr: Warning: b will lose this change at the next restart: *",
+    );
+}
+
+#[test]
+fn rotation_to_the_only_key_removes_nothing_and_prints_the_key_on_request() {
+    let mut agent = leader(&[K2]);
+    agent.progress[2].members = 1;
+    agent.run(&format!("rotate -print {K2}")).transcript.assert_is(
+        "request: Start
+         ==> Rotating from no other key to K2 *
+         request: Switch key=<K2>
+         request: Finish
+         ==> Successfully rotated! The only member encrypts with K2 *
+         New members need this key.
+         <K2>",
+    );
+}
+
+#[test]
+fn offline_rotation_prints_recovery_tokens_before_the_old_key_is_removed() {
+    let mut agent = leader(&[K1]);
+    agent.set(stats::HOST_KEY, "key-of-a");
+    agent
+        .members
+        .extend(["c", "d", "e", "f"].map(|name| member(name, "failed")));
+    agent.members.push(member("left", "left"));
+    let trusted = ["a", "c", "d", "left", "granted"].map(|name| host(name, "trusted", OLD));
+    agent.hosts.hosts = trusted.into();
+    agent.hosts.hosts.extend([
+        HostReport {
+            remark: "has a new host key".to_owned(),
+            ..host("e", "changed", OLD)
+        },
+        HostReport {
+            last_seen: OLD.to_owned(),
+            ..host("reaped", "trusted", OLD)
+        },
+        host("stolen", "revoked", OLD),
+    ]);
+    agent
+        .hosts
+        .tokens
+        .insert("c".to_owned(), "token-for-c".to_owned());
+    agent.report.behind.insert("d".to_owned());
+    agent.report.granted.insert("granted".to_owned());
+    agent
+        .run(&format!("rotate -offline=1h {K2}"))
+        .transcript
+        .assert_is(
+            r#"offline: c gets a recovery token
+         offline: d needs its recovery token: *
+         offline: e needs the new key by hand: has a new host key
+         offline: f needs the new key by hand: its host key is not known here
+         stderr: Hosts that have left or are no longer members do not return by themselves. *
+         stderr: fyrd keys token reaped left
+         request: Start members=c,d,e,f
+         stderr: left has left and will not receive the new key. *
+         ==> Rotating from K1 *
+         request: Switch key=<K2> old=<K1> fallback=<K1>
+         request: hosts tokens=["c", "d"] grant=Some(3600)
+         ==> Offline hosts that return in time fetch the new key automatically. *
+         ==> On each host, pass its recovery token *
+         c:
+         token-for-c
+         request: Finish
+         ==> Successfully rotated! *
+         New members need this key.
+         'fyrd keys list -print' shows it."#,
+        );
+}
+
+#[test]
+fn offline_rotation_names_at_most_fifty_former_members() {
+    for (count, rest) in [
+        (0, None),
+        (50, None),
+        (52, Some("'fyrd keys hosts' lists 2 more.")),
+    ] {
+        let mut agent = leader(&[K1]);
+        agent.set(stats::HOST_KEY, "key-of-a");
+        let former = (0..count).map(|number| host(&format!("gone-{number}"), "trusted", OLD));
+        agent.hosts.hosts = former.collect();
+        let outcome = agent.run("rotate -offline=1h");
+        assert!(outcome.stdout.starts_with("==> Rotating"), "{outcome:?}");
+        assert!(!outcome.stdout.contains("token"), "{outcome:?}");
+        assert_eq!(outcome.stderr.is_empty(), count == 0, "{outcome:?}");
+        assert_eq!(outcome.stderr.matches("gone-").count(), count.min(50));
+        assert_eq!(outcome.stderr.lines().nth(2), rest);
+    }
+}
+
+#[test]
+fn rotation_sends_no_request_without_encryption_or_with_unusable_options() {
+    let mut agent = leader(&[K1]);
+    agent
+        .run("rotate -offline=1h")
+        .transcript
+        .assert_is("error: Error rotating keys: -offline needs host keys, *");
+    agent.set(stats::ENCRYPTED, "false");
+    for command in ["rotate", "rotate -without=b"] {
+        let transcript = agent.run(command).transcript;
+        transcript.assert_is("error: Error rotating key: encryption is not enabled *");
+    }
+}
+
+#[test]
+fn rotation_that_stops_in_the_survey_reports_that_nothing_was_changed() {
+    for (cause, problem, remedy) in [
+        (
+            StopCause::Timeout,
+            "not every member answered (waited for 30 s)",
+            "Bring these members back",
+        ),
+        (
+            StopCause::Refused,
+            "some members rejected the request",
+            "Fix the errors above",
+        ),
+    ] {
+        let mut agent = leader(&[K1]);
+        agent.progress[0] = stopped(cause);
+        agent.run("rotate").transcript.assert_is(&format!(
+            "request: Start
+             in doubt: c failed
+             error: Error rotating keys: {problem}
+             error: Nothing was changed.
+             error: {remedy}*, then run 'fyrd keys rotate' to resume."
+        ));
+    }
+}
+
+#[test]
+fn stopped_rotation_reports_which_keys_the_members_have_and_use() {
+    use RotationPrimary::{Mixed, New, Restored, Unchanged};
+    use RotationStage::{Install, Remove, Use};
+    for (stage, primary, problem, state) in [
+        (
+            Install,
+            Unchanged,
+            "has the new key",
+            "K2 * is installed on 2 of 3 members but is not in use*",
+        ),
+        (
+            Install,
+            Restored,
+            "uses the new key",
+            "Rolled back: K1 * is the primary key again*",
+        ),
+        (
+            Use,
+            Mixed,
+            "uses the new key",
+            "Some members encrypt with K2 and some with the old key*",
+        ),
+        (
+            Remove,
+            New,
+            "has removed the old key",
+            "The others encrypt with K2 *",
+        ),
+    ] {
+        let mut agent = leader(&[K1]);
+        agent.progress[1] = RotateResponse {
+            stage,
+            primary,
+            holders: 2,
+            members: 3,
+            ..stopped(StopCause::Timeout)
+        };
+        agent.run(&format!("rotate {K2}")).transcript.assert_is(&format!(
+            "request: Start
+             ==> Rotating from K1 *
+             request: Switch *
+             in doubt: c failed
+             error: Error rotating keys: not every member {problem} (waited for 30 s)
+             error: {state}
+             error: Bring these members back, *, then run 'fyrd keys rotate K2' to resume."
+        ));
+    }
+}
+
+#[test]
+fn stopped_rotation_explains_unsaved_keys_other_rotations_and_a_stopped_agent() {
+    let unsaved = RotateResponse {
+        cannot_save: ["c".to_owned()].into(),
+        stage: RotationStage::Install,
+        ..stopped(StopCause::Timeout)
+    };
+    let superseded = RotateResponse {
+        superseded: true,
+        reason: "the keyring has changed".to_owned(),
+        ..stopped(StopCause::Error)
+    };
+    for (response, ending) in [
+        (
+            Some(unsaved),
+            "in doubt: c failed
+             error: Error rotating keys: not every member has stored the new key *
+             error: K2 * is installed but is not in use, * run 'keys use K2' and 'keys remove K1'.
+             error: Fix the errors above, *",
+        ),
+        (
+            Some(superseded),
+            "error: Error rotating keys: the keyring has changed.
+             error: This rotation is abandoned: *",
+        ),
+        (
+            Some(stopped(StopCause::Rival)),
+            "error: Error rotating keys: another rotation is in progress, *
+             error: K2 * is installed on *
+             error: If the two started at the same time, *",
+        ),
+        (
+            None,
+            "error: Error rotating keys: the agent has stopped *
+             error: Start the agent, then run 'fyrd keys rotate K2' on any member to resume.",
+        ),
+    ] {
+        let mut agent = leader(&[K1]);
+        agent.stops_during_rotation = true;
+        agent.progress.truncate(1);
+        agent.progress.extend(response);
+        agent.run(&format!("rotate {K2}")).transcript.assert_is(&format!(
+            "request: Start
+             ==> Rotating from K1 *
+             request: Switch *
+             {ending}"
+        ));
+    }
+}
+
+#[test]
+fn resume_command_keeps_the_offline_flag_and_omits_removed_keys() {
+    let mut agent = leader(&[K1, K2, K3]);
+    agent.set(stats::HOST_KEY, "key-of-a");
+    agent.progress[2] = RotateResponse {
+        stage: RotationStage::Remove,
+        removes: fingerprint(K3),
+        ..stopped(StopCause::Timeout)
+    };
+    let outcome = agent.run(&format!("rotate -offline=1m -old={K1} -old={K3} {K2}"));
+    let ending = format!(
+        "run 'fyrd keys rotate {} -old={} -offline=60s' to resume.",
+        fingerprint(K2),
+        fingerprint(K3)
+    );
+    assert!(!outcome.is_ok && outcome.stderr.ends_with(&ending), "{outcome:?}");
+}
+
+#[test]
+fn offline_flag_is_not_suggested_for_a_member_that_is_only_silent() {
+    let mut agent = leader(&[K1]);
+    agent.set(stats::HOST_KEY, "key-of-a");
+    agent.progress[0] = RotateResponse {
+        doubts: [("b".to_owned(), "no answer".to_owned())].into(),
+        ..event(RotateEvent::Stopped)
+    };
+    let outcome = agent.run("rotate");
+    assert!(outcome.stderr.ends_with("to resume."), "{outcome:?}");
+}
