@@ -14,6 +14,8 @@ mod leave;
 mod owners;
 mod queue;
 mod run;
+#[cfg(all(test, unix))]
+mod scenario_tests;
 mod schedule;
 mod skipped;
 mod stored;

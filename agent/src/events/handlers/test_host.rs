@@ -110,6 +110,23 @@ impl TestHost {
         matched.map(|(_, run)| run.stage.clone()).collect()
     }
 
+    /// The number of entries in the snapshot, including events that are not matched against the handlers yet.
+    pub fn entry_count(&self) -> usize {
+        self.snapshot.backlog().edit(|edit| edit.open()).len()
+    }
+
+    /// A command line that appends `text` to this host's [`TestHost::journal`]. The shell expands `text`.
+    pub fn journal_command(&self, text: &str) -> String {
+        let path = self.directory.path().join("journal");
+        format!("echo {text} >>{}", quoted(&path.to_string_lossy()))
+    }
+
+    /// The lines that scripts have written with [`TestHost::journal_command`].
+    pub fn journal(&self) -> Vec<String> {
+        let text = std::fs::read_to_string(self.directory.path().join("journal"));
+        text.unwrap_or_default().lines().map(str::to_owned).collect()
+    }
+
     /// Waits until the handlers can do no more, and returns the number of scripts that have succeeded.
     pub async fn settle(&self) -> u64 {
         let exited = timeout(TIMEOUT, self.handlers.all_exited()).await;

@@ -1,0 +1,429 @@
+//! Tests of [`Handlers`] as the event loop, a reload and the shutdown use them.
+
+use serde_json::json;
+
+use super::test_host::{Cluster, TestHost, member_event, query, run_of, spec, user_event};
+use super::*;
+use crate::logged::Lines;
+use fyrd_core::serf::{Answer, Command, QueryParams, STREAM_ANSWER_MAX};
+use fyrd_runtime::driver::{QueryAnswers, QueryReply};
+use fyrd_runtime::snapshot::{Run, Stage};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+async fn start_host() -> TestHost {
+    TestHost::start("a", Cluster::Single, &[]).await
+}
+
+fn handler(command: &str) -> HandlerSpec {
+    spec(json!({"command": command}))
+}
+
+fn statistics(host: &TestHost, handler: &HandlerSpec) -> HandlerStatistics {
+    host.handlers.statistics()[&handler.text]
+}
+
+async fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// Sends a query through the host's node. Returns the event for the handlers, and the replies to the sender.
+async fn send_query(host: &TestHost) -> (Arc<Event>, QueryAnswers) {
+    let mut events = host.node.handle.subscribe(16).await.unwrap();
+    let params = QueryParams {
+        name: "load".to_owned(),
+        payload: Vec::new(),
+        filter_nodes: Vec::new(),
+        filter_tags: Tags::new(),
+        request_ack: false,
+        relay_factor: 0,
+        timeout: Some(TIMEOUT),
+    };
+    let replies = host.node.handle.query(params).await.unwrap();
+    loop {
+        let event = events.recv().await.unwrap();
+        if matches!(*event, Event::Query { .. }) {
+            return (event, replies);
+        }
+    }
+}
+
+/// The response that the sender of a query gets, or the reason why there is none.
+async fn result_of(mut replies: QueryAnswers) -> String {
+    loop {
+        match replies.recv().await.expect("a reply before the timeout") {
+            QueryReply::Response { payload, .. } => return String::from_utf8(payload).unwrap(),
+            QueryReply::Status(status) if status.is_final => return format!("{:?}", status.reason),
+            QueryReply::Status(status) if status.reason != NoAnswer::Running => {
+                return format!("{:?} so far", status.reason);
+            }
+            _ => {}
+        }
+    }
+}
+
+#[tokio::test(flavor = "local")]
+async fn query_gets_the_first_output_or_the_reason_why_there_is_none() {
+    let too_large = format!("head -c {} /dev/zero", STREAM_ANSWER_MAX + 1);
+    let host = start_host().await;
+    for (commands, is_streamed, expected, unsent) in [
+        (&[][..], false, "NoHandler", 0),
+        (&[], true, "NoHandler so far", 0),
+        (&["true"], false, "NoOutput", 0),
+        (&["exit 3", "true"], false, "ExitStatus(3)", 0),
+        (&["kill -TERM $$"], false, "Failed", 0),
+        (&["true", "printf first", "printf second"], false, "first", 1),
+        (&[too_large.as_str()], false, "TooLarge", 1),
+    ] {
+        let specs = commands.iter().map(|command| handler(command)).collect();
+        host.handlers.replace(specs, Order::Sequential, None);
+        let (event, replies) = send_query(&host).await;
+        host.handlers.handle_query(&event, is_streamed);
+        assert_eq!(result_of(replies).await, expected, "{commands:?}");
+        host.settle().await;
+        let counted: u64 = host.handlers.statistics().values().map(|it| it.unsent).sum();
+        assert_eq!(counted, unsent, "{commands:?}");
+    }
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn full_queue_drops_and_logs_further_queries_and_tells_their_senders() {
+    let host = start_host().await;
+    let slow = handler(&host.slow_command());
+    host.reload(&[&slow]);
+    let (event, replies) = send_query(&host).await;
+    let warnings = Lines::with("its queue");
+    while statistics(&host, &slow).dropped < 2 {
+        assert!(statistics(&host, &slow).queued <= 1024);
+        host.handlers.handle_query(&query(), false);
+    }
+    host.handlers.handle_query(&event, false);
+    assert_eq!(result_of(replies).await, "Failed");
+    host.slow_command_started().await;
+    let expected = HandlerStatistics {
+        queued: 1023,
+        running: 1,
+        dropped: 3,
+        ..HandlerStatistics::default()
+    };
+    assert_eq!(statistics(&host, &slow), expected);
+    assert_eq!(warnings.count(), 1);
+
+    host.handlers.close().await;
+    host.settle().await;
+    assert_eq!(statistics(&host, &slow).queued, 0);
+    assert_eq!(warnings.count(), 2, "the total is logged once the queue is empty");
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn user_event_that_does_not_fit_into_the_queue_is_not_kept_for_the_restart() {
+    let job = handler("true");
+    let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+    let queue = Rc::clone(&host.handlers.active.borrow()[0]);
+    while queue.waiting.add(&user_event(1)) {}
+    host.deliver(&user_event(2)).await;
+    assert_eq!((host.settle().await, host.stored()), (0, vec![]));
+    assert_eq!(statistics(&host, &job).dropped, 1);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn reload_and_directory_scan_each_keep_the_handlers_of_the_other() {
+    let host = start_host().await;
+    let configured = |text| handler(&host.journal_command(text));
+    // An old file, for which a run does not have to wait.
+    let from_file = |text, path: &str| HandlerSpec {
+        file: Some(path.into()),
+        ..configured(text)
+    };
+    let scan = |handlers| {
+        let directory = HandlerDirectory {
+            handlers,
+            ..HandlerDirectory::default()
+        };
+        host.handlers.take_directory(Path::new("handlers"), Ok(directory));
+    };
+    let run_event = async || {
+        let earlier = host.journal().len();
+        host.deliver(&user_event(1)).await;
+        host.settle().await;
+        host.journal().split_off(earlier)
+    };
+    let file = from_file("file", "/bin/sh");
+    host.reload(&[&configured("old")]);
+    scan(vec![file.clone(), from_file("deleted", "/no/such/file")]);
+    assert_eq!(run_event().await, ["old", "file"]);
+
+    host.reload(&[&configured("new")]);
+    assert_eq!(run_event().await, ["new", "file"]);
+
+    let warnings = Lines::with("the directory cannot be read");
+    for _ in 0..2 {
+        let error = io::ErrorKind::PermissionDenied.into();
+        host.handlers.take_directory(Path::new("handlers"), Err(error));
+    }
+    assert_eq!(run_event().await, ["new", "file"]);
+    assert_eq!(warnings.count(), 1);
+    assert_eq!(statistics(&host, &file).done, 3);
+
+    scan(Vec::new());
+    assert_eq!(run_event().await, ["new"]);
+    assert_eq!(host.stored(), []);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn statistics_show_failures_timeouts_and_the_recovery() {
+    let host = start_host().await;
+    let flaky = handler("exit $((SERF_USER_LTIME / 10))");
+    host.reload(&[&flaky]);
+    let run_event = async |ltime| {
+        host.deliver(&user_event(ltime)).await;
+        host.settle().await;
+    };
+    run_event(10).await;
+    let first_failure = statistics(&host, &flaky).failing_since;
+    assert!(first_failure.is_some());
+    run_event(20).await;
+    assert_eq!(statistics(&host, &flaky).failing_since, first_failure);
+    run_event(1).await;
+    let recovered = HandlerStatistics {
+        done: 1,
+        failed: 2,
+        ..HandlerStatistics::default()
+    };
+    assert_eq!(statistics(&host, &flaky), recovered);
+    assert_eq!(host.handlers.last_failure(&flaky).unwrap().1, "exit status 2");
+
+    let slow = spec(json!({"command": "exec sleep 20", "on": "member-leave"}));
+    let limit = Some(Duration::from_millis(10));
+    let specs = vec![slow.clone(), slow.clone()];
+    host.handlers.replace(specs, Order::Sequential, limit);
+    host.deliver(&member_event()).await;
+    host.settle().await;
+    let ended: Vec<u64> = host.handlers.statistics().values().map(|it| it.ended).collect();
+    assert_eq!(ended, [1, 1]);
+    assert_eq!(
+        host.handlers.last_failure(&slow).unwrap().1,
+        "timed out after 10ms"
+    );
+    assert_eq!(host.handlers.last_failure(&flaky), None);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn scripts_and_conditions_use_the_current_tags_of_this_host_only() {
+    let host = start_host().await;
+    let command = host.journal_command("$SERF_TAG_ROLE");
+    host.reload(&[&spec(json!({"command": command, "at": "role=web|db"}))]);
+    let own = host
+        .node
+        .handle
+        .read(|node| node.members())
+        .await
+        .unwrap()
+        .remove(0);
+    for (kind, name, role) in [
+        (MemberEventKind::Join, "a", "cache"),
+        (MemberEventKind::Update, "a", "web"),
+        (MemberEventKind::Update, "b", "db"),
+        (MemberEventKind::Leave, "a", "db"),
+    ] {
+        let mut member = (*own).clone();
+        member.name = name.into();
+        member.tags.insert("role".to_owned(), role.to_owned());
+        host.handlers.learn_tags(kind, &[Arc::new(member)]);
+        host.deliver(&user_event(1)).await;
+        host.settle().await;
+    }
+    assert_eq!(host.journal(), ["web", "web", "web"]);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn with_independent_order_only_runs_of_the_same_handler_wait_even_after_a_reload() {
+    let host = start_host().await;
+    let quick = handler("true");
+    let mut slow = handler(&host.slow_command());
+    for ltime in [1, 2] {
+        slow.rule.timeout = Some(TIMEOUT * ltime);
+        let specs = vec![slow.clone(), quick.clone()];
+        host.handlers.replace(specs, Order::Independent, None);
+        host.deliver(&user_event(ltime.into())).await;
+        host.slow_command_started().await;
+    }
+    wait_until("the quick handler is done", || {
+        statistics(&host, &quick).done == 2
+    })
+    .await;
+    let changed = statistics(&host, &slow);
+    assert_eq!((changed.queued, changed.running), (1, 0));
+    host.handlers.close().await;
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn close_detaches_from_the_running_script_and_keeps_only_user_events() {
+    let host = start_host().await;
+    let slow = handler(&host.slow_command());
+    host.reload(&[&slow]);
+    for event in [user_event(1), user_event(2), member_event()] {
+        host.deliver(&event).await;
+    }
+    host.slow_command_started().await;
+    let all_started = || timeout(5 * START_POLL, host.handlers.all_started());
+    assert!(all_started().await.is_err());
+
+    let warnings = Lines::with("(queued events: 2); queued events are dropped, except user events");
+    assert!(host.handlers.suspend());
+    host.deliver(&member_event()).await;
+    host.handlers.close().await;
+    host.settle().await;
+    assert!(matches!(
+        host.stored()[..],
+        [Stage::Started(Some(_)), Stage::Waiting]
+    ));
+    assert_eq!(statistics(&host, &slow), HandlerStatistics::default());
+    assert_eq!(warnings.count(), 1);
+    timeout(TIMEOUT, host.handlers.all_started()).await.unwrap();
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn run_that_is_scheduled_but_not_started_at_the_close_stays_queued_for_the_restart() {
+    let host = start_host().await;
+    let job = spec(json!({"command": host.journal_command("ran"), "once": "yes"}));
+    host.reload(&[&job]);
+    host.become_ready();
+    let warnings = Lines::with("Keeping once jobs that could not start before the shutdown: 1 ('");
+    host.resume(run_of(&job, Stage::Waiting));
+    host.handlers.close().await;
+    assert_eq!((host.settle().await, host.stored()), (0, vec![Stage::Waiting]));
+    assert!(host.journal().is_empty());
+    assert_eq!(warnings.count(), 1);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn close_logs_the_deferred_jobs_of_an_isolated_host_and_keeps_them_stored() {
+    let job = spec(json!({"command": "true", "once": "yes"}));
+    let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+    host.deliver(&user_event(1)).await;
+    assert!(host.handlers.keeps_jobs());
+    let warnings = Lines::with("shutdown: 1 ('*=true' for event 'deploy' (Lamport time 1)). They run when");
+    host.handlers.close().await;
+    assert_eq!(warnings.count(), 1);
+    assert_eq!(host.stored(), [Stage::NeedsQuorum]);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn snapshot_keeps_no_entry_for_an_event_that_is_superseded_or_has_lost_its_handler() {
+    let host = start_host().await;
+    host.reload(&[&handler("true"), &handler("true again")]);
+    let mut events = host.node.handle.subscribe(16).await.unwrap();
+    let mut receive_event = async || {
+        let send = Command::UserEvent {
+            name: "deploy".into(),
+            payload: Vec::new(),
+            coalesce: true,
+        };
+        assert_eq!(host.node.handle.command(send).await, Ok(Answer::Done));
+        loop {
+            let event = events.recv().await.unwrap();
+            if matches!(*event, Event::User { .. }) {
+                return event;
+            }
+        }
+    };
+    let superseded = receive_event().await;
+    assert_eq!(host.entry_count(), 1);
+    let reserved = host.handlers.reserve(&superseded).await;
+    assert_eq!(host.entry_count(), 2, "a run for each handler replaces the event");
+    host.handlers.cancel(reserved);
+    assert_eq!(host.entry_count(), 0);
+
+    let event = receive_event().await;
+    let reserved = host.handlers.reserve(&event).await;
+    host.reload(&[&handler("true")]);
+    host.handlers.handle(&event, reserved).await;
+    assert_eq!((host.settle().await, host.entry_count()), (1, 0));
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn unmatched_event_from_before_the_restart_runs_once_when_the_agent_is_ready() {
+    let host = start_host().await;
+    let plain = handler(&host.journal_command("plain"));
+    let job = spec(json!({"command": host.journal_command("job"), "once": "yes"}));
+    host.reload(&[&plain, &job]);
+    host.resume(Run::waiting(&user_event(1)).unwrap());
+    host.handlers.review_jobs().await;
+    assert_eq!((host.settle().await, host.entry_count()), (0, 2));
+    host.become_ready();
+    assert_eq!((host.settle().await, host.entry_count()), (2, 0));
+    assert_eq!(host.journal(), ["plain", "job"]);
+    host.stop().await;
+}
+
+/// Starts the slow command of `previous` as a handler for `event`, and closes the handlers while it runs.
+async fn leave_script_running(previous: &TestHost, event: &Arc<Event>) -> Stage {
+    let slow = json!({"command": previous.slow_command(), "timeout": "1m"});
+    previous.reload(&[&spec(slow)]);
+    previous.deliver(event).await;
+    previous.slow_command_started().await;
+    previous.handlers.close().await;
+    previous.stored().remove(0)
+}
+
+#[tokio::test(flavor = "local")]
+async fn script_from_before_the_restart_blocks_later_runs_unless_it_handles_a_query() {
+    for (event, ltime, name, blocks) in [(user_event(1), 1, "deploy", true), (query(), 0, "query", false)] {
+        let previous = start_host().await;
+        let stage = leave_script_running(&previous, &event).await;
+        let slow = spec(json!({"command": previous.slow_command(), "on": "user:deploy"}));
+        let later = spec(json!({"command": "true", "on": "member-leave"}));
+        let host = TestHost::start("a", Cluster::Single, &[&slow, &later]).await;
+        host.resume(Run {
+            ltime,
+            name: name.to_owned(),
+            ..run_of(&slow, stage)
+        });
+        assert_eq!(statistics(&host, &slow).running, 1);
+        let is_idle = timeout(Duration::ZERO, host.handlers.all_idle()).await.is_ok();
+        assert!(!is_idle);
+        host.deliver(&member_event()).await;
+        if blocks {
+            sleep(5 * START_POLL).await;
+            assert_eq!(statistics(&host, &later).queued, 1);
+        } else {
+            wait_until("the later run is done", || statistics(&host, &later).done == 1).await;
+        }
+
+        previous.stop().await;
+        assert_eq!((host.settle().await, host.entry_count()), (1, 0));
+        assert_eq!(statistics(&host, &slow), HandlerStatistics::default());
+        host.stop().await;
+    }
+}
+
+// Other systems cannot tell the script from a later process with the same ID, and so do not kill it.
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "local")]
+async fn script_from_before_the_restart_is_killed_at_its_timeout() {
+    let previous = start_host().await;
+    let stage = leave_script_running(&previous, &user_event(1)).await;
+    let slow = spec(json!({"command": previous.slow_command(), "timeout": "1ms"}));
+    let host = TestHost::start("a", Cluster::Single, &[&slow]).await;
+    host.resume(run_of(&slow, stage));
+    assert_eq!((host.settle().await, host.entry_count()), (0, 0));
+    assert_eq!(statistics(&host, &slow).ended, 1);
+    assert_eq!(host.handlers.last_failure(&slow).unwrap().1, "timed out");
+    tokio::join!(host.stop(), previous.stop());
+}
