@@ -223,6 +223,7 @@ mod tests {
         for (line, problem) in [
             ("list abc", "list takes no key."),
             ("install", "A key must be specified."),
+            ("use -here a b", "Too many command line arguments."),
             ("use a b", "Too many command line arguments."),
             ("rotate a b", "Too many command line arguments."),
             ("-install=abc -here", HERE),
@@ -262,5 +263,15 @@ mod tests {
             let (action, flags) = parse(line).unwrap();
             assert_eq!(action.ignored(&flags).join(" "), ignored, "{line}");
         }
+    }
+
+    #[test]
+    fn empty_argument_is_not_a_key() {
+        let parse = |subcommand: &str| Action::parse(&[subcommand.into(), OsString::new()]);
+        assert!(matches!(parse("rotate"), Ok((Action::Rotate(options), _)) if options.new.is_none()));
+        assert_eq!(
+            parse("remove").err(),
+            Some(Failure::Usage(Some("A key must be specified.")))
+        );
     }
 }

@@ -173,4 +173,13 @@ mod tests {
             assert!(problem.contains(why), "{input:.20}: {problem}");
         }
     }
+
+    #[test]
+    fn recovery_token_is_passed_on_unchanged_up_to_the_size_limit() {
+        let mut mail = "Hello,\n> BEGIN FYRD KEY\n> abc\n> END FYRD KEY\n".to_owned();
+        mail.push_str(&" ".repeat(INPUT_MAX as usize - mail.len()));
+        let request = request(&["install".into()], || read_key(mail.as_bytes())).unwrap();
+        assert_eq!(request.change, "open");
+        assert!(*request.key == mail);
+    }
 }

@@ -187,6 +187,10 @@ mod tests {
             (2, "h01 and h02 have left and"),
             (3, "h01, h02 and h03 have left and"),
             (
+                10,
+                "h01, h02, h03, h04, h05, h06, h07, h08, h09 and h10 have left",
+            ),
+            (
                 12,
                 "h01, h02, h03, h04, h05, h06, h07, h08, h09, h10 and 2 others have left and",
             ),

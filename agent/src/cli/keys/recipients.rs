@@ -548,4 +548,23 @@ mod tests {
             "{rows:?}"
         );
     }
+
+    #[test]
+    fn member_at_the_address_of_an_excluded_gateway_gets_the_key_if_it_is_not_a_guest() {
+        let members = [
+            member("me", "alive"),
+            tagged("lost", GATEWAY, 1),
+            tagged("neighbour", "role", 1),
+        ];
+        let hosts = ["me", "lost", "neighbour"].map(|name| host(name, OLD));
+        let (found, _) = plan(&members, &hosts, &["lost"], &[]).unwrap();
+        assert_eq!(all(&found.chosen), ["neighbour"]);
+    }
+
+    #[test]
+    fn former_member_named_by_trust_gets_a_token_even_if_it_has_left() {
+        let hosts = ["me", "lost", "retired"].map(|name| host(name, OLD));
+        let (found, _) = plan(&[member("me", "alive")], &hosts, &["lost"], &["retired"]).unwrap();
+        assert_eq!(all(&found.away), ["retired"]);
+    }
 }

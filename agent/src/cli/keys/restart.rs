@@ -119,4 +119,21 @@ mod tests {
         assert!(all[0].starts_with("c and d will lose this change at the next restart: no snapshot"));
         assert!(all[1].starts_with("cannot tell whether e and f will keep"));
     }
+
+    #[test]
+    fn warning_can_be_limited_to_the_members_that_got_the_key() {
+        let mut agent = super::super::testing::Agent::new();
+        agent.without_storage = vec!["a", "b"];
+        let warn_about_b = |terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]| {
+            let (_, flags) = super::super::action::Action::parse(words)?;
+            crate::cli::rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+                warn_of(terminal, &mut client, |name| name == "b").await;
+                Ok(())
+            })
+        };
+        let outcome = agent.run_as(warn_about_b, "list");
+        outcome
+            .transcript
+            .assert_is("stderr: Warning: b will lose this change *");
+    }
 }

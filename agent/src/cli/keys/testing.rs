@@ -40,6 +40,8 @@ pub struct Agent {
     pub restart_polls: u32,
     /// The agent's own keyring, for `-here`.
     pub own_keys: Vec<OwnKeyReport>,
+    /// Members that are added to the list once the command has requested the end of a rotation.
+    pub late_members: Vec<Member>,
     /// True if the agent closes the connection once it has given all scripted rotation responses.
     pub stops_during_rotation: bool,
     transcript: Transcript,
@@ -188,6 +190,9 @@ impl Agent {
                 ..
             }) => encode(&self.report),
             Request::Rotate(request) => {
+                if request.action == RotateAction::Finish {
+                    self.members.append(&mut self.late_members);
+                }
                 self.changes.push(format!("{:?}", request.action));
                 encode(&self.progress.pop_front().expect("a scripted answer"))
             }

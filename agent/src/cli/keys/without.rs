@@ -340,4 +340,129 @@ mod tests {
             assert_eq!(outcome.is_ok, steps == all, "{outcome:?}");
         }
     }
+
+    /// Runs the rotation after the operator's confirmation, and prints the key that the agent reports.
+    ///
+    /// The hosts "b" and "c" get the key from "a". The offline host "d" gets a token, unless `-trust` is given.
+    fn run_plan(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
+        let (Action::LockOut(options), flags) = Action::parse(words)? else {
+            panic!("no -without")
+        };
+        let mut plan = Plan::default();
+        plan.own.push('a');
+        plan.chosen.extend(["b", "c"].map(str::to_owned));
+        if flags.list("trust").is_empty() {
+            plan.away.insert("d".to_owned());
+        }
+        rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+            let can_lead = progress::held_back(&mut client).await.unwrap().is_some();
+            let mut steps = Steps {
+                terminal,
+                client: &mut client,
+                timeout: options.timeout,
+            };
+            let done = if can_lead {
+                steps.lead(&plan, &options).await?
+            } else {
+                steps.take_all(&plan, &options).await?
+            };
+            terminal.line(&*done.key);
+            Ok(())
+        })
+    }
+
+    fn leader(responses: impl IntoIterator<Item = RotateResponse>) -> Agent {
+        let mut agent = Agent::new();
+        agent.set(crate::rpc::stats::HELD_BACK, "");
+        agent
+            .hosts
+            .tokens
+            .insert("d".to_owned(), "token-for-d".to_owned());
+        agent.progress.extend(responses);
+        agent.stops_during_rotation = true;
+        agent
+    }
+
+    fn response(event: RotateEvent, stage: RotationStage) -> RotateResponse {
+        RotateResponse {
+            event,
+            stage,
+            ..RotateResponse::default()
+        }
+    }
+
+    #[test]
+    fn tokens_are_printed_after_the_switch_and_before_old_keys_are_removed() {
+        let mut agent = leader([
+            response(RotateEvent::Began, RotationStage::Install),
+            response(RotateEvent::Began, RotationStage::Use),
+            response(RotateEvent::Switched, RotationStage::Use),
+            response(RotateEvent::Began, RotationStage::Remove),
+            response(RotateEvent::Done, RotationStage::Remove),
+        ]);
+        let command = "rotate -without=thief -since=2026-03-01 -cipher=aes256gcm";
+        agent.run_as(run_plan, command).transcript.assert_is(
+            "request: Exclude members=b,c without=thief since=2026-03-01 cipher=aes256gcm
+             ==> Installing the new key on the chosen hosts...
+             ==> Changing primary key on the chosen hosts...
+             request: seal d
+             ==> On each host, pass its recovery token *
+             d:
+             token-for-d
+             request: Finish
+             ==> Removing all other keys from the chosen hosts...",
+        );
+    }
+
+    #[test]
+    fn stopped_rotation_removes_no_key_and_explains_the_cause() {
+        let stopped = |cause, superseded| RotateResponse {
+            cause,
+            superseded,
+            reason: "b".to_owned(),
+            doubts: [("c".to_owned(), "failed".to_owned())].into(),
+            ..response(RotateEvent::Stopped, RotationStage::Use)
+        };
+        for (response, ending) in [
+            (
+                Some(stopped(StopCause::Timeout, false)),
+                "in doubt: c failed
+                 error: Error rotating keys: not every host has confirmed the step 'use'. The hosts have both *
+                 error: Fix the errors above, *",
+            ),
+            (
+                Some(stopped(StopCause::Rival, false)),
+                "error: Error rotating keys: another rotation, led by b, is in progress; both may have stopped. *
+                 error: Run the command again, on one host only.",
+            ),
+            (
+                Some(stopped(StopCause::Error, true)),
+                "error: Error rotating keys: b.
+                 error: This rotation is abandoned: *",
+            ),
+            (
+                None,
+                "error: Error rotating keys: the agent has stopped *, and the stolen host is not locked out yet.
+                 error: Run the command again, *",
+            ),
+        ] {
+            let outcome = leader(response).run_as(run_plan, "rotate -without=thief -trust=c");
+            outcome.transcript.assert_is(&format!("request: Exclude * admit=c\n{ending}"));
+        }
+    }
+
+    #[test]
+    fn older_agent_refuses_a_cipher_and_reports_the_new_key_only_on_request() {
+        let mut agent = Agent::new();
+        agent.keys.primary_keys = Some(vec![("stale".to_owned().into(), 1), ("new".to_owned().into(), 3)]);
+        let outcome = agent.run_as(run_plan, "rotate -without=thief -cipher=aes256gcm");
+        outcome
+            .transcript
+            .assert_is("error: Error rotating keys: this agent runs an older version, *");
+        for (flag, key) in [("", ""), ("-print", "new")] {
+            let outcome = agent.run_as(run_plan, &format!("rotate -without=thief -trust=c {flag}"));
+            assert_eq!(outcome.stdout.trim(), key);
+        }
+        assert!(!agent.changes.iter().any(|step| step.starts_with("seal")));
+    }
 }

@@ -676,4 +676,64 @@ mod tests {
             }
         }
     }
+
+    fn primary_keys(model: &Model) -> Vec<Key> {
+        model.nodes.iter().map(|node| node.ring[0].clone()).collect()
+    }
+
+    #[test]
+    fn rotation_without_faults_removes_the_old_key_without_waiting() {
+        let mut model = Model::new(Fault::None, 0);
+        let (done, output) = block_on(rotate_model(&mut model, 0));
+        assert!(done && output.contains("==> Removing key"), "{output}");
+        assert!(model.nodes.iter().all(|node| node.ring == keys(&[K2])));
+    }
+
+    #[test]
+    fn unconfirmed_step_leaves_all_members_on_the_same_primary_key() {
+        // Operation 2 installs the new key, 4 makes it the primary key, and 7 removes the old one.
+        for (at, primary, state) in [
+            (2, K1, "is installed on 3 of 3 members but is not in use"),
+            (4, K1, "Rolled back"),
+            (7, K2, "is still installed on 1 of 3 members"),
+        ] {
+            let mut model = Model::new(Fault::Silence, at);
+            model.nodes[2].ring = keys(&[K1, K2]);
+            let (done, output) = block_on(rotate_model(&mut model, 0));
+            assert!(!done && output.contains(state), "{at}: {output}");
+            assert!(output.contains("(waited for 0 s)"), "{at}: {output}");
+            assert_eq!(primary_keys(&model), keys(&[primary; 3]), "{at}");
+        }
+    }
+
+    #[test]
+    fn member_error_is_not_reported_as_a_timeout() {
+        let (_, output) = block_on(rotate_model(&mut Model::new(Fault::Rejection, 2), 60_000));
+        assert!(output.contains("not every member has the new key\n"), "{output}");
+    }
+
+    #[test]
+    fn resume_command_omits_the_old_keys_that_are_already_removed() {
+        // Operation 10 removes the second old key.
+        let mut model = Model::new(Fault::Silence, 10);
+        for node in &mut model.nodes {
+            node.ring = keys(&[K1, K3]);
+        }
+        model.old = &[K1, K3];
+        let (_, output) = block_on(rotate_model(&mut model, 0));
+        let [new, remaining] = [K2, K3].map(|key| keys(&[key])[0].fingerprint());
+        assert!(
+            output.contains(&format!("rotate {new} -old={remaining}' to resume")),
+            "{output}"
+        );
+    }
+
+    #[test]
+    fn rotation_that_is_superseded_during_its_rollback_does_not_reinstall_its_key() {
+        let mut model = Model::new(Fault::Replacement, 4);
+        let (done, output) = block_on(rotate_model(&mut model, 60_000));
+        assert!(!done && output.contains(ABANDONED), "{output}");
+        assert!(output.contains("waiting for n3 (failed)"), "{output}");
+        assert_eq!(model.nodes[0].ring, keys(&[K3]));
+    }
 }

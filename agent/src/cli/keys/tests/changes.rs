@@ -326,3 +326,28 @@ fn here_shows_the_local_keyring_and_whether_the_step_was_already_done() {
          stderr: c by b",
     );
 }
+
+#[test]
+fn ping_ends_with_its_own_query_and_ignores_the_end_of_an_earlier_one() {
+    let mut agent = Agent::new();
+    agent.set(stats::MISSED_KEY, &fingerprint(K2));
+    agent.keys.num_resp = 1;
+    // The command pings before and after the switch, and both members ack each time.
+    let outcome = agent.run(&format!("use {K2}"));
+    assert!(!outcome.stderr.contains("did not answer"), "{outcome:?}");
+
+    agent.silent = vec!["a", "b"];
+    assert!(
+        agent
+            .run("list")
+            .stderr
+            .starts_with("These members did not answer: a, b.")
+    );
+    agent.silent.clear();
+    assert!(
+        agent
+            .run("list")
+            .stderr
+            .starts_with("Failed to gather member keys")
+    );
+}

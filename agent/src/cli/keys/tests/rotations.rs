@@ -20,6 +20,7 @@ fn rotation_prints_each_stage_and_each_warning_once() {
     let mut agent = leader(&[K1]);
     agent.set(stats::HOST_KEY, "key-of-a");
     agent.members.push(member("d", "left"));
+    agent.late_members.push(member("f", "left"));
     agent.without_storage.push("b");
     agent.report.granted.insert("e".to_owned());
     agent.progress.truncate(1);
@@ -46,6 +47,7 @@ fn rotation_prints_each_stage_and_each_warning_once() {
          ==> Changing primary key on all members...
          request: Finish
          ==> Removing key K1 * from all members...
+         stderr: f has left and will not receive the new key. *
          ==> Successfully rotated! All 2 members encrypt with K2 *
          New members need this key.
          'fyrd keys list -print' shows it.
@@ -309,4 +311,65 @@ fn offline_flag_is_not_suggested_for_a_member_that_is_only_silent() {
     };
     let outcome = agent.run("rotate");
     assert!(outcome.stderr.ends_with("to resume."), "{outcome:?}");
+}
+
+#[test]
+fn command_takes_the_steps_itself_if_the_agent_cannot_run_a_rotation() {
+    let mut agent = Agent::new();
+    agent.keys = listing(&[K2]);
+    agent.run(&format!("rotate {K2}")).transcript.assert_is(
+        "request: list
+         ==> Rotating from no other key to K2 *
+         ==> Installing key K2 * on all members...
+         request: install <K2>
+         request: list
+         ==> Changing primary key on all members...
+         request: use <K2>
+         request: list
+         request: list
+         ==> Successfully rotated! All 2 members encrypt with K2 *
+         New members need this key.
+         'fyrd keys list -print' shows it.",
+    );
+}
+
+#[test]
+fn rotate_without_shows_its_plan_and_refuses_to_lock_out_most_live_members() {
+    let mut agent = leader(&[K1]);
+    agent.set(stats::HOST_KEY, "key-of-a");
+    agent.report.granted.insert("away".to_owned());
+    agent
+        .members
+        .extend([member("away", "failed"), member("absent", "failed")]);
+    agent.hosts.hosts = ["a", "away", "former", "thief"]
+        .map(|name| host(name, "trusted", OLD))
+        .into();
+    agent.hosts.hosts.push(host("revoked", "revoked", OLD));
+    agent.run("rotate -without=thief").transcript.assert_is(
+        "stderr: Warning: the new key cancels the pending grants of away. *
+         request: hosts *
+         gets the key: a this host
+         away: away gets a recovery token; known since 2026-01-01
+         shut out: thief named by -without
+         shut out: b its host key is not known
+         shut out: absent its host key is not known
+         no token: former no longer a member; *
+         error: Error rotating keys: only 0 other hosts would get the new key, and 1 live member not named *",
+    );
+    for (command, error) in [
+        ("rotate -without=a", "This host will not: named by -without"),
+        ("rotate -without=b -cipher=rot13", "Unknown cipher 'rot13'"),
+    ] {
+        let outcome = agent.run(command);
+        assert!(outcome.stderr.contains(error), "{outcome:?}");
+    }
+    agent.hosts.hosts.remove(0);
+    let outcome = agent.run("rotate -without=thief");
+    assert!(
+        outcome
+            .stderr
+            .ends_with("run this command on a host that will get the new key"),
+        "{outcome:?}"
+    );
+    assert!(agent.changes.is_empty());
 }
