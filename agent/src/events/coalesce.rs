@@ -328,4 +328,19 @@ mod tests {
         assert_eq!(coalescer.poll_events(at(7)).len(), 1);
         assert_eq!(coalescer.next_deadline(), None);
     }
+
+    #[test]
+    fn no_event_is_delivered_before_the_deadline_and_every_reap_is_delivered() {
+        let mut coalescer = MemberCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
+        for start in [0, 5000] {
+            coalescer.handle(at(start), Join, &[member("a")]);
+            coalescer.handle(at(start), Reap, &[member("a")]);
+            assert_eq!(coalescer.poll_events(at(start + 999)), []);
+            let reap = Event::Member {
+                kind: Reap,
+                members: vec![member("a")],
+            };
+            assert_eq!(coalescer.poll_events(at(start + 1000)), [reap]);
+        }
+    }
 }

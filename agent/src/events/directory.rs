@@ -590,4 +590,73 @@ mod tests {
             }
         );
     }
+
+    #[test]
+    fn handler_has_its_file_name_and_a_warning_about_a_misplaced_header_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        put(
+            directory,
+            "user",
+            0o755,
+            "# fyrd-once: yes\nset -eu\n# fyrd-at: role=web\n",
+        );
+        let handler = HandlerDirectory::read(directory).unwrap().handlers.remove(0);
+        assert_eq!(handler.name, "user");
+        assert_eq!(handler.file, Some(directory.join("user")));
+        let warning = handler.doubt.unwrap();
+        assert!(warning.contains("user: line 3 has fyrd-at"), "{warning}");
+
+        let line = "\n# fyrd-once: yes\n";
+        put(
+            directory,
+            "user",
+            0o755,
+            &("#".repeat(HEADER_BYTES - line.len()) + line),
+        );
+        let handler = HandlerDirectory::read(directory).unwrap().handlers.remove(0);
+        assert!(handler.rule.once.is_some());
+        assert_eq!(handler.doubt, None);
+    }
+
+    #[test]
+    fn files_beyond_the_limit_are_skipped_and_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        put(directory, "user", 0o755, "");
+        for number in 0..FILES_MAX {
+            fs::write(directory.join(number.to_string()), "").unwrap();
+        }
+        let found = HandlerDirectory::read(directory).unwrap();
+        assert_eq!(found.handlers, []);
+        assert_eq!(found.ignored[0].path, directory.join("user"));
+    }
+
+    #[test]
+    fn handler_that_belongs_to_another_user_is_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        put(directory, "user", 0o755, "");
+        // Only root can give a file away.
+        if std::os::unix::fs::chown(directory.join("user"), Some(54321), None).is_err() {
+            return;
+        }
+        let found = HandlerDirectory::read(directory).unwrap();
+        assert_eq!(found.handlers, []);
+        assert!(found.ignored[0].reason.starts_with("it is not owned by root"));
+    }
+
+    #[tokio::test]
+    async fn new_file_runs_only_after_it_has_settled_and_its_removal_is_a_change() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        put(directory, "hooks/user", 0o755, "");
+        let file = directory.join("hooks/user");
+        assert!(is_written(&file).await);
+        assert!(!HandlerDirectory::read(directory).unwrap().is_changing);
+
+        fs::remove_file(&file).unwrap();
+        assert!(HandlerDirectory::read(directory).unwrap().is_changing);
+        assert!(!is_written(&file).await);
+    }
 }

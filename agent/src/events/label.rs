@@ -88,6 +88,7 @@ mod tests {
             ("user=TOKEN=\"$(cat /token)\" notify", "user=notify"),
             ("user=echo 's3cret", "user=sh"),
             ("user=", "user=sh"),
+            ("user=/opt/tools/", "user=sh"),
             ("user=API_TOKEN=s3cret notify", "user=notify"),
             ("user==notify s3cret", "user=sh"),
             ("C:/tools/notify.cmd s3cret mode=fast", "notify.cmd"),

@@ -409,4 +409,37 @@ mod tests {
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
         assert!(matches!(view.owner("new", &spec, &join, None), Owner::Other(_)));
     }
+
+    #[test]
+    fn former_owner_that_has_left_does_not_count_against_the_quorum_of_a_takeover() {
+        let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
+        for (status, expected) in [
+            (MemberStatus::Left, Owner::Me),
+            (MemberStatus::Alive, Owner::Nobody),
+        ] {
+            let view = view(&[("a", MemberStatus::Alive), ("b", status)]);
+            assert_eq!(view.owner("a", &spec, &event(1), Some("b")), expected);
+        }
+    }
+
+    #[test]
+    fn only_members_with_the_tag_can_own_a_job_even_while_they_leave() {
+        let spec = HandlerSpec::parse(r#"{"command": "job", "at": "db=1"}"#, Shell::System).unwrap();
+        for (tagged, owner, other) in [(0, "a", "b"), (1, "b", "a")] {
+            let mut view = view(&[("a", MemberStatus::Leaving), ("b", MemberStatus::Leaving)]);
+            let tags = &mut Arc::make_mut(&mut view.members[tagged].0).tags;
+            tags.insert("db".to_owned(), "1".to_owned());
+            assert!(view.would_own(owner, &spec, &event(1)));
+            assert!(!view.would_own(other, &spec, &event(1)));
+        }
+    }
+
+    #[test]
+    fn owners_of_superseded_events_do_not_accumulate() {
+        let mut owners = OwnersAtArrival::default();
+        for ltime in 1..10 {
+            owners.note(&event(ltime), Owner::Me);
+        }
+        assert_eq!(owners.0.len(), 1);
+    }
 }

@@ -184,4 +184,35 @@ mod tests {
         // The names do not fit into the query, so all members answer.
         assert_eq!(first_answers(&["b", &"c".repeat(NAMES_MAX)]).await, ["b"]);
     }
+
+    #[tokio::test]
+    async fn acks_prove_a_quorum_only_until_they_expire() {
+        let a = TestNode::start("a", &[], |_| ()).await;
+        let b = TestNode::start("b", &[], |_| ()).await;
+        a.join(&b).await;
+        let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
+        let checker = RollCall::default();
+        assert!(checker.finds_quorum(&a.handle, "a", &spec).await);
+
+        b.stop().await;
+        // Lets the time pass for the cached acks.
+        checker.0.lock().await.as_mut().unwrap().0 -= ANSWERS_VALID;
+        let found = timeout(
+            Duration::from_millis(50),
+            checker.finds_quorum(&a.handle, "a", &spec),
+        )
+        .await;
+        assert_ne!(found, Ok(true));
+        a.stop().await;
+    }
+
+    #[tokio::test]
+    async fn members_listed_as_alive_form_the_quorum_if_the_protocol_has_no_queries() {
+        let a = TestNode::start("a", &[], |config| config.node.protocol = 3).await;
+        let b = TestNode::start("b", &[], |_| ()).await;
+        a.join(&b).await;
+        let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
+        assert!(RollCall::default().finds_quorum(&a.handle, "a", &spec).await);
+        tokio::join!(a.stop(), b.stop());
+    }
 }

@@ -303,6 +303,9 @@ mod tests {
                 &[("timeout", "30")],
                 "timeout is '30', must be a duration such as 30s",
             ),
+            (&[("timeout", "0s")], "timeout is '0s', must be a duration"),
+            (&[("once", "")], "once is '', must be yes"),
+            (&[("at", " =web")], "at is ' =web', must be a tag"),
             (&[("at", "web")], "at is 'web', must be a tag such as role=web"),
             (
                 &[("on", "user"), ("of", "role=web")],

@@ -88,3 +88,33 @@ pub trait Source: Clone + 'static {
     /// All events of the node from now on. They are not delayed to coalesce them.
     async fn events(&self) -> Option<Subscription>;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fyrd_core::serf::{RawAddr, Tags};
+
+    #[test]
+    fn only_unconfirmed_failures_are_routed_to_as_alive() {
+        let failed = |name: &str| Member {
+            name: name.into(),
+            addr: RawAddr::V4([127, 0, 0, 1]),
+            port: 7946,
+            tags: Tags::new(),
+            status: MemberStatus::Failed,
+            protocol: [1, 5, 2],
+            delegate: [2, 5, 5],
+        };
+        let mut view = View {
+            members: vec![failed("confirmed").into(), failed("unconfirmed").into()],
+            unconfirmed: ["unconfirmed".into()].into(),
+            ..View::default()
+        };
+        let statuses: Vec<_> = view
+            .take_for_routing()
+            .iter()
+            .map(|member| member.status)
+            .collect();
+        assert_eq!(statuses, [MemberStatus::Failed, MemberStatus::Alive]);
+    }
+}

@@ -194,4 +194,20 @@ mod tests {
             "Invalid event script: '\"x': missing closing quote".into()
         );
     }
+
+    #[test]
+    fn object_needs_a_command_that_its_shell_can_run() {
+        let parse = |command: &str, shell| {
+            let object = serde_json::json!({"command": command});
+            HandlerSpec::parse(&object.to_string(), shell)
+        };
+        assert_eq!(parse("x", Shell::None).unwrap().shell, Shell::None);
+        for (command, shell, reason) in [
+            ("", Shell::System, "command is empty"),
+            ("\"x", Shell::None, "missing closing quote"),
+        ] {
+            let problem = parse(command, shell).unwrap_err().to_string();
+            assert!(problem.contains(reason), "{problem}");
+        }
+    }
 }

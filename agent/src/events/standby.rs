@@ -167,4 +167,15 @@ mod tests {
         standby.watch(at(1) + STANDBY_RETENTION, 1, "b".into());
         assert_eq!((standby.watches("a"), standby.watches("b")), (false, true));
     }
+
+    #[test]
+    fn full_queue_of_deferred_jobs_evicts_the_oldest() {
+        let mut standby = Standby::default();
+        let evicted: Vec<_> = (0..STANDBY_JOBS_MAX + 2)
+            .filter_map(|job| standby.keep(job))
+            .collect();
+        assert_eq!(evicted, [0, 1]);
+        assert_eq!(standby.take_kept().len(), STANDBY_JOBS_MAX);
+        assert!(!standby.has_kept());
+    }
 }

@@ -269,4 +269,23 @@ mod tests {
         assert_eq!((host.settle().await, host.stored().len()), (0, 2));
         host.stop().await;
     }
+
+    #[tokio::test(flavor = "local")]
+    async fn leave_waits_neither_for_finished_jobs_nor_for_jobs_of_member_events() {
+        let host = TestHost::start("a", Cluster::Single, &[]).await;
+        let quick = spec(json!({"command": "true", "on": "user", "once": "yes"}));
+        let slow = spec(json!({"command": host.slow_command(), "on": "member-leave", "once": "yes"}));
+        host.reload(&[&quick, &slow]);
+        interrupt(&host);
+        host.deliver(&user_event(1)).await;
+        assert_eq!(host.settle().await, 1);
+        // Skips the minimum delay after the start of a job.
+        host.handlers.shared.leave.last_start.take();
+        host.deliver(&member_event()).await;
+        host.slow_command_started().await;
+        // A second request to leave does not wait for the event loop again.
+        host.handlers.begin_leave();
+        assert!(may_leave(&host).await);
+        host.stop().await;
+    }
 }

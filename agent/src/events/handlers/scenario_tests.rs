@@ -427,3 +427,211 @@ async fn script_from_before_the_restart_is_killed_at_its_timeout() {
     assert_eq!(host.handlers.last_failure(&slow).unwrap().1, "timed out");
     tokio::join!(host.stop(), previous.stop());
 }
+
+#[tokio::test(flavor = "local")]
+async fn run_with_a_payload_that_started_during_a_leave_is_not_repeated_while_it_runs() {
+    let previous = start_host().await;
+    let slow = handler(&previous.slow_command());
+    previous.reload(&[&slow]);
+    previous.handlers.begin_leave();
+    let event = Arc::new(Event::User {
+        ltime: 1,
+        name: "deploy".into(),
+        payload: b"v2".to_vec(),
+        coalesce: false,
+    });
+    previous.deliver(&event).await;
+    previous.slow_command_started().await;
+    previous.handlers.close().await;
+
+    let host = TestHost::start("a", Cluster::Single, &[&slow]).await;
+    host.resume_from(&previous);
+    let resumed = statistics(&host, &slow);
+    assert_eq!((resumed.running, resumed.queued), (1, 0));
+    previous.stop().await;
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn first_member_event_or_query_reads_the_member_list_to_find_its_owner() {
+    let job = spec(json!({"command": "true", "once": "yes"}));
+    for event in [member_event(), query()] {
+        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        host.deliver(&event).await;
+        assert_eq!(host.settle().await, 1, "{event:?}");
+        host.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "local")]
+async fn owner_runs_a_job_after_its_node_has_stopped_with_the_cached_member_list() {
+    let job = spec(json!({"command": "true", "once": "majority"}));
+    let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+    host.handlers.keep_view().await;
+    host.node.handle.stop().await;
+    host.deliver(&member_event()).await;
+    assert_eq!(host.settle().await, 1);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn isolated_host_drops_joins_and_defers_leaves_until_once_is_removed() {
+    let job = spec(json!({"command": "true", "once": "yes"}));
+    let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+    let join = Arc::new(Event::Member {
+        kind: MemberEventKind::Join,
+        members: Vec::new(),
+    });
+    host.deliver(&join).await;
+    assert!(!host.handlers.keeps_jobs());
+    host.deliver(&member_event()).await;
+    host.handlers.review_jobs().await;
+    assert!(host.handlers.keeps_jobs());
+
+    host.deliver(&user_event(1)).await;
+    host.reload(&[&handler("true")]);
+    assert!(!host.handlers.keeps_jobs());
+    assert_eq!((host.settle().await, host.stored()), (0, vec![]));
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn deferred_jobs_from_before_the_restart_run_in_the_order_of_their_events() {
+    let host = start_host().await;
+    let job = |text| spec(json!({"command": host.journal_command(text), "once": "yes"}));
+    host.reload(&[&job("x$SERF_USER_LTIME"), &job("y$SERF_USER_LTIME")]);
+    for ltime in [1, 2] {
+        host.resume(Run::waiting(&user_event(ltime)).unwrap());
+    }
+    host.handlers.review_jobs().await;
+    host.settle().await;
+    host.become_ready();
+    host.settle().await;
+    assert_eq!(host.journal(), ["x1", "y1", "x2", "y2"]);
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn job_without_a_quorum_condition_is_resumed_even_if_the_host_is_isolated() {
+    let job = spec(json!({"command": "true", "once": "yes"}));
+    let previous = TestHost::start("a", Cluster::Single, &[&job]).await;
+    previous.handlers.reserve(&user_event(1)).await;
+    let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+    host.resume_from(&previous);
+    host.become_ready();
+    assert_eq!(host.settle().await, 1);
+    tokio::join!(host.stop(), previous.stop());
+}
+
+#[tokio::test(flavor = "local")]
+async fn shutdown_logs_each_postponed_job_and_frees_its_place_in_the_queue() {
+    for once in ["yes", "majority"] {
+        let job = spec(json!({"command": "true", "once": once}));
+        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        let warnings = Lines::with("Keeping once jobs that could not start before the shutdown: 2 (");
+        host.resume(run_of(&job, Stage::Waiting));
+        assert!(host.handlers.suspend());
+        host.deliver(&user_event(2)).await;
+        host.settle().await;
+        assert_eq!(statistics(&host, &job), HandlerStatistics::default());
+        host.handlers.close().await;
+        assert_eq!((warnings.count(), host.stored().len()), (1, 2), "{once}");
+        host.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "local")]
+async fn new_handler_whose_program_is_missing_is_reported_once() {
+    let warnings = Lines::with("Invalid event handler: /no/such/program");
+    let missing = handler("/no/such/program");
+    let host = TestHost::start("a", Cluster::Single, &[&missing]).await;
+    host.reload(&[&missing]);
+    host.stop().await;
+    assert_eq!(warnings.count(), 1);
+}
+
+#[tokio::test(flavor = "local")]
+async fn each_change_of_the_directory_gets_the_full_wait_for_its_files() {
+    let host = start_host().await;
+    let mut skipped_scans = 0;
+    let mut scan = |command, is_changing| {
+        let directory = HandlerDirectory {
+            handlers: vec![HandlerSpec {
+                file: Some("/bin/sh".into()),
+                ..handler(command)
+            }],
+            ignored: Vec::new(),
+            is_changing,
+        };
+        host.handlers
+            .take_directory_if_quiet(Path::new("handlers"), Ok(directory), &mut skipped_scans);
+        host.handlers.scripts().into_values().collect::<String>()
+    };
+    for _ in 0..directory::QUIET_ROUNDS_MAX {
+        assert_eq!(scan("first", true), "");
+    }
+    assert_eq!(scan("first", false), "first");
+    assert_eq!(scan("second", true), "first");
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn script_that_is_killed_outside_a_leave_does_not_hold_up_later_events() {
+    let killed_first = handler("[ $SERF_USER_LTIME = 2 ] || kill -TERM $$");
+    let host = TestHost::start("a", Cluster::Single, &[&killed_first]).await;
+    for ltime in [1, 2] {
+        host.deliver(&user_event(ltime)).await;
+    }
+    assert_eq!((host.settle().await, host.stored()), (1, vec![]));
+    host.stop().await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn resumed_run_is_queued_again_if_the_agent_closes_while_its_start_is_flushed() {
+    // The snapshot's thread may finish the flush before this test looks, so it takes several attempts.
+    for _ in 0..20 {
+        let host = start_host().await;
+        let slow = handler(&host.slow_command());
+        host.reload(&[&slow]);
+        host.become_ready();
+        host.resume(run_of(&slow, Stage::Waiting));
+        let deadline = Instant::now() + TIMEOUT;
+        while host.stored() == [Stage::Waiting] && Instant::now() < deadline {
+            tokio::task::yield_now().await;
+        }
+        let is_flushing = host.stored() == [Stage::Started(None)];
+        host.handlers.close().await;
+        let stored = host.stored();
+        host.stop().await;
+        if is_flushing {
+            assert_eq!(stored, [Stage::Waiting]);
+            return;
+        }
+    }
+    panic!("the start is never stored before the script runs");
+}
+
+#[tokio::test(flavor = "local")]
+async fn exit_of_a_query_script_from_before_the_restart_lets_no_two_runs_overlap() {
+    let previous = start_host().await;
+    let stage = leave_script_running(&previous, &query()).await;
+    let host = start_host().await;
+    let slow = handler(&host.slow_command());
+    host.reload(&[&slow]);
+    host.resume(Run {
+        ltime: 0,
+        name: "query".to_owned(),
+        ..run_of(&slow, stage)
+    });
+    host.deliver(&member_event()).await;
+    host.deliver(&member_event()).await;
+    host.slow_command_started().await;
+    let exits = Lines::with("has now exited");
+    previous.stop().await;
+    wait_until("the query's script has exited", || exits.count() == 1).await;
+    sleep(START_POLL).await;
+    let counters = statistics(&host, &slow);
+    assert_eq!((counters.running, counters.queued), (1, 1));
+    host.handlers.close().await;
+    host.stop().await;
+}

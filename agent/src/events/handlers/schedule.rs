@@ -491,4 +491,105 @@ mod tests {
             prop_assert!(model.schedule.waiting.is_empty() && model.schedule.running.is_empty());
         }
     }
+
+    fn queue(
+        schedule: &mut Schedule<u8, &'static str>,
+        lane: u8,
+        run: &'static str,
+        origin: Origin,
+    ) -> Ticket {
+        let ticket = schedule.reserve(&lane);
+        schedule.fill(&lane, ticket, Some((run, origin)));
+        ticket
+    }
+
+    fn steps(schedule: &mut Schedule<u8, &'static str>) -> Vec<Step<&'static str>> {
+        std::iter::from_fn(|| schedule.poll()).collect()
+    }
+
+    #[test]
+    fn without_a_working_snapshot_the_shutdown_postpones_runs_only_behind_blocked_resumed_ones() {
+        for (origin, is_ready, expected) in [
+            (Origin::Stored, false, Step::Start("run")),
+            (Origin::Resumed, true, Step::Start("run")),
+            (Origin::Resumed, false, Step::Leave("run")),
+        ] {
+            let mut schedule = Schedule::default();
+            queue(&mut schedule, 0, "run", origin);
+            if is_ready {
+                schedule.observe(READY);
+            }
+            schedule.suspend(false);
+            assert_eq!(steps(&mut schedule), [expected], "{origin:?}, {is_ready}");
+        }
+    }
+
+    #[test]
+    fn failed_job_postpones_runs_that_are_queued_ahead_of_an_already_postponed_one() {
+        let mut schedule = Schedule::default();
+        queue(&mut schedule, 0, "next", Origin::Stored);
+        let without_quorum = schedule.reserve(&0);
+        schedule.halt_behind(&0, without_quorum);
+        schedule.fill(&0, without_quorum, None);
+        schedule.halt(&0);
+        assert_eq!(steps(&mut schedule), [Step::Leave("next")]);
+    }
+
+    #[test]
+    fn leave_starts_a_stored_plain_run_only_if_a_stored_job_is_queued_behind_it() {
+        const JOBS: u8 = 1;
+        let mut schedule = Schedule::default();
+        schedule.finish_in_shutdown([JOBS].into());
+        schedule.suspend(true);
+        queue(&mut schedule, 0, "first", Origin::Stored);
+        queue(&mut schedule, 0, "second", Origin::Stored);
+        queue(&mut schedule, JOBS, "member event", Origin::Unstored);
+        assert_eq!(steps(&mut schedule), [Step::Start("member event")]);
+        schedule.release(&JOBS);
+        assert_eq!((steps(&mut schedule), schedule.parked()), (vec![], 2));
+
+        queue(&mut schedule, JOBS, "job", Origin::Stored);
+        queue(&mut schedule, 0, "last", Origin::Stored);
+        for (lane, run) in [(0, "first"), (0, "second"), (JOBS, "job")] {
+            assert_eq!(steps(&mut schedule), [Step::Start(run)]);
+            schedule.release(&lane);
+        }
+        assert_eq!(steps(&mut schedule), []);
+        schedule.close();
+        assert_eq!(steps(&mut schedule), [Step::Leave("last")]);
+    }
+
+    #[test]
+    fn runs_ahead_of_a_job_that_was_queued_before_the_leave_start_only_in_sequential_order() {
+        const JOBS: u8 = 1;
+        for (order, job, expected) in [
+            (Order::Sequential, Origin::Stored, vec![Step::Start("plain")]),
+            (Order::Sequential, Origin::Unstored, vec![Step::Start("job")]),
+            (
+                Order::Independent,
+                Origin::Stored,
+                vec![Step::Leave("plain"), Step::Start("job")],
+            ),
+        ] {
+            let mut schedule = Schedule {
+                order,
+                ..Schedule::default()
+            };
+            queue(&mut schedule, 0, "plain", Origin::Stored);
+            queue(&mut schedule, JOBS, "job", job);
+            schedule.finish_in_shutdown([JOBS].into());
+            schedule.suspend(true);
+            assert_eq!(steps(&mut schedule), expected, "{order:?}, {job:?}");
+        }
+    }
+
+    #[test]
+    fn postponed_run_does_not_hold_up_the_runs_ahead_of_it() {
+        let mut schedule = Schedule::default();
+        queue(&mut schedule, 0, "earlier", Origin::Stored);
+        let postponed = schedule.reserve(&0);
+        schedule.halt_behind(&0, postponed);
+        schedule.fill(&0, postponed, None);
+        assert_eq!(steps(&mut schedule), [Step::Start("earlier")]);
+    }
 }

@@ -110,6 +110,13 @@ impl TestHost {
         matched.map(|(_, run)| run.stage.clone()).collect()
     }
 
+    /// Takes over all runs that `previous` has stored, as after a restart.
+    pub fn resume_from(&self, previous: &TestHost) {
+        let runs = previous.snapshot.backlog().edit(|edit| edit.open());
+        let copies = runs.into_iter().map(|(_, run)| (self.store((*run).clone()), run));
+        self.handlers.resume(copies.collect());
+    }
+
     /// The number of entries in the snapshot, including events that are not matched against the handlers yet.
     pub fn entry_count(&self) -> usize {
         self.snapshot.backlog().edit(|edit| edit.open()).len()
