@@ -254,3 +254,28 @@ async fn dry_run(options: Options, reloadable: Reloadable) -> Result<Vec<String>
     });
     checked.await.map_err(|error| error.to_string())?
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reload_removes_seeds_at_once_but_defers_new_ones() {
+        let seeds = |names: &str| -> Vec<String> { names.split_whitespace().map(str::to_owned).collect() };
+        for (configured, applied, is_deferred) in [
+            ("a b", "a b", false),
+            ("b", "b", false),
+            ("", "", false),
+            ("b new", "b", true),
+            ("new", "a b", true),
+        ] {
+            let mut wanted = seeds(configured);
+            assert_eq!(
+                defer_new_seeds(&mut wanted, &seeds("a b")),
+                is_deferred,
+                "{configured}"
+            );
+            assert_eq!(wanted, seeds(applied), "{configured}");
+        }
+    }
+}

@@ -203,6 +203,12 @@ mod tests {
                 Some("Serving, but may have an incomplete member list: a; b"),
             ),
             (
+                &[BOOTING],
+                Tags::new(),
+                &[],
+                Some("This host is out of service: its web servers have not started yet"),
+            ),
+            (
                 &["web", "disk"],
                 Tags::new(),
                 &[],

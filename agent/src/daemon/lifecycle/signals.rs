@@ -228,4 +228,16 @@ mod tests {
         let next = tokio::time::timeout(std::time::Duration::from_millis(20), signals.next());
         assert!(next.await.is_err(), "the end of the manager is no signal");
     }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn hangup_during_the_start_requests_a_reload_and_does_not_stop_the_agent() {
+        let (manager, receiver) = mpsc::unbounded_channel();
+        let mut signals = Signals::new(Source::Manager(receiver)).unwrap();
+        for signal in [Signal::Hangup, Signal::Hangup, Signal::Interrupt, Signal::Hangup] {
+            manager.send(signal).unwrap();
+        }
+        let reloads = std::cell::Cell::new(0);
+        signals.until_stop(|| reloads.set(reloads.get() + 1)).await;
+        assert_eq!(reloads.get(), 2);
+    }
 }

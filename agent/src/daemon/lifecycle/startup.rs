@@ -684,3 +684,21 @@ async fn first_join(setup: &Setup, running: &mut Running, console: &Console) -> 
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_max_limits_the_joins_only_if_it_is_positive() {
+        for (retry_max_attempts, expected) in [(-1, None), (0, None), (1, Some(1))] {
+            let options = Options {
+                retry_join: vec!["seed".to_owned()],
+                retry_max_attempts,
+                ..Options::default()
+            };
+            assert_eq!(seeds(&options).retry.unwrap().max, expected);
+        }
+        assert!(seeds(&Options::default()).retry.is_none());
+    }
+}
