@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::TIMEOUT;
+use crate::support::{Kind, Plan, TIMEOUT};
 
 /// An agent that is killed when the test is over.
 struct Agent {
@@ -356,6 +356,13 @@ fn signals_without_a_meaning_are_ignored() {
     }
     assert_eq!(agent.command(&["members"]).status.code(), Some(0));
     assert_eq!(agent.child.try_wait().unwrap(), None);
+}
+
+#[test]
+fn a_low_file_limit_is_raised_and_limits_the_rpc_clients() {
+    let launcher = ["sh", "-c", "ulimit -Sn 100; ulimit -Hn 200; exec \"$0\" \"$@\""].map(str::to_owned);
+    let agent = Plan::new(Kind::Fyrd, "n1").launcher(&launcher).start();
+    agent.says("(rpc_max_clients): the open file limit is 200");
 }
 
 /// Replaces the reading end by one that says nothing, which closes the real one.

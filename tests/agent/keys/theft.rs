@@ -35,6 +35,14 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
         refused.code == Some(1) && told.contains("no host 'lots'"),
         "{told}"
     );
+    let unconfirmed = lead.cli(&["keys", "rotate", "-without=lost"]);
+    assert!(
+        unconfirmed.code == Some(1)
+            && unconfirmed
+                .stdout
+                .contains("Continue? (yes/no)\nNothing was changed."),
+        "{unconfirmed:?}"
+    );
     assert_eq!(keys(&lead), [KEY_32]);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -62,8 +70,11 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
             "{}",
             told.stderr
         );
+        for needless in ["older version", "To bring another host back"] {
+            assert!(!told.stderr.contains(needless), "{}", told.stderr);
+        }
         let told = told.success();
-        assert!(told.contains("the only key on 3 hosts"), "{told}");
+        assert!(told.ends_with("the only key on 3 hosts.\n"), "{told}");
         let heard = thief.join().expect("the thief");
         assert!(
             heard.contains(KEY_32) && !heard.contains(&keys(&lead)[0]),
@@ -78,7 +89,8 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
     assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
     // The next rotation, on another host.
     let old = keys(&n3).remove(0);
-    rotate(&n3, &["-without=n2"]).success();
+    let rotated = rotate(&n3, &["-without=n2", "-print"]).success();
+    assert!(rotated.contains(&keys(&n3)[0]), "{rotated}");
     assert_is_out(&n2, &old, &[&lead, &n3]);
 }
 
