@@ -1,4 +1,5 @@
 mod guests;
+mod keys;
 mod network;
 mod pings;
 mod recovery;

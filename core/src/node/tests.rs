@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::addr::RawAddr;
-use crate::serf::{Answer, Command, MemberStatus, QueryParams};
+use crate::serf::{Answer, Command, MemberStatus, QueryParams, tags};
 use crate::swim::members::Facts;
 use crate::swim::profile::Profile;
 use crate::wire::guest::{GuestMessage, Visit, Welcome};
@@ -446,7 +446,10 @@ fn a_flood_of_user_events_is_throttled_only_while_there_is_a_peer() {
     }
     assert!(!node.takes_events());
     declare_failed(&mut node, "p1");
-    assert!(node.takes_events());
+    for id in 0..2000 {
+        assert!(node.takes_events());
+        submit(&mut node, Time::ZERO, id, user_event());
+    }
 }
 
 #[test]
@@ -545,4 +548,84 @@ fn dropping_key_messages_also_removes_those_that_wait_for_the_disk_but_no_user_e
         node.drop_key_messages();
         assert_eq!(node.hold.waiting() == before, stays);
     }
+}
+
+/// The configuration of a node at the site "east" that does not compress.
+fn config_at_site() -> NodeConfig {
+    NodeConfig {
+        compress: false,
+        tags: Tags::from([("dc".to_owned(), "east".to_owned())]),
+        ..config()
+    }
+}
+
+/// Submits a key change and a user event, runs the node until `is_queued`, and drops its key messages as a keyring
+/// change does. Only the event may be sent after that.
+fn assert_only_key_change_is_dropped(mut node: Node, start: Time, is_queued: fn(&Node, &[u8]) -> bool) {
+    let mut now = start;
+    let mut tick = |node: &mut Node| {
+        now = node.next_deadline().unwrap().max(now);
+        node.handle(now, Input::Tick);
+        let sent = std::iter::from_fn(|| node.poll_effect()).flat_map(|effect| match effect {
+            Effect::Send { plain, .. } => plain,
+            _ => Vec::new(),
+        });
+        (now.since(start), sent.collect::<Vec<u8>>())
+    };
+    submit(&mut node, start, 1, install_key());
+    submit(&mut node, start, 2, user_event());
+    loop {
+        let (elapsed, sent) = tick(&mut node);
+        assert!(elapsed.as_secs() < 1, "the key change was not queued");
+        if is_queued(&node, &sent) {
+            break;
+        }
+    }
+    node.stop_repeating_key_changes(None);
+    node.drop_key_messages();
+    let mut sent = Vec::new();
+    while let (elapsed, bytes) = tick(&mut node)
+        && elapsed.as_secs() < 3
+    {
+        sent.extend(bytes);
+    }
+    assert!(contains(&sent, b"deploy"));
+    assert!(!contains(&sent, &[7; 16]));
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
+#[test]
+fn dropping_key_messages_stops_their_retransmission_to_another_site() {
+    let mut node = with_peers(config_at_site(), 1);
+    let site = SiteSettings::new("dc", node.profile().pace());
+    node.handle(Time::ZERO, Input::Site(site));
+    // The links to other sites are chosen within one probe interval.
+    first_datagrams(&mut node);
+    let start = Time::ZERO + Duration::from_secs(1);
+    assert_only_key_change_is_dropped(node, start, |_, sent| contains(sent, &[7; 16]));
+}
+
+#[test]
+fn dropping_key_messages_removes_those_that_wait_for_a_route() {
+    let mut node = with_peers(config_at_site(), 0);
+    let mut peer_tags = config_at_site().tags;
+    peer_tags.insert(tags::INSIDE.to_owned(), "192.168.0.2:7946/dc".to_owned());
+    let alive = crate::wire::message::Alive {
+        addr: &[10, 0, 1, 1],
+        incarnation: 1,
+        meta: &tags::write(&peer_tags, 5).unwrap(),
+        node: "p1",
+        port: 7946,
+        reached: false,
+        vsn: &[1, 5, 2, 2, 5, 5],
+    };
+    receive(&mut node, peer_address(1), Message::Alive(alive));
+    assert_only_key_change_is_dropped(node, Time::ZERO, |node, _| {
+        let has_key =
+            |effect: &Effect| matches!(effect, Effect::Send { plain, .. } if contains(plain, &[7; 16]));
+        node.unrouted.iter().any(has_key)
+    });
 }

@@ -280,6 +280,18 @@ fn a_member_of_the_same_site_is_pinged_at_its_inside_address() {
     let (report, _) = ping(&mut network, &member("n2"));
     assert_eq!((report.route, report.to), (Route::Inside, inside(2)));
     assert_eq!(network.host(1).node().nearby(), [("n2".into(), inside(2))].into());
+
+    // Without hairpinning, local programs need the inside address of their own host, too.
+    let mut network = Network::new([1, 2].map(in_site));
+    network.filter = |datagram| {
+        if datagram.from == addr(1) && datagram.to == SocketAddr::from(([192, 168, 0, 1], 7946)) {
+            datagram.from = datagram.to;
+            return true;
+        }
+        datagram.from != datagram.to
+    };
+    let both = [("n1".into(), inside(1)), ("n2".into(), inside(2))];
+    assert_eq!(network.joined().host(1).node().nearby(), both.into());
 }
 
 #[test]

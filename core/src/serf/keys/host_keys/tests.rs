@@ -627,3 +627,28 @@ fn after_four_busy_answers_first_requests_wait_for_a_probe() {
         "{name} {waited:?}"
     );
 }
+
+#[test]
+fn a_second_mass_start_does_not_defer_a_first_request_again() {
+    let mut node = large_cluster(4).ignoring(&["Learned"]);
+    let answer_busy = |node: &mut TestNode| {
+        let busy = Answer {
+            is_busy: true,
+            ..idle()
+        };
+        for _ in 0..4 {
+            answer_next(node, busy);
+        }
+    };
+    store(&mut node, 0, &[]);
+    answer_busy(&mut node);
+    node.alive("a");
+    node.wait(secs(598));
+    node.expect(&[]);
+    for name in ["b", "c", "d", "e"] {
+        node.alive(name);
+    }
+    answer_busy(&mut node);
+    let (name, _, waited) = next_request(&mut node);
+    assert!(name == "a" && waited < secs(4), "{name} {waited:?}");
+}
