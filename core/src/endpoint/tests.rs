@@ -532,3 +532,32 @@ fn the_asker_learns_that_all_handlers_have_finished_without_an_answer() {
     };
     assert!(network.outputs.iter().any(is_status), "{:?}", network.outputs);
 }
+
+#[test]
+fn a_tag_update_is_answered_at_once_while_the_host_has_lost_its_address() {
+    use crate::node::{LocalAddress, Reach};
+
+    let local = |host| Addresses::Local(vec![LocalAddress::new(addr(host).ip(), "eth0")]);
+    let mut network = Network::new((1..=8).map(|host| config(host).with_addresses(local(host)))).joined();
+    network.filter = |datagram| datagram.from != addr(2) && datagram.to != addr(2);
+    network.fails_dials = true;
+    let now = network.now;
+    network.host(2).handle_addresses(now, Vec::new());
+    while !matches!(network.host(2).node().reachability().reach, Reach::Unreachable(_)) {
+        assert!(network.now < at(70), "the host still counts as reachable");
+        network.run(100);
+    }
+    network.outputs.clear();
+    let tags = [("role".to_owned(), "db".to_owned())].into();
+    network.command(2, Command::SetTags(tags));
+    let is_done = |output: &Output| {
+        matches!(
+            output,
+            Output::Node(Effect::Answer {
+                answer: Answer::Done,
+                ..
+            })
+        )
+    };
+    assert!(network.outputs.iter().any(|(_, output)| is_done(output)));
+}

@@ -2,6 +2,9 @@
 
 use super::network::host_at;
 use super::*;
+use crate::node::LocalAddress;
+use crate::serf::MemberStatus;
+use crate::wire::GUEST;
 
 #[test]
 fn a_gateway_forgets_a_tunnel_that_its_guest_has_closed() {
@@ -81,5 +84,29 @@ fn a_guest_prefers_a_gateway_that_is_neither_draining_nor_leaving() {
             expected,
             "{is_draining} {leaves}"
         );
+    }
+}
+
+#[test]
+fn a_guest_announces_its_new_local_address_unless_it_has_left() {
+    let local = |subnet| vec![LocalAddress::new([10, 0, subnet, 2].into(), "eth0").routed(true)];
+    for has_left in [false, true] {
+        let guest = config(2)
+            .with_nat_mode(NatMode::Guest(Some(addr(1))))
+            .with_addresses(Addresses::Local(local(0)));
+        let mut network = Network::new([gateway_config(), guest]).joined();
+        if has_left {
+            network.command(2, Command::Leave);
+        }
+        let now = network.now;
+        network.host(2).handle_addresses(now, local(1));
+        network.run(30_000);
+        for host in [1, 2] {
+            let members = network.host(host).node().members();
+            let guest = members.iter().find(|member| &*member.name == "n2").unwrap();
+            let expected = if has_left { "10.0.0.2:" } else { "10.0.1.2:" };
+            assert!(guest.tags[GUEST].starts_with(expected), "{guest:?}");
+            assert_eq!(guest.status == MemberStatus::Left, has_left);
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Endpoints on a simulated network. A datagram takes one [`STEP`], and TCP takes no time.
+//! Endpoints on a simulated network. A datagram and the opening of a tunnel take one [`STEP`]. All other TCP
+//! traffic takes no time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,12 +22,16 @@ pub struct Network {
     endpoints: Vec<Endpoint>,
     /// Returns false for a datagram that is lost. It may change the datagram, as a NAT does.
     pub filter: fn(&mut Datagram) -> bool,
+    /// True if all dials fail. Tunnels are not affected.
+    pub fails_dials: bool,
     /// All datagrams that were sent, including lost ones.
     pub sent: Vec<Datagram>,
     /// The outputs that the network does not carry out, each with the number of its host.
     pub outputs: Vec<(u8, Output)>,
     /// The other end of each open tunnel.
     tunnels: BTreeMap<(u8, TunnelId), (u8, TunnelId)>,
+    /// The tunnels whose guest learns in the next step that they are open.
+    opening: Vec<(u8, TunnelId)>,
     in_flight: Vec<Datagram>,
     /// For each stream that may get a reply: the dialling host, its exchange, and the dialled address.
     streams: BTreeMap<StreamId, (u8, ExchangeId, SocketAddr)>,
@@ -54,9 +59,11 @@ impl Network {
             now: Time::ZERO,
             endpoints: configs.into_iter().map(start).collect(),
             filter: |_| true,
+            fails_dials: false,
             sent: Vec::new(),
             outputs: Vec::new(),
             tunnels: BTreeMap::new(),
+            opening: Vec::new(),
             in_flight: Vec::new(),
             streams: BTreeMap::new(),
             last_stream: 0,
@@ -100,6 +107,9 @@ impl Network {
         while self.now < end {
             self.now += STEP;
             let now = self.now;
+            for (host, id) in std::mem::take(&mut self.opening) {
+                self.host(host).handle_link(now, LinkEvent::TunnelOpened(id));
+            }
             for Datagram { from, to, mut bytes } in std::mem::take(&mut self.in_flight) {
                 self.host(host_at(to))
                     .handle_datagram(now, link_at(to), from, &mut bytes);
@@ -148,6 +158,10 @@ impl Network {
                     self.in_flight.push(datagram);
                 }
             }
+            Output::Dial { id, to, .. } if self.fails_dials => {
+                let failure = Failure::new(Cause::Unanswered, "i/o timeout");
+                self.host(host).handle_dialled(now, id, to, Err(failure));
+            }
             Output::Dial {
                 id,
                 to,
@@ -179,7 +193,7 @@ impl Network {
                 let accepted = self.host(gateway).accept_tunnel(now, from);
                 self.tunnels.insert((host, id), (gateway, accepted));
                 self.tunnels.insert((gateway, accepted), (host, id));
-                self.host(host).handle_link(now, LinkEvent::TunnelOpened(id));
+                self.opening.push((host, id));
             }
             Output::WriteTunnel { id, bytes } => {
                 if let Some(&(peer, id)) = self.tunnels.get(&(host, id)) {
