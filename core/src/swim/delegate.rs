@@ -210,6 +210,33 @@ pub(crate) struct RecordingDelegate {
     pub pingers: Vec<String>,
     /// True if the delegate wants a push/pull.
     pub is_exchange_due: bool,
+    /// The id, destination, message and timeout of each exchange that was started.
+    pub exchanges: Vec<(ExchangeId, SocketAddr, Vec<u8>, Duration)>,
+    pub replies: Vec<(StreamId, Vec<u8>)>,
+    pub join_results: Vec<JoinResult>,
+    /// The user states that peers have sent in push/pulls.
+    pub merged_states: Vec<Vec<u8>>,
+    pub unknown_suspects: Vec<Facts>,
+    pub came_back_count: usize,
+    pub encrypted_seeds: Vec<SocketAddr>,
+    /// The members from before a restart that are not in the member list yet.
+    pub unmet: Vec<Record>,
+    /// The names of the members that were alive before a restart.
+    pub remembered: Vec<String>,
+    pub user_state: Vec<u8>,
+    pub state_with_withheld_events: Option<Vec<u8>>,
+    pub event_floor: u64,
+    pub event_bytes: usize,
+    pub accepts_range_digests: bool,
+    pub wants_older_events: bool,
+}
+
+/// The arguments of one call of [`Delegate::join_ended`].
+#[cfg(test)]
+#[derive(Debug)]
+pub(crate) struct JoinResult {
+    pub contacted: usize,
+    pub errors: Vec<(SocketAddr, Failure)>,
 }
 
 #[cfg(test)]
@@ -218,9 +245,15 @@ impl Delegate for RecordingDelegate {
         self.sent.push(to);
         self.packets.push(plain);
     }
-    fn exchange(&mut self, _: ExchangeId, _: SocketAddr, _: Vec<u8>, _: bool, _: Duration) {}
-    fn reply(&mut self, _: StreamId, _: Vec<u8>) {}
-    fn join_ended(&mut self, _: Time, _: JoinId, _: usize, _: Vec<(SocketAddr, Failure)>) {}
+    fn exchange(&mut self, id: ExchangeId, to: SocketAddr, plain: Vec<u8>, _: bool, timeout: Duration) {
+        self.exchanges.push((id, to, plain, timeout));
+    }
+    fn reply(&mut self, stream: StreamId, plain: Vec<u8>) {
+        self.replies.push((stream, plain));
+    }
+    fn join_ended(&mut self, _: Time, _: JoinId, contacted: usize, errors: Vec<(SocketAddr, Failure)>) {
+        self.join_results.push(JoinResult { contacted, errors });
+    }
     fn member_joined(&mut self, _: Time, facts: &Arc<Facts>, is_restarted: bool) -> bool {
         self.restarted.push(is_restarted);
         self.joined.push(facts.name.to_string());
@@ -287,12 +320,39 @@ impl Delegate for RecordingDelegate {
         self.gap
     }
     fn wants_older_events(&self, _: &[u8]) -> bool {
-        false
+        self.wants_older_events
     }
     fn local_state(&self, _: bool) -> Vec<u8> {
-        Vec::new()
+        self.user_state.clone()
     }
-    fn merge_state(&mut self, _: Time, _: &[u8], _: bool) {}
-
-    fn came_back(&mut self) {}
+    fn merge_state(&mut self, _: Time, state: &[u8], _: bool) {
+        self.merged_states.push(state.to_vec());
+    }
+    fn came_back(&mut self) {
+        self.came_back_count += 1;
+    }
+    fn unknown_suspect(&mut self, facts: Facts) {
+        self.unknown_suspects.push(facts);
+    }
+    fn is_encrypted_seed(&self, addr: SocketAddr) -> bool {
+        self.encrypted_seeds.contains(&addr)
+    }
+    fn unmet(&self) -> Vec<(Record, u64)> {
+        self.unmet.iter().map(|record| (record.clone(), 0)).collect()
+    }
+    fn remembers(&self, name: &str) -> bool {
+        self.remembered.iter().any(|known| known == name)
+    }
+    fn state_with_withheld_events(&self) -> Option<Vec<u8>> {
+        self.state_with_withheld_events.clone()
+    }
+    fn event_floor(&self) -> u64 {
+        self.event_floor
+    }
+    fn event_bytes(&self) -> usize {
+        self.event_bytes
+    }
+    fn needs_full_state(&self) -> bool {
+        !self.accepts_range_digests
+    }
 }

@@ -46,6 +46,8 @@ mod reach;
 #[doc(hidden)]
 pub mod sites;
 mod suspects;
+#[cfg(test)]
+mod test_node;
 mod timers;
 mod view;
 

@@ -6,3 +6,5 @@ pub mod joins;
 pub mod push_pull;
 pub mod ranges;
 pub mod scheduler;
+#[cfg(test)]
+mod tests;

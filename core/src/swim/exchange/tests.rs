@@ -1,0 +1,4 @@
+mod gaps;
+mod joins;
+mod merges;
+mod ranges;

@@ -1,0 +1,337 @@
+//! The steps of a join: previews, the check of a target's name, and the result.
+
+use std::time::Duration;
+
+use crate::envelope::Mismatch;
+use crate::swim::delegate::{Contact, JoinId};
+use crate::swim::encoded;
+use crate::swim::exchange::joins::JoinMode;
+use crate::swim::failure::Cause;
+use crate::swim::members::{Record, State};
+use crate::swim::test_node::*;
+use crate::wire::message::{Ack, StreamMessage};
+use crate::wire::ranges::ACCEPTS_RANGES;
+
+/// The node's next steps: the kind and host of each new exchange, and the result of each join that has ended.
+fn next_steps(node: &mut TestNode) -> String {
+    let dials = node.take_dials();
+    let mut steps = Vec::from_iter(dials.iter().map(|dial| format!("{} {}", dial.kind, dial.to.ip())));
+    for result in node.lab.join_results.drain(..) {
+        let errors = result.errors.iter().map(|(_, failure)| format!(": {failure}"));
+        steps.push(format!(
+            "{} joined{}",
+            result.contacted,
+            String::from_iter(errors)
+        ));
+    }
+    steps.join(", ")
+}
+
+fn begin_join(node: &mut TestNode, id: u64, hosts: &[u8], mode: JoinMode) {
+    let contact = |&host: &u8| Contact {
+        addr: addr(host),
+        name: None,
+    };
+    let targets = hosts.iter().map(contact).collect();
+    node.with(|swim, cx| {
+        let members = &swim.detector.liveness.view.members;
+        swim.detector
+            .joins
+            .begin(cx, members, JoinId(id), targets, false, mode);
+    });
+}
+
+fn set_mode(node: &mut TestNode, mode: JoinMode) {
+    node.with(|swim, cx| swim.detector.release_joins(cx, mode));
+}
+
+/// Starts a join with "n2" by its name, and returns the ping that checks the name.
+fn join_by_name(node: &mut TestNode) -> Dial {
+    let target = Contact {
+        addr: addr(2),
+        name: Some("n2".into()),
+    };
+    node.with(|swim, cx| swim.join(cx, JoinId(1), vec![target], false));
+    node.take_dial("ping")
+}
+
+fn ack_ping(node: &mut TestNode, dial: &Dial, payload: &[u8]) {
+    let seq_no = with_stream_message(&dial.plain, |message| match message {
+        StreamMessage::Ping(ping) => ping.seq_no,
+        other => panic!("{other:?}"),
+    });
+    let ack = Ack {
+        seq_no,
+        payload,
+        ..Ack::default()
+    };
+    node.answer(dial, Some(&encoded(|out| ack.encode(out))));
+}
+
+const NO_NAME: &str = "0 joined: the node at that address closed the connection without answering as n2 \
+                       (a shutdown, congestion, or another name or -label)";
+const WRONG_NAME: &str = "0 joined: the node at that address is not named n2";
+
+#[test]
+fn a_join_dials_eight_targets_at_a_time_and_reports_once() {
+    let mut node = TestNode::new(&[]);
+    node.join(1, &Vec::from_iter((2..11).map(addr)));
+    let dials = node.take_dials();
+    assert_eq!(dials.len(), 8);
+    assert_eq!(names_in(&dials[0].plain), ["me"]);
+    node.fail(&dials[0], Cause::Refused);
+    let last = node.take_dial("join");
+    for dial in &dials[1..] {
+        node.answer(dial, Some(&member_list(&[member(3)])));
+        assert_eq!(next_steps(&mut node), "");
+    }
+    node.answer(&last, None);
+    assert_eq!(
+        next_steps(&mut node),
+        "7 joined: Refused: the peer closed the stream without an answer"
+    );
+}
+
+#[test]
+fn previews_of_all_joins_start_a_quarter_of_a_second_apart() {
+    let mut node = TestNode::new(&[]);
+    begin_join(&mut node, 1, &[2, 3], JoinMode::ReadOnly);
+    assert!(names_in(&node.take_dial("preview").plain).is_empty());
+    node.wait_ms(100);
+    begin_join(&mut node, 2, &[4], JoinMode::ReadOnly);
+    for (millis, steps) in [
+        (149, ""),
+        (1, "preview 10.0.0.3"),
+        (249, ""),
+        (1, "preview 10.0.0.4"),
+        (250, ""),
+    ] {
+        node.wait_ms(millis);
+        assert_eq!(next_steps(&mut node), steps);
+    }
+    assert_eq!(node.lab.shared.next_deadline(), None);
+}
+
+#[test]
+fn previews_start_again_one_at_a_time_after_joins_were_closed() {
+    let mut node = TestNode::new(&[]);
+    set_mode(&mut node, JoinMode::ReadOnly);
+    assert_eq!(node.lab.shared.next_deadline(), None);
+    begin_join(&mut node, 1, &[2, 3, 4, 5], JoinMode::ReadOnly);
+    node.wait_ms(250);
+    set_mode(&mut node, JoinMode::Closed);
+    for dial in node.take_dials() {
+        node.fail(&dial, Cause::Refused);
+    }
+    node.wait_ms(1000);
+    set_mode(&mut node, JoinMode::Closed);
+    assert_eq!(next_steps(&mut node), "");
+    assert_eq!(node.lab.shared.next_deadline(), None);
+    set_mode(&mut node, JoinMode::ReadOnly);
+    assert_eq!(next_steps(&mut node), "preview 10.0.0.4");
+    set_mode(&mut node, JoinMode::Open);
+    assert_eq!(next_steps(&mut node), "join 10.0.0.5");
+}
+
+#[test]
+fn refusing_joins_fails_their_waiting_targets_with_the_reason() {
+    let mut node = TestNode::new(&[]);
+    begin_join(&mut node, 1, &[2, 3], JoinMode::Closed);
+    node.with(|swim, cx| swim.detector.refuse_joins(cx, "no address"));
+    assert_eq!(next_steps(&mut node), "0 joined: no address: no address");
+}
+
+#[test]
+fn a_named_target_that_acks_gets_digests_only_if_both_sides_want_them() {
+    for (last_host, payload, expected) in [
+        (12, ACCEPTS_RANGES, "ranges 10.0.0.2"),
+        (12, b"", "join 10.0.0.2"),
+        (11, ACCEPTS_RANGES, "join 10.0.0.2"),
+    ] {
+        let mut node = TestNode::new(&Vec::from_iter((2..=last_host).map(member)));
+        let ping = join_by_name(&mut node);
+        ack_ping(&mut node, &ping, payload);
+        assert_eq!(next_steps(&mut node), expected);
+    }
+}
+
+#[test]
+fn an_unnamed_target_that_ignores_the_ping_gets_the_full_list() {
+    for (cause, expected) in [
+        (None, "join 10.0.0.20"),
+        (Some(Cause::Closed), "0 joined: Closed"),
+    ] {
+        let mut node = TestNode::new(&Vec::from_iter((2..=12).map(member)));
+        node.join(1, &[addr(20)]);
+        let ping = node.take_dial("ping");
+        match cause {
+            Some(cause) => node.fail(&ping, cause),
+            None => node.answer(&ping, None),
+        }
+        assert_eq!(next_steps(&mut node), expected);
+    }
+}
+
+#[test]
+fn a_target_that_does_not_ack_its_name_is_identified_only_if_that_can_help() {
+    type Setup = fn(&mut TestNode);
+    let alone: Setup = |_| {};
+    let seeking: Setup = |node| node.seek(&member(3));
+    let seed: Setup = |node| node.lab.encrypted_seeds.push(addr(2));
+    let address_in_use: Setup = |node| {
+        node.seek(&member(3));
+        node.add_member(&member_at("other", addr(2), &[]));
+    };
+    let address_vacated: Setup = |node| {
+        node.seek(&member(3));
+        node.add_member(&in_state(State::Dead, member_at("other", addr(2), &[])));
+    };
+    let other_key = Cause::Encryption(Mismatch::OtherKey);
+    for (row, (setup, cause, expected)) in [
+        (alone, None, NO_NAME),
+        (alone, Some(Cause::Closed), NO_NAME),
+        (alone, Some(Cause::Stalled), "0 joined: Stalled"),
+        (seeking, None, "identify 10.0.0.2"),
+        (seeking, Some(Cause::Reset), "identify 10.0.0.2"),
+        (seeking, Some(Cause::Refused), "0 joined: Refused"),
+        (seeking, Some(other_key), "0 joined: Encryption(OtherKey)"),
+        (seed, None, "identify 10.0.0.2"),
+        (address_in_use, None, NO_NAME),
+        (address_vacated, None, "identify 10.0.0.2"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let mut node = TestNode::new(&[]);
+        setup(&mut node);
+        let ping = join_by_name(&mut node);
+        match cause {
+            Some(cause) => node.fail(&ping, cause),
+            None => node.answer(&ping, None),
+        }
+        assert_eq!(next_steps(&mut node), expected, "row {row}");
+        assert_eq!(
+            node.swim.mismatch().is_some(),
+            cause == Some(other_key),
+            "row {row}"
+        );
+    }
+}
+
+/// A node that looks for "missing" and lists "known", and its request for the member list of 10.0.0.2.
+fn identifying_node() -> (TestNode, Dial) {
+    let mut node = TestNode::new(&[member_at("known", addr(7), &[])]);
+    node.seek(&member_at("missing", addr(8), &[]));
+    let ping = join_by_name(&mut node);
+    node.answer(&ping, None);
+    let request = node.take_dial("identify");
+    assert!(names_in(&request.plain).is_empty());
+    (node, request)
+}
+
+#[test]
+fn a_target_with_another_name_is_joined_only_as_a_known_member_or_a_lone_seed() {
+    let at_target = |name| member_at(name, addr(2), &[]);
+    let joins = "join 10.0.0.2";
+    let table: [(bool, &[Record], &str); 10] = [
+        (false, &[at_target("missing"), member(5)], joins),
+        (false, &[at_target("known")], joins),
+        (false, &[at_target("stranger")], WRONG_NAME),
+        (false, &[at_target("me")], WRONG_NAME),
+        (
+            false,
+            &[at_target("stranger"), member_at("missing", addr(8), &[])],
+            WRONG_NAME,
+        ),
+        (
+            false,
+            &[at_target("stranger"), in_state(State::Dead, at_target("missing"))],
+            WRONG_NAME,
+        ),
+        (true, &[at_target("stranger")], joins),
+        (
+            true,
+            &[at_target("stranger"), in_state(State::Dead, member(5))],
+            joins,
+        ),
+        (
+            true,
+            &[at_target("stranger"), in_state(State::Suspect, member(5))],
+            WRONG_NAME,
+        ),
+        (true, &[at_target("me")], WRONG_NAME),
+    ];
+    for (row, (is_encrypted_seed, list, expected)) in table.into_iter().enumerate() {
+        let (mut node, request) = identifying_node();
+        if is_encrypted_seed {
+            node.lab.encrypted_seeds.push(addr(2));
+        }
+        node.answer(&request, Some(&member_list(list)));
+        assert_eq!(next_steps(&mut node), expected, "row {row}");
+        assert_eq!(node.swim.members().len(), 2, "row {row}");
+    }
+}
+
+#[test]
+fn a_failed_identification_reports_a_network_error_as_it_is() {
+    for (cause, expected) in [(Cause::Stalled, "0 joined: Stalled"), (Cause::Reset, NO_NAME)] {
+        let (mut node, request) = identifying_node();
+        node.fail(&request, cause);
+        assert_eq!(next_steps(&mut node), expected);
+    }
+}
+
+#[test]
+fn a_node_has_come_back_unless_its_seed_lists_it_as_live() {
+    for (listed_as, comebacks) in [
+        (Some(State::Alive), 0),
+        (Some(State::Suspect), 0),
+        (Some(State::Dead), 1),
+        (Some(State::Left), 1),
+        (None, 1),
+    ] {
+        let mut node = TestNode::new(&[]);
+        node.join(1, &[addr(2)]);
+        let dial = node.take_dial("join");
+        let mut list = vec![member(2)];
+        list.extend(listed_as.map(|state| in_state(state, me())));
+        node.answer(&dial, Some(&member_list(&list)));
+        assert_eq!(node.lab.came_back_count, comebacks, "{listed_as:?}");
+    }
+}
+
+#[test]
+fn a_seed_that_lacks_twelve_members_of_another_seed_gets_a_second_push_pull() {
+    // The first seed lists n10 to n21. The second one lacks them, except that it may list n10 in some state.
+    for (state_of_n10, has_n10_failed_here, behaves_as_serf, is_repeated) in [
+        (None, false, false, true),
+        (Some(State::Dead), false, false, true),
+        (Some(State::Suspect), false, false, false),
+        (Some(State::Alive), false, false, false),
+        (None, true, false, false),
+        (None, false, true, false),
+    ] {
+        let mut node = TestNode::new(&[]);
+        if behaves_as_serf {
+            node.lab.shared.config.profile.repair_interval = Duration::ZERO;
+        }
+        node.join(1, &[addr(10), addr(2)]);
+        let dials = node.take_dials();
+        node.answer(
+            &dials[0],
+            Some(&member_list(&Vec::from_iter((10..22).map(member)))),
+        );
+        if has_n10_failed_here {
+            node.set_state("n10", State::Dead);
+        }
+        let mut list = vec![member(2)];
+        list.extend(state_of_n10.map(|state| in_state(state, member(10))));
+        node.answer(&dials[1], Some(&member_list(&list)));
+        let offers = node.take_dials().iter().filter(|dial| dial.to == addr(2)).count();
+        assert_eq!(
+            offers,
+            usize::from(is_repeated),
+            "{state_of_n10:?} {has_n10_failed_here}"
+        );
+    }
+}
