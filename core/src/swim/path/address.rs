@@ -306,3 +306,6 @@ impl Address {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

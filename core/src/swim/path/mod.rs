@@ -83,3 +83,6 @@ impl Path {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

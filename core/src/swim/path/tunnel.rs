@@ -131,6 +131,23 @@ mod tests {
     }
 
     #[test]
+    fn only_an_answer_to_the_latest_refresh_keeps_a_connection() {
+        for (age, connection) in [(0, 1), (1, 2)] {
+            let mut tunnel = blocked();
+            assert!(!tunnel.note_answer(3, 4));
+            tunnel.note(true, 4);
+            for last in 10..14 {
+                tunnel.note_refresh();
+                assert!(!tunnel.note_answer(last - age, last));
+            }
+            assert_eq!(tunnel.number(), Some(connection));
+        }
+        let mut tunnel = blocked();
+        tunnel.note_answer(3, 4);
+        assert_eq!(tunnel.number(), Some(1));
+    }
+
+    #[test]
     fn the_connection_ends_when_udp_brings_an_answer() {
         // The gateway was only away, and answers before the connection is open.
         let mut tunnel = blocked();

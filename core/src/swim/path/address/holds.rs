@@ -92,6 +92,19 @@ mod tests {
     }
 
     #[test]
+    fn an_address_without_evidence_gets_one_try_until_its_hold_down_is_forgotten() {
+        let mut holds = Holds::default();
+        let addr = SocketAddr::from(([10, 0, 0, 1], 7946));
+        let other = SocketAddr::from(([10, 0, 0, 2], 7946));
+        let at = |secs| Time::ZERO + Duration::from_secs(secs);
+        holds.place(at(0), addr, Evidence::None);
+        for (second, is_allowed) in [(3639, false), (3640, true)] {
+            holds.place(at(second), other, Evidence::Reached);
+            assert_eq!(holds.weigh(at(second), addr, Evidence::None), is_allowed);
+        }
+    }
+
+    #[test]
     fn the_same_evidence_counts_ever_more_seldom_and_a_change_at_once() {
         let (mut holds, addr) = (Holds::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);

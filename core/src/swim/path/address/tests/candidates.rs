@@ -1,0 +1,183 @@
+//! Which of the host's addresses a node may announce, test and bind to.
+
+use std::time::Duration;
+
+use crate::swim::path::address::candidates::Candidates;
+use crate::swim::path::client::Home;
+use crate::swim::test_node::*;
+use crate::time::Time;
+
+fn at(seconds: u64) -> Time {
+    Time::ZERO + Duration::from_secs(seconds)
+}
+
+/// Runs steps on the candidates of an encrypted node that is configured with `own`. A step is a list of addresses,
+/// "seed IP", "peer IP", "choose IP", "proof" or "unencrypted". The steps are 100 s apart.
+fn after(own: &str, steps: &str) -> Candidates {
+    let own = member_at("me", (ip(own), 7946).into(), &[]);
+    let mut candidates = Candidates::default();
+    TestNode::start_as(&own, &[]).with(|_, cx| candidates.begin(cx));
+    let mut is_encrypted = true;
+    for (index, step) in (0..).zip(steps.split(", ")) {
+        let now = at(index * 100);
+        match step.split_once(' ').unwrap_or((step, "")) {
+            ("seed", seed) => candidates.aim_at((ip(seed), 7946).into(), true),
+            ("peer", peer) => candidates.aim_at((ip(peer), 7946).into(), false),
+            ("choose", address) => candidates.choose(now, (ip(address).into(), 7946)),
+            ("proof", _) => candidates.note_proof(),
+            ("unencrypted", _) => is_encrypted = false,
+            _ => {
+                candidates.update(now, local_addresses(step), is_encrypted);
+            }
+        }
+    }
+    candidates
+}
+
+fn show(homes: impl IntoIterator<Item = Home>) -> String {
+    Vec::from_iter(homes.into_iter().map(|(addr, _)| addr.to_string())).join(" ")
+}
+
+#[test]
+fn a_public_address_is_a_candidate_only_for_an_encrypted_node_that_never_relied_on_a_private_one() {
+    #[rustfmt::skip]
+    let table = [
+        ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8*", "8.8.8.8"),
+        ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8", ""),
+        ("0.0.0.0", "peer 9.9.9.9, e=8.8.8.8*", ""),
+        ("0.0.0.0", "seed 9.9.9.9, unencrypted, e=8.8.8.8*", ""),
+        ("10.0.0.1", "seed 9.9.9.9, v=10.0.0.1 e=8.8.8.8*", "10.0.0.1 8.8.8.8"),
+        ("10.0.0.1", "seed 9.9.9.9, v=10.0.0.1 e=8.8.8.8*, proof", "10.0.0.1"),
+        ("10.0.0.1", "seed 9.9.9.9, v=10.0.0.1, e=8.8.8.8*", ""),
+        // The first choice is public, and a private fallback has come and gone without any proof.
+        ("8.8.8.8", "e=8.8.8.8*, proof, v=10.0.0.1, choose 10.0.0.1, e=8.8.8.8", "8.8.8.8"),
+        ("8.8.8.8", "e=8.8.8.8*, proof, v=10.0.0.1, choose 10.0.0.1, proof, e=8.8.8.8", ""),
+    ];
+    for (own, steps, expected) in table {
+        assert_eq!(show(after(own, steps).to_test()), expected, "{steps}");
+    }
+}
+
+#[test]
+fn a_test_has_the_first_choice_the_chosen_and_the_routed_address_in_this_order() {
+    let steps = "a=10.0.0.1*, proof, d=10.4.0.1 c=10.3.0.1* b=10.2.0.1 a=10.0.0.1, choose 10.2.0.1";
+    let candidates = after("10.0.0.1", steps);
+    assert_eq!(show(candidates.to_test()), "10.0.0.1 10.2.0.1 10.3.0.1");
+    assert_eq!(candidates.interface(), Some("b"));
+    assert!(candidates.is_own(socket("10.4.0.1:7946")) && !candidates.is_own(socket("10.4.0.1:7947")));
+    assert!(after("10.0.0.1", "proof").is_own(addr(1)));
+}
+
+#[test]
+fn an_untested_node_takes_a_public_route_only_to_a_public_seed() {
+    for (own, steps, expected, forbidden) in [
+        ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8*", "8.8.8.8", None),
+        ("0.0.0.0", "seed 10.0.0.2, e=8.8.8.8*", "", None),
+        ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8* v=10.0.0.1", "10.0.0.1", None),
+        ("0.0.0.0", "e=8.8.4.4 f=8.8.8.8*", "", Some(ip("8.8.8.8"))),
+        ("8.8.4.4", "seed 9.9.9.9, e=8.8.4.4 f=8.8.8.8*", "8.8.8.8", None),
+        ("8.8.8.8", "e=8.8.8.8*", "", None),
+    ] {
+        let candidates = after(own, steps);
+        assert_eq!(show(candidates.untested()), expected, "{steps}");
+        assert_eq!(candidates.forbidden(), forbidden, "{steps}");
+    }
+}
+
+#[test]
+fn without_its_first_choice_a_node_on_a_fallback_prefers_the_routed_start_address() {
+    for (steps, better, is_replaced) in [
+        ("b=10.2.0.1* c=10.3.0.1, choose 10.3.0.1", "10.2.0.1", false),
+        ("b=10.2.0.1 c=10.3.0.1*, choose 10.3.0.1", "", false),
+        ("b=10.2.0.1* c=10.3.0.1, choose 10.3.0.1, b=10.2.0.1*", "", false),
+        ("c=10.3.0.1, choose 10.3.0.1, a=10.0.0.1", "10.0.0.1", true),
+        ("c=10.3.0.1, choose 10.3.0.1, c=10.3.0.2", "", true),
+        ("b=10.2.0.1*", "", false),
+    ] {
+        let candidates = after("10.0.0.1", &format!("a=10.0.0.1*, proof, {steps}"));
+        assert_eq!(show(candidates.way_back()), better, "{steps}");
+        assert_eq!(candidates.is_replaced(), is_replaced, "{steps}");
+    }
+}
+
+#[test]
+fn a_guests_tag_changes_only_for_a_vanished_address_or_the_first_choice() {
+    for (steps, expected) in [
+        ("a=10.0.0.1 b=10.2.0.1*", ""),
+        ("b=10.2.0.1 c=10.3.0.1*", "10.3.0.1"),
+        ("b=10.2.0.1 c=8.8.8.8*", "10.2.0.1"),
+        ("a=10.0.0.1 b=10.2.0.1*, choose 10.2.0.1", "10.0.0.1"),
+    ] {
+        let candidates = after("10.0.0.1", &format!("a=10.0.0.1*, {steps}"));
+        assert_eq!(show(candidates.for_guest()), expected, "{steps}");
+    }
+}
+
+#[test]
+fn an_address_is_a_guess_only_off_the_route_and_before_any_proof() {
+    for (steps, is_guess) in [
+        ("a=10.0.0.1 b=10.2.0.1*", true),
+        ("a=10.0.0.1 b=10.2.0.1*, proof", false),
+        ("a=10.0.0.1* b=10.2.0.1", false),
+        ("a=10.0.0.1 b=10.2.0.1", false),
+    ] {
+        assert_eq!(
+            after("10.0.0.1", steps).is_unproven_off_route(),
+            is_guess,
+            "{steps}"
+        );
+    }
+}
+
+/// The address to which sockets at `bound` move, given the addresses of their interface.
+fn rebind(candidates: &mut Candidates, second: u64, addresses: &str, bound: &str) -> String {
+    let chosen = candidates.choose_socket(at(second), &local_addresses(addresses), ip(bound));
+    chosen.map(|ip| ip.to_string()).unwrap_or_default()
+}
+
+#[test]
+fn confined_sockets_leave_a_vanished_address_after_five_seconds_and_return_at_once() {
+    let mut candidates = after("10.0.0.1", "x=10.9.0.1, choose 10.9.0.1, proof");
+    let all = "e=10.0.0.1 e=10.0.0.8 e=10.0.0.9*";
+    assert_eq!(rebind(&mut candidates, 300, all, "10.0.0.1"), "10.0.0.1");
+    candidates.note_proof();
+    for (second, addresses, bound, expected) in [
+        (310, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", ""),
+        (314, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", ""),
+        (315, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", "10.0.0.9"),
+        (316, "e=10.0.0.8* e=10.0.0.9", "10.0.0.9", "10.0.0.9"),
+        (317, "e=10.0.0.9* e=10.0.0.1", "10.0.0.9", "10.0.0.1"),
+    ] {
+        assert_eq!(
+            rebind(&mut candidates, second, addresses, bound),
+            expected,
+            "at {second} s"
+        );
+    }
+}
+
+#[test]
+fn confined_sockets_move_to_a_public_address_unless_a_private_one_was_announced() {
+    for (steps, expected) in [
+        ("e=10.0.0.1, proof", ""),
+        ("e=10.0.0.1", "8.8.8.8"),
+        ("proof", "8.8.8.8"),
+    ] {
+        let mut candidates = after("10.0.0.1", steps);
+        rebind(&mut candidates, 300, "e=10.0.0.1 e=8.8.8.8", "10.0.0.1");
+        rebind(&mut candidates, 310, "e=8.8.8.8*", "10.0.0.1");
+        assert_eq!(
+            rebind(&mut candidates, 320, "e=8.8.8.8*", "10.0.0.1"),
+            expected,
+            "{steps}"
+        );
+    }
+}
+
+#[test]
+fn rebinding_to_another_address_of_the_interface_does_not_count_as_losing_a_private_one() {
+    let mut candidates = after("10.0.0.1", "seed 9.9.9.9, e=10.0.0.1");
+    rebind(&mut candidates, 300, "e=10.0.0.1 e=8.8.8.8*", "10.0.0.1");
+    candidates.update(at(300), local_addresses("e=8.8.8.8*"), true);
+    assert_eq!(show(candidates.to_test()), "8.8.8.8");
+}

@@ -1,0 +1,294 @@
+//! The connectivity check: whom it asks, when it is over, and which evidence it finds.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::swim::exchange::joins::JoinMode;
+use crate::swim::members::{Record, State};
+use crate::swim::path::address::candidates::Candidates;
+use crate::swim::path::address::check::{Check, Evidence, Standard};
+use crate::swim::path::address::survey::Survey;
+use crate::swim::path::need::Need;
+use crate::swim::test_node::*;
+use crate::swim::{Egress, PathTest};
+use crate::wire::ext::{DialBack, GuestMessage};
+
+fn survey_of(node: &mut TestNode, list: &[Record]) -> Survey {
+    with_push_pull(&member_list(list), |list| {
+        node.with(|_, cx| Survey::of(cx, addr(2), list))
+    })
+}
+
+/// Begins a check of 10.0.0.1, 10.1.0.1 and so on, with the gateways from 10.0.0.10 upwards and two witnesses.
+fn begin(node: &mut TestNode, gateways: u8, quorum: Standard, addresses: u8) -> Check {
+    let survey = Survey {
+        witnesses: vec![addr(2), addr(3)],
+        ..Survey::without_list(addr(2), (10..10 + gateways).map(addr).collect())
+    };
+    let home = |net| ((ip(&format!("10.{net}.0.1")).into(), 7946), quorum);
+    node.with(|_, cx| Check::begin(cx, survey, (0..addresses).map(home).collect()))
+}
+
+fn dial_back(id: u64, reached: bool) -> DialBack<'static> {
+    DialBack {
+        id,
+        reached,
+        ..DialBack::default()
+    }
+}
+
+/// Applies events about the first address: a gateway says `y`es or `n`o, is `s`ilent or gives a `w`rong id, or another
+/// witness `e`choes.
+fn apply(node: &TestNode, check: &mut Check, events: &str) {
+    let id = check.ids().next().unwrap();
+    for (host, event) in (10..).zip(events.chars()) {
+        let answer = match event {
+            'e' => {
+                check.note_echo(1, addr(host));
+                continue;
+            }
+            's' => {
+                check.note_answer(node.now, addr(host), id, None);
+                continue;
+            }
+            'w' => dial_back(id ^ 1, true),
+            _ => dial_back(id, event == 'y'),
+        };
+        with_stream_message(&guest_stream(&GuestMessage::DialBack(answer)), |answer| {
+            check.note_answer(node.now, addr(host), id, Some(answer));
+        });
+    }
+}
+
+#[test]
+fn the_quorum_decides_when_a_check_is_over_and_what_it_shows() {
+    use Evidence::{Echoed, Reached};
+    use Standard::{All, Answering, One, OneAndEcho};
+    // The quorum, the number of gateways and the events; then the final evidence, and whether echoes are requested.
+    for row @ (quorum, gateways, events, result, wants_echo) in [
+        (One, 2, "y", Some(Reached), false),
+        (One, 2, "n", None, false),
+        (One, 2, "ny", Some(Reached), false),
+        (One, 3, "ny", None, false),
+        (One, 1, "w", Some(Evidence::None), false),
+        (OneAndEcho, 1, "y", Some(Reached), false),
+        (OneAndEcho, 2, "n", None, false),
+        (OneAndEcho, 2, "y", None, true),
+        (OneAndEcho, 2, "ye", Some(Reached), true),
+        (OneAndEcho, 2, "ny", Some(Evidence::None), false),
+        (OneAndEcho, 2, "yne", Some(Reached), true),
+        (Answering, 2, "ye", None, false),
+        (Answering, 2, "ys", Some(Reached), false),
+        (Answering, 2, "yn", Some(Evidence::None), false),
+        (Answering, 2, "yne", Some(Echoed), false),
+        (Answering, 1, "s", Some(Evidence::None), false),
+        (Answering, 0, "e", Some(Echoed), true),
+        (All, 2, "ys", Some(Evidence::None), false),
+        (All, 2, "yy", Some(Reached), false),
+        (All, 0, "e", None, true),
+        (All, 0, "ee", Some(Echoed), true),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let mut check = begin(&mut node, gateways, quorum, 1);
+        apply(&node, &mut check, events);
+        let evidence = check.results().next().unwrap().1;
+        assert_eq!(check.is_over().then_some(evidence), result, "{row:?}");
+        assert_eq!(check.deadline().is_some(), wants_echo, "{row:?}");
+    }
+}
+
+#[test]
+fn with_several_addresses_an_echo_ends_the_check_only_without_gateways() {
+    for (gateways, events, is_over, wants_echo) in [
+        (0, "e", true, true),
+        (1, "ne", false, false),
+        (1, "s", false, true),
+        (1, "y", true, false),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let mut check = begin(&mut node, gateways, Standard::Answering, 2);
+        apply(&node, &mut check, events);
+        assert_eq!(
+            (check.is_over(), check.deadline().is_some()),
+            (is_over, wants_echo),
+            "{events}"
+        );
+    }
+}
+
+#[test]
+fn a_check_asks_three_gateways_and_answers_only_their_dial_backs() {
+    let mut node = TestNode::new(&[]);
+    let check = begin(&mut node, 4, Standard::One, 1);
+    assert_eq!(
+        Vec::from_iter(node.take_dials().iter().map(|dial| dial.to)),
+        [10, 11, 12].map(addr)
+    );
+    let id = check.ids().next().unwrap();
+    let own_request = DialBack {
+        addr: &[10, 0, 0, 1],
+        ..dial_back(id, false)
+    };
+    assert!(check.recognise(&dial_back(id, false)).is_some());
+    assert_eq!(check.recognise(&dial_back(id ^ 1, false)), None);
+    assert_eq!(check.recognise(&own_request), None);
+    node.with(|_, cx| check.close(cx));
+    assert!(node.lab.shared.questions.get(1).is_none());
+}
+
+#[test]
+fn echoes_are_requested_three_times_from_other_hosts_and_also_from_an_address_off_the_route() {
+    let from_tested_address = (Egress::Source(addr(1).ip()), addr(2));
+    for (quorum, addresses, from_gossip_socket, from_address) in [
+        (Standard::Answering, "a=10.0.0.1* b=10.0.0.3", true, false),
+        (Standard::Answering, "a=10.0.0.1 b=10.0.0.3*", true, true),
+        (Standard::All, "a=10.0.0.1* b=10.0.0.3", false, true),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let mut candidates = Candidates::default();
+        node.with(|_, cx| candidates.begin(cx));
+        candidates.update(node.now, local_addresses(addresses), false);
+        let mut check = begin(&mut node, 0, quorum, 1);
+        for (millis, is_due) in [
+            (0, true),
+            (399, false),
+            (1, true),
+            (400, true),
+            (499, false),
+            (1, false),
+        ] {
+            assert!(!check.is_over());
+            node.now += Duration::from_millis(millis);
+            if millis == 399 {
+                check.begin_echo(node.now);
+            }
+            node.with(|_, cx| check.tick(cx, &candidates));
+            let sent = Vec::from_iter(node.take_datagrams().iter().map(|(to, _)| *to));
+            assert_eq!(
+                sent,
+                Vec::from_iter((is_due && from_gossip_socket).then_some(addr(2)))
+            );
+            let test = node
+                .lab
+                .shared
+                .path_tests
+                .pop_front()
+                .map(|PathTest { by, to, .. }| (by, to));
+            assert_eq!(test, (is_due && from_address).then_some(from_tested_address));
+        }
+        assert!(check.is_over());
+    }
+}
+
+#[test]
+fn gateways_that_answer_are_preferred_and_among_them_the_last_one_in_use() {
+    let ordinary_member = member_at("me", addr(12), &[]);
+    for (own_entry, expected) in [
+        (guest("me", 12, 100), [12, 11, 10]),
+        (guest("me", 10, 100), [11, 12, 10]),
+        (ordinary_member, [11, 12, 10]),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let survey = survey_of(&mut node, &[own_entry, gateway(10), gateway(11), gateway(12)]);
+        let homes = vec![((addr(1).ip().into(), 7946), Standard::One)];
+        let mut check = node.with(|_, cx| Check::begin(cx, survey, homes));
+        let id = check.ids().next().unwrap();
+        with_stream_message(
+            &guest_stream(&GuestMessage::DialBack(dial_back(id, false))),
+            |answer| {
+                for host in [11, 12] {
+                    check.note_answer(node.now, addr(host), id, Some(answer));
+                }
+            },
+        );
+        assert_eq!(check.gateways(), expected.map(addr));
+    }
+}
+
+#[test]
+fn a_survey_spreads_hosts_over_the_live_gateways_but_keeps_a_guest_at_its_own() {
+    let mut node = TestNode::new(&[]);
+    let mut list = vec![gateway(10), gateway(11), in_state(State::Suspect, gateway(12))];
+    let mut first_gateways = |list: &[Record]| {
+        let mut first: Vec<SocketAddr> = (0..20).map(|_| survey_of(&mut node, list).gateways[0]).collect();
+        first.sort();
+        first.dedup();
+        first
+    };
+    assert_eq!(first_gateways(&list), [10, 11].map(addr));
+    list.push(guest("me", 11, 100));
+    assert_eq!(first_gateways(&list), [addr(11)]);
+}
+
+#[test]
+fn the_second_witness_is_another_host_that_is_not_a_guest() {
+    let mut node = TestNode::new(&[]);
+    let mut list = vec![
+        member(2),
+        guest("laptop", 5, 100),
+        member_at("twin", addr(1), &[]),
+    ];
+    assert_eq!(survey_of(&mut node, &list).witnesses, [addr(2)]);
+    list.push(member(3));
+    assert_eq!(survey_of(&mut node, &list).witnesses, [addr(2), addr(3)]);
+}
+
+#[test]
+fn a_list_counts_against_a_node_only_if_it_names_other_members() {
+    for (own_state, has_others, is_missed, is_failed) in [
+        (Some(State::Alive), true, false, false),
+        (Some(State::Suspect), true, true, false),
+        (Some(State::Dead), true, true, true),
+        (None, true, true, true),
+        (None, false, false, false),
+    ] {
+        let mut list = Vec::from_iter(own_state.map(|state| in_state(state, me())));
+        list.extend(has_others.then(|| member(2)));
+        let survey = survey_of(&mut TestNode::new(&[]), &list);
+        assert_eq!(
+            (survey.misses_me(), survey.lists_failed()),
+            (is_missed, is_failed),
+            "{own_state:?}"
+        );
+    }
+}
+
+#[test]
+fn the_released_check_names_a_gateway_only_if_one_has_failed_and_none_has_reached_the_node() {
+    for (answers, is_needed) in [
+        ([Some(false), None], true),
+        ([Some(false), Some(true)], false),
+        ([None, None], false),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let mut need = Need::default();
+        need.open(false);
+        assert_eq!((need.way(), need.is_silent()), (JoinMode::ReadOnly, false));
+        with_push_pull(&member_list(&[gateway(10), gateway(11)]), |list| {
+            node.with(|_, cx| need.read(cx, list))
+        });
+        let id = with_guest_stream(&node.take_dials()[0].plain, |request| match request {
+            GuestMessage::DialBack(request) => request.id,
+            other => panic!("{other:?}"),
+        });
+        let mut gateway = None;
+        for (host, reached) in (10..).zip(answers) {
+            assert!(!need.give_up());
+            assert_eq!(
+                (gateway, need.way(), need.is_silent()),
+                (None, JoinMode::Closed, true)
+            );
+            let Some(reached) = reached else {
+                gateway = node.with(|_, cx| need.answered(cx, addr(host), None));
+                continue;
+            };
+            gateway = with_stream_message(
+                &guest_stream(&GuestMessage::DialBack(dial_back(id, reached))),
+                |answer| node.with(|_, cx| need.answered(cx, addr(host), Some(answer))),
+            );
+        }
+        assert_eq!(gateway, is_needed.then_some(addr(10)));
+        assert_eq!(need.give_up(), is_needed);
+        assert!(need.is_over());
+    }
+}

@@ -1,0 +1,162 @@
+//! Whom a node pings and asks for member lists when packets stop, and how often.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::swim::members::{Record, State};
+use crate::swim::path::address::watch::{Watch, Witnesses};
+use crate::swim::test_node::*;
+use crate::wire::message::Message;
+
+/// Lets the next request for a member list become due, and returns the hosts that are asked.
+fn read_list(node: &mut TestNode, watch: &mut Watch, witnesses: Witnesses) -> Vec<SocketAddr> {
+    node.now += Duration::from_secs(10);
+    node.with(|swim, cx| watch.read_list(cx, swim.members(), witnesses, false));
+    node.take_dials().iter().map(|dial| dial.to).collect()
+}
+
+/// All hosts that a node may ask for its list after `unanswered` requests, while it still receives packets.
+fn possible_peers(
+    members: &[Record],
+    sought: &[Record],
+    witnesses: Witnesses,
+    unanswered: u32,
+) -> Vec<SocketAddr> {
+    let mut node = TestNode::new(members);
+    for member in sought {
+        node.seek(member);
+    }
+    let mut peers = BTreeSet::new();
+    for _ in 0..20 {
+        let mut watch = Watch::default();
+        for request in 0..=unanswered {
+            watch.note_heard(node.now + Duration::from_secs(10));
+            let asked = read_list(&mut node, &mut watch, witnesses);
+            assert_eq!(asked.len(), 1);
+            if request == unanswered {
+                peers.extend(asked);
+            }
+        }
+    }
+    peers.into_iter().collect()
+}
+
+#[test]
+fn lists_are_requested_from_witnesses_and_every_fourth_time_from_any_host() {
+    let twin = member_at("twin", addr(1), &[]);
+    let members = [member(2), gateway(3), guest("laptop", 4, 100), twin];
+    let beyond = Witnesses::Beyond(addr(3).ip());
+    assert_eq!(possible_peers(&members, &[], Witnesses::All, 0), [2, 3].map(addr));
+    assert_eq!(possible_peers(&members, &[], Witnesses::NoGateways, 0), [addr(2)]);
+    assert_eq!(possible_peers(&members, &[], beyond, 2), [addr(2)]);
+    assert_eq!(possible_peers(&members, &[], beyond, 3), [2, 3].map(addr));
+    assert_eq!(possible_peers(&members[1..], &[], beyond, 0), [addr(3)]);
+}
+
+#[test]
+fn failed_members_are_asked_in_turn_once_the_live_ones_do_not_answer() {
+    let sought = [member(5), guest("laptop", 4, 100)];
+    for (unanswered, host) in [(0, 2), (2, 2), (3, 2), (4, 5), (5, 2), (6, 5)] {
+        assert_eq!(
+            possible_peers(&[member(2)], &sought, Witnesses::All, unanswered),
+            [addr(host)]
+        );
+    }
+    let dead = in_state(State::Dead, member(2));
+    assert_eq!(possible_peers(&[dead], &sought, Witnesses::All, 0), [addr(5)]);
+}
+
+#[test]
+fn an_isolated_node_asks_up_to_five_members_and_the_last_peer_once_each() {
+    let mut node = TestNode::new(&Vec::from_iter((2..5).map(member)));
+    let mut watch = Watch::default();
+    watch.note_contact(node.now, addr(9));
+    let mut counts = Vec::new();
+    for request in 0..30 {
+        let asked = read_list(&mut node, &mut watch, Witnesses::All);
+        assert_eq!(BTreeSet::from_iter(&asked).len(), asked.len());
+        assert_eq!(asked.contains(&addr(9)), request > 0);
+        counts.push(asked.len());
+    }
+    assert_eq!(counts[..4], [1, 2, 2, 2]);
+    assert_eq!(counts.iter().max(), Some(&4));
+}
+
+#[test]
+fn a_witness_is_pinged_after_two_silent_intervals_and_at_most_twice_a_second() {
+    let mut node = TestNode::new(&[member(2), gateway(3), guest("laptop", 4, 100)]);
+    let mut watch = Watch::default();
+    let witnesses = Witnesses::Beyond(addr(3).ip());
+    let mut ping = |node: &mut TestNode, millis| {
+        node.now += Duration::from_millis(millis);
+        assert!(node.with(|swim, cx| watch.ping(cx, swim.members(), witnesses)));
+        let (to, plain) = node.take_datagrams().pop()?;
+        assert_eq!(to, addr(2));
+        match Message::decode(&plain) {
+            Ok(Message::Ping(ping)) => Some(ping.seq_no),
+            other => panic!("{other:?}"),
+        }
+    };
+    let pings = [1999, 1, 499, 1, 500].map(|millis| ping(&mut node, millis));
+    assert_eq!(pings, [None, Some(1), None, Some(1), Some(1)]);
+    // The node forgets a ping after many newer ones.
+    node.lab.shared.questions.close(1);
+    assert_eq!(ping(&mut node, 500), Some(2));
+    node.with(|_, cx| watch.note_proof(cx));
+    assert!(node.lab.shared.questions.get(2).is_none());
+
+    node.set_state("n2", State::Dead);
+    node.now += Duration::from_secs(2);
+    assert!(!node.with(|swim, cx| watch.ping(cx, swim.members(), witnesses)));
+}
+
+#[test]
+fn lists_in_quick_succession_count_as_one_miss_and_a_proof_clears_all() {
+    let mut node = TestNode::new(&[]);
+    let mut watch = Watch::default();
+    for (millis, misses) in [(0, 1), (2499, 1), (1, 2), (2500, 3), (2500, 4)] {
+        assert!(!watch.has_verdict());
+        node.now += Duration::from_millis(millis);
+        node.with(|_, cx| watch.note_miss(cx));
+        assert_eq!(watch.misses(), misses);
+    }
+    assert!(watch.has_verdict());
+    node.with(|_, cx| watch.note_proof(cx));
+    assert_eq!(watch.misses(), 0);
+}
+
+#[test]
+fn a_node_flaps_for_two_minutes_after_failures_in_two_incarnations() {
+    for (incarnations, seconds, is_flapping) in [
+        ([5, 6], 119, true),
+        ([5, 6], 120, false),
+        ([5, 5], 0, false),
+        ([4, 5], 0, false),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let mut watch = Watch::default();
+        node.with(|_, cx| watch.restart(cx, 5));
+        for incarnation in incarnations {
+            watch.note_failure(node.now, incarnation);
+        }
+        node.now += Duration::from_secs(seconds);
+        assert_eq!(
+            node.with(|_, cx| watch.is_flapping(cx)),
+            is_flapping,
+            "{incarnations:?} {seconds}"
+        );
+    }
+}
+
+#[test]
+fn any_packet_confirms_the_address_but_a_restart_of_the_watch_does_not() {
+    let mut node = TestNode::new(&[]);
+    let mut watch = Watch::default();
+    node.with(|_, cx| watch.restart(cx, 1));
+    assert_eq!(watch.confirmed(), None);
+    node.now += Duration::from_secs(4);
+    watch.note_heard(node.now);
+    assert_eq!(watch.confirmed(), Some(node.now));
+    assert!(node.with(|_, cx| watch.is_quiet(cx) && !watch.is_deaf(cx)));
+}

@@ -1,0 +1,7 @@
+mod allocations;
+mod failures;
+mod gateway;
+mod guest;
+mod near_addresses;
+mod network;
+mod start;

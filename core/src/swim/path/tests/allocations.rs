@@ -1,0 +1,299 @@
+//! How a guest handles each answer of one gateway: challenges, late answers, refusals and blocked ports.
+
+use std::time::Duration;
+
+use crate::swim::failure::Cause;
+use crate::swim::path::allocation::{Allocation, Identity};
+use crate::swim::test_node::*;
+use crate::swim::timers::Timer;
+use crate::wire::ext::{GuestMessage, Visit, Welcome};
+
+/// An allocation at the gateway 10.0.0.2, and the last refresh that it has sent.
+struct Guest {
+    node: TestNode,
+    allocation: Allocation,
+    last: Visit<'static>,
+}
+
+const PORT: Welcome<'static> = Welcome {
+    addr: &[10, 0, 0, 2],
+    ends: false,
+    number: 0,
+    outer: &[192, 0, 2, 1],
+    pass: 0,
+    port: 100,
+    refusal: "",
+};
+const NO_PORT_YET: Welcome<'static> = Welcome { port: 0, ..PORT };
+const CHALLENGE: Welcome<'static> = Welcome {
+    pass: 9,
+    ..NO_PORT_YET
+};
+
+impl Guest {
+    fn new() -> Guest {
+        let mut node = TestNode::new(&[]);
+        let allocation = node.with(|_, cx| Allocation::new(cx, addr(2)));
+        Guest {
+            node,
+            allocation,
+            last: Visit::default(),
+        }
+    }
+
+    fn with_open_port() -> Guest {
+        let mut guest = Guest::new();
+        guest.refresh();
+        guest.answer(PORT, 0);
+        guest.refresh();
+        guest.answer(PORT, 0);
+        guest.return_port_check(0);
+        assert!(guest.allocation.is_ready());
+        guest
+    }
+
+    /// Sends a refresh, and returns what has left besides the refresh itself.
+    fn refresh(&mut self) -> String {
+        let identity = Identity { id: 1, port: None };
+        self.node.with(|_, cx| self.allocation.refresh(cx, identity));
+        let mut extras = Vec::new();
+        for (to, plain) in self.node.take_datagrams() {
+            match guest_datagram(&plain) {
+                Some(GuestMessage::Visit(refresh)) if to == addr(2) => {
+                    self.last = Visit { node: "", ..refresh }
+                }
+                Some(_) => extras.push("UDP check"),
+                None => extras.push("ping"),
+            }
+        }
+        extras.extend(self.node.take_dials().iter().map(|_| "TCP check"));
+        extras.extend(self.allocation.take_udp_refresh().map(|_| "UDP copy"));
+        extras.join(", ")
+    }
+
+    /// Answers the refresh that is `age` refreshes old. Returns true if the guest wants to refresh at once.
+    fn answer(&mut self, welcome: Welcome<'_>, age: u32) -> bool {
+        let number = self.last.number.wrapping_sub(age);
+        let welcome = Welcome { number, ..welcome };
+        self.node
+            .with(|_, cx| self.allocation.handle_welcome(cx, &welcome))
+    }
+
+    fn return_port_check(&mut self, age: u32) {
+        let number = self.last.number.wrapping_sub(age);
+        let check = Visit { number, ..self.last };
+        self.node.with(|_, cx| self.allocation.note_return(cx, &check));
+    }
+
+    /// The time until the next retry, as a multiple of the shortest interval.
+    fn backoff(&self) -> u64 {
+        let retry = self.allocation.retry(Duration::from_secs(1), Duration::MAX);
+        retry.since(self.allocation.last_refresh()).as_secs()
+    }
+}
+
+#[test]
+fn a_guest_answers_two_challenges_in_a_row_at_once_and_then_waits() {
+    let mut guest = Guest::new();
+    for (answer, retries_at_once, is_unanswered) in [
+        (CHALLENGE, true, false),
+        (CHALLENGE, true, false),
+        (CHALLENGE, false, true),
+        (PORT, true, false),
+        (NO_PORT_YET, false, true),
+        (CHALLENGE, true, false),
+    ] {
+        guest.refresh();
+        assert_eq!(guest.answer(answer, 0), retries_at_once);
+        assert_eq!(guest.allocation.is_unanswered(), is_unanswered);
+    }
+    guest.refresh();
+    assert_eq!((guest.last.pass, guest.last.port), (9, 100));
+}
+
+#[test]
+fn late_answers_lengthen_the_retry_interval_until_the_open_port_is_confirmed_in_time() {
+    let mut guest = Guest::new();
+    for (age, is_unanswered, backoff) in [
+        (8, true, 1),
+        (7, false, 2),
+        (1, false, 4),
+        (1, false, 8),
+        (1, false, 8),
+    ] {
+        guest.refresh();
+        assert!(!guest.answer(PORT, age));
+        assert_eq!(
+            (guest.allocation.is_unanswered(), guest.backoff()),
+            (is_unanswered, backoff)
+        );
+    }
+    guest.answer(PORT, 0);
+    guest.answer(PORT, 0);
+    assert_eq!(guest.backoff(), 8);
+    guest.return_port_check(0);
+    guest.answer(PORT, 0);
+    assert_eq!(guest.backoff(), 1);
+}
+
+#[test]
+fn a_port_is_open_only_after_a_recent_check_of_it_has_returned() {
+    let mut guest = Guest::new();
+    guest.refresh();
+    guest.return_port_check(0);
+    assert!(!guest.allocation.is_answering());
+    guest.answer(PORT, 0);
+    guest.return_port_check(8);
+    assert_eq!(guest.allocation.home(), None);
+    assert!(!guest.allocation.is_ready() && !guest.allocation.is_answering());
+    guest.return_port_check(7);
+    assert_eq!(guest.allocation.home().map(|(_, port)| port), Some(100));
+
+    assert!(guest.answer(Welcome { port: 101, ..PORT }, 0));
+    assert_eq!(guest.allocation.home(), None);
+    assert_eq!(guest.refresh(), "UDP check, TCP check");
+}
+
+#[test]
+fn a_gateway_is_unusable_after_six_unanswered_refreshes() {
+    let mut guest = Guest::with_open_port();
+    for unanswered in 1..=6 {
+        assert_eq!(guest.refresh(), if unanswered == 1 { "" } else { "ping" });
+        assert!(!guest.allocation.is_ready());
+        assert_eq!(guest.allocation.is_answering(), unanswered == 1);
+        assert_eq!(guest.allocation.is_useless(), unanswered == 6);
+    }
+}
+
+#[test]
+fn a_gateway_that_refuses_or_shuts_down_is_unusable() {
+    let mut guest = Guest::with_open_port();
+    guest.answer(Welcome { ends: true, ..PORT }, 0);
+    assert!(guest.allocation.is_useless() && !guest.allocation.is_ready());
+
+    let mut guest = Guest::new();
+    guest.refresh();
+    let refusal = Welcome {
+        refusal: "full",
+        ..NO_PORT_YET
+    };
+    assert!(!guest.answer(refusal, 0));
+    assert!(guest.allocation.is_useless());
+    assert_eq!(guest.backoff(), 2);
+}
+
+#[test]
+fn a_port_whose_udp_checks_fail_six_times_is_reported_to_the_gateway() {
+    let mut guest = Guest::new();
+    guest.refresh();
+    for check in 1..=7 {
+        guest.answer(PORT, 0);
+        assert_eq!(
+            guest.refresh(),
+            if check == 1 {
+                "UDP check, TCP check"
+            } else {
+                "UDP check"
+            }
+        );
+        guest.allocation.end_port_check(socket("10.0.0.2:100"), None);
+        assert_eq!(guest.allocation.is_useless(), check >= 6);
+        assert_eq!(guest.last.closed_udp, check == 7);
+    }
+}
+
+#[test]
+fn a_port_that_is_closed_for_tcp_is_reported_and_checked_again_until_it_opens() {
+    let mut guest = Guest::with_open_port();
+    for (result, extras, is_reported) in [
+        (Some(("10.0.0.2:101", Some("refused"))), "", false),
+        (Some(("10.0.0.2:100", Some("refused"))), "TCP check", true),
+        (None, "", true),
+        (Some(("10.0.0.2:100", None)), "", false),
+    ] {
+        if let Some((port, error)) = result {
+            guest.allocation.end_port_check(socket(port), error);
+        }
+        assert_eq!(guest.refresh(), extras);
+        assert_eq!(guest.last.closed_tcp, is_reported);
+        guest.answer(PORT, 0);
+    }
+}
+
+#[test]
+fn a_failed_tcp_check_reaches_the_gateway_and_another_guests_check_opens_no_port() {
+    let mut node = TestNode::new(&[]);
+    node.with(|swim, cx| swim.visit(cx, Some(addr(2))));
+    let last_refresh = |node: &mut TestNode| {
+        let (_, plain) = node.take_datagrams().remove(0);
+        match guest_datagram(&plain) {
+            Some(GuestMessage::Visit(refresh)) => Visit {
+                node: "me",
+                ..refresh
+            },
+            other => panic!("{other:?}"),
+        }
+    };
+    let number = last_refresh(&mut node).number;
+    node.receive_guest_message(addr(2), &GuestMessage::Welcome(Welcome { number, ..PORT }));
+    let refresh = last_refresh(&mut node);
+    let foreign = Visit {
+        id: refresh.id ^ 1,
+        ..refresh
+    };
+    node.receive_guest_message(addr(2), &GuestMessage::Visit(foreign));
+    assert_eq!(node.swim.take_home(), None);
+    let check = node.take_dial("port check");
+    node.fail(&check, Cause::Refused);
+    assert!(node.lab.shared.timers.get(Timer::Refresh).is_some());
+    node.wait_ms(250);
+    assert!(last_refresh(&mut node).closed_tcp);
+}
+
+#[test]
+fn only_a_regular_refresh_through_a_tunnel_is_copied_to_udp() {
+    let mut guest = Guest::with_open_port();
+    guest.allocation.note_tunnel(true);
+    assert_eq!(guest.refresh(), "ping");
+    guest.answer(PORT, 0);
+    assert_eq!(guest.refresh(), "UDP copy");
+    guest.answer(CHALLENGE, 0);
+    assert_eq!(guest.refresh(), "");
+    guest.answer(Welcome { port: 101, ..PORT }, 0);
+    assert_eq!(guest.refresh(), "UDP check, TCP check");
+    guest.answer(Welcome { port: 101, ..PORT }, 0);
+    guest.return_port_check(0);
+    assert_eq!(guest.refresh(), "UDP copy");
+
+    // The copy has the other highest bit in its number, and comes from a new address.
+    assert!(guest.answer(
+        Welcome {
+            pass: 5,
+            ..NO_PORT_YET
+        },
+        1 << 31
+    ));
+    assert_eq!(guest.refresh(), "");
+    assert_eq!(guest.last.pass, 5);
+    assert!(!guest.allocation.tunnel().is_open());
+}
+
+#[test]
+fn an_acked_ping_stops_further_pings_until_an_answer_or_a_broken_tunnel() {
+    let mut guest = Guest::with_open_port();
+    guest.refresh();
+    guest.allocation.note_ack();
+    assert_eq!([(); 8].map(|()| guest.refresh()), [""; 8]);
+    assert_eq!(guest.allocation.tunnel().number(), None);
+    guest.answer(PORT, 0);
+    assert_eq!([(); 2].map(|()| guest.refresh()), ["", "ping"]);
+
+    guest.allocation.note_ack();
+    guest.allocation.note_tunnel(false);
+    assert_eq!(guest.refresh(), "ping");
+
+    // A tunnel that stays silent after the ack may be half-open.
+    guest.allocation.note_tunnel(true);
+    guest.allocation.note_ack();
+    assert_eq!([(); 4].map(|()| guest.refresh()), ["", "", "", "ping"]);
+}

@@ -1,0 +1,809 @@
+//! What a running node does when its address fails, and when a better one works again. In the timelines, brackets
+//! show a change of the node's status.
+
+use std::time::Duration;
+
+use super::network::{Network, Service};
+use crate::swim::members::{Record, State};
+use crate::swim::test_node::*;
+use crate::wire::INSIDE;
+use crate::wire::ext::{GuestMessage, Visit};
+
+const ONE_ADDRESS: &str = "eth0=10.0.0.1*";
+const TWO_ADDRESSES: &str = "eth0=10.0.0.1* eth1=10.1.0.1";
+
+/// A member at 10.0.0.1 that may not use gateways.
+fn running(addresses: &str, peers: &[Record]) -> Network {
+    let mut net = Network::new(peers);
+    net.set_addresses(addresses);
+    net.join();
+    net.skip(20);
+    net
+}
+
+/// A member at 10.0.0.1 that may use the gateway "g3".
+fn running_with_gateway(addresses: &str) -> Network {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.set_addresses(addresses);
+    net.join();
+    net.skip(20);
+    net
+}
+
+/// A member that is configured as the guest of "g3".
+fn configured_guest(peers: &[Record]) -> Network {
+    let mut net = Network::new(peers);
+    net.use_gateway(3);
+    net.set_addresses(ONE_ADDRESS);
+    net.join();
+    net.skip(20);
+    net
+}
+
+/// A member that has found itself behind NAT at its start, and is the guest of "g3".
+fn guest_behind_nat() -> Network {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.set_addresses(ONE_ADDRESS);
+    net.firewall("10.0.0.1");
+    net.join();
+    net.skip(5);
+    net
+}
+
+/// A member that has just moved to 10.1.0.1, because 10.0.0.1 is blocked.
+fn on_fallback() -> Network {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.block("10.0.0.1");
+    net.skip(16);
+    net
+}
+
+#[test]
+fn pings_or_acks_alone_keep_a_healthy_node_quiet() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.expect(30, &[]);
+    net.peer("n2").sends_pings = false;
+    net.expect(30, &[]);
+    let swim = &net.node.swim;
+    assert_eq!(
+        swim.address().status(addr(1), swim.members()).confirmed,
+        Some(net.node.now)
+    );
+}
+
+#[test]
+fn a_partition_changes_no_address_and_slows_down_the_reading_of_lists() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.peer("n2").is_up = false;
+    net.expect(40, &["4 7.33 10.67 14 24 34: read list"]);
+    net.peer("n2").is_up = true;
+    net.expect(20, &[]);
+}
+
+#[test]
+fn a_node_that_members_list_as_alive_keeps_its_address_without_any_packet() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.block("10.0.0.1");
+    net.listed_as = Some(State::Alive);
+    net.expect(
+        60,
+        &[
+            "4 7.33 10.67 14 17.33 20.67 24 27.33 30.67: read list",
+            "34 37.33 40.67 44 47.33 50.67 54 57.33: read list",
+        ],
+    );
+    assert_eq!(net.node.swim.accused(), 0);
+}
+
+#[test]
+fn a_blocked_node_without_another_address_withdraws_until_a_ping_arrives() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.block("10.0.0.1");
+    net.expect(
+        16,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, echo 10.0.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "15.3: [Blocked]",
+        ],
+    );
+    assert!(net.node.swim.accused() >= 4);
+    assert!(net.node.swim.is_isolated());
+    net.expect(
+        25,
+        &[
+            "1.33: read list, echo 10.0.0.1",
+            "1.73 2.13: echo 10.0.0.1",
+            "4.67: read list, echo 10.0.0.1",
+            "5.07 5.47: echo 10.0.0.1",
+            "14.67: read list, echo 10.0.0.1",
+            "15.07 15.47: echo 10.0.0.1",
+            "24.67: read list, echo 10.0.0.1",
+        ],
+    );
+    net.unblock();
+    net.expect(5, &["0.07: echo 10.0.0.1, [direct], push/pull Reachable"]);
+    assert!(!net.node.swim.is_isolated());
+}
+
+#[test]
+fn each_incoming_push_pull_gives_a_blocked_address_another_try() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.block("10.0.0.1");
+    net.skip(16);
+    net.receive_push_pull(2);
+    net.expect(
+        16,
+        &[
+            "0: answers push/pull, [direct], push/pull Reachable",
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, echo 10.0.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "15.3: [Blocked]",
+        ],
+    );
+    net.receive_push_pull(2);
+    net.expect(0, &["0: answers push/pull, [direct], push/pull Reachable"]);
+}
+
+#[test]
+fn a_blocked_node_moves_to_a_fallback_and_returns_after_two_passed_tests() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.block("10.0.0.1");
+    net.expect(
+        16,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, echo 10.0.0.1, echo 10.1.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "15.3: announces 10.1.0.1, [direct fallback], push/pull Moved",
+        ],
+    );
+    net.expect(
+        45,
+        &[
+            "0.8: push/pull Moved",
+            "3.3 3.7 4.1 12.6 13 13.4 25.9 26.3 26.7 39.2: echo 10.0.0.1",
+            "39.6 40: echo 10.0.0.1",
+        ],
+    );
+    net.unblock();
+    net.expect(
+        20,
+        &[
+            "7.5: echo 10.0.0.1",
+            "11.5: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
+            "13: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_node_takes_the_same_fallback_again_only_after_its_hold_down() {
+    let mut net = on_fallback();
+    net.unblock();
+    net.skip(10);
+    net.block("10.0.0.1");
+    net.expect(
+        40,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, echo 10.0.0.1, echo 10.1.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "15.3: [Blocked]",
+            "17.33: read list, echo 10.0.0.1, echo 10.1.0.1",
+            "17.73 18.13: echo 10.0.0.1",
+            "20.67: read list, echo 10.0.0.1, echo 10.1.0.1",
+            "21.07 21.47: echo 10.0.0.1",
+            "30.67: read list, echo 10.0.0.1, echo 10.1.0.1",
+            "31.07 31.47: echo 10.0.0.1",
+            "31.97: announces 10.1.0.1, [direct fallback], push/pull Moved",
+            "33.47: push/pull Moved",
+            "35.97 36.37 36.77: echo 10.0.0.1",
+        ],
+    );
+}
+
+#[test]
+fn a_change_of_the_addresses_retests_the_first_choice_at_once() {
+    let mut net = on_fallback();
+    net.skip(30);
+    net.unblock();
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1");
+    net.expect(
+        6,
+        &[
+            "0: network changed, echo 10.0.0.1",
+            "4: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
+            "5.5: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_retest_needs_a_member_of_the_same_address_family() {
+    let mut net = on_fallback();
+    net.node.set_state("n2", State::Suspect);
+    net.node
+        .add_member(&member_at("v6", socket("[fd00::2]:7946"), &[]));
+    net.node.add_member(&guest("laptop", 7, 100));
+    net.unblock();
+    net.expect(9, &["0.8: push/pull Moved"]);
+    net.node.set_state("n2", State::Alive);
+    net.expect(
+        8,
+        &[
+            "2.3: echo 10.0.0.1",
+            "6.3: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
+            "7.8: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_retest_asks_gateways_only_if_the_node_may_use_them() {
+    let mut net = running_with_gateway(TWO_ADDRESSES);
+    net.block("10.0.0.1");
+    net.expect(
+        17,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, dial-back 10.0.0.1, dial-back 10.1.0.1, echo 10.0.0.1",
+            "14: echo 10.1.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "16.5: announces 10.1.0.1, [direct fallback], push/pull Moved",
+        ],
+    );
+    net.unblock();
+    net.expect(
+        10,
+        &[
+            "1: push/pull Moved",
+            "3.5: dial-back 10.0.0.1",
+            "7.5: dial-back 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
+            "9: push/pull Moved",
+        ],
+    );
+
+    let mut net = running(TWO_ADDRESSES, &[member(2), gateway(3)]);
+    net.block("10.0.0.1");
+    net.skip(16);
+    net.unblock();
+    net.expect(
+        10,
+        &[
+            "0.8: push/pull Moved",
+            "3.3: echo 10.0.0.1",
+            "7.3: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
+            "8.8: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_new_lease_replaces_the_address_without_the_grace_period() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.set_addresses("eth0=10.0.0.7*");
+    net.expect(
+        10,
+        &[
+            "0: network changed, [direct fallback], read list, echo 10.0.0.7",
+            "3.33: read list, echo 10.0.0.7, announces 10.0.0.7, [direct]",
+            "3.33 4.83: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_new_lease_is_taken_by_its_route_if_no_echo_arrives() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.peer("n2").blocked.push(ip("10.0.0.7"));
+    net.set_addresses("eth0=10.0.0.7");
+    net.expect(
+        2,
+        &[
+            "0: network changed, [direct fallback], read list, echo 10.0.0.7",
+            "0.4 0.8: echo 10.0.0.7",
+        ],
+    );
+    net.set_addresses("eth0=10.0.0.7*");
+    net.expect(
+        5,
+        &[
+            "0: network changed",
+            "1.33: read list, echo 10.0.0.7",
+            "1.73: echo 10.0.0.7",
+            "2: [Vanished]",
+            "2.13: echo 10.0.0.7",
+            "2.63: announces 10.0.0.7, [direct], push/pull Moved",
+            "4.13: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn only_a_route_that_appears_soon_after_an_address_counts_as_a_change() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.skip(1);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.expect(8, &[]);
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(0, &["0: network changed"]);
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(1, &[]);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(1, &[]);
+}
+
+#[test]
+fn another_interface_takes_over_ten_seconds_after_the_address_has_vanished() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.set_addresses("eth1=10.1.0.1*");
+    net.listed_as = Some(State::Suspect);
+    net.expect(
+        13,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list, echo 10.1.0.1",
+            "7.33: read list",
+            "10: announces 10.1.0.1, [direct fallback], push/pull Moved",
+            "11.5: push/pull Moved",
+        ],
+    );
+    net.set_addresses("eth0=10.0.0.1");
+    net.expect(
+        5,
+        &[
+            "0: network changed, read list, echo 10.0.0.1",
+            "3.33: read list, echo 10.0.0.1, announces 10.0.0.1, [direct]",
+            "3.33 4.83: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_node_whose_address_vanishes_withdraws_until_it_is_back() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.set_addresses("");
+    net.expect(
+        30,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list",
+            "7.33 10.67 20.67: read list",
+        ],
+    );
+    net.receive_push_pull(2);
+    net.expect(0, &["0: answers push/pull"]);
+    net.set_addresses(ONE_ADDRESS);
+    net.expect(5, &["0: network changed, [direct], push/pull Reachable"]);
+}
+
+#[test]
+fn a_dropped_vpn_does_not_move_gossip_to_a_public_address() {
+    let mut net = running("vpn0=10.0.0.1* eth0=8.8.8.8", &[member(2)]);
+    net.set_addresses("eth0=8.8.8.8*");
+    net.expect(
+        12,
+        &[
+            "0: network changed",
+            "4: [OnlyPublic(8.8.8.8)], read list",
+            "7.33 10.67: read list",
+        ],
+    );
+}
+
+#[test]
+fn a_node_with_only_guests_as_members_changes_its_address_without_a_test() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.node.set_state("n2", State::Dead);
+    net.node.add_member(&guest("laptop", 7, 100));
+    net.peer("n2").is_up = false;
+    net.set_addresses("eth1=10.1.0.1*");
+    net.expect(
+        12,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list",
+            "7.33: read list",
+            "10: announces 10.1.0.1, [direct fallback untested], push/pull Moved",
+            "11.5: push/pull Moved",
+        ],
+    );
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(
+        1,
+        &["0: network changed, announces 10.0.0.1, [direct untested], push/pull Moved"],
+    );
+}
+
+#[test]
+fn a_node_without_live_members_is_not_reported_as_unreachable() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.node.set_state("n2", State::Dead);
+    net.peer("n2").is_up = false;
+    net.set_addresses("");
+    net.expect(12, &["0: network changed", "4 7.33 10.67: read list"]);
+}
+
+#[test]
+fn the_route_to_a_caller_selects_the_address_of_a_node_whose_members_are_down() {
+    let refresh = GuestMessage::Visit(Visit {
+        node: "laptop",
+        ..Visit::default()
+    });
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.peer("n2").is_up = false;
+    net.set_addresses("eth1=10.1.0.1*");
+    net.node.receive_guest_message(addr(9), &refresh);
+    net.expect(
+        12,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list",
+            "7.33 10.67: read list",
+        ],
+    );
+    net.node.receive_guest_message(socket("10.1.0.1:50000"), &refresh);
+    net.expect(0, &[]);
+    net.node.receive_guest_message(addr(9), &refresh);
+    net.expect(
+        2,
+        &["1.3: announces 10.1.0.1, [direct fallback], push/pull Moved"],
+    );
+}
+
+#[test]
+fn packets_to_the_site_local_address_do_not_prove_a_vanished_one() {
+    let own = member_at("me", addr(1), &[(INSIDE, "10.1.0.1:7946/dc")]);
+    let mut net = Network::around(&own, &[member(2)]);
+    net.set_addresses(TWO_ADDRESSES);
+    net.join();
+    net.skip(5);
+    net.set_addresses("eth1=10.1.0.1");
+    net.listed_at = Some(socket("10.1.0.1:7946"));
+    net.expect(
+        5,
+        &["0: network changed", "4: [Vanished], read list, echo 10.1.0.1"],
+    );
+}
+
+#[test]
+fn the_list_of_another_cluster_says_nothing_against_the_address() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.node.add_member(&in_state(State::Left, member(9)));
+    net.block("10.0.0.1");
+    net.peer("n2").own_list = Some(vec![member(8)]);
+    net.expect(20, &["4 7.33 10.67 14: read list"]);
+    net.peer("n2").own_list = Some(vec![member(9)]);
+    net.expect(40, &["4 14 24 34: read list"]);
+}
+
+#[test]
+fn an_empty_list_counts_against_an_unproven_address_only_beside_a_public_route() {
+    let last_host = |addresses| {
+        let mut net = Network::new(&[member(2)]);
+        net.block("10.0.0.1");
+        net.set_addresses(addresses);
+        net.join();
+        net.skip(2);
+        net.peer("n2").own_list = Some(Vec::new());
+        net
+    };
+    last_host("docker0=10.0.0.1 eth0=8.8.8.8*").expect(
+        15,
+        &[
+            "2: read list, push/pull NotListed, echo 10.0.0.1",
+            "2.4 2.8: echo 10.0.0.1",
+            "5.33: read list",
+            "8.67: read list, echo 10.0.0.1",
+            "9.07 9.47: echo 10.0.0.1",
+            "12: read list, echo 10.0.0.1",
+            "12.4 12.8: echo 10.0.0.1",
+            "13.3: [OnlyPublic(8.8.8.8)]",
+        ],
+    );
+    last_host(ONE_ADDRESS).expect(15, &["2 5.33 8.67 12: read list"]);
+
+    let mut proven = running("vpn0=10.0.0.1 eth0=8.8.8.8*", &[member(2)]);
+    proven.peer("n2").sends_pings = false;
+    proven.skip(3);
+    proven.block("10.0.0.1");
+    proven.peer("n2").own_list = Some(Vec::new());
+    proven.expect(17, &["3 6.33 9.67 13 16.33: read list"]);
+}
+
+#[test]
+fn a_suspend_restarts_the_count_of_failed_lists() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.block("10.0.0.1");
+    net.skip(8);
+    net.suspend(Duration::from_secs(2));
+    net.expect(2, &["0.67: read list"]);
+    net.suspend(Duration::from_secs(3));
+    net.expect(9, &["4: read list, push/pull NotListed", "7.33: read list"]);
+}
+
+#[test]
+fn a_suspend_cancels_a_running_test_and_brings_the_next_one_forward() {
+    let mut net = guest_behind_nat();
+    net.skip(68);
+    net.expect(14, &["5: dial-back 10.0.0.1"]);
+    net.suspend(Duration::from_secs(3));
+    net.expect(13, &["10: dial-back 10.0.0.1"]);
+}
+
+#[test]
+fn a_running_node_behind_a_new_firewall_becomes_a_guest_and_returns() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.block("10.0.0.1");
+    net.expect(
+        20,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, dial-back 10.0.0.1, echo 10.0.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "16.5: announces g3, [relayed], push/pull Moved",
+            "18: push/pull Moved",
+        ],
+    );
+    assert_eq!(net.last_push_pull, Some(addr(3)));
+    net.unblock();
+    net.expect(
+        25,
+        &[
+            "7: dial-back 10.0.0.1",
+            "17: dial-back 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
+            "18.5: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_blocked_node_is_unreachable_while_its_gateway_gives_no_port() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.peer("g3").service = Service::Refuses;
+    net.block("10.0.0.1");
+    net.expect(
+        25,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, dial-back 10.0.0.1, echo 10.0.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "17.33: read list, dial-back 10.0.0.1, echo 10.0.0.1",
+            "17.73 18.13: echo 10.0.0.1",
+            "19.83: [NoPort]",
+            "20.67: read list, dial-back 10.0.0.1, echo 10.0.0.1",
+            "21.07 21.47: echo 10.0.0.1",
+            "24: read list, dial-back 10.0.0.1, echo 10.0.0.1",
+            "24.4 24.8: echo 10.0.0.1",
+        ],
+    );
+    net.unblock();
+    net.expect(3, &["1: [direct], push/pull Reachable"]);
+    assert!(net.node.swim.via().is_none());
+}
+
+#[test]
+fn a_ping_ends_the_wait_for_a_port() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.peer("g3").service = Service::Refuses;
+    net.block("10.0.0.1");
+    net.skip(17);
+    assert!(net.node.swim.via().is_some());
+    net.unblock();
+    net.expect(3, &["0.33: read list, dial-back 10.0.0.1"]);
+    assert!(net.node.swim.via().is_none());
+}
+
+#[test]
+fn a_guest_retests_its_own_address_with_backoff() {
+    let mut net = guest_behind_nat();
+    net.expect(180, &["7.5 30 73 156: dial-back 10.0.0.1"]);
+}
+
+#[test]
+fn a_node_that_fails_repeatedly_no_longer_trusts_acks_or_a_gateway_that_reaches_it() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.peer("n2").firewalled.push(ip("10.0.0.1"));
+    net.node.receive_dead("me", "n2");
+    for _ in 0..2 {
+        net.node.receive_dead("g3", "n2");
+    }
+    net.node.set_state("g3", State::Alive);
+    net.expect(10, &[]);
+    net.node.receive_dead("me", "n2");
+    net.expect(
+        25,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, dial-back 10.0.0.1, announces g3, [relayed]",
+            "14 15.5: push/pull Moved",
+            "24: dial-back 10.0.0.1",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_whose_only_gateway_is_down_withdraws_until_it_answers() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("g3").is_up = false;
+    net.peer("g3").record.state = State::Dead;
+    net.expect(
+        20,
+        &[
+            "4 7.33 10.67: read list",
+            "14: read list, [GatewayDown]",
+            "17.33: read list",
+        ],
+    );
+    net.peer("g3").is_up = true;
+    net.expect(
+        15,
+        &[
+            "0.67: read list, [GatewayIsolated]",
+            "1: [relayed], push/pull Reachable",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_that_members_list_as_failed_withdraws_at_the_second_list() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("g3").is_up = false;
+    net.listed_as = Some(State::Dead);
+    net.expect(9, &["4: read list", "7.33: read list, [GatewayDown]"]);
+}
+
+#[test]
+fn a_guest_without_its_gateway_takes_an_address_of_its_own_that_gets_an_echo() {
+    let mut net = guest_behind_nat();
+    net.peer("g3").is_up = false;
+    net.expect(
+        20,
+        &[
+            "4: read list, echo 10.0.0.1",
+            "7.33: read list",
+            "10: announces 10.0.0.1, [direct], push/pull Moved",
+            "11.5: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_keeps_its_port_if_the_gateway_is_back_soon() {
+    let mut net = guest_behind_nat();
+    net.peer("g3").is_up = false;
+    net.expect(6, &["4: read list, echo 10.0.0.1"]);
+    net.peer("g3").is_up = true;
+    net.peer("n2").blocked.push(ip("10.0.0.3"));
+    net.expect(8, &["1.33 4.67 8: read list"]);
+}
+
+#[test]
+fn a_guest_leaves_a_gateway_that_members_cannot_reach_but_not_back_and_forth() {
+    let mut net = configured_guest(&[member(2), gateway(3), gateway(4)]);
+    net.block("10.0.0.3");
+    net.expect(
+        10,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33: read list, announces g4, [relayed]",
+            "8.33: [relayed with spare g3]",
+            "8.83: push/pull Moved",
+        ],
+    );
+    net.block("10.0.0.4");
+    net.expect(
+        25,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, [GatewayIsolated]",
+            "17.33 20.67: read list",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_of_an_isolated_gateway_withdraws_and_retries_after_a_hold_down() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("n2").blocked.push(ip("10.0.0.3"));
+    net.listed_as = Some(State::Suspect);
+    net.expect(
+        20,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, [GatewayIsolated]",
+            "17.33: read list",
+        ],
+    );
+    net.expect(
+        50,
+        &[
+            "0.67 10.67 20.67 30.67: read list",
+            "40.67: read list, [relayed], push/pull Reachable",
+            "45: read list, push/pull NotListed",
+            "48.33: read list",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_does_not_retry_a_gateway_that_members_list_as_failed() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("n2").blocked.push(ip("10.0.0.3"));
+    net.peer("g3").record.state = State::Dead;
+    net.peer("n2").own_list = Some(vec![member(2)]);
+    net.expect(
+        35,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, [GatewayIsolated]",
+            "17.33 20.67 30.67: read list",
+        ],
+    );
+    net.peer("g3").record.state = State::Alive;
+    net.peer("n2").own_list = Some(vec![member(2), gateway(3)]);
+    net.expect(
+        12,
+        &[
+            "5.67: read list, [relayed], push/pull Reachable",
+            "10: read list, push/pull NotListed",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_with_only_its_gateway_and_other_guests_reads_no_lists() {
+    let mut net = configured_guest(&[gateway(3), guest("laptop", 3, 100)]);
+    net.expect(40, &[]);
+}
+
+#[test]
+fn a_guest_in_another_network_keeps_its_port_and_updates_its_tag() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.set_addresses("wlan0=192.168.0.5*");
+    net.traces_gateways = true;
+    net.expect(0, &["0: network changed, refresh g3"]);
+    net.traces_gateways = false;
+    net.expect(20, &[]);
+    assert_eq!(
+        net.node.swim.address().guest_tag().unwrap().0,
+        socket("192.168.0.5:7946")
+    );
+
+    let mut net = guest_behind_nat();
+    net.firewall("192.168.0.5");
+    net.set_addresses("wlan0=192.168.0.5*");
+    net.expect(5, &["0: network changed, dial-back 192.168.0.5"]);
+    assert_eq!(
+        net.node.swim.address().guest_tag().unwrap().0,
+        socket("192.168.0.5:7946")
+    );
+}
+
+#[test]
+fn a_guest_without_a_local_address_stays_relayed() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.set_addresses("");
+    net.expect(10, &["0: network changed"]);
+    net.peer("n2").is_up = false;
+    net.peer("g3").is_up = false;
+    net.expect(10, &["4 7.33: read list"]);
+}

@@ -1,0 +1,470 @@
+//! The node as a guest: its first port, refreshes, failover, tunnels and relayed streams.
+
+use std::time::Duration;
+
+use super::network::{Network, Service};
+use crate::swim::delegate::StreamId;
+use crate::swim::encoded;
+use crate::swim::members::{Record, State};
+use crate::swim::path::client::Via;
+use crate::swim::test_node::*;
+use crate::swim::{Context, Swim};
+use crate::wire::ext::{GuestMessage, Parcel};
+use crate::wire::message::Ping;
+
+/// A node that needs a gateway, and has not been told of any.
+fn new_guest(peers: &[Record]) -> Network {
+    let mut net = Network::new(peers);
+    net.traces_gateways = true;
+    net.node.with(|swim, cx| swim.visit(cx, None));
+    net
+}
+
+/// The guest of "g2", which lists all these peers. It has had time to find a spare.
+fn guest_of_g2(peers: &[Record]) -> Network {
+    let mut net = new_guest(peers);
+    net.use_gateway(2);
+    net.add_peers_as_members();
+    net.skip(2);
+    net
+}
+
+fn with_via<T>(net: &mut Network, call: impl FnOnce(&mut Via, &mut Context<'_>) -> T) -> T {
+    net.node
+        .with(|swim: &mut Swim, cx| call(swim.via_mut().unwrap(), cx))
+}
+
+fn offer(net: &mut Network, hosts: &[u8]) {
+    let gateways = Vec::from_iter(hosts.iter().copied().map(addr));
+    with_via(net, |via, cx| via.offer(cx, &gateways));
+}
+
+#[test]
+fn a_guest_checks_its_port_before_it_announces_it_and_then_refreshes_it() {
+    let mut net = new_guest(&[gateway(2), gateway(3)]);
+    net.use_gateway(2);
+    net.add_peers_as_members();
+    net.expect(
+        32,
+        &[
+            "0: [NoPort untested silent], refresh g2, port check g2, announces g2",
+            "0: [relayed]",
+            "1: refresh g3, port check g3, [relayed with spare g3]",
+            "10: refresh g2",
+            "16: refresh g3",
+            "20 30: refresh g2",
+            "31: refresh g3",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_also_refreshes_when_nothing_comes_through_its_port() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    net.peer("g2").sends_pings = false;
+    net.expect(7, &["1.25 2.5 3.75 5 6.25: refresh g2, refresh g3"]);
+}
+
+#[test]
+fn a_guest_backs_off_from_a_silent_gateway_until_its_network_changes() {
+    let mut net = new_guest(&[gateway(2)]);
+    net.peer("g2").is_up = false;
+    net.use_gateway(2);
+    net.expect(
+        40,
+        &[
+            "0: [NoPort untested silent], refresh g2",
+            "0.25 0.5 1 2 4 8 16 26 36: refresh g2, ping g2",
+        ],
+    );
+    with_via(&mut net, |via, cx| via.hurry(cx));
+    net.expect(1, &["0 0.25 0.75: refresh g2, ping g2"]);
+}
+
+#[test]
+fn a_host_that_acks_pings_but_is_no_gateway_gets_no_tunnel() {
+    let mut net = new_guest(&[gateway(2)]);
+    net.peer("g2").service = Service::Off;
+    net.use_gateway(2);
+    net.expect(
+        20,
+        &[
+            "0: [NoPort untested silent], refresh g2",
+            "0.25: refresh g2, ping g2",
+            "0.5 1 2 4 8 16: refresh g2",
+        ],
+    );
+}
+
+#[test]
+fn the_preferred_gateway_gives_the_first_port_if_it_is_ready_within_a_second() {
+    let peers = [gateway(2), gateway(3)];
+    let mut net = new_guest(&peers);
+    offer(&mut net, &[2, 3]);
+    net.expect(
+        1,
+        &[
+            "0: [NoPort untested silent], refresh g2, refresh g3, port check g2",
+            "0: port check g3, announces g2, [relayed with spare g3]",
+        ],
+    );
+
+    let mut net = new_guest(&peers);
+    net.peer("g2").is_up = false;
+    offer(&mut net, &[2, 3]);
+    net.expect(
+        2,
+        &[
+            "0: [NoPort untested silent], refresh g2, refresh g3, port check g3",
+            "0.25 0.5: refresh g2, ping g2",
+            "1: announces g3, [relayed], refresh g2, ping g2",
+        ],
+    );
+
+    let mut net = new_guest(&peers);
+    net.peer("g2").service = Service::Refuses;
+    offer(&mut net, &[2, 3]);
+    net.expect(
+        0,
+        &[
+            "0: [NoPort untested silent], refresh g2, refresh g3, port check g3",
+            "0: announces g3, [relayed]",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_without_a_port_tries_all_offered_gateways_in_turn() {
+    let refused_by_two = |offered: &[u8]| {
+        let mut net = new_guest(&[gateway(2), gateway(3), gateway(4)]);
+        net.peer("g2").service = Service::Refuses;
+        net.peer("g3").service = Service::Refuses;
+        offer(&mut net, offered);
+        net
+    };
+    refused_by_two(&[2, 3, 4]).expect(
+        1,
+        &[
+            "0: [NoPort untested silent], refresh g2, refresh g3",
+            "0.5: refresh g2, ping g2",
+            "1: refresh g2, refresh g4, port check g4, announces g4",
+            "1: [relayed]",
+        ],
+    );
+    refused_by_two(&[2, 3]).expect(
+        1,
+        &[
+            "0: [NoPort untested silent], refresh g2, refresh g3",
+            "0.5: refresh g2, ping g2",
+            "1: refresh g2, refresh g3",
+        ],
+    );
+}
+
+#[test]
+fn a_new_offer_drops_only_the_gateways_that_it_no_longer_lists() {
+    let mut net = new_guest(&[2, 3, 4, 5].map(gateway));
+    net.for_all_peers(|peer| peer.is_up = false);
+    offer(&mut net, &[2, 3]);
+    net.skip(0);
+    offer(&mut net, &[3, 2]);
+    net.expect(0, &[]);
+    offer(&mut net, &[4, 5]);
+    net.expect(0, &["0: refresh g4, refresh g5"]);
+}
+
+#[test]
+fn a_guest_fails_over_after_three_refreshes_that_only_the_spare_answers() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3), gateway(4)]);
+    net.node.set_state("g4", State::Dead);
+    net.node.set_state("g3", State::Alive);
+    offer(&mut net, &[3]);
+    net.skip(0);
+    net.node.set_state("g4", State::Alive);
+    net.peer("g2").is_up = false;
+    net.expect(
+        5,
+        &[
+            "1.25: refresh g2, refresh g3",
+            "1.5 1.75: refresh g2, ping g2, refresh g3",
+            "2: announces g3, [relayed]",
+            "3: refresh g4, port check g4, [relayed with spare g4]",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_stays_if_both_gateways_are_silent() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    net.for_all_peers(|peer| peer.is_up = false);
+    net.expect(
+        4,
+        &[
+            "1.25: refresh g2, refresh g3",
+            "1.5: [relayed], refresh g2, ping g2, refresh g3",
+            "1.5: ping g3",
+            "1.75 2.25 3.25: refresh g2, ping g2, refresh g3, ping g3",
+        ],
+    );
+    net.for_all_peers(|peer| peer.is_up = true);
+    net.expect(
+        4,
+        &[
+            "1.25: refresh g2, ping g2, refresh g3, ping g3",
+            "1.5: refresh g3, port check g3, [relayed with spare g3]",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_with_a_spare_fails_over_as_soon_as_its_gateway_shuts_down() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    net.peer("g2").service = Service::ShutsDown;
+    net.expect(
+        4,
+        &[
+            "1.25: refresh g2, refresh g3, announces g3, [relayed]",
+            "2.25: refresh g2, port check g2",
+        ],
+    );
+
+    let mut net = guest_of_g2(&[gateway(2)]);
+    net.peer("g2").service = Service::ShutsDown;
+    net.expect(2, &["1.25: push/pull NoGateway, refresh g2"]);
+}
+
+#[test]
+fn a_guest_does_not_fail_over_to_a_spare_that_cannot_relay() {
+    for service in [Service::ShutsDown, Service::PortBlocked] {
+        let mut net = new_guest(&[gateway(2), gateway(3)]);
+        net.peer("g3").service = service;
+        net.use_gateway(2);
+        net.add_peers_as_members();
+        net.skip(1);
+        assert_eq!(with_via(&mut net, |via, _| via.ready_spare()), None);
+        assert!(!with_via(&mut net, |via, cx| via.leave(cx, "is isolated")));
+    }
+}
+
+#[test]
+fn an_unusable_spare_is_replaced_by_another_gateway_after_15_seconds() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    net.peer("g3").service = Service::Refuses;
+    net.node.add_member(&gateway(4));
+    net.expect(
+        30,
+        &[
+            "8: refresh g2",
+            "14: refresh g3, [relayed]",
+            "18 28: refresh g2",
+            "29.25: refresh 10.0.0.4",
+            "29.5 29.75: refresh 10.0.0.4, ping 10.0.0.4",
+        ],
+    );
+}
+
+#[test]
+fn the_spare_is_a_live_gateway_on_another_host() {
+    let same_host = member_at(
+        "same host",
+        socket("10.0.0.2:7947"),
+        &[(crate::wire::GATEWAY, "1")],
+    );
+    let peers = [
+        gateway(2),
+        same_host,
+        in_state(State::Dead, gateway(3)),
+        in_state(State::Left, gateway(4)),
+        member(5),
+    ];
+    let mut net = guest_of_g2(&peers);
+    with_via(&mut net, |via, cx| {
+        via.offer(cx, &[addr(2), socket("10.0.0.2:7947")])
+    });
+    net.expect(15, &["0 10: refresh g2"]);
+    // Without its gateway, the node may be wrong about the failure of "g3".
+    net.peer("g2").is_up = false;
+    net.expect(
+        3,
+        &[
+            "1.25: refresh g2, refresh g3, port check g3, [relayed with spare g3]",
+            "1.5 1.75: refresh g2, ping g2, refresh g3",
+            "2: announces g3, [relayed]",
+            "3: refresh g2, port check g2",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_without_any_working_gateway_asks_a_member_for_its_list() {
+    let mut net = guest_of_g2(&[gateway(2), member(5)]);
+    net.node.set_state("g2", State::Left);
+    net.peer("g2").is_up = false;
+    net.expect(
+        4,
+        &[
+            "1.25: push/pull NoGateway, refresh g2",
+            "1.5 1.75: push/pull NoGateway, refresh g2, ping g2",
+            "2.25: push/pull NoGateway, refresh g2, ping g2, read list",
+            "3.25: push/pull NoGateway, refresh g2, ping g2",
+        ],
+    );
+    assert_eq!(net.last_push_pull, Some(addr(5)));
+}
+
+#[test]
+fn an_offer_gives_a_guest_a_spare_and_ends_its_backoff() {
+    let mut net = guest_of_g2(&[gateway(2)]);
+    offer(&mut net, &[2, 3]);
+    net.expect(0, &["0: refresh 10.0.0.3, refresh g2"]);
+    offer(&mut net, &[4, 3]);
+    net.expect(1, &["0.25 0.5 1: refresh 10.0.0.3, ping 10.0.0.3"]);
+}
+
+#[test]
+fn a_configured_gateway_that_resolves_late_becomes_the_spare() {
+    let mut net = new_guest(&[gateway(2), gateway(3), gateway(4)]);
+    offer(&mut net, &[2]);
+    net.skip(0);
+    net.use_gateway(2);
+    net.expect(0, &[]);
+    net.use_gateway(3);
+    net.expect(0, &["0: refresh g3, port check g3, [relayed with spare g3]"]);
+    net.use_gateway(3);
+    net.expect(0, &[]);
+}
+
+#[test]
+fn a_guest_prefers_its_configured_gateway_as_the_spare_unless_that_has_failed() {
+    for (state, expected) in [(State::Alive, 2), (State::Dead, 4)] {
+        let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+        assert!(with_via(&mut net, |via, cx| via.leave(cx, "is isolated")));
+        net.node.set_state("g2", state);
+        if state == State::Dead {
+            net.node.add_member(&gateway(4));
+        }
+        net.skip(1);
+        let gateways = net
+            .node
+            .swim
+            .via()
+            .unwrap()
+            .carriers()
+            .map(|(gateway, _)| gateway);
+        assert_eq!(Vec::from_iter(gateways), [addr(3), addr(expected)]);
+    }
+}
+
+#[test]
+fn a_guest_tunnels_over_tcp_while_udp_is_blocked() {
+    let mut net = new_guest(&[gateway(2), gateway(3)]);
+    net.blocks_udp = true;
+    net.use_gateway(2);
+    net.add_peers_as_members();
+    net.expect(
+        12,
+        &[
+            "0: [NoPort untested silent], refresh g2",
+            "0.25 0.5: refresh g2, ping g2",
+            "1: refresh g2, ping g2, tunnel g2, port check g2",
+            "1: announces g2, [relayed]",
+            "2: refresh g3",
+            "2.25 2.5: refresh g3, ping g3",
+            "3: refresh g3, ping g3, tunnel g3, push/pull TunnelOpened",
+            "3: port check g3, [relayed with spare g3]",
+            "11: refresh g2, UDP refresh g2",
+        ],
+    );
+    net.blocks_udp = false;
+    net.expect(
+        20,
+        &[
+            "6: refresh g3, UDP refresh g3",
+            "9: refresh g2, UDP refresh g2",
+            "19: refresh g2",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_retries_soon_after_its_tunnel_has_closed() {
+    let mut net = new_guest(&[gateway(2)]);
+    net.blocks_udp = true;
+    net.use_gateway(2);
+    net.skip(3);
+    net.node.with(|swim, cx| swim.note_carrier(cx, addr(2), false));
+    net.expect(1, &["0: refresh g2, ping g2"]);
+}
+
+#[test]
+fn only_the_active_gateway_may_relay_the_packets_of_members() {
+    let mut net = new_guest(&[gateway(2), gateway(3)]);
+    net.peer("g3").service = Service::PortBlocked;
+    offer(&mut net, &[2, 3]);
+    net.skip(0);
+    let own_public_address = socket("192.0.2.1:40000");
+    for (by, source, is_accepted) in [
+        (2, addr(9), true),
+        (3, addr(9), false),
+        (3, own_public_address, true),
+        (3, socket("10.0.0.3:17000"), true),
+        (4, own_public_address, false),
+    ] {
+        let accepts = with_via(&mut net, |via, cx| via.note_passed(cx.now, addr(by), source));
+        assert_eq!(accepts, is_accepted, "{source} through {by}");
+    }
+}
+
+fn notify(node: &mut TestNode, gateway: u8, id: u64) {
+    let parcel = Parcel {
+        id,
+        ..Parcel::default()
+    };
+    node.receive_guest_message(addr(gateway), &GuestMessage::Parcel(parcel));
+}
+
+#[test]
+fn a_guest_refreshes_when_one_of_its_gateways_asks() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    for (gateway, refreshed) in [(2, &[addr(2)][..]), (3, &[addr(3)]), (4, &[])] {
+        notify(&mut net.node, gateway, 0);
+        assert_eq!(net.node.lab.sent, refreshed);
+        net.skip(0);
+    }
+}
+
+#[test]
+fn a_guest_fetches_a_relayed_stream_once_and_replies_through_the_gateway() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    let node = &mut net.node;
+    notify(node, 3, 6);
+    for _ in 0..2 {
+        notify(node, 2, 7);
+    }
+    let lost = node.take_dial("fetch");
+    node.answer(&lost, None);
+    notify(node, 2, 7);
+    let fetch = node.take_dial("fetch");
+    assert_eq!((fetch.to, fetch.timeout), (addr(2), Duration::from_secs(10)));
+
+    let ping = encoded(|out| Ping::default().encode(out));
+    let parcel = Parcel {
+        addr: &[10, 0, 0, 9],
+        id: 7,
+        message: &ping,
+        port: 7946,
+    };
+    node.answer(&fetch, Some(&guest_stream(&GuestMessage::Parcel(parcel))));
+    let (stream, ack) = node.lab.replies.remove(0);
+    let (_, to, plain) = node.swim.send_back(&mut node.lab.shared, stream, &ack).unwrap();
+    let expected = Parcel {
+        id: 7,
+        message: &ack,
+        ..Parcel::default()
+    };
+    assert_eq!(
+        (to, plain),
+        (addr(2), guest_stream(&GuestMessage::Parcel(expected)))
+    );
+    assert_eq!(node.swim.send_back(&mut node.lab.shared, StreamId(7), &ack), None);
+}

@@ -1,0 +1,316 @@
+//! Which of a nearby member's two addresses the node uses, and when it pings them.
+
+use std::net::SocketAddr;
+
+use crate::swim::gossip::queue::Token;
+use crate::swim::members::{Record, State};
+use crate::swim::test_node::*;
+use crate::swim::timers::Timer;
+use crate::wire::message::Message;
+use crate::wire::{GUEST, INSIDE};
+
+/// The address of a host inside the site.
+fn inside(host: u8) -> SocketAddr {
+    ([192, 168, 0, host], 7946).into()
+}
+
+fn site_member(name: &str, announced: SocketAddr, near: SocketAddr) -> Record {
+    member_at(
+        name,
+        announced,
+        &[("dc", "east"), (INSIDE, &format!("{near}/dc"))],
+    )
+}
+
+fn neighbour(host: u8) -> Record {
+    site_member(&format!("n{host}"), addr(host), inside(host))
+}
+
+fn node_in_site(members: &[Record]) -> TestNode {
+    TestNode::start_as(&member_at("me", addr(1), &[("dc", "east")]), members)
+}
+
+fn route(node: &mut TestNode, host: u8) -> Option<SocketAddr> {
+    node.with(|swim, cx| swim.route(cx, addr(host)))
+}
+
+/// Takes the pings that the node has sent, and acks those to the `answering` addresses. Returns all destinations.
+fn answer_pings(node: &mut TestNode, answering: &[SocketAddr]) -> Vec<SocketAddr> {
+    let mut pinged = Vec::new();
+    while let Some(test) = node.lab.shared.path_tests.pop_front() {
+        let Ok(Message::Ping(ping)) = Message::decode(&test.plain) else {
+            panic!("not a ping");
+        };
+        if answering.contains(&test.to) {
+            node.receive_ack(test.to, ping.seq_no);
+        }
+        pinged.push(test.to);
+    }
+    pinged
+}
+
+/// Lets a second pass, and runs the part of a probe interval that pings near addresses.
+fn tick(node: &mut TestNode) {
+    node.wait_ms(1000);
+    node.with(|swim, cx| {
+        swim.path
+            .nearby
+            .tick(cx, &mut swim.detector.liveness.view.members)
+    });
+}
+
+/// A node with these neighbours, each of which has answered at the `answering` ones of its addresses.
+fn node_after_first_round(hosts: &[u8], answering: &[SocketAddr]) -> TestNode {
+    let mut node = node_in_site(&Vec::from_iter(hosts.iter().copied().map(neighbour)));
+    for &host in hosts {
+        route(&mut node, host);
+    }
+    answer_pings(&mut node, answering);
+    node.wait_ms(1000);
+    node.swim.nearby_mut().take_decided();
+    node
+}
+
+/// The near addresses that work, with the names of their members.
+fn working(node: &TestNode) -> Vec<(String, SocketAddr)> {
+    let addresses = node.swim.nearby().addresses();
+    addresses.map(|(name, addr)| (name.to_string(), addr)).collect()
+}
+
+/// The number of pings of the node that still wait for an ack.
+fn open_pings(node: &TestNode) -> usize {
+    let questions = &node.lab.shared.questions;
+    (0..200).filter(|&seq_no| questions.get(seq_no).is_some()).count()
+}
+
+#[test]
+fn the_first_message_waits_for_a_ping_and_prefers_the_announced_address() {
+    let announced = addr(2);
+    let near = inside(2);
+    let table: [(&[SocketAddr], SocketAddr); 4] = [
+        (&[announced, near], announced),
+        (&[announced], announced),
+        (&[near], near),
+        (&[], announced),
+    ];
+    for (answering, expected) in table {
+        let mut node = node_in_site(&[neighbour(2)]);
+        assert_eq!(route(&mut node, 2), None);
+        assert_eq!(route(&mut node, 2), None);
+        assert!(!node.swim.nearby_mut().take_decided());
+        assert_eq!(answer_pings(&mut node, answering), [announced, near]);
+        assert_eq!(open_pings(&node), 2 - answering.len());
+        if answering.is_empty() {
+            node.wait_ms(99);
+            node.with(|swim, cx| {
+                swim.path
+                    .nearby
+                    .tick(cx, &mut swim.detector.liveness.view.members)
+            });
+            assert!(!node.swim.nearby_mut().take_decided());
+            assert_eq!(route(&mut node, 2), None);
+            node.wait_ms(1);
+        }
+        assert!(node.swim.nearby_mut().take_decided(), "{answering:?}");
+        assert_eq!(route(&mut node, 2), Some(expected), "{answering:?}");
+        assert!(!node.swim.nearby().is_silent(announced));
+        node.wait_ms(100);
+        let nearby = node.swim.nearby_mut();
+        assert!(!nearby.take_decided());
+        assert_eq!(nearby.is_silent(announced), expected == near);
+        assert_eq!(nearby.speaker(near) == announced, answering.contains(&near));
+        assert_eq!(nearby.addressee(near) == announced, expected == near);
+    }
+}
+
+#[test]
+fn messages_trigger_pings_once_a_second_until_an_address_answers() {
+    for answering in [addr(2), inside(2)] {
+        let mut node = node_in_site(&[neighbour(2)]);
+        for (millis, answers, pings) in [(0, false, 2), (999, false, 0), (1, true, 2), (5000, false, 0)] {
+            node.wait_ms(millis);
+            route(&mut node, 2);
+            let answering = Vec::from_iter(answers.then_some(answering));
+            assert_eq!(answer_pings(&mut node, &answering).len(), pings);
+            assert!(open_pings(&node) <= 2);
+        }
+    }
+}
+
+#[test]
+fn a_failed_probe_that_only_the_near_address_answers_moves_all_neighbours_there() {
+    let all = [addr(2), inside(2), addr(3), inside(3), inside(4)];
+    // Which addresses of n2 answer after its probe has failed, and the routes to n2 and n3 afterwards.
+    let table: [(&[SocketAddr], _); 3] = [
+        (&[inside(2)], [inside(2), inside(3)]),
+        (&[addr(2), inside(2)], [addr(2), addr(3)]),
+        (&[], [inside(2), addr(3)]),
+    ];
+    for (answering, expected) in table {
+        let mut node = node_after_first_round(&[2, 3, 4], &all);
+        for host in [2, 4] {
+            node.with(|swim, cx| swim.nearby_mut().note_silence(cx, addr(host)));
+        }
+        assert_eq!(answer_pings(&mut node, answering), [addr(2), inside(2)]);
+        node.wait_ms(100);
+        assert_eq!([2, 3].map(|host| route(&mut node, host).unwrap()), expected);
+        assert!(node.swim.nearby().is_silent(addr(4)));
+    }
+}
+
+#[test]
+fn a_probe_without_an_ack_pings_both_addresses_of_its_target() {
+    let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
+    node.lab.shared.timers.set(node.now, Timer::Probe);
+    node.wait_ms(1);
+    answer_pings(&mut node, &[addr(2), inside(2)]);
+    node.wait_ms(499);
+    assert_eq!(answer_pings(&mut node, &[]), [addr(2), inside(2)]);
+}
+
+#[test]
+fn an_address_is_pinged_in_each_interval_only_while_its_state_is_unclear() {
+    // With 100 routes, the chance of a ping is 1 for an unclear address, and 1/20 for a clear one.
+    let hosts = 10..110;
+    for (answering, frequent) in [(vec![], 5), (Vec::from_iter(hosts.clone().map(inside)), 1)] {
+        let mut node = node_in_site(&Vec::from_iter(hosts.clone().map(neighbour)));
+        let mut rounds = Vec::new();
+        for _ in 0..8 {
+            tick(&mut node);
+            rounds.push(answer_pings(&mut node, &answering).len() / 2);
+        }
+        assert!(
+            rounds[..frequent].iter().all(|&pinged| pinged == 100),
+            "{rounds:?}"
+        );
+        assert!(rounds[frequent..].iter().all(|&pinged| pinged < 30), "{rounds:?}");
+    }
+}
+
+#[test]
+fn a_route_ends_with_its_member_unless_the_node_tries_to_rejoin_it() {
+    for is_sought in [false, true] {
+        let mut node = node_after_first_round(&[2, 3], &[inside(2), inside(3)]);
+        let changes = node.swim.nearby().changes();
+        node.set_state("n2", State::Dead);
+        if is_sought {
+            node.seek(&neighbour(2));
+        }
+        tick(&mut node);
+        assert_eq!(answer_pings(&mut node, &[inside(3)]), [addr(3), inside(3)]);
+        assert_eq!(working(&node), [("n3".into(), inside(3))]);
+        assert_eq!(node.swim.nearby().changes(), changes + 1);
+        assert_eq!(node.swim.nearby().speaker(inside(2)), inside(2));
+        assert_eq!(node.swim.nearby().len(), 1 + usize::from(is_sought));
+        assert_eq!(route(&mut node, 2), (!is_sought).then_some(addr(2)));
+
+        node.lab.failed.clear();
+        node.add_member(&member(9));
+        tick(&mut node);
+        assert_eq!(node.swim.nearby().len(), 1);
+        assert!(node.swim.nearby_mut().take_decided());
+        assert_eq!(open_pings(&node), 2);
+    }
+}
+
+#[test]
+fn a_member_that_returns_is_tested_at_its_announced_address_again() {
+    let mut node = node_after_first_round(&[2, 3], &[addr(2), inside(2)]);
+    node.set_state("n2", State::Dead);
+    node.seek(&neighbour(2));
+    tick(&mut node);
+    node.add_member(&Record {
+        incarnation: 2,
+        ..neighbour(2)
+    });
+    assert_eq!(route(&mut node, 2), None);
+}
+
+#[test]
+fn a_route_survives_new_tags_but_not_a_new_near_address() {
+    let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
+    let announce = |node: &mut TestNode, incarnation, near: SocketAddr| {
+        let near = format!("{near}/dc");
+        let record = member_at("n2", addr(2), &[("dc", "east"), (INSIDE, &near), ("role", "db")]);
+        node.receive(addr(9), &Message::Alive(record.facts.alive(incarnation)));
+    };
+    announce(&mut node, 2, inside(2));
+    assert_eq!(working(&node), [("n2".into(), inside(2))]);
+    assert_eq!(route(&mut node, 2), Some(addr(2)));
+    announce(&mut node, 3, inside(7));
+    assert_eq!(working(&node), []);
+    route(&mut node, 2);
+    assert_eq!(answer_pings(&mut node, &[inside(7)]), [addr(2), inside(7)]);
+    assert_eq!(node.swim.nearby().speaker(inside(2)), inside(2));
+}
+
+#[test]
+fn a_member_that_moves_keeps_its_near_address_under_the_new_announced_one() {
+    let mut node = node_after_first_round(&[2], &[inside(2)]);
+    let moved = Record {
+        incarnation: 2,
+        ..site_member("n2", addr(5), inside(2))
+    };
+    node.receive_stream(addr(9), &member_list(&[moved]));
+    assert_eq!(route(&mut node, 5), None);
+    answer_pings(&mut node, &[inside(2)]);
+    tick(&mut node);
+    assert_eq!(node.swim.nearby().len(), 1);
+    assert_eq!(node.swim.nearby().speaker(inside(2)), addr(5));
+}
+
+#[test]
+fn a_live_member_at_a_failed_members_address_hides_that_route_until_it_fails() {
+    for rebuilds in [false, true] {
+        let mut node = node_after_first_round(&[2, 3], &[inside(2)]);
+        node.set_state("n2", State::Dead);
+        node.seek(&neighbour(2));
+        tick(&mut node);
+        node.add_member(&member_at("successor", addr(2), &[]));
+        if rebuilds {
+            node.with(|swim, cx| swim.path.note_own_tags(cx, &mut swim.detector));
+        }
+        node.set_state("n3", State::Dead);
+        tick(&mut node);
+        assert_eq!(route(&mut node, 2), Some(addr(2)));
+        node.set_state("successor", State::Dead);
+        tick(&mut node);
+        assert_eq!(route(&mut node, 2), None, "the message waits for the pings to n2");
+    }
+}
+
+#[test]
+fn routes_follow_the_nodes_own_site_tag() {
+    let mut node = TestNode::new(&[neighbour(2)]);
+    for (site, routes) in [("east", 1), ("west", 0)] {
+        let meta = member_at("me", addr(1), &[("dc", site)]).facts.meta.to_vec();
+        node.with(|swim, cx| swim.set_meta(cx, meta, Token(1)));
+        assert_eq!(node.swim.nearby().len(), routes);
+    }
+}
+
+#[test]
+fn the_address_of_a_guest_in_the_same_network_is_for_programs_but_not_for_gossip() {
+    let own = member_at("me", addr(1), &[(GUEST, "192.168.0.1:7946/0000abcd")]);
+    let mut node = TestNode::start_as(&own, &[guest("laptop", 2, 7946)]);
+    assert_eq!(route(&mut node, 2), Some(addr(2)));
+    assert_eq!(answer_pings(&mut node, &[]), []);
+    tick(&mut node);
+    assert_eq!(node.lab.shared.next_deadline(), None);
+    assert_eq!(answer_pings(&mut node, &[inside(9)]), [inside(9)]);
+    assert_eq!(working(&node), [("laptop".into(), inside(9))]);
+    assert_eq!(route(&mut node, 2), Some(addr(2)));
+    assert_eq!(node.swim.nearby().speaker(inside(9)), inside(9));
+}
+
+#[test]
+fn a_node_accepts_its_own_ack_only_for_the_pings_to_itself() {
+    let own = site_member("me", addr(1), inside(1));
+    let mut node = TestNode::start_as(&own, &[neighbour(2)]);
+    route(&mut node, 1);
+    route(&mut node, 2);
+    for seq_no in 1..=4 {
+        node.receive_ack(addr(1), seq_no);
+    }
+    assert_eq!(working(&node), [("me".into(), inside(1))]);
+}

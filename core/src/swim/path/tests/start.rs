@@ -1,0 +1,581 @@
+//! How a node chooses its first address. In the timelines, brackets show a change of the node's status.
+
+use std::time::Duration;
+
+use super::network::{Network, Service};
+use crate::swim::encoded;
+use crate::swim::gossip::queue::Token;
+use crate::swim::members::{Record, State};
+use crate::swim::path::server::GatewayLimits;
+use crate::swim::test_node::*;
+use crate::swim::timers::Timer;
+use crate::wire::message::{Message, Ping};
+
+/// A node that has found no address to bind to, and so announces 0.0.0.0.
+fn without_address(peers: &[Record]) -> Network {
+    Network::around(&member_at("me", socket("0.0.0.0:7946"), &[]), peers)
+}
+
+fn restarted(peers: &[Record]) -> Network {
+    let own = Record {
+        incarnation: 2,
+        ..me()
+    };
+    Network::around(&own, peers)
+}
+
+#[test]
+fn a_node_with_a_fixed_address_never_tests_or_monitors_it() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.join();
+    net.expect(2, &["0: [direct], joined"]);
+    net.block("10.0.0.1");
+    net.receive_push_pull(2);
+    net.suspend(Duration::from_secs(60));
+    net.expect(30, &["0: answers push/pull"]);
+    let swim = &net.node.swim;
+    assert_eq!(swim.address().status(addr(1), swim.members()).confirmed, None);
+}
+
+#[test]
+fn a_host_with_one_address_joins_without_a_test() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("eth0=10.0.0.1*");
+    net.join();
+    net.expect(10, &["0: [direct untested], joined, [direct]"]);
+}
+
+#[test]
+fn a_host_whose_address_is_the_source_of_the_route_joins_after_one_preview() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.join();
+    net.expect(
+        10,
+        &[
+            "0: [direct untested], preview, [direct untested silent], [direct]",
+            "0: joined",
+        ],
+    );
+}
+
+#[test]
+fn a_host_keeps_its_preferred_address_off_the_route_if_an_echo_arrives_there() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1* eth2=10.2.0.1");
+    net.join();
+    net.expect(
+        10,
+        &[
+            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
+            "0: [direct], joined",
+        ],
+    );
+}
+
+#[test]
+fn a_host_takes_the_source_of_the_route_if_only_that_gets_an_echo() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1* eth2=10.2.0.1");
+    net.block("10.0.0.1");
+    net.join();
+    net.expect(
+        1,
+        &[
+            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
+            "0: echo 10.1.0.1",
+            "0.4 0.8: echo 10.0.0.1",
+        ],
+    );
+    net.node
+        .receive(addr(2), &Message::Alive(member(2).facts.alive(1)));
+    assert!(
+        !net.node.swim.has_peers(),
+        "gossip must wait for the end of the test"
+    );
+    net.expect(3, &["0.3: announces 10.1.0.1, [direct], joined"]);
+}
+
+#[test]
+fn a_host_without_any_echo_moves_to_the_route_at_the_first_suspicion() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
+    net.block("10.0.0.1");
+    net.block("10.1.0.1");
+    net.join();
+    net.expect(
+        2,
+        &[
+            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
+            "0: echo 10.1.0.1",
+            "0.4 0.8: echo 10.0.0.1, echo 10.1.0.1",
+            "1.3: [direct], joined",
+        ],
+    );
+    net.listed_as = Some(State::Suspect);
+    net.expect(
+        10,
+        &[
+            "4: read list, push/pull NotListed, echo 10.0.0.1, echo 10.1.0.1",
+            "4.4 4.8: echo 10.0.0.1, echo 10.1.0.1",
+            "7.33: read list",
+            "9.3: announces 10.1.0.1, push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_change_of_the_addresses_restarts_the_first_test() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
+    net.block("10.0.0.1");
+    net.join();
+    net.skip(1);
+    net.set_addresses("eth0=10.1.0.1*");
+    net.expect(
+        3,
+        &[
+            "0: network changed, announces 10.1.0.1, [direct untested], preview",
+            "0: [direct untested silent], [direct], joined",
+        ],
+    );
+}
+
+#[test]
+fn a_host_without_an_address_fails_its_join_and_takes_the_first_address_that_appears() {
+    let mut net = without_address(&[member(2)]);
+    net.set_addresses("eth0=8.8.8.8*");
+    net.allow_gateways();
+    net.join();
+    net.expect(
+        2,
+        &["0: [OnlyPublic(8.8.8.8) untested silent], preview, join failed"],
+    );
+    net.receive_push_pull(2);
+    net.set_addresses("eth0=8.8.8.8 vpn0=10.1.0.1*");
+    net.join();
+    net.expect(
+        2,
+        &[
+            "0: ignores push/pull, network changed, announces 10.1.0.1, [direct untested silent]",
+            "0: preview, [direct], joined",
+        ],
+    );
+}
+
+#[test]
+fn a_host_without_an_address_becomes_a_guest_if_a_gateway_allocates_a_port() {
+    let mut net = without_address(&[gateway(2)]);
+    net.allow_gateways();
+    net.set_addresses("eth0=8.8.8.8*");
+    net.join();
+    net.expect(
+        2,
+        &[
+            "0: [OnlyPublic(8.8.8.8) untested silent], preview, [NoPort silent], announces g2",
+            "0: [relayed], joined",
+        ],
+    );
+
+    let mut net = without_address(&[gateway(2)]);
+    net.peer("g2").service = Service::Refuses;
+    net.allow_gateways();
+    net.set_addresses("eth0=8.8.8.8*");
+    net.join();
+    net.expect(
+        12,
+        &[
+            "0: [OnlyPublic(8.8.8.8) untested silent], preview, [NoPort silent]",
+            "10: [OnlyPublic(8.8.8.8) silent], join failed",
+        ],
+    );
+}
+
+#[test]
+fn a_seed_that_is_the_node_itself_needs_no_test() {
+    let own_socket = member_at("me", socket("10.1.0.1:7946"), &[]);
+    let mut net = Network::new(std::slice::from_ref(&own_socket));
+    net.peer("me").own_list = Some(vec![me()]);
+    net.peer("me").sends_pings = false;
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1*");
+    net.join();
+    net.expect(10, &["0: [direct untested], preview, joined"]);
+
+    let mut net = without_address(&[member_at("me", socket("8.8.8.8:7946"), &[])]);
+    net.set_addresses("eth0=8.8.8.8*");
+    net.join();
+    net.expect(
+        1,
+        &["0: [OnlyPublic(8.8.8.8) untested silent], preview, join failed"],
+    );
+}
+
+#[test]
+fn the_route_to_the_first_other_seed_counts_until_a_member_has_answered() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.node.join(1, &[socket("10.1.0.1:7946"), addr(8), addr(2)]);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(8)));
+    net.skip(2);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+    net.node.join(2, &[addr(9)]);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+}
+
+#[test]
+fn a_host_that_a_gateway_reaches_joins_directly() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.join();
+    net.expect(
+        10,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "0: [direct], joined",
+        ],
+    );
+}
+
+#[test]
+fn a_host_behind_nat_becomes_a_guest_before_it_joins() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.firewall("10.0.0.1");
+    net.join();
+    net.expect(
+        5,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "2.5: [NoPort silent], announces g3, [relayed], joined",
+        ],
+    );
+}
+
+#[test]
+fn a_host_that_may_not_use_gateways_does_not_ask_them() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.firewall("10.0.0.1");
+    net.join();
+    net.expect(
+        5,
+        &[
+            "0: [direct untested], preview, [direct untested silent], [direct]",
+            "0: joined",
+        ],
+    );
+}
+
+#[test]
+fn a_host_joins_directly_if_no_gateway_answers_or_allocates_a_port() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.peer("g3").is_up = false;
+    net.join();
+    net.expect(
+        6,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "4.5: [direct], joined",
+        ],
+    );
+
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.firewall("10.0.0.1");
+    net.peer("g3").service = Service::Refuses;
+    net.join();
+    net.expect(
+        3,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "2.5: [NoPort silent]",
+        ],
+    );
+    net.node.join(2, &[addr(2)]);
+    net.expect(11, &["9.5: [direct], joined"]);
+}
+
+#[test]
+fn a_gateways_choice_among_several_addresses_beats_an_echo() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.firewall("10.0.0.1");
+    net.join();
+    net.expect(
+        4,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "0: dial-back 10.1.0.1",
+            "2.5: announces 10.1.0.1, [direct], joined",
+        ],
+    );
+}
+
+/// Joins a cluster in which one of two gateways cannot reach the node.
+fn join_with_divided_gateways(net: &mut Network) {
+    net.allow_gateways();
+    net.peer("g4").blocked.push(ip("10.0.0.1"));
+    net.peer("g4").service = Service::Refuses;
+    net.join();
+}
+
+#[test]
+fn a_new_host_needs_all_gateways_to_reach_it_and_a_former_member_only_one() {
+    let peers = [member(2), gateway(3), gateway(4)];
+    let mut new = Network::new(&peers);
+    join_with_divided_gateways(&mut new);
+    new.expect(
+        4,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "2.5: [NoPort silent], announces g3, [relayed], joined",
+        ],
+    );
+
+    let mut forgotten = restarted(&peers);
+    join_with_divided_gateways(&mut forgotten);
+    forgotten.expect(
+        4,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "0: echo 10.0.0.1, [direct], joined",
+        ],
+    );
+
+    let mut listed = restarted(&peers);
+    listed.listed_as = Some(State::Alive);
+    join_with_divided_gateways(&mut listed);
+    listed.expect(
+        4,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "0: [direct], joined",
+        ],
+    );
+
+    let mut listed_elsewhere = restarted(&peers);
+    listed_elsewhere.listed_as = Some(State::Left);
+    listed_elsewhere.listed_at = Some(addr(9));
+    join_with_divided_gateways(&mut listed_elsewhere);
+    listed_elsewhere.expect(
+        4,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "2.5: [NoPort silent], announces g3, [relayed], joined",
+            "4: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_listed_member_repeats_a_failed_test_for_ten_seconds() {
+    let mut net = restarted(&[member(2), gateway(3)]);
+    net.listed_as = Some(State::Alive);
+    net.node.swim.doubt_address(true);
+    net.peer("g3").firewalled.push(ip("10.0.0.1"));
+    net.join();
+    net.expect(
+        12,
+        &[
+            "0: [direct untested silent], preview, dial-back 10.0.0.1",
+            "2.5 5 7.5: dial-back 10.0.0.1",
+            "10: [NoPort silent], announces g3, [relayed], joined",
+            "11.5: push/pull Moved",
+        ],
+    );
+
+    let mut net = restarted(&[member(2), gateway(3)]);
+    net.listed_as = Some(State::Alive);
+    net.allow_gateways();
+    net.peer("g3").is_up = false;
+    net.join();
+    net.expect(
+        6,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "4.5: [direct], joined",
+        ],
+    );
+}
+
+#[test]
+fn an_incoming_push_pull_ends_the_first_test() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.peer("g3").blocked.push(ip("10.0.0.1"));
+    net.join();
+    net.skip(1);
+    net.receive_push_pull(2);
+    net.expect(5, &["0: answers push/pull, [direct untested], joined, [direct]"]);
+}
+
+#[test]
+fn a_seed_tests_its_addresses_with_the_first_node_that_joins_it() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
+    net.block("10.0.0.1");
+    net.expect(20, &["0: [direct untested]"]);
+    net.receive_push_pull(2);
+    net.expect(
+        1,
+        &[
+            "0: answers push/pull, echo 10.0.0.1, echo 10.1.0.1",
+            "0.4 0.8: echo 10.0.0.1",
+        ],
+    );
+    net.receive_push_pull(2);
+    net.expect(
+        3,
+        &[
+            "0: answers push/pull",
+            "0.3: announces 10.1.0.1, [direct], push/pull Moved",
+            "1.8: push/pull Moved",
+        ],
+    );
+    net.receive_push_pull(2);
+    net.expect(1, &["0: answers push/pull"]);
+}
+
+#[test]
+fn a_restarted_seed_ignores_push_pulls_while_peers_list_another_of_its_addresses() {
+    let seed_listed_at = |address| {
+        let mut net = restarted(&[member(2)]);
+        net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
+        net.block("10.0.0.1");
+        net.peer("n2").sends_pings = false;
+        net.listed_as = Some(State::Alive);
+        net.listed_at = Some(socket(address));
+        net.receive_push_pull(2);
+        net
+    };
+    seed_listed_at("10.1.0.1:7946").expect(
+        2,
+        &[
+            "0: ignores push/pull, [direct untested silent], echo 10.0.0.1, echo 10.1.0.1",
+            "0.4 0.8: echo 10.0.0.1",
+            "1.3: announces 10.1.0.1, [direct]",
+        ],
+    );
+    seed_listed_at("10.0.0.1:7946").expect(
+        0,
+        &["0: answers push/pull, [direct untested], echo 10.0.0.1, echo 10.1.0.1"],
+    );
+    seed_listed_at("10.9.0.1:7946").expect(
+        0,
+        &["0: answers push/pull, [direct untested], echo 10.0.0.1, echo 10.1.0.1"],
+    );
+}
+
+#[test]
+fn a_gateway_with_several_addresses_does_not_trust_the_echo_of_its_own_guest() {
+    let mut net = Network::new(&[guest("laptop", 1, 7950), member(2)]);
+    let limits = GatewayLimits {
+        ports: 7950..=7950,
+        rate: 1,
+    };
+    net.node.swim.gateway_mut().open(limits);
+    net.node.swim.address_mut().note_gateway_role();
+    net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
+    net.peer("n2").blocked.push(ip("10.0.0.1"));
+    net.peer("n2").blocked.push(ip("10.1.0.1"));
+    net.join();
+    net.expect(
+        2,
+        &[
+            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
+            "0: echo 10.1.0.1",
+            "0.4 0.8: echo 10.0.0.1, echo 10.1.0.1",
+            "1.3: announces 10.1.0.1, [direct], joined",
+        ],
+    );
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+}
+
+#[test]
+fn a_lone_node_follows_its_hosts_addresses_without_tests() {
+    let mut net = Network::new(&[]);
+    net.set_addresses("eth0=10.0.0.1");
+    net.skip(1);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.expect(20, &["0: network changed"]);
+    net.set_addresses("eth1=10.1.0.1");
+    net.expect(12, &["0: network changed", "10: announces 10.1.0.1"]);
+    net.set_addresses("eth1=10.1.0.2");
+    net.expect(2, &["0: network changed, announces 10.1.0.2"]);
+}
+
+#[test]
+fn a_configured_guest_is_mute_until_it_has_a_port() {
+    let mut net = Network::new(&[gateway(2)]);
+    net.peer("g2").is_up = false;
+    net.use_gateway(2);
+    net.allow_gateways();
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.add_peers_as_members();
+    net.join();
+    net.receive_push_pull(2);
+    net.expect(
+        11,
+        &[
+            "0: ignores push/pull, [NoPort untested silent]",
+            "10: join failed",
+        ],
+    );
+
+    let node = &mut net.node;
+    let ping = Ping {
+        node: "me",
+        ..Ping::default()
+    };
+    node.receive(addr(2), &Message::Ping(ping));
+    assert_eq!(
+        node.receive_stream(addr(2), &encoded(|out| ping.encode(out))),
+        None
+    );
+    node.lab.shared.timers.stop(Timer::Refresh);
+    for timer in [Timer::Gossip, Timer::Eager] {
+        node.lab.shared.timers.set(node.now, timer);
+    }
+    node.wait_ms(0);
+    assert_eq!(node.lab.sent, []);
+    let next_round = node.now + Duration::from_millis(200);
+    assert_eq!(node.lab.shared.timers.get(Timer::Gossip), Some(next_round));
+}
+
+#[test]
+fn a_node_that_is_configured_as_a_guest_during_a_test_stays_a_guest() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.join();
+    let preview = net.node.take_dial("preview");
+    net.node
+        .answer(&preview, Some(&member_list(&[member(2), gateway(3)])));
+    net.use_gateway(3);
+    net.expect(
+        2,
+        &["0: [NoPort untested silent], announces g3, [relayed], joined"],
+    );
+    net.use_gateway(3);
+    net.expect(30, &[]);
+    assert_eq!(net.node.swim.address().guest_tag().unwrap().0, addr(1));
+}
+
+#[test]
+fn a_node_that_has_left_tests_its_address_only_for_a_join() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.node.with(|swim, cx| swim.leave(cx, Token(1)));
+    net.join();
+    net.expect(
+        2,
+        &[
+            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
+            "0: [direct], joined",
+        ],
+    );
+    net.block("10.0.0.1");
+    net.expect(20, &[]);
+}
