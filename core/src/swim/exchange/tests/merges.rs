@@ -66,7 +66,8 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
             node.lab.remembered.push(format!("n{host}"));
         }
     }
-    // The peer lists twelve new members. The results are: are they gossiped, and does an extra push/pull follow?
+    // The peer lists twelve new members. The results are: are they gossiped, and does an extra push/pull
+    // follow?
     let table: [(&str, Setup, bool, bool); 9] = [
         ("new node", |_, _| {}, false, true),
         (

@@ -1,13 +1,15 @@
-//! What a running node does when its address fails, and when a better one works again. In the timelines, brackets
-//! show a change of the node's status.
+//! What a running node does when its address fails, and when a better one works again. In the timelines,
+//! brackets show a change of the node's status.
 
 use std::time::Duration;
 
 use super::network::{Network, Service};
 use crate::swim::members::{Record, State};
 use crate::swim::test_node::*;
+use crate::swim::timers::Timer;
 use crate::wire::INSIDE;
 use crate::wire::ext::{GuestMessage, Visit};
+use crate::wire::message::Message;
 
 const ONE_ADDRESS: &str = "eth0=10.0.0.1*";
 const TWO_ADDRESSES: &str = "eth0=10.0.0.1* eth1=10.1.0.1";
@@ -806,4 +808,268 @@ fn a_guest_without_a_local_address_stays_relayed() {
     net.peer("n2").is_up = false;
     net.peer("g3").is_up = false;
     net.expect(10, &["4 7.33: read list"]);
+}
+
+#[test]
+fn the_ack_of_a_probe_confirms_the_address_unless_the_node_has_sent_it_itself() {
+    for (from, is_confirmed) in [(2, true), (1, false)] {
+        let mut node = TestNode::new(&[member(2)]);
+        node.with(|swim, cx| swim.address_mut().begin_watch(cx));
+        node.lab.shared.timers.set(node.now, Timer::Probe);
+        node.wait_ms(1);
+        node.receive_ack(addr(from), 1);
+        let status = node.swim.address().status(addr(1), node.swim.members());
+        assert_eq!(status.confirmed, is_confirmed.then_some(node.now));
+    }
+}
+
+#[test]
+fn a_ping_in_the_nodes_own_name_does_not_confirm_the_address() {
+    let mut node = TestNode::new(&[member(2)]);
+    node.with(|swim, cx| swim.address_mut().begin_watch(cx));
+    node.receive(addr(1), &Message::Ping(me().facts.ping("me", 1)));
+    assert_eq!(
+        node.swim.address().status(addr(1), node.swim.members()).confirmed,
+        None
+    );
+}
+
+#[test]
+fn one_suspicion_is_enough_for_a_move_soon_after_the_addresses_have_changed() {
+    for listed_as in [State::Suspect, State::Alive] {
+        let mut net = running(ONE_ADDRESS, &[member(2)]);
+        net.set_addresses(TWO_ADDRESSES);
+        net.block("10.0.0.1");
+        net.listed_as = Some(listed_as);
+        net.skip(10);
+        let has_moved = net.node.swim.own_record().unwrap().facts.socket() != addr(1);
+        assert_eq!(has_moved, listed_as == State::Suspect);
+    }
+}
+
+#[test]
+fn a_change_of_the_addresses_or_a_packet_ends_the_backoff_between_lists() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.peer("n2").is_up = false;
+    net.skip(15);
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(11, &["0: network changed, read list", "3.33 6.67 10: read list"]);
+    net.peer("n2").is_up = true;
+    net.skip(1);
+    net.peer("n2").is_up = false;
+    net.expect(8, &["4 7.33: read list"]);
+}
+
+#[test]
+fn a_change_of_the_addresses_clears_the_hold_downs() {
+    let mut net = on_fallback();
+    net.unblock();
+    net.skip(10);
+    net.block("10.0.0.1");
+    net.skip(16);
+    net.set_addresses("eth1=10.1.0.1 eth0=10.0.0.1* eth2=8.8.8.8");
+    net.expect(
+        2,
+        &[
+            "0: network changed, read list, echo 10.0.0.1, echo 10.1.0.1",
+            "0.4 0.8: echo 10.0.0.1",
+            "1.3: announces 10.1.0.1, [direct fallback], push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_dial_back_that_a_suspend_has_interrupted_does_not_count() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.block("10.0.0.1");
+    net.skip(15);
+    net.suspend(Duration::from_secs(3));
+    net.expect(3, &[]);
+}
+
+#[test]
+fn a_gateway_with_several_addresses_takes_no_ping_of_a_guest_as_proof() {
+    let gateway_that_only_its_guest_reaches = |addresses| {
+        let mut net = running(addresses, &[member(2), guest("laptop", 1, 7950)]);
+        net.node.swim.address_mut().note_gateway_role();
+        net.peer("n2").blocked.push(ip("10.0.0.1"));
+        net.listed_as = Some(State::Suspect);
+        net
+    };
+    gateway_that_only_its_guest_reaches(ONE_ADDRESS).expect(16, &[]);
+    gateway_that_only_its_guest_reaches(TWO_ADDRESSES).expect(
+        16,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, echo 10.0.0.1, echo 10.1.0.1",
+            "14.4 14.8: echo 10.0.0.1",
+            "15.3: announces 10.1.0.1, [direct fallback], push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn only_its_own_failures_in_member_lists_make_a_node_distrust_acks() {
+    let behind_firewall = |listed_as| {
+        let dead = Record {
+            incarnation: 50,
+            ..in_state(State::Dead, member(8))
+        };
+        let mut net = running(ONE_ADDRESS, &[member(2), dead]);
+        net.peer("n8").is_up = false;
+        net.firewall("10.0.0.1");
+        net.listed_as = Some(listed_as);
+        for _ in 0..2 {
+            net.peer("n8").record.incarnation += 1;
+            net.join();
+            net.skip(0);
+        }
+        net.listed_as = Some(State::Alive);
+        net
+    };
+    behind_firewall(State::Alive).expect(15, &[]);
+    behind_firewall(State::Dead).expect(
+        15,
+        &[
+            "4: read list, push/pull NotListed",
+            "7.33 10.67: read list",
+            "14: read list, echo 10.0.0.1, [Blocked]",
+        ],
+    );
+}
+
+#[test]
+fn a_flapping_node_that_only_a_gateway_still_reaches_keeps_its_address() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.peer("n2").firewalled.push(ip("10.0.0.1"));
+    for _ in 0..2 {
+        net.node.receive_dead("me", "n2");
+    }
+    net.skip(8);
+    net.peer("n2").is_up = false;
+    net.node.set_state("n2", State::Dead);
+    net.listed_as = Some(State::Suspect);
+    net.expect(50, &["2.67 6 9.33 12.67: read list"]);
+}
+
+#[test]
+fn a_gateways_port_is_preferred_to_a_new_address_that_only_gets_echoes() {
+    let mut net = running_with_gateway(TWO_ADDRESSES);
+    net.firewall("10.1.0.1");
+    net.set_addresses("eth1=10.1.0.1*");
+    net.expect(
+        11,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list, dial-back 10.1.0.1, echo 10.1.0.1",
+            "7.33: read list",
+            "10: announces g3, [relayed], push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_that_members_list_as_alive_without_reaching_it_reads_lists_less_often_after_30_seconds() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("n2").blocked.push(ip("10.0.0.3"));
+    net.expect(
+        60,
+        &[
+            "4 7.33 10.67 14 17.33 20.67 24 27.33 30.67: read list",
+            "34 44 54: read list",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_believes_its_gateways_list_only_when_no_witness_answers() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("n2").is_up = false;
+    net.node.set_state("n2", State::Dead);
+    net.block("10.0.0.3");
+    net.expect(
+        50,
+        &[
+            "4 7.33 10.67: read list",
+            "14: read list, push/pull NotListed",
+            "24: read list, [GatewayIsolated]",
+            "34 44: read list",
+        ],
+    );
+}
+
+#[test]
+fn an_incoming_push_pull_does_not_revive_a_guest_or_retest_a_working_address() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("g3").is_up = false;
+    net.skip(15);
+    net.receive_push_pull(2);
+    net.expect(0, &["0: answers push/pull"]);
+
+    let mut net = running("eth0=10.0.0.1 eth1=10.1.0.1*", &[member(2)]);
+    net.receive_push_pull(2);
+    net.expect(2, &["0: answers push/pull"]);
+}
+
+/// A member that has moved to 10.1.0.1 without a test while its peers were down. They are back now.
+fn moved_while_alone() -> Network {
+    let mut net = running_with_gateway(TWO_ADDRESSES);
+    for name in ["n2", "g3"] {
+        net.node.set_state(name, State::Dead);
+        net.peer(name).is_up = false;
+    }
+    net.set_addresses("eth1=10.1.0.1*");
+    net.skip(13);
+    for name in ["n2", "g3"] {
+        net.node.set_state(name, State::Alive);
+        net.peer(name).is_up = true;
+    }
+    net
+}
+
+#[test]
+fn an_untested_fallback_that_members_reach_is_kept_although_a_gateway_does_not() {
+    let mut net = moved_while_alone();
+    net.peer("g3").blocked.push(ip("10.1.0.1"));
+    net.expect(2, &[]);
+    net.join();
+    net.expect(13, &["0: joined, dial-back 10.1.0.1", "2.5: [direct fallback]"]);
+}
+
+#[test]
+fn an_untested_fallback_that_nobody_reaches_is_replaced_by_a_gateways_port() {
+    let mut net = moved_while_alone();
+    net.block("10.1.0.1");
+    net.expect(
+        15,
+        &[
+            "1: read list, push/pull NotListed, dial-back 10.1.0.1",
+            "3.5: dial-back 10.1.0.1",
+            "5: read list",
+            "6: dial-back 10.1.0.1",
+            "8.33: read list",
+            "8.5: dial-back 10.1.0.1",
+            "11: [direct fallback], announces g3, [relayed], push/pull Moved",
+            "12.5: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_node_checks_the_address_at_which_a_peer_lists_it_as_failed() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.join();
+    let join = net.node.take_dial("join");
+    let old_entry = in_state(State::Dead, member_at("me", addr(9), &[]));
+    net.node
+        .answer(&join, Some(&member_list(&[member(2), old_entry])));
+    assert!(net.node.lab.sent.contains(&addr(9)));
+}
+
+#[test]
+fn a_guest_does_not_give_up_its_port_for_echoes_while_no_gateway_is_listed_as_alive() {
+    let mut net = guest_behind_nat();
+    net.node.set_state("g3", State::Suspect);
+    net.expect(40, &[]);
 }

@@ -45,7 +45,8 @@ impl Client {
         }
     }
 
-    /// Sends one refresh, and remembers the cookie of a challenge. Other datagrams of the gateway stay queued.
+    /// Sends one refresh, and remembers the cookie of a challenge. Other datagrams of the gateway stay
+    /// queued.
     fn refresh(&mut self, node: &mut TestNode) -> Answer {
         let refresh = Visit {
             id: self.id,

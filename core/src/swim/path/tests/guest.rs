@@ -468,3 +468,43 @@ fn a_guest_fetches_a_relayed_stream_once_and_replies_through_the_gateway() {
     );
     assert_eq!(node.swim.send_back(&mut node.lab.shared, StreamId(7), &ack), None);
 }
+
+#[test]
+fn a_change_of_the_network_refreshes_both_gateways_and_restarts_the_failover_count() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    with_via(&mut net, |via, cx| via.hurry(cx));
+    net.expect(0, &["0: refresh g2, refresh g3"]);
+    net.peer("g2").is_up = false;
+    net.node.wait_ms(1250);
+    net.skip(0);
+    net.node.wait_ms(250);
+    net.skip(0);
+    with_via(&mut net, |via, cx| via.hurry(cx));
+    net.expect(
+        1,
+        &[
+            "0: [relayed], refresh g2, ping g2, refresh g3",
+            "0: ping g3, [relayed with spare g3]",
+            "0.25 0.5: refresh g2, ping g2, refresh g3",
+            "0.75: announces g3, [relayed]",
+        ],
+    );
+}
+
+#[test]
+fn a_spare_that_answers_again_needs_three_refreshes_for_a_failover() {
+    let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
+    net.for_all_peers(|peer| peer.is_up = false);
+    net.skip(2);
+    net.peer("g3").is_up = true;
+    net.expect(
+        2,
+        &[
+            "0.25: refresh g2, ping g2, refresh g3, ping g3",
+            "0.25: [relayed with spare g3]",
+            "0.5 0.75: refresh g2, ping g2, refresh g3",
+            "1: announces g3, [relayed]",
+            "2: refresh g2",
+        ],
+    );
+}

@@ -34,7 +34,8 @@ fn route(node: &mut TestNode, host: u8) -> Option<SocketAddr> {
     node.with(|swim, cx| swim.route(cx, addr(host)))
 }
 
-/// Takes the pings that the node has sent, and acks those to the `answering` addresses. Returns all destinations.
+/// Takes the pings that the node has sent, and acks those to the `answering` addresses. Returns all
+/// destinations.
 fn answer_pings(node: &mut TestNode, answering: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut pinged = Vec::new();
     while let Some(test) = node.lab.shared.path_tests.pop_front() {
@@ -313,4 +314,44 @@ fn a_node_accepts_its_own_ack_only_for_the_pings_to_itself() {
         node.receive_ack(addr(1), seq_no);
     }
     assert_eq!(working(&node), [("me".into(), inside(1))]);
+}
+
+#[test]
+fn the_members_of_a_join_get_their_routes_at_once() {
+    let mut node = node_in_site(&[]);
+    node.join(1, &[addr(9)]);
+    let join = node.take_dial("join");
+    node.answer(&join, Some(&member_list(&[neighbour(2)])));
+    assert_eq!(node.swim.nearby().len(), 1);
+}
+
+#[test]
+fn a_round_of_pings_is_evaluated_once_and_not_before_its_timeout() {
+    let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
+    node.with(|swim, cx| swim.nearby_mut().note_silence(cx, addr(2)));
+    answer_pings(&mut node, &[inside(2)]);
+    node.with(|swim, cx| swim.nearby_mut().end_round(cx, addr(2)));
+    assert_eq!(route(&mut node, 2), Some(addr(2)));
+    node.wait_ms(100);
+    node.with(|swim, cx| swim.nearby_mut().end_round(cx, addr(2)));
+    assert!(
+        !node.swim.nearby().is_silent(addr(2)),
+        "one lost ping proves nothing"
+    );
+}
+
+#[test]
+fn a_working_address_that_misses_a_ping_is_pinged_in_each_interval_again() {
+    let mut node = node_in_site(&Vec::from_iter((10..110).map(neighbour)));
+    tick(&mut node);
+    answer_pings(
+        &mut node,
+        &Vec::from_iter((10..110).flat_map(|host| [addr(host), inside(host)])),
+    );
+    for host in 10..110 {
+        node.with(|swim, cx| swim.nearby_mut().note_silence(cx, addr(host)));
+    }
+    answer_pings(&mut node, &[]);
+    tick(&mut node);
+    assert_eq!(answer_pings(&mut node, &[]).len(), 200);
 }

@@ -1,5 +1,5 @@
-//! Scripted members and gateways around one node. They answer without delay, and a timeline records what the node
-//! sends and reports.
+//! Scripted members and gateways around one node. They answer without delay, and a timeline records what the
+//! node sends and reports.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -183,8 +183,8 @@ impl Network {
         self.run(seconds);
     }
 
-    /// Runs for some seconds, and compares the timeline. A line such as "4 7.33: read list" has the times in seconds
-    /// since this call, and the events at each of them.
+    /// Runs for some seconds, and compares the timeline. A line such as "4 7.33: read list" has the times in
+    /// seconds since this call, and the events at each of them.
     #[track_caller]
     pub fn expect(&mut self, seconds: u64, expected: &[&str]) {
         let timeline = self.run(seconds);

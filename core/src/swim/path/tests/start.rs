@@ -579,3 +579,37 @@ fn a_node_that_has_left_tests_its_address_only_for_a_join() {
     net.block("10.0.0.1");
     net.expect(20, &[]);
 }
+
+#[test]
+fn a_node_that_knows_members_gossips_and_learns_during_its_first_test() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.node.swim.doubt_address(true);
+    net.node
+        .receive(addr(2), &Message::Alive(member(2).facts.alive(1)));
+    net.peer("g3").is_up = false;
+    net.join();
+    net.expect(1, &["0: [direct untested], preview, dial-back 10.0.0.1"]);
+    net.node
+        .receive(addr(2), &Message::Alive(member(7).facts.alive(1)));
+    assert_eq!(net.node.swim.members().len(), 3);
+}
+
+#[test]
+fn a_join_that_starts_during_the_first_test_outlasts_the_timeout_for_a_port() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.firewall("10.0.0.1");
+    net.peer("g3").service = Service::Refuses;
+    net.join();
+    net.skip(1);
+    net.node.join(2, &[addr(2)]);
+    net.expect(12, &["1.5: [NoPort silent]", "11.5: [direct], joined"]);
+}
+
+#[test]
+fn an_incoming_stream_ends_a_silence() {
+    let mut node = TestNode::new(&[member(2)]);
+    node.wait_ms(5000);
+    node.receive_stream(addr(2), &member_list(&[]));
+    assert_eq!(node.swim.detector.liveness.isolation.last_heard(), node.now);
+}

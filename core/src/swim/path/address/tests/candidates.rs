@@ -11,8 +11,8 @@ fn at(seconds: u64) -> Time {
     Time::ZERO + Duration::from_secs(seconds)
 }
 
-/// Runs steps on the candidates of an encrypted node that is configured with `own`. A step is a list of addresses,
-/// "seed IP", "peer IP", "choose IP", "proof" or "unencrypted". The steps are 100 s apart.
+/// Runs steps on the candidates of an encrypted node that is configured with `own`. A step is a list of
+/// addresses, "seed IP", "peer IP", "choose IP", "proof" or "unencrypted". The steps are 100 s apart.
 fn after(own: &str, steps: &str) -> Candidates {
     let own = member_at("me", (ip(own), 7946).into(), &[]);
     let mut candidates = Candidates::default();

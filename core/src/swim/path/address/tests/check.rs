@@ -19,7 +19,8 @@ fn survey_of(node: &mut TestNode, list: &[Record]) -> Survey {
     })
 }
 
-/// Begins a check of 10.0.0.1, 10.1.0.1 and so on, with the gateways from 10.0.0.10 upwards and two witnesses.
+/// Begins a check of 10.0.0.1, 10.1.0.1 and so on, with the gateways from 10.0.0.10 upwards and two
+/// witnesses.
 fn begin(node: &mut TestNode, gateways: u8, quorum: Standard, addresses: u8) -> Check {
     let survey = Survey {
         witnesses: vec![addr(2), addr(3)],
@@ -37,8 +38,8 @@ fn dial_back(id: u64, reached: bool) -> DialBack<'static> {
     }
 }
 
-/// Applies events about the first address: a gateway says `y`es or `n`o, is `s`ilent or gives a `w`rong id, or another
-/// witness `e`choes.
+/// Applies events about the first address: a gateway says `y`es or `n`o, is `s`ilent or gives a `w`rong id,
+/// or another witness `e`choes.
 fn apply(node: &TestNode, check: &mut Check, events: &str) {
     let id = check.ids().next().unwrap();
     for (host, event) in (10..).zip(events.chars()) {
@@ -64,7 +65,8 @@ fn apply(node: &TestNode, check: &mut Check, events: &str) {
 fn the_quorum_decides_when_a_check_is_over_and_what_it_shows() {
     use Evidence::{Echoed, Reached};
     use Standard::{All, Answering, One, OneAndEcho};
-    // The quorum, the number of gateways and the events; then the final evidence, and whether echoes are requested.
+    // The quorum, the number of gateways and the events; then the final evidence, and whether echoes are
+    // requested.
     for row @ (quorum, gateways, events, result, wants_echo) in [
         (One, 2, "y", Some(Reached), false),
         (One, 2, "n", None, false),
