@@ -1073,3 +1073,44 @@ fn a_guest_does_not_give_up_its_port_for_echoes_while_no_gateway_is_listed_as_al
     net.node.set_state("g3", State::Suspect);
     net.expect(40, &[]);
 }
+
+#[test]
+fn a_node_with_a_fixed_address_records_no_confirmation() {
+    let mut node = TestNode::new(&[member(2)]);
+    node.lab.shared.timers.set(node.now, Timer::Probe);
+    node.wait_ms(1);
+    node.receive_ack(addr(2), 1);
+    assert_eq!(
+        node.swim.address().status(addr(1), node.swim.members()).confirmed,
+        None
+    );
+}
+
+#[test]
+fn a_caller_does_not_move_a_node_that_is_blocked_or_has_a_member_to_test_with() {
+    let refresh = GuestMessage::Visit(Visit {
+        node: "laptop",
+        ..Visit::default()
+    });
+    let mut has_member = running(ONE_ADDRESS, &[member(2)]);
+    has_member.set_addresses("");
+    has_member.skip(11);
+    let mut blocked = running(ONE_ADDRESS, &[member(2)]);
+    blocked.block("10.0.0.1");
+    blocked.skip(16);
+    blocked.peer("n2").is_up = false;
+    blocked.skip(15);
+    for mut net in [has_member, blocked] {
+        net.node.receive_guest_message(addr(9), &refresh);
+        assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+    }
+}
+
+#[test]
+fn a_guest_does_not_fail_over_to_a_spare_that_members_do_not_list_as_alive() {
+    let mut net = configured_guest(&[member(2), gateway(3), gateway(4)]);
+    net.peer("g4").record.state = State::Suspect;
+    net.block("10.0.0.3");
+    net.skip(11);
+    assert_eq!(net.node.swim.via().unwrap().gateway(), Some(addr(3)));
+}

@@ -1,5 +1,6 @@
 //! The node as a guest: its first port, refreshes, failover, tunnels and relayed streams.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::network::{Network, Service};
@@ -507,4 +508,38 @@ fn a_spare_that_answers_again_needs_three_refreshes_for_a_failover() {
             "2: refresh g2",
         ],
     );
+}
+
+/// The gateways at which the node has or requests a port, the active one first.
+fn gateways(net: &Network) -> Vec<SocketAddr> {
+    let carriers = net.node.swim.via().unwrap().carriers();
+    carriers.map(|(gateway, _)| gateway).collect()
+}
+
+#[test]
+fn the_configured_gateway_is_retried_as_a_spare_while_it_is_only_suspected() {
+    let mut net = new_guest(&[2, 3].map(gateway));
+    offer(&mut net, &[2]);
+    net.skip(0);
+    net.use_gateway(3);
+    net.peer("g3").service = Service::Refuses;
+    net.skip(1);
+    assert_eq!(gateways(&net), [addr(2)]);
+    net.node.add_member(&gateway(3));
+    net.peer("g3").service = Service::Allocates;
+    net.node.set_state("g3", State::Suspect);
+    net.skip(16);
+    assert_eq!(gateways(&net), [addr(2), addr(3)]);
+}
+
+#[test]
+fn a_spare_that_was_unusable_is_avoided_even_if_it_is_the_configured_gateway() {
+    let mut net = new_guest(&[2, 3, 4].map(gateway));
+    offer(&mut net, &[2]);
+    net.skip(0);
+    net.peer("g3").service = Service::Refuses;
+    net.use_gateway(3);
+    net.add_peers_as_members();
+    net.skip(17);
+    assert_eq!(gateways(&net), [addr(2), addr(4)]);
 }

@@ -181,3 +181,13 @@ fn rebinding_to_another_address_of_the_interface_does_not_count_as_losing_a_priv
     candidates.update(at(300), local_addresses("e=8.8.8.8*"), true);
     assert_eq!(show(candidates.to_test()), "8.8.8.8");
 }
+
+#[test]
+fn an_address_that_works_becomes_the_first_choice_without_a_route_only_if_there_is_no_seed() {
+    let steps = "a=10.0.0.1 b=10.2.0.1, proof, choose 10.2.0.1";
+    assert_eq!(after("10.0.0.1", steps).fallback_from(), Some(ip("10.0.0.1")));
+    assert_eq!(
+        after("10.0.0.1", &format!("seed 10.9.0.1, {steps}")).fallback_from(),
+        None
+    );
+}
