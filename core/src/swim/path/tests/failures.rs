@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use super::network::{Network, Service};
 use crate::swim::members::{Record, State};
+use crate::swim::questions::Purpose;
 use crate::swim::test_node::*;
 use crate::swim::timers::Timer;
-use crate::wire::INSIDE;
 use crate::wire::ext::{GuestMessage, Visit};
 use crate::wire::message::Message;
+use crate::wire::{GATEWAY, INSIDE};
 
 const ONE_ADDRESS: &str = "eth0=10.0.0.1*";
 const TWO_ADDRESSES: &str = "eth0=10.0.0.1* eth1=10.1.0.1";
@@ -458,6 +459,7 @@ fn the_route_to_a_caller_selects_the_address_of_a_node_whose_members_are_down() 
     );
     net.node.receive_guest_message(socket("10.1.0.1:50000"), &refresh);
     net.expect(0, &[]);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
     net.node.receive_guest_message(addr(9), &refresh);
     net.expect(
         2,
@@ -1113,4 +1115,436 @@ fn a_guest_does_not_fail_over_to_a_spare_that_members_do_not_list_as_alive() {
     net.block("10.0.0.3");
     net.skip(11);
     assert_eq!(net.node.swim.via().unwrap().gateway(), Some(addr(3)));
+}
+
+#[test]
+fn a_node_returns_to_its_first_choice_while_no_packet_reaches_its_fallback() {
+    let mut net = on_fallback();
+    net.peer("n2").blocked.push(ip("10.1.0.1"));
+    net.skip(10);
+    net.peer("n2").blocked = vec![ip("10.1.0.1")];
+    net.expect_within(20, "announces 10.0.0.1");
+}
+
+#[test]
+fn a_node_without_live_members_prefers_the_result_of_a_running_test_to_the_route() {
+    let mut net = running("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1", &[member(2)]);
+    net.node.set_state("n2", State::Dead);
+    net.block("10.1.0.1");
+    net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1");
+    net.skip(9);
+    // The test starts again, and is still running when the address has been missing for 10 s.
+    net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1 eth3=10.3.0.1");
+    net.expect_no(1, "announces");
+    net.expect_within(1, "announces 10.2.0.1");
+}
+
+#[test]
+fn a_suspend_counts_towards_the_ten_seconds_for_which_an_address_must_be_missing() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.set_addresses("eth1=10.1.0.1*");
+    net.suspend(Duration::from_secs(60));
+    net.expect_within(5, "announces 10.1.0.1");
+}
+
+#[test]
+fn a_new_lease_is_announced_without_an_echo_before_the_node_withdraws() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.node.set_state("n2", State::Suspect);
+    net.peer("n2").blocked.push(ip("10.0.0.7"));
+    net.set_addresses("eth0=10.0.0.7*");
+    net.expect_within(2, "announces 10.0.0.7");
+}
+
+#[test]
+fn an_unreachable_node_tests_its_addresses_with_a_former_member_but_not_with_a_stranger() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.node.add_member(&in_state(State::Left, member(9)));
+    net.peer("n2").own_list = Some(vec![member(8)]);
+    net.set_addresses("eth1=10.1.0.1*");
+    net.expect_no(11, "echo");
+    net.peer("n2").own_list = Some(vec![member(9)]);
+    net.expect_within(15, "announces 10.1.0.1");
+}
+
+#[test]
+fn two_lists_at_the_same_time_count_as_one_accusation() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.block("10.0.0.1");
+    net.peer("n2").own_list = Some(vec![member(2)]);
+    net.expect(
+        11,
+        &["4: read list, push/pull NotListed", "7.33 10.67: read list"],
+    );
+    assert_eq!(net.node.swim.accused(), 3);
+}
+
+#[test]
+fn a_suspicion_that_a_join_has_refuted_needs_no_further_push_pull() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.peer("n2").blocked.push(ip("10.0.0.1"));
+    net.skip(5);
+    net.listed_as = Some(State::Suspect);
+    net.join();
+    net.expect(0, &["0: joined"]);
+}
+
+#[test]
+fn a_node_beside_a_public_route_keeps_an_unproven_address_at_which_it_is_listed_as_alive() {
+    let mut net = Network::new(&[member(2)]);
+    net.block("10.0.0.1");
+    net.set_addresses("vpn0=10.0.0.1 eth0=8.8.8.8*");
+    net.join();
+    net.skip(2);
+    net.expect(15, &["2 5.33 8.67 12: read list"]);
+}
+
+#[test]
+fn a_node_becomes_a_guest_at_the_first_suspicion_after_its_addresses_have_changed() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.set_addresses(TWO_ADDRESSES);
+    net.block("10.0.0.1");
+    net.block("10.1.0.1");
+    net.expect_no(9, "announces");
+    net.expect_within(2, "announces g3");
+}
+
+#[test]
+fn a_failed_address_is_given_up_unless_all_gateways_that_answer_reach_it() {
+    let peers = [gateway(4), gateway(3)];
+    let restarted = Record {
+        incarnation: 2,
+        ..me()
+    };
+    for list_without_node in [None, Some(peers.to_vec())] {
+        let mut net = Network::around(&restarted, &peers);
+        net.allow_gateways();
+        net.set_addresses(ONE_ADDRESS);
+        net.join();
+        net.skip(20);
+        // Only "g3" reaches the node, and the two exchange no pings.
+        net.node.set_state("g3", State::Dead);
+        net.peer("g3").sends_pings = false;
+        net.peer("g4").blocked.push(ip("10.0.0.1"));
+        net.peer("g4").own_list = list_without_node;
+        net.listed_as = Some(State::Suspect);
+        net.expect_within(20, "announces g");
+    }
+}
+
+/// A member that "n2" has just declared failed twice, because only acks pass its firewall. "g3" reaches it.
+fn flapping(addresses: &str) -> Network {
+    let mut net = running_with_gateway(addresses);
+    net.peer("n2").firewalled.push(ip("10.0.0.1"));
+    for _ in 0..2 {
+        net.node.receive_dead("me", "n2");
+    }
+    net
+}
+
+fn stop_n2(net: &mut Network) {
+    net.peer("n2").is_up = false;
+    net.node.set_state("n2", State::Dead);
+}
+
+#[test]
+fn a_flapping_node_without_a_port_retries_its_address_only_after_the_hold_down() {
+    let mut net = flapping(ONE_ADDRESS);
+    net.peer("g3").service = Service::Refuses;
+    net.expect_within(20, "[NoPort]");
+    net.receive_push_pull(2);
+    net.expect_no(33, "[direct]");
+    net.expect_within(12, "[direct]");
+}
+
+#[test]
+fn an_unreachable_flapping_node_keeps_testing_when_only_a_gateway_is_left() {
+    let mut net = flapping(ONE_ADDRESS);
+    net.peer("g3").service = Service::Refuses;
+    net.expect_within(20, "[NoPort]");
+    stop_n2(&mut net);
+    net.skip(5);
+    net.expect_within(20, "dial-back 10.0.0.1");
+}
+
+#[test]
+fn a_flapping_node_stays_a_guest_for_the_hold_down_whatever_its_other_addresses_do() {
+    let mut net = flapping(TWO_ADDRESSES);
+    net.for_all_peers(|peer| peer.blocked.push(ip("10.1.0.1")));
+    net.expect_within(17, "announces g3");
+    net.expect_no(36, "announces");
+    net.expect_within(90, "announces 10.0.0.1");
+}
+
+#[test]
+fn a_flapping_node_tests_a_new_lease_with_a_gateway_at_once() {
+    let mut net = flapping(ONE_ADDRESS);
+    stop_n2(&mut net);
+    net.node.set_state("g3", State::Suspect);
+    net.set_addresses("eth0=10.0.0.7*");
+    net.expect_within(1, "announces 10.0.0.7");
+}
+
+#[test]
+fn a_flapping_node_keeps_its_address_while_a_gateway_lists_it_as_alive() {
+    let mut net = flapping(ONE_ADDRESS);
+    stop_n2(&mut net);
+    net.peer("g3").blocked.push(ip("10.0.0.1"));
+    net.expect_no(60, "dial-back");
+    assert_eq!(net.announced(), addr(1));
+}
+
+#[test]
+fn a_silent_gateway_is_no_accusation_against_its_guest() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("g3").is_up = false;
+    net.expect(12, &["4 7.33 10.67: read list"]);
+    assert_eq!(net.node.swim.accused(), 0);
+}
+
+#[test]
+fn a_guest_withdraws_after_ten_seconds_of_lists_without_its_gateway_even_during_a_test() {
+    let mut net = guest_behind_nat();
+    net.peer("n2").blocked.push(ip("10.0.0.1"));
+    net.peer("g3").is_up = false;
+    net.expect_no(13, "[GatewayDown]");
+    net.expect_within(1, "[GatewayDown]");
+}
+
+#[test]
+fn a_guest_waits_for_another_gateway_before_it_takes_an_address_that_only_gets_echoes() {
+    let mut net = Network::new(&[member(2), gateway(3), gateway(4)]);
+    net.peer("g4").service = Service::Refuses;
+    net.allow_gateways();
+    net.set_addresses(ONE_ADDRESS);
+    net.firewall("10.0.0.1");
+    net.join();
+    net.expect_within(5, "announces g3");
+    net.peer("g3").is_up = false;
+    net.peer("g4").sends_pings = false;
+    net.expect_no(13, "announces");
+    net.expect_within(10, "announces 10.0.0.1");
+}
+
+#[test]
+fn a_guest_does_not_retry_a_silent_gateway_because_another_one_runs_on_its_host() {
+    let same_host = member_at("same host", socket("10.0.0.3:7947"), &[(GATEWAY, "1")]);
+    let mut net = configured_guest(&[member(2), gateway(3), same_host]);
+    net.peer("g3").is_up = false;
+    net.expect_within(20, "[GatewayDown]");
+    net.expect_no(60, "[relayed");
+}
+
+#[test]
+fn a_guest_does_not_fail_over_on_the_lists_of_its_own_gateway() {
+    let mut net = configured_guest(&[member(2), gateway(3), gateway(4)]);
+    stop_n2(&mut net);
+    net.node.set_state("g4", State::Dead);
+    net.block("10.0.0.3");
+    net.expect_no(40, "announces");
+}
+
+#[test]
+fn one_suspicion_after_a_change_of_the_local_addresses_does_not_count_against_a_port() {
+    let mut net = guest_behind_nat();
+    net.firewall("10.1.0.1");
+    net.set_addresses(TWO_ADDRESSES);
+    net.block("10.0.0.3");
+    net.expect_no(13, "echo");
+}
+
+/// A node that has just become the guest of "g3". Its own address has never worked, and is not the source of the route.
+fn guest_with_address_off_the_route() -> Network {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.allow_gateways();
+    net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
+    for address in ["10.0.0.1", "10.1.0.1", "10.0.0.3"] {
+        net.block(address);
+    }
+    net.join();
+    net.expect_within(3, "announces g3");
+    net
+}
+
+#[test]
+fn one_suspicion_does_not_count_against_a_port_because_the_local_address_is_off_the_route() {
+    let mut net = guest_with_address_off_the_route();
+    net.listed_as = Some(State::Suspect);
+    net.expect_no(12, "echo");
+}
+
+#[test]
+fn pings_prove_a_port_although_the_local_address_is_off_the_route() {
+    let mut net = guest_with_address_off_the_route();
+    for _ in 0..8 {
+        net.receive_ping(2);
+        net.expect(1, &[]);
+    }
+}
+
+#[test]
+fn a_new_public_lease_does_not_make_a_guest_doubt_its_port() {
+    let own = member_at("me", socket("8.8.8.8:7946"), &[]);
+    let mut net = Network::around(&own, &[member(2), gateway(3)]);
+    let set_encrypted = |net: &mut Network, addresses| {
+        let list = local_addresses(addresses);
+        net.node.with(|swim, cx| swim.handle_addresses(cx, list, true));
+    };
+    net.use_gateway(3);
+    set_encrypted(&mut net, "eth0=8.8.8.8*");
+    net.join();
+    net.skip(20);
+    set_encrypted(&mut net, "eth0=8.8.4.4*");
+    net.expect(20, &[]);
+}
+
+#[test]
+fn an_unreachable_guest_searches_at_the_full_rate_after_its_addresses_have_changed() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    net.peer("n2").blocked.push(ip("10.0.0.3"));
+    net.peer("n2").own_list = Some(vec![member(2)]);
+    net.skip(45);
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(8, &["0: network changed, read list", "3.33 6.67: read list"]);
+}
+
+#[test]
+fn a_guest_that_still_hears_its_gateway_does_not_ask_five_members_at_a_time() {
+    let mut peers = vec![gateway(3)];
+    peers.extend((10..30).map(member));
+    let mut net = configured_guest(&peers);
+    net.for_all_peers(|peer| peer.is_up = false);
+    net.peer("g3").is_up = true;
+    net.skip(15);
+    net.lists_requested = 0;
+    net.skip(10);
+    assert!((1..=2).contains(&net.lists_requested), "{}", net.lists_requested);
+}
+
+#[test]
+fn a_configured_guest_keeps_the_route_to_its_seed_whoever_calls() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+    net.peer("g3").is_up = false;
+    net.expect_within(15, "[GatewayDown]");
+    net.peer("n2").is_up = false;
+    net.set_addresses("");
+    net.skip(15);
+    net.receive_push_pull(9);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+}
+
+#[test]
+fn an_ack_from_a_guests_own_port_does_not_confirm_the_port() {
+    let mut net = configured_guest(&[member(2), gateway(3)]);
+    let own = net.announced();
+    let node = &mut net.node;
+    let confirmed = |node: &TestNode| node.swim.address().status(own, node.swim.members()).confirmed;
+    let before = confirmed(node);
+    node.now += Duration::from_secs(2);
+    node.with(|swim, cx| swim.path.address.step(cx, &mut swim.detector));
+    let (_, plain) = node.take_datagrams().remove(0);
+    let Ok(Message::Ping(ping)) = Message::decode(&plain) else {
+        panic!("expected a ping");
+    };
+    node.receive_ack(own, ping.seq_no);
+    assert_eq!(confirmed(node), before);
+    node.receive_ack(addr(2), ping.seq_no);
+    assert_eq!(confirmed(node), Some(node.now));
+}
+
+#[test]
+fn an_untested_node_that_is_listed_as_alive_needs_no_push_pull_to_refute() {
+    let mut net = moved_while_alone();
+    net.for_all_peers(|peer| peer.blocked.push(ip("10.1.0.1")));
+    net.expect(1, &["1: read list, dial-back 10.1.0.1"]);
+}
+
+#[test]
+fn a_node_that_has_returned_from_a_gateway_does_not_return_again_within_the_hold_down() {
+    let mut net = guest_behind_nat();
+    net.unblock();
+    net.peer("n2").firewalled.push(ip("10.0.0.1"));
+    net.expect_within(18, "announces 10.0.0.1");
+    for _ in 0..2 {
+        net.node.receive_dead("me", "n2");
+    }
+    net.expect_within(16, "announces g3");
+    net.expect_no(30, "announces");
+}
+
+#[test]
+fn a_test_that_a_change_of_the_addresses_cancels_leaves_no_ping_open() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.block("10.0.0.1");
+    net.skip(14);
+    let open_echoes = |net: &Network| {
+        let questions = &net.node.lab.shared.questions;
+        (0..200)
+            .filter(|&seq_no| matches!(questions.get(seq_no), Some(Purpose::Echo)))
+            .count()
+    };
+    assert_eq!(open_echoes(&net), 2);
+    net.set_addresses(ONE_ADDRESS);
+    assert_eq!(open_echoes(&net), 0);
+}
+
+#[test]
+fn a_ping_cancels_the_test_that_would_move_the_node() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.block("10.0.0.1");
+    net.skip(14);
+    net.receive_ping(2);
+    net.expect(3, &[]);
+}
+
+#[test]
+fn a_ping_drops_the_request_for_a_port_at_once() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.peer("g3").service = Service::Refuses;
+    net.block("10.0.0.1");
+    net.skip(17);
+    net.peer("g3").service = Service::Allocates;
+    net.receive_ping(2);
+    net.expect(3, &[]);
+    assert_eq!(net.announced(), addr(1));
+}
+
+#[test]
+fn an_incoming_push_pull_cancels_the_test_and_the_port_request_of_an_unreachable_node() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.peer("g3").service = Service::Refuses;
+    net.block("10.0.0.1");
+    net.expect_within(21, "[NoPort]");
+    net.peer("g3").service = Service::Allocates;
+    net.receive_push_pull(2);
+    net.expect(3, &["0: answers push/pull, [direct], push/pull Reachable"]);
+}
+
+#[test]
+fn a_node_that_waits_for_a_port_asks_a_gateway_that_appears_later() {
+    let mut net = Network::new(&[member(2), gateway(3), in_state(State::Dead, gateway(4))]);
+    net.peer("g3").service = Service::Refuses;
+    net.allow_gateways();
+    net.set_addresses(ONE_ADDRESS);
+    net.join();
+    net.skip(20);
+    net.block("10.0.0.1");
+    net.expect_within(21, "[NoPort]");
+    net.peer("g4").record.state = State::Alive;
+    net.expect_within(15, "announces g4");
+}
+
+#[test]
+fn a_guest_retests_its_own_address_again_after_its_gateway_was_isolated() {
+    let mut net = guest_behind_nat();
+    net.peer("n2").blocked = vec![ip("10.0.0.1"), ip("10.0.0.3")];
+    net.peer("g3").blocked.push(ip("10.0.0.1"));
+    net.listed_as = Some(State::Suspect);
+    net.expect_within(20, "[GatewayIsolated]");
+    net.peer("n2").blocked = vec![ip("10.0.0.1")];
+    net.listed_as = Some(State::Alive);
+    net.expect_within(1, "[relayed]");
+    net.unblock();
+    net.expect_within(40, "announces 10.0.0.1");
 }

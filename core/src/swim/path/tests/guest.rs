@@ -543,3 +543,44 @@ fn a_spare_that_was_unusable_is_avoided_even_if_it_is_the_configured_gateway() {
     net.skip(17);
     assert_eq!(gateways(&net), [addr(2), addr(4)]);
 }
+
+#[test]
+fn a_gateway_that_allocates_ports_at_another_address_is_not_its_own_spare() {
+    let mut net = new_guest(&[gateway(2), member(9)]);
+    net.peer("g2").relay_ip = ip("10.0.0.9");
+    net.use_gateway(2);
+    net.add_peers_as_members();
+    net.expect_within(1, "[relayed]");
+    assert_eq!(gateways(&net), [addr(2)]);
+    offer(&mut net, &[2]);
+    assert_eq!(gateways(&net), [addr(2)]);
+}
+
+#[test]
+fn a_second_address_of_the_active_gateway_is_dropped_as_a_spare() {
+    let mut net = new_guest(&[gateway(2), gateway(3)]);
+    net.peer("g3").relay_ip = ip("10.0.0.2");
+    net.use_gateway(2);
+    net.add_peers_as_members();
+    net.expect_within(11, "refresh g3");
+    assert_eq!(gateways(&net), [addr(2)]);
+}
+
+#[test]
+fn a_guest_without_a_port_keeps_asking_two_silent_gateways() {
+    let mut net = new_guest(&[gateway(2), gateway(3)]);
+    net.for_all_peers(|peer| peer.is_up = false);
+    offer(&mut net, &[2, 3]);
+    net.skip(1);
+    assert_eq!(gateways(&net), [addr(2), addr(3)]);
+}
+
+#[test]
+fn a_guest_with_a_port_does_not_hurry_to_replace_a_spare_that_refuses() {
+    let mut net = new_guest(&[2, 3, 4].map(gateway));
+    net.peer("g3").service = Service::Refuses;
+    net.add_peers_as_members();
+    offer(&mut net, &[2, 3, 4]);
+    net.expect_no(14, "refresh g4");
+    net.expect_within(12, "[relayed with spare g4]");
+}

@@ -34,6 +34,8 @@ pub struct Peer {
     pub own_list: Option<Vec<Record>>,
     /// How it answers refreshes, if it is a gateway.
     pub service: Service,
+    /// The IP address of the ports that it allocates.
+    pub relay_ip: IpAddr,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -59,6 +61,8 @@ pub struct Network {
     pub traces_gateways: bool,
     /// The peer of the node's last push/pull.
     pub last_push_pull: Option<SocketAddr>,
+    /// The number of member lists that the node has requested to check its address.
+    pub lists_requested: usize,
     host_addresses: Option<Vec<LocalAddress>>,
     /// The id of the last tunnel that the node has requested to each gateway.
     tunnels: BTreeMap<SocketAddr, u32>,
@@ -84,6 +88,7 @@ impl Network {
             sends_pings: true,
             own_list: None,
             service: Service::Allocates,
+            relay_ip: record.facts.addr.ip(),
         };
         Network {
             node: TestNode::start_as(own, &[]),
@@ -93,6 +98,7 @@ impl Network {
             blocks_udp: false,
             traces_gateways: false,
             last_push_pull: None,
+            lists_requested: 0,
             host_addresses: None,
             tunnels: BTreeMap::new(),
             delayed: Vec::new(),
@@ -191,6 +197,26 @@ impl Network {
         assert_eq!(timeline, expected);
     }
 
+    /// Runs for some seconds, and asserts that no event contains this text.
+    #[track_caller]
+    pub fn expect_no(&mut self, seconds: u64, event: &str) {
+        let timeline = self.run(seconds);
+        assert!(!timeline.iter().any(|line| line.contains(event)), "{timeline:#?}");
+    }
+
+    /// Runs for some seconds, and asserts that an event contains this text.
+    #[track_caller]
+    pub fn expect_within(&mut self, seconds: u64, event: &str) {
+        let timeline = self.run(seconds);
+        assert!(timeline.iter().any(|line| line.contains(event)), "{timeline:#?}");
+    }
+
+    /// Delivers one ping of the member at 10.0.0.`from`, whatever is blocked.
+    pub fn receive_ping(&mut self, from: u8) {
+        self.node
+            .receive(addr(from), &Message::Ping(member(from).facts.ping("me", 1)));
+    }
+
     fn run(&mut self, seconds: u64) -> Vec<String> {
         let start = self.node.now;
         let end = start + Duration::from_secs(seconds);
@@ -249,7 +275,7 @@ impl Network {
             .with(|swim, cx| swim.path.address.step(cx, &mut swim.detector));
     }
 
-    fn announced(&self) -> SocketAddr {
+    pub fn announced(&self) -> SocketAddr {
         self.node.lab.shared.config.facts.socket()
     }
 
@@ -417,7 +443,11 @@ impl Network {
                     self.record(&format!("push/pull {reason:?}"));
                 }
             }
-            "preview" | "read list" => self.record(dial.kind),
+            "preview" => self.record(dial.kind),
+            "read list" => {
+                self.lists_requested += 1;
+                self.record(dial.kind);
+            }
             "join" => self.listed_as = self.listed_as.or(Some(State::Alive)),
             _ => {
                 self.node.fail(&dial, Cause::Refused);
@@ -506,7 +536,7 @@ impl Network {
         if service == Service::Off {
             return;
         }
-        let gateway_ip = RawAddr::from(to.ip());
+        let gateway_ip = RawAddr::from(self.live_peer(to).unwrap().relay_ip);
         let welcome = Welcome {
             addr: gateway_ip.as_bytes(),
             ends: service == Service::ShutsDown,

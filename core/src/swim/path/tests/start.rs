@@ -613,3 +613,179 @@ fn an_incoming_stream_ends_a_silence() {
     node.receive_stream(addr(2), &member_list(&[]));
     assert_eq!(node.swim.detector.liveness.isolation.last_heard(), node.now);
 }
+
+#[test]
+fn a_node_that_has_met_no_member_in_this_run_dials_none() {
+    let mut net = Network::new(&[member(2)]);
+    net.peer("n2").is_up = false;
+    net.add_peers_as_members();
+    net.set_addresses("eth0=10.0.0.1*");
+    net.expect(20, &["0: [direct untested]"]);
+
+    let mut net = Network::new(&[guest("laptop", 7, 100)]);
+    net.add_peers_as_members();
+    net.set_addresses("eth0=10.0.0.1*");
+    net.set_addresses("eth0=10.0.0.9*");
+    net.expect_no(20, "push/pull");
+    assert_eq!(net.announced(), addr(9));
+}
+
+#[test]
+fn a_node_follows_the_preferred_address_until_its_first_test() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.set_addresses("eth1=10.1.0.1* eth0=10.0.0.1");
+    net.expect_within(0, "announces 10.1.0.1");
+}
+
+#[test]
+fn the_first_test_covers_all_addresses_if_the_announced_one_has_vanished() {
+    let mut net = Network::new(&[member(2)]);
+    net.add_peers_as_members();
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1");
+    net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1");
+    net.block("10.1.0.1");
+    net.join();
+    net.expect_within(2, "announces 10.2.0.1");
+}
+
+/// A host whose preferred address is not the source of the route. No packet arrives at the blocked addresses.
+fn with_container_bridge(peers: &[Record], blocked: &[&str]) -> Network {
+    let mut net = Network::new(peers);
+    net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
+    for address in blocked {
+        net.block(address);
+    }
+    net
+}
+
+#[test]
+fn one_suspicion_does_not_move_a_host_that_a_packet_has_reached() {
+    let mut net = with_container_bridge(&[member(2)], &["10.0.0.1", "10.1.0.1"]);
+    net.join();
+    net.skip(2);
+    net.receive_ping(2);
+    net.listed_as = Some(State::Suspect);
+    net.expect_no(13, "announces");
+    net.expect_within(4, "announces 10.1.0.1");
+}
+
+#[test]
+fn a_ping_during_the_first_test_does_not_outweigh_a_gateways_refusal() {
+    let mut net = with_container_bridge(&[member(2), gateway(3)], &["10.0.0.1", "10.1.0.1"]);
+    net.allow_gateways();
+    net.join();
+    net.skip(1);
+    net.receive_ping(2);
+    net.expect_within(2, "announces g3");
+}
+
+#[test]
+fn a_ping_does_not_keep_a_seed_at_its_container_bridge_if_another_address_gets_an_echo() {
+    let mut net = with_container_bridge(&[member(2)], &["10.0.0.1"]);
+    net.receive_push_pull(2);
+    net.skip(1);
+    net.receive_ping(2);
+    net.expect_within(1, "announces 10.1.0.1");
+}
+
+#[test]
+fn a_ping_does_not_keep_a_gateway_at_its_container_bridge_if_no_echo_arrives() {
+    let mut net = with_container_bridge(&[member(2)], &["10.0.0.1", "10.1.0.1"]);
+    net.node.swim.address_mut().note_gateway_role();
+    net.receive_push_pull(2);
+    net.skip(1);
+    net.receive_ping(2);
+    net.expect_within(1, "announces 10.1.0.1");
+}
+
+#[test]
+fn a_node_that_is_no_gateway_accepts_the_echo_of_another_agent_on_its_host() {
+    let neighbour = member_at("neighbour", socket("10.1.0.1:7947"), &[]);
+    let mut net = with_container_bridge(&[neighbour], &["10.0.0.1"]);
+    net.join();
+    net.skip(2);
+    assert_eq!(net.announced(), socket("10.1.0.1:7946"));
+}
+
+#[test]
+fn a_ping_replaces_the_first_test_only_on_a_host_with_one_address() {
+    for (addresses, needs_test) in [("eth0=10.0.0.1*", false), ("eth0=10.0.0.1* eth1=10.1.0.1", true)] {
+        let mut net = Network::new(&[member(2)]);
+        net.set_addresses("eth0=10.0.0.1*");
+        net.set_addresses(addresses);
+        net.receive_ping(2);
+        assert_eq!(net.node.swim.address().needs_full_list(), needs_test);
+    }
+}
+
+#[test]
+fn a_running_seed_answers_a_peer_that_lists_another_of_its_addresses() {
+    let mut net = Network::new(&[member(2)]);
+    net.set_addresses("eth0=10.0.0.1*");
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.listed_as = Some(State::Alive);
+    net.listed_at = Some(socket("10.1.0.1:7946"));
+    net.receive_push_pull(2);
+    net.expect_within(0, "answers push/pull");
+}
+
+#[test]
+fn a_seed_that_has_joined_itself_follows_the_route_to_the_first_node_that_joins_it() {
+    let own_socket = member_at("me", socket("10.1.0.1:7946"), &[]);
+    let mut net = Network::new(&[own_socket, member(2)]);
+    net.peer("me").own_list = Some(vec![me()]);
+    net.peer("me").sends_pings = false;
+    net.peer("n2").sends_pings = false;
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.join();
+    net.skip(1);
+    net.receive_push_pull(2);
+    net.skip(2);
+    net.node.join(2, &[addr(9)]);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+}
+
+#[test]
+fn a_push_pull_before_the_first_gateway_appears_does_not_replace_the_connectivity_check() {
+    let mut net = Network::new(&[member(2), gateway(3)]);
+    net.firewall("10.0.0.1");
+    net.receive_push_pull(2);
+    net.skip(1);
+    net.allow_gateways();
+    net.join();
+    net.expect_within(3, "announces g3");
+}
+
+#[test]
+fn the_first_list_of_addresses_does_not_end_the_silence_before_a_connectivity_check() {
+    let mut net = Network::new(&[member(2)]);
+    net.node.swim.doubt_address(true);
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+    net.expect(2, &["0: [direct untested silent]"]);
+}
+
+#[test]
+fn a_configured_guest_without_an_address_waits_for_a_port() {
+    let mut net = without_address(&[gateway(2)]);
+    net.peer("g2").is_up = false;
+    net.use_gateway(2);
+    net.set_addresses("");
+    net.expect(2, &["0: [NoPort untested silent]"]);
+}
+
+#[test]
+fn a_guests_first_tag_has_the_local_address_that_it_got_while_it_waited_for_a_port() {
+    let mut net = Network::new(&[gateway(2)]);
+    net.peer("g2").is_up = false;
+    net.use_gateway(2);
+    net.set_addresses("eth0=10.0.0.1*");
+    net.skip(2);
+    net.peer("g2").is_up = true;
+    net.set_addresses("wlan0=192.168.0.5*");
+    net.expect_within(0, "announces g2");
+    assert_eq!(
+        net.node.swim.address().guest_tag().unwrap().0,
+        socket("192.168.0.5:7946")
+    );
+}
