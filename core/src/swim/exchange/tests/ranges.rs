@@ -330,3 +330,43 @@ fn a_list_of_more_than_4_mib_is_sent_in_parts() {
         &node.receive_stream(addr(2), &peers_request.plain).unwrap()
     ));
 }
+
+#[test]
+fn ranges_that_agree_are_never_deferred_and_do_not_count_towards_the_limit() {
+    let padding = "x".repeat(490);
+    let large = |number| member_at(&format!("large{number}"), addr(9), &[("padding", &padding)]);
+    let records = Vec::from_iter((0..12_000).map(large));
+    let insert = |node: &mut TestNode, record| {
+        node.swim
+            .detector
+            .liveness
+            .view
+            .members
+            .insert(record, usize::MAX);
+    };
+    let (mut node, mut peer) = two_nodes();
+    for record in &records {
+        insert(&mut node, record.clone());
+    }
+    let request = start_push_pull(&mut node, &mut peer);
+    let layout = layout_of(&request.plain);
+    // Of every 8 ranges, so many differ.
+    for (differing, exceeds_limit) in [(1, false), (7, true)] {
+        let (_, mut peer) = two_nodes();
+        for mut record in records.iter().cloned() {
+            if layout.range(Subject::member(&record.facts.name)) % 8 < differing {
+                record.incarnation += 1;
+            }
+            insert(&mut peer, record);
+        }
+        let reply = peer.receive_stream(addr(1), &request.plain).unwrap();
+        let verdicts = with_push_pull(&reply, |list| Ranges::of(list.user_state).verdicts.to_vec());
+        assert_eq!(verdicts.contains(&DEFERRED), exceeds_limit);
+        // The entries of the two nodes themselves may differ, too.
+        let own_ranges = ["me", "n2"].map(|name| layout.range(Subject::member(name)));
+        let agrees = |range: &usize| range % 8 >= differing && !own_ranges.contains(range);
+        for range in (layout.event_ranges()..layout.len()).filter(agrees) {
+            assert_eq!(verdicts[range], SAME, "range {range}");
+        }
+    }
+}

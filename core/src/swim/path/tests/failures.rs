@@ -1548,3 +1548,27 @@ fn a_guest_retests_its_own_address_again_after_its_gateway_was_isolated() {
     net.unblock();
     net.expect_within(40, "announces 10.0.0.1");
 }
+
+#[test]
+fn the_tested_replacement_of_an_untested_fallback_needs_no_further_test() {
+    let mut net = moved_while_alone();
+    net.set_addresses("eth2=10.2.0.1*");
+    net.expect_within(6, "[Vanished untested]");
+    net.expect(
+        6,
+        &[
+            "1: announces 10.2.0.1, [direct fallback], push/pull Moved",
+            "2.5: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_guest_gives_its_gateway_a_last_chance_after_a_partition() {
+    let mut net = guest_behind_nat();
+    net.for_all_peers(|peer| peer.is_up = false);
+    net.skip(13);
+    net.peer("n2").is_up = true;
+    net.expect_no(1, "announces");
+    net.expect_within(1, "announces 10.0.0.1");
+}

@@ -355,3 +355,15 @@ fn a_working_address_that_misses_a_ping_is_pinged_in_each_interval_again() {
     tick(&mut node);
     assert_eq!(answer_pings(&mut node, &[]).len(), 200);
 }
+
+#[test]
+fn a_new_search_for_nearby_members_keeps_the_routes_that_work() {
+    let mut node = node_after_first_round(&[2], &[inside(2)]);
+    assert_eq!(route(&mut node, 2), Some(inside(2)));
+    node.with(|swim, cx| {
+        swim.path
+            .nearby
+            .find(cx, &mut swim.detector.liveness.view.members)
+    });
+    assert_eq!(route(&mut node, 2), Some(inside(2)));
+}
