@@ -50,12 +50,14 @@ pub fn other_writers(path: &Path) -> io::Result<Vec<String>> {
 /// Gives a new file the access list of the file that it replaces.
 pub(crate) fn copy_list(from: &Path, to: &Path) -> io::Result<()> {
     let old = describe(from)?;
-    let what = match old.as_sddl()?.to_string_lossy().contains("D:P") {
-        true => SecurityInformation::Dacl | SecurityInformation::ProtectedDacl,
-        false => SecurityInformation::Dacl,
+    let what = if old.as_sddl()?.to_string_lossy().contains("D:P") {
+        SecurityInformation::Dacl | SecurityInformation::ProtectedDacl
+    } else {
+        SecurityInformation::Dacl
     };
     list_of(&old).map_or(Ok(()), |list| {
-        let (to, kind) = (to.as_os_str(), SeObjectType::SE_FILE_OBJECT);
+        let to = to.as_os_str();
+        let kind = SeObjectType::SE_FILE_OBJECT;
         wrappers::SetNamedSecurityInfo(to, kind, what, None, None, Some(list), None)
     })
 }

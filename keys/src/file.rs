@@ -105,10 +105,10 @@ fn listed_keys(text: &str, path: &Path) -> Result<Vec<Key>, KeyringFileError> {
 fn without_comments(text: &str) -> Zeroizing<String> {
     let mut rest = Zeroizing::new(String::with_capacity(text.len()));
     for line in text.split_inclusive('\n') {
-        match line.trim_start().starts_with('#') {
-            true if line.ends_with('\n') => rest.push('\n'),
-            true => {}
-            false => rest.push_str(line),
+        if !line.trim_start().starts_with('#') {
+            rest.push_str(line);
+        } else if line.ends_with('\n') {
+            rest.push('\n');
         }
     }
     rest
@@ -137,10 +137,11 @@ pub fn tidy(path: &Path) -> Result<bool, KeyringFileError> {
         load(path),
         Err(KeyringFileError::Json { .. } | KeyringFileError::NoKeys { .. })
     );
-    let whole = files
-        .iter()
-        .filter(|_| is_spoilt)
-        .find_map(|file| load(file).ok());
+    let whole = if is_spoilt {
+        files.iter().find_map(|file| load(file).ok())
+    } else {
+        None
+    };
     if let Some(ring) = &whole {
         save(path, ring)?;
     }
@@ -246,7 +247,8 @@ impl KeyringFileError {
     }
 
     fn key(path: &Path, index: usize, source: KeyError) -> Self {
-        let (path, number) = (path.into(), index.saturating_add(1));
+        let path = path.into();
+        let number = index.saturating_add(1);
         match source {
             KeyError::IllegalBase64 { .. } | KeyError::UnknownPrefix => {
                 Self::KeyText { path, number, source }
@@ -312,9 +314,10 @@ pub fn to_json(ring: &Keyring) -> Zeroizing<String> {
 /// A comment line with the fingerprints of these keys; empty without keys.
 fn comment<'k>(start: &str, keys: impl Iterator<Item = &'k Key>) -> String {
     let fingerprints: String = keys.map(|key| format!(" {}", key.fingerprint())).collect();
-    match fingerprints.is_empty() {
-        true => String::new(),
-        false => format!("{start}{fingerprints}\n"),
+    if fingerprints.is_empty() {
+        String::new()
+    } else {
+        format!("{start}{fingerprints}\n")
     }
 }
 

@@ -211,9 +211,9 @@ impl HostKey {
             text.push('\n');
         };
         add(SECRET, &*secret);
-        previous
-            .into_iter()
-            .for_each(|pair| add(PREVIOUS, &**pair.secret));
+        for pair in previous {
+            add(PREVIOUS, &**pair.secret);
+        }
         let pair =
             HostKey::parse(text.as_bytes()).ok_or_else(|| HostFileError::NoPair { path: path.into() })?;
         replace_bytes(path, Access::Owner, text.as_bytes())?;

@@ -47,7 +47,8 @@ impl Key {
         let text = text
             .strip_prefix(CHACHA_PREFIX)
             .map_or(text, |rest| rest.trim_start_matches(':'));
-        let (length, digits) = (text.chars().count(), text.trim_start_matches("0x"));
+        let length = text.chars().count();
+        let digits = text.trim_start_matches("0x");
         let is_key = |bytes: &[u8]| str::from_utf8(bytes).is_ok_and(|text| Key::parse(text.trim()).is_ok());
         match decode_base64(text, 0) {
             _ if text.contains('#') && !text.starts_with('#') => {

@@ -82,7 +82,8 @@ impl KnownHosts {
     }
 
     fn parse(text: &str) -> KnownHosts {
-        let (mut known, mut hosts) = (KnownHosts::default(), Vec::new());
+        let mut known = KnownHosts::default();
+        let mut hosts = Vec::new();
         let lines = (1..).zip(text.lines());
         for (number, line) in lines.filter(|(_, line)| !line.trim().is_empty() && *line != HEADER) {
             match host(line) {
@@ -203,7 +204,8 @@ fn can_be_listed(name: &str) -> bool {
 fn host(line: &str) -> Option<(&str, KnownHost)> {
     let (day, rest) = line.trim().split_once(char::is_whitespace)?;
     let (id, name) = rest.trim_start().split_once(char::is_whitespace)?;
-    let (id, name) = (id.parse().ok()?, name.trim_start());
+    let id = id.parse().ok()?;
+    let name = name.trim_start();
     let is_day = day.len() == 10 && day.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
     let day = day.to_owned();
     (is_day && can_be_listed(name)).then_some((name, KnownHost { id, day }))

@@ -109,12 +109,13 @@ impl Staged {
             access,
             apart,
         } = self;
-        let file = match apart {
-            true => file,
-            false => match rename(file, &target) {
+        let file = if apart {
+            file
+        } else {
+            match rename(file, &target) {
                 Err((error, Some(file))) if error.allows_in_place() && target.is_file() => file,
                 result => return result.map_err(|(error, _)| error),
-            },
+            }
         };
         // `file` is removed at the end of this function, so the new content exists beside the old file until
         // the write has succeeded.
@@ -204,9 +205,9 @@ fn stage_in(
         give(new.as_file(), &model);
     }
     write(new.as_file_mut())
-        .and_then(|()| match rights.filter(|_| access == Access::Kept) {
-            Some(rights) => fs::set_permissions(new.path(), rights),
-            None => Ok(()),
+        .and_then(|()| match rights {
+            Some(rights) if access == Access::Kept => fs::set_permissions(new.path(), rights),
+            _ => Ok(()),
         })
         .and_then(|()| new.as_file().sync_all())
         .map_err(ReplaceError::new("write", &target))?;

@@ -165,12 +165,14 @@ impl StorageKey {
     fn unlock(configured: &Key, header: &[u8], slots: &[u8]) -> Option<StorageKey> {
         let mut key = StorageKey::derive(configured);
         if let Some((is_exposed, slots)) = slots.split_first() {
-            (key.is_exposed, key.slots) = (*is_exposed != 0, slots.as_chunks().0.to_vec());
+            key.is_exposed = *is_exposed != 0;
+            key.slots = slots.as_chunks().0.to_vec();
         }
         if key.header != header {
             let slot = key.slots.iter().find(|slot| is_for(slot, key.configured))?;
             let derived = open(&slot_key(configured), header, &slot[NAME_LEN..])?;
-            (key.header, key.derived) = (header.to_vec(), Keyring::new(Key::from_wire(&derived).ok()?));
+            key.derived = Keyring::new(Key::from_wire(&derived).ok()?);
+            key.header = header.to_vec();
         }
         Some(key)
     }
@@ -201,7 +203,8 @@ impl StoredKeyring {
     /// If a key is configured, and a copy that may hold the newest keyring cannot be read.
     pub fn load(&self, configured: Option<&Key>) -> Result<Found, StoredError> {
         let is_needed = configured.is_some();
-        let (content, slots) = (self.first(KEYRING, is_needed)?, self.first(SLOTS, is_needed)?);
+        let content = self.first(KEYRING, is_needed)?;
+        let slots = self.first(SLOTS, is_needed)?;
         let Some(((header, block), content)) = content.as_deref().and_then(split).zip(content.as_ref())
         else {
             return Ok(if self.exists() {
@@ -226,9 +229,10 @@ impl StoredKeyring {
         if ring.primary() == configured {
             key = StorageKey::derive(configured);
         }
-        let content = match key.header == header {
-            true => key.content(content.clone(), &ring)?,
-            false => key.encrypt(&ring)?,
+        let content = if key.header == header {
+            key.content(content.clone(), &ring)?
+        } else {
+            key.encrypt(&ring)?
         };
         Ok(Found::Keys {
             ring,
@@ -259,7 +263,9 @@ impl StoredKeyring {
     /// The content of the first undamaged copy of a file.
     fn first(&self, name: &str, is_needed: bool) -> Result<Option<Vec<u8>>, StoredError> {
         let copies = self.copies(name);
-        copies.iter().for_each(|copy| sweep(copy));
+        for copy in &copies {
+            sweep(copy);
+        }
         for path in copies.into_iter().filter(|copy| copy.exists()) {
             match read(&path) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied && is_needed => {
@@ -269,9 +275,10 @@ impl StoredKeyring {
                     return Err(StoredError::InUse(path));
                 }
                 Ok(content) if split(&content).is_some() => {
-                    return match content[MAGIC.len()] != VERSION && is_needed {
-                        true => Err(StoredError::Newer(path)),
-                        false => Ok(Some(content)),
+                    return if content[MAGIC.len()] != VERSION && is_needed {
+                        Err(StoredError::Newer(path))
+                    } else {
+                        Ok(Some(content))
                     };
                 }
                 _ => {}
@@ -348,7 +355,10 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 fn split(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (checked, checksum) = content.split_last_chunk::<CHECKSUM_LEN>()?;
     let is_intact = checked.starts_with(MAGIC) && Sha256::digest(checked)[..] == checksum[..];
-    checked.split_at_checked(HEADER_LEN).filter(|_| is_intact)
+    if !is_intact {
+        return None;
+    }
+    checked.split_at_checked(HEADER_LEN)
 }
 
 /// The names begin with a dot, because released versions refuse a new snapshot directory with unknown files.

@@ -81,7 +81,9 @@ impl Text {
 
     fn push_utf_8(&mut self, content: &[u8]) {
         for chunk in content.utf8_chunks() {
-            chunk.valid().chars().for_each(|letter| self.push(letter));
+            for letter in chunk.valid().chars() {
+                self.push(letter);
+            }
             if !chunk.invalid().is_empty() {
                 self.push_damaged();
             }
