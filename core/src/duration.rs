@@ -80,7 +80,8 @@ fn parse_term(term: &str) -> Result<(u64, &str), DurationError<'_>> {
 /// Returns `0.FRACTION` of `scale`. The steps in floating point are those of Go, so that both round the same
 /// way. Digits that do not fit into an integer are too small to matter.
 fn fraction_nanos(fraction: &str, scale: u64) -> u64 {
-    let (mut number, mut divisor) = (0u64, 1f64);
+    let mut number = 0u64;
+    let mut divisor = 1f64;
     for digit in fraction.bytes().map(|byte| u64::from(byte.saturating_sub(b'0'))) {
         let longer = number.checked_mul(10).and_then(|ten| ten.checked_add(digit));
         let Some(longer) = longer.filter(|longer| *longer <= 1 << 63) else {

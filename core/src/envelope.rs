@@ -212,7 +212,11 @@ impl Envelope {
 
     /// The keyring, unless plaintext is accepted.
     pub(crate) fn enforced_keyring(&self) -> Option<&Keyring> {
-        self.keyring().filter(|_| self.step == EncryptionStep::Done)
+        if self.step == EncryptionStep::Done {
+            self.keyring()
+        } else {
+            None
+        }
     }
 
     /// The cluster's label.
@@ -288,10 +292,11 @@ impl Envelope {
         out.clear();
         wire::put_label(&self.label, out);
         let start = out.len();
-        let keyring = self
-            .keyring
-            .as_ref()
-            .filter(|_| self.step != EncryptionStep::Decrypts);
+        let keyring = if self.step == EncryptionStep::Decrypts {
+            None
+        } else {
+            self.keyring.as_ref()
+        };
         let headroom = keyring.map_or(0, |_| HEADROOM);
         out.resize(start + headroom, 0);
         wire::write_datagram(plain, self.compress, crc, out);
@@ -318,11 +323,11 @@ impl Envelope {
     /// authenticates the label.
     pub fn close_reply(&self, nonce: impl FnOnce() -> Drawn, plain: Vec<u8>) -> Result<Vec<u8>, String> {
         let plain = wire::finish_stream(plain, self.compress);
-        match self.keyring().filter(|_| self.step != EncryptionStep::Decrypts) {
-            Some(keyring) => keyring
+        match self.keyring() {
+            Some(keyring) if self.step != EncryptionStep::Decrypts => keyring
                 .seal_stream(&stamped(self.window.as_ref(), nonce)?, &self.label, &plain)
                 .map_err(|error| error.to_string()),
-            None => Ok(plain),
+            _ => Ok(plain),
         }
     }
 

@@ -81,7 +81,8 @@ impl<T> Default for IdSet<T> {
 impl<T> IdSet<T> {
     /// Adds an id. Returns true if the id is new in the set.
     pub fn insert(&mut self, id: Id<T>) -> bool {
-        let (at, bit) = (id.0 as usize / 64, 1 << (id.0 % 64));
+        let at = id.0 as usize / 64;
+        let bit = 1 << (id.0 % 64);
         if at >= self.0.len() {
             self.0.resize(at + 1, 0);
         }
@@ -207,7 +208,8 @@ impl<T: Named + Clone> NameTable<T> {
         let hash = self.hasher.hash_one(entry.name());
         let slot = self.free.pop().unwrap_or(self.slots.len() as u32);
         self.slots.replace(slot as usize, Some(entry));
-        let (slots, hasher) = (&self.slots, &self.hasher);
+        let slots = &self.slots;
+        let hasher = &self.hasher;
         Arc::make_mut(&mut self.index).insert_unique(hash, slot, |&slot| {
             hasher.hash_one(named(slots, slot).unwrap_or_default())
         });

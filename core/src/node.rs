@@ -88,7 +88,8 @@ impl Node {
 
     /// Handles an input. Call [`Node::poll_effect`] afterwards, until that returns `None`.
     pub fn handle(&mut self, now: Time, input: Input<'_>) {
-        let (swim, serf) = (&mut self.swim, &mut self.serf);
+        let swim = &mut self.swim;
+        let serf = &mut self.serf;
         match input {
             Input::Tick => {
                 swim.handle_tick(&mut self.shared.at(now, serf));
@@ -104,7 +105,9 @@ impl Node {
                 for message in without_repeated_pings(messages) {
                     swim.handle_message(cx, from, message);
                 }
-                messages.iter().for_each(|message| self.note_path(from, message));
+                for message in messages {
+                    self.note_path(from, message);
+                }
             }
             Input::Stream { from, id, message } => {
                 swim.handle_stream(&mut self.shared.at(now, serf), from, id, message)
@@ -167,7 +170,8 @@ impl Node {
     pub fn next_deadline(&self) -> Option<Time> {
         let waits = self.waits.iter().map(|wait| wait.deadline).min();
         let leave = self.leave.as_ref().and_then(Leave::deadline);
-        let (swim, serf) = (self.shared.next_deadline(), self.serf.next_deadline());
+        let swim = self.shared.next_deadline();
+        let serf = self.serf.next_deadline();
         [swim, serf, waits, leave, self.hold.deadline()]
             .into_iter()
             .flatten()
@@ -216,7 +220,8 @@ impl Node {
         }
         self.swim.spread(&mut self.shared.at(now, &mut self.serf));
         if self.serf.config().records {
-            let (marks, announced) = (self.marks(), self.announced());
+            let marks = self.marks();
+            let announced = self.announced();
             self.hold.observe(now, marks, announced, self.serf.live());
         }
     }

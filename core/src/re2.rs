@@ -195,7 +195,10 @@ fn class(rest: &mut Letters<'_>, out: &mut String) {
     }
     while let Some(letter) = rest.next() {
         match letter {
-            ']' => return out.push(']'),
+            ']' => {
+                out.push(']');
+                return;
+            }
             '[' if rest.peek() == Some(&':') => {
                 out.push('[');
                 copy_up_to(']', rest, out);

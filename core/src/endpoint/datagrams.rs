@@ -54,14 +54,19 @@ impl Endpoint {
 
     /// Gives the messages of a decrypted datagram to the node. `len` is the size in which `from` has sent it.
     pub(super) fn decode(&mut self, from: SocketAddr, len: usize, plain: &[u8]) {
-        let (now, node) = (self.now, &mut self.node);
+        let now = self.now;
+        let node = &mut self.node;
         let mut temporary = Scratch::default();
         let scratch = self.scratch.as_mut().unwrap_or(&mut temporary);
         let datagram = match decode_news(plain, scratch, |message| node.recognise(now, message)) {
             Ok(datagram) => datagram,
-            Err(error) => return self.reject(from, Rejection::Malformed(error)),
+            Err(error) => {
+                self.reject(from, Rejection::Malformed(error));
+                return;
+            }
         };
-        let (messages, refusal) = (&datagram.messages, datagram.first_refusal);
+        let messages = &datagram.messages;
+        let refusal = datagram.first_refusal;
         if !self.pings.note_acks(now, messages) {
             node.handle(now, Input::Datagram { from, len, messages });
         }

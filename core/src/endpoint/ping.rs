@@ -99,7 +99,8 @@ impl Running {
         let Some(place) = self.sent.iter().position(|(sent, ..)| *sent == seq_no) else {
             return;
         };
-        let (had_answer, report) = (self.round_trip().is_some(), &mut self.report);
+        let had_answer = self.round_trip().is_some();
+        let report = &mut self.report;
         match self.sent.swap_remove(place) {
             (_, at, Kind::Small) => {
                 report.udp.get_or_insert(now.since(at));
@@ -144,10 +145,12 @@ impl Pings {
     pub fn poll(&mut self) -> Option<(PingId, Box<PingReport>)> {
         let has_ended = |_: &PingId, ping: &mut Running| ping.has_tcp_result && ping.deadline().is_none();
         let (id, ping) = self.running.extract_if(.., has_ended).next()?;
-        let (udp, mut report) = (ping.round_trip(), ping.report);
+        let udp = ping.round_trip();
+        let mut report = ping.report;
         report.udp = udp;
         if udp.is_some() {
-            (report.through, report.unreached) = (None, None);
+            report.through = None;
+            report.unreached = None;
         }
         Some((id, Box::new(report)))
     }
@@ -287,12 +290,17 @@ impl Endpoint {
     }
 
     fn send_round(&mut self, now: Time, ping: &mut Running) {
-        (ping.round, ping.next_round) = (ping.round + 1, now + INTERVAL);
+        ping.round += 1;
+        ping.next_round = now + INTERVAL;
         self.send_datagrams(now, ping);
-        let Some(target) = ping.member.clone().filter(|_| ping.round > 1) else {
+        if ping.round <= 1 {
+            return;
+        }
+        let Some(target) = ping.member.clone() else {
             return;
         };
-        let (own, seq_no) = (self.node.own_facts(), self.pings.next_seq(true));
+        let own = self.node.own_facts();
+        let seq_no = self.pings.next_seq(true);
         self.send_plain(ping.report.to, padded(&sourceless(seq_no), SMALL));
         ping.sent.push((seq_no, now, Kind::Sourceless(own.socket())));
         if ping.report.through.is_some() {
@@ -379,7 +387,9 @@ fn padded(ping: &Ping<'_>, size: usize) -> Vec<u8> {
     ping.encode(&mut plain);
     // The key takes four bytes, and the header of a long value three.
     let room = size.saturating_sub(plain.len() + 7);
-    if let Some(fields) = plain.get_mut(1).filter(|_| room > 0) {
+    if room > 0
+        && let Some(fields) = plain.get_mut(1)
+    {
         *fields += 1;
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
         let padding: Vec<u8> = (0..room).map(|_| rng.random()).collect();

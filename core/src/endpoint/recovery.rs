@@ -79,11 +79,14 @@ impl Endpoint {
     /// Asks the member at this address for a token, because it seems to have another key.
     pub(super) fn fetch_token(&mut self, from: SocketAddr) {
         let is_free = self.recovery.fetch.is_none() && self.recovery.next_fetch <= self.now;
-        let ring = self.keyring().filter(|ring| !ring.holds_back());
-        let Some(ring) = ring.filter(|_| is_free && self.node.host_keys().is_some()) else {
+        if !is_free || self.node.host_keys().is_none() {
+            return;
+        }
+        let Some(ring) = self.keyring().filter(|ring| !ring.holds_back()) else {
             return;
         };
-        let (ticket, primary) = (ticket(ring.primary()), ring.primary().fingerprint());
+        let ticket = ticket(ring.primary());
+        let primary = ring.primary().fingerprint();
         let name = self.node.local_name().to_owned();
         self.recovery.fetch = Some((ticket.clone(), primary));
         self.queue
@@ -91,9 +94,10 @@ impl Endpoint {
     }
 
     pub(super) fn end_fetch(&mut self, reply: Result<Option<Received>, Failure>) {
-        let gap = match self.node.has_lost_cluster() {
-            true => FETCH_GAP,
-            false => FETCH_GAP_IN_CLUSTER,
+        let gap = if self.node.has_lost_cluster() {
+            FETCH_GAP
+        } else {
+            FETCH_GAP_IN_CLUSTER
         };
         self.recovery.next_fetch = self.now + gap;
         if let (Some((ticket, replaces)), Ok(Some(reply))) = (self.recovery.fetch.take(), reply)
@@ -110,18 +114,21 @@ impl Endpoint {
     /// Returns true if the request of a stream asks for a token.
     pub(super) fn take_token_request(&mut self, stream: StreamId, request: &Received) -> bool {
         let is_short = matches!(request, Received::Sealed { block, .. } if block.len() <= REQUEST_MAX);
-        let tickets = self.recovery.tickets.as_ref().filter(|_| is_short);
+        if !is_short {
+            return false;
+        }
+        let tickets = self.recovery.tickets.as_ref();
         let Some((name, ticket)) = tickets.and_then(|tickets| self.open_with(tickets, request)) else {
             return false;
         };
-        let (requests, now) = (&mut self.recovery.requests, self.now);
+        let requests = &mut self.recovery.requests;
+        let now = self.now;
         requests.retain(|_, (_, at)| now.since(*at) < FETCH_TIMEOUT);
-        let output = match requests.len() < REQUESTS_MAX {
-            true => {
-                requests.insert(stream, (ticket.clone(), now));
-                Output::HostKeys(Event::TokenWanted { stream, name, ticket })
-            }
-            false => Output::Close(stream),
+        let output = if requests.len() < REQUESTS_MAX {
+            requests.insert(stream, (ticket.clone(), now));
+            Output::HostKeys(Event::TokenWanted { stream, name, ticket })
+        } else {
+            Output::Close(stream)
         };
         self.emit(output);
         true

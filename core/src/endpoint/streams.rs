@@ -118,11 +118,13 @@ impl Endpoint {
         reply: Result<Option<Received>, Failure>,
     ) {
         if Pings::owns(id) {
-            return self.end_tcp_ping(now, id, reply);
+            self.end_tcp_ping(now, id, reply);
+            return;
         }
         self.now = now;
         if id == FETCH {
-            return self.end_fetch(reply);
+            self.end_fetch(reply);
+            return;
         }
         let decrypted = reply.map(|reply| reply.map(|reply| self.envelope.unseal_stream_by(to, reply)));
         if let Ok(Some(Err(Sealed::Mismatch(Mismatch::OtherKey)))) = decrypted {

@@ -86,7 +86,8 @@ impl Endpoint {
     pub fn handle_tunnel(&mut self, now: Time, id: TunnelId, mut bytes: &[u8]) -> bool {
         self.now = now;
         while let Some(tunnel) = self.tunnels.all.get_mut(&id) {
-            let (peer, state) = (tunnel.peer, tunnel.state);
+            let peer = tunnel.peer;
+            let state = tunnel.state;
             if let State::Accepted(since) = state {
                 match bytes.split_off_first() {
                     Some(&PREAMBLE) => tunnel.state = State::Applicant(since),
@@ -154,7 +155,8 @@ impl Endpoint {
             return;
         };
         tunnel.state = State::ToGateway;
-        let (gateway, is_open) = (tunnel.peer, true);
+        let gateway = tunnel.peer;
+        let is_open = true;
         let bytes = vec![PREAMBLE];
         self.emit(Output::WriteTunnel { id, bytes });
         self.handle_input(now, Input::Carrier { gateway, is_open });
@@ -168,7 +170,9 @@ impl Endpoint {
             .get(&id)
             .filter(|tunnel| tunnel.state == State::ToGateway);
         let gateway = opened.map(|tunnel| tunnel.peer);
-        if let Some(gateway) = gateway.filter(|_| self.node.has_lost_cluster()) {
+        if let Some(gateway) = gateway
+            && self.node.has_lost_cluster()
+        {
             self.now = now;
             self.fetch_token(gateway);
         }
@@ -176,7 +180,8 @@ impl Endpoint {
             return;
         };
         if matches!(state, State::Connecting | State::ToGateway) {
-            let (gateway, is_open) = (peer, false);
+            let gateway = peer;
+            let is_open = false;
             self.handle_input(now, Input::Carrier { gateway, is_open });
         } else if self.tunnels.guests.get(&peer) == Some(&id) {
             self.tunnels.guests.remove(&peer);

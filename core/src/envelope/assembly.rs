@@ -114,7 +114,9 @@ impl<'a> Assembly<'a> {
         };
         match StreamPrefix::parse(&self.bytes).map_err(refusal)? {
             StreamPrefix::NeedMore => return Ok(false),
-            StreamPrefix::Label { label, len } if label == expected => drop(self.bytes.drain(..len)),
+            StreamPrefix::Label { label, len } if label == expected => {
+                self.bytes.drain(..len);
+            }
             StreamPrefix::Label { label, .. } => return Err(other_label(label, expected)),
             _ if !expected.is_empty() => return Err(other_label(b"", expected)),
             _ => {}

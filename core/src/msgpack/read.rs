@@ -486,7 +486,8 @@ const fn is_before(mut left: &[u8], mut right: &[u8]) -> bool {
                 if *first != *second {
                     return *first < *second;
                 }
-                (left, right) = (left_rest, right_rest);
+                left = left_rest;
+                right = right_rest;
             }
             (_, right) => return !right.is_empty() && left.is_empty(),
         }

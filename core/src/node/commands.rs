@@ -101,14 +101,16 @@ impl Node {
         let timed_out = "timeout waiting for update broadcast";
         // An alive message with new tags would bring back a node that has announced its leave.
         if self.serf.is_leaving() {
-            return self.answer(id, Answer::Failed(timed_out.to_owned()));
+            self.answer(id, Answer::Failed(timed_out.to_owned()));
+            return;
         }
         match self.write_tags(&new) {
             Ok(meta) => {
                 self.tags = new;
                 // Nothing has changed, so there is nothing to announce.
                 if self.swim.own_record().is_some_and(|me| *me.facts.meta == *meta) {
-                    return self.answer(id, Answer::Done);
+                    self.answer(id, Answer::Done);
+                    return;
                 }
                 let token = self.token();
                 self.swim
@@ -154,7 +156,9 @@ impl Node {
                     let heard = self.swim.has_peers();
                     self.swim.leave(&mut self.shared.at(now, &mut self.serf), token);
                     let death = self.broadcast(now, heard.then_some(token));
-                    self.leave.iter_mut().for_each(|leave| leave.die(death));
+                    if let Some(leave) = &mut self.leave {
+                        leave.die(death);
+                    }
                 }
                 Step::Spread => leave.spread(now + self.serf.config().profile.serf.leave_propagate_delay),
                 Step::End(commands) => {

@@ -38,9 +38,10 @@ impl Deferred {
     /// Notes a change of the clocks. Other members advance the member clock whenever they join or leave.
     pub fn note_marks(&mut self, now: Time, old: Marks, new: Marks) {
         let member = new.member;
-        match new == (Marks { member, ..old }) {
-            true => self.note_member_change(now),
-            false => self.note_urgent(now),
+        if new == (Marks { member, ..old }) {
+            self.note_member_change(now);
+        } else {
+            self.note_urgent(now);
         }
     }
 
@@ -61,7 +62,8 @@ impl Deferred {
 
     /// Call this once all records are taken. `live` is the number of live members.
     pub fn note_commit(&mut self, live: usize) {
-        (self.due, self.stored_peers) = (None, live);
+        self.due = None;
+        self.stored_peers = live;
     }
 
     fn note_member_change(&mut self, now: Time) {

@@ -127,13 +127,16 @@ impl Hold {
     /// Notes the time, the clocks and the number of live members after an input. Call this before the effects of the
     /// input go through [`Hold::pass`].
     pub fn observe(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
-        (self.now, self.live) = (now, live);
+        self.now = now;
+        self.live = live;
         if marks != self.marks {
             self.deferred.note_marks(now, self.marks, marks);
-            (self.marks, self.marks_in) = (marks, self.commit + 1);
+            self.marks = marks;
+            self.marks_in = self.commit + 1;
         }
         if announced != self.announced {
-            (self.announced, self.announced_in) = (announced, self.marks_in);
+            self.announced = announced;
+            self.announced_in = self.marks_in;
             self.deferred.note_urgent(now);
         }
         if self.hold_deadline().is_some_and(|deadline| deadline <= now) {
@@ -204,7 +207,9 @@ impl Hold {
         if hurry {
             self.hurried = self.commit;
         }
-        (self.recorded, self.everything, self.leave_told) = (false, false, self.leaves);
+        self.recorded = false;
+        self.everything = false;
+        self.leave_told = self.leaves;
         Some(Effect::Commit(Commit {
             number: self.commit,
             marks: self.marks,
@@ -252,7 +257,8 @@ impl Hold {
         let needs = self.next_commit();
         self.deferred.note_urgent(self.now);
         if !self.has_store || self.disk != Disk::KeepsUp || needs <= self.stored {
-            return self.free.push_back(done(command));
+            self.free.push_back(done(command));
+            return;
         }
         self.commands.push_back(Held {
             needs,
@@ -293,10 +299,8 @@ impl Hold {
 
     /// The time when [`Hold::observe`] must be called again.
     pub fn deadline(&self) -> Option<Time> {
-        let commit = self
-            .deferred
-            .due()
-            .filter(|_| self.has_store && self.disk != Disk::Fails);
+        let can_commit = self.has_store && self.disk != Disk::Fails;
+        let commit = if can_commit { self.deferred.due() } else { None };
         commit.into_iter().chain(self.hold_deadline()).min()
     }
 

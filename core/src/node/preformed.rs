@@ -20,7 +20,8 @@ pub struct Company {
 impl Company {
     /// Makes the lists of members for a cluster of these nodes.
     pub fn of<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Company {
-        let (mut swim, mut serf) = (Members::new(0), serf::Members::new(0));
+        let mut swim = Members::new(0);
+        let mut serf = serf::Members::new(0);
         let mut site_tag = None;
         for node in nodes {
             site_tag = site_tag.or(node.swim.sites().tag());

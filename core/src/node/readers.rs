@@ -228,7 +228,10 @@ impl Node {
         let profile = &self.serf.config().profile;
         let own = self.coordinate(self.local_name());
         let round_trip = |name: &str| {
-            let other = self.coordinate(name).filter(|_| name != self.local_name());
+            if name == self.local_name() {
+                return None;
+            }
+            let other = self.coordinate(name);
             Duration::try_from_secs_f64(distance(&own?, &other?)).ok()
         };
         let slow_time = profile.longest_suspicion(self.known());
@@ -241,9 +244,15 @@ impl Node {
         );
         // Coordinates take long to converge if most probes stay inside the site, so measurements replace them.
         let sites = self.swim.sites();
-        for site in list.iter_mut().filter(|_| sites.tag() == Some(tag)) {
-            let is_heard = site.silent_since.is_none();
-            site.round_trip = sites.links.round_trip(&site.name).filter(|_| is_heard);
+        if sites.tag() == Some(tag) {
+            for site in &mut list {
+                let is_heard = site.silent_since.is_none();
+                site.round_trip = if is_heard {
+                    sites.links.round_trip(&site.name)
+                } else {
+                    None
+                };
+            }
         }
         list
     }

@@ -28,8 +28,12 @@ impl Node {
             let name = Arc::clone(&member.facts.name);
             let relay = (member.facts.socket() != from).then(|| self.member_sending_from(from));
             match relay.flatten().filter(|relay| *relay != name) {
-                Some(relay) => drop(self.relayed_acks.insert(name, relay)),
-                None => drop(self.relayed_acks.remove(&name)),
+                Some(relay) => {
+                    self.relayed_acks.insert(name, relay);
+                }
+                None => {
+                    self.relayed_acks.remove(&name);
+                }
             }
             let members = self.swim.members();
             if self.relayed_acks.len() > members.len() {

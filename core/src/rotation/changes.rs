@@ -77,7 +77,11 @@ impl<R> Changes<R> {
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Option<(R, Result<(), String>)> {
         while self.ended.is_empty() && self.saving.is_none() {
             let (request, receipt) = self.waiting.pop_front()?;
-            let mut ring = cx.ring.clone().filter(|_| !cx.node.is_unencrypted());
+            let mut ring = if cx.node.is_unencrypted() {
+                None
+            } else {
+                cx.ring.clone()
+            };
             match (request.apply(ring.as_mut()), ring) {
                 (Ok(()), Some(ring)) if request.needs_saving(cx.ring.as_ref(), &ring) => {
                     cx.shared.outputs.push_back(Output::Save {

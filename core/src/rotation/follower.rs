@@ -110,7 +110,9 @@ impl Follower {
     }
 
     fn finish_change(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
-        if let Some(receipt) = self.changes.changing(cx).filter(|_| result.is_ok()) {
+        if let Some(receipt) = self.changes.changing(cx)
+            && result.is_ok()
+        {
             let query = match receipt {
                 Receipt::Query(Source::Peer(id), _) => Some(*id),
                 _ => None,
@@ -156,11 +158,13 @@ impl Follower {
             (None, _) => None,
         };
         if let Some(reason) = refusal {
-            return self.answer_query(cx, source, claim, Err(reason));
+            self.answer_query(cx, source, claim, Err(reason));
+            return;
         }
         if op == KeyOp::List {
             let list = keyring::apply(cx.ring.as_mut(), op, &key);
-            return self.answer_query(cx, source, claim, list);
+            self.answer_query(cx, source, claim, list);
+            return;
         }
         // A leader repeats the installation to learn whether the disk has recovered.
         let rewrites = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
@@ -259,7 +263,8 @@ impl Follower {
             .challenge
             .filter(|(_, drawn)| cx.now.since(*drawn) < CHALLENGE_LIFETIME);
         let (challenge, _) = fresh.ok_or(USED_UP)?;
-        let (leader, sealed) = (leader.to_owned(), sealed.to_vec());
+        let leader = leader.to_owned();
+        let sealed = sealed.to_vec();
         let context = context(cx, "key", Step::Install.as_str(), &leader, &challenge);
         let job = cx.shared.start_job(Job::Open {
             leader: leader.clone(),
@@ -300,7 +305,11 @@ impl Follower {
             rotation,
             is_firm: true,
         };
-        let control = Control::parse(&text).filter(|_| step == CONTROL);
+        let control = if step == CONTROL {
+            Control::parse(&text)
+        } else {
+            None
+        };
         // Every member knows the cluster's only key. It confirms that the rotation is complete here, and nothing else.
         let (owner, edit) = match (Step::parse(step), control) {
             (Some(_), _) | (_, Some(Control::Renew | Control::Release)) if !holds_back(cx) => {
@@ -331,7 +340,8 @@ impl Follower {
         match (edit, control) {
             (Some(edit), _) => self.change(cx, Request::Step(edit, key), Receipt::Step(confirmation)),
             (None, Some(Control::Note(note))) => {
-                let (leader, note) = (leader.to_owned(), note.to_owned());
+                let leader = leader.to_owned();
+                let note = note.to_owned();
                 let job = cx.shared.start_job(Job::Store { leader, note });
                 self.jobs.insert(job, Waiting::Store(confirmation));
             }
@@ -396,7 +406,10 @@ impl Follower {
             self.lease.release(&owner(&claim));
         }
         let number = match source {
-            Source::Peer(id) => return cx.node.answer_key_query(cx.now, id, &result, &remark),
+            Source::Peer(id) => {
+                cx.node.answer_key_query(cx.now, id, &result, &remark);
+                return;
+            }
             Source::Own(number) => number,
         };
         let keys: Vec<&str> = result
@@ -407,11 +420,11 @@ impl Follower {
         let response = KeyResponse {
             result: result.is_ok(),
             message: result.as_ref().err().unwrap_or(&remark),
-            primary_key: keys
-                .first()
-                .filter(|_| !holds_back(cx))
-                .copied()
-                .unwrap_or_default(),
+            primary_key: if holds_back(cx) {
+                ""
+            } else {
+                keys.first().copied().unwrap_or_default()
+            },
             keys,
         };
         cx.shared
@@ -424,7 +437,10 @@ impl Follower {
             self.lease.release(&Owner::Exclusive(step.key.clone()));
         }
         let text = match result {
-            Ok(()) => Reply::Done(self.status(cx).filter(|_| step.wants_status)).to_string(),
+            Ok(()) => {
+                let status = self.status(cx);
+                Reply::Done(if step.wants_status { status } else { None }).to_string()
+            }
             Err(reason) => reason,
         };
         match messages::seal(cx, &step.key, &step.context, &text) {

@@ -203,7 +203,10 @@ impl Manager {
             Input::Command { id, command } => {
                 let is_cancel = matches!(command, Command::Cancel);
                 if let Some(leader) = self.leader.as_mut().filter(|leader| leader.id() == id) {
-                    if let Some(next) = self.next.as_mut().filter(|_| is_cancel && !leader.is_ending()) {
+                    if is_cancel
+                        && !leader.is_ending()
+                        && let Some(next) = &mut self.next
+                    {
                         next.until = None;
                     }
                     leader.handle_command(cx, command);

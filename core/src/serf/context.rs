@@ -99,7 +99,8 @@ impl Context {
     /// A message to this node skips the network, because a NAT without hairpinning would drop it.
     pub fn send(&mut self, to: SocketAddr, plain: Vec<u8>) {
         if to == self.facts.socket() {
-            return self.loopback.push_back(plain);
+            self.loopback.push_back(plain);
+            return;
         }
         let crc = false;
         self.emit(Effect::Send { to, plain, crc });
@@ -142,7 +143,8 @@ impl Context {
     /// Sends a user message over a stream.
     pub fn stream(&mut self, to: SocketAddr, plain: Vec<u8>) {
         if to == self.facts.socket() {
-            return self.loopback.push_back(plain);
+            self.loopback.push_back(plain);
+            return;
         }
         let message = plain[1..].to_vec();
         self.asks.push_back(Ask::Stream { to, message });

@@ -244,9 +244,9 @@ impl Delegate for Serf {
             Ok(Some(coordinate)) => coordinate,
             Ok(None) => return,
             Err(error) => {
-                return self
-                    .cx
+                self.cx
                     .refuse(format_args!("the coordinate of {}: {error}", facts.name));
+                return;
             }
         };
         let measures = &mut self.cx.measures;
@@ -269,14 +269,16 @@ impl Delegate for Serf {
         let message = match SerfMessage::decode(bytes) {
             Ok(message) => message,
             Err(error) => {
-                return match unreadable_event(bytes) {
+                match unreadable_event(bytes) {
                     Some(ltime) => self.events.receive_unreadable(&mut self.cx, ltime, bytes),
                     None => self.cx.refuse(format_args!("a message: {error}")),
-                };
+                }
+                return;
             }
         };
         let misses_events = self.misses_events();
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         match message {
             SerfMessage::Leave(intent) => members.receive_leave(cx, &intent, bytes),
             SerfMessage::Join(intent) => members.receive_join(cx, &intent, bytes),
@@ -335,7 +337,10 @@ impl Delegate for Serf {
     }
 
     fn gap(&self) -> Option<u64> {
-        self.events.gap(&self.cx).filter(|_| !self.misses_events())
+        if self.misses_events() {
+            return None;
+        }
+        self.events.gap(&self.cx)
     }
 
     fn wants_older_events(&self, state: &[u8]) -> bool {
@@ -416,14 +421,15 @@ impl Serf {
         let remote = match SerfMessage::decode(state) {
             Ok(SerfMessage::PushPull(remote)) => remote,
             Ok(_) => {
-                return self.cx.refuse(format_args!(
+                self.cx.refuse(format_args!(
                     "a push/pull whose user state has the wrong message type"
                 ));
+                return;
             }
             Err(error) => {
-                return self
-                    .cx
+                self.cx
                     .refuse(format_args!("the user state of a push/pull: {error}"));
+                return;
             }
         };
         // A clock in a push/pull is the sender's next stamp, so the highest time that the sender has seen is
@@ -435,9 +441,9 @@ impl Serf {
             (&self.queries.clock, seen(remote.query_ltime)),
         ];
         if let Some((_, ltime)) = clocks.iter().find(|(clock, seen)| !clock.accepts(*seen)) {
-            return self
-                .cx
+            self.cx
                 .refuse(format_args!("a push/pull with a clock at {ltime}: too far ahead"));
+            return;
         }
         self.members.clock.witness(seen(remote.ltime));
         self.queries.clock.witness(seen(remote.query_ltime));
@@ -446,7 +452,11 @@ impl Serf {
         self.members.note_merge(&mut self.cx);
         self.dialer.note_company(&mut self.cx, &self.members);
         self.members.merge_intents(&mut self.cx, &remote);
-        let failures = failures_in(state).filter(|_| self.cx.repairs());
+        let failures = if self.cx.repairs() {
+            failures_in(state)
+        } else {
+            None
+        };
         self.members.inherit(&mut self.cx, failures.as_deref());
         let mut failed = failures.iter().flatten();
         let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));

@@ -224,8 +224,10 @@ impl Serf {
     /// Announces another address of this node from now on.
     pub fn move_to(&mut self, addr: crate::addr::RawAddr, port: u16) {
         let Context { config, facts, .. } = &mut self.cx;
-        (config.addr, config.port) = (addr, port);
-        (facts.addr, facts.port) = (addr, port);
+        config.addr = addr;
+        config.port = port;
+        facts.addr = addr;
+        facts.port = port;
     }
 
     /// Handles the timers that are due. Call this at [`Serf::next_deadline`].
@@ -235,7 +237,8 @@ impl Serf {
             exchange.handle_tick(&mut self.cx, &self.members, self.queries.clock.time());
         }
         while let Some(timer) = self.cx.timers.pop_due(now) {
-            let (cx, members) = (&mut self.cx, &mut self.members);
+            let cx = &mut self.cx;
+            let members = &mut self.members;
             match timer {
                 Timer::Reap => {
                     cx.wait(cx.config.profile.serf.reap_interval, Timer::Reap);
@@ -377,7 +380,8 @@ impl Serf {
             ..KeyReport::default()
         };
         if matches!(self.cx.holding, Holding::Unused | Holding::Primary) && op != KeyOp::List {
-            return self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
+            self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
+            return;
         }
         if let Err(reason) =
             self.start_query(now, &Keys::query(op, key), Asker::Keys { command, report }, None)
@@ -496,7 +500,10 @@ impl Serf {
 
     /// The node that refuses this node, if this node is alone and all nodes that it reaches refuse it.
     pub fn refusal(&self) -> Option<&Refusal> {
-        self.dialer.refusal().filter(|_| self.members.here() <= 1)
+        if self.members.here() > 1 {
+            return None;
+        }
+        self.dialer.refusal()
     }
 
     /// The Lamport time before which events were sent while peers took this node for gone, or did not know

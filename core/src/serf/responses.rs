@@ -90,8 +90,10 @@ impl OpenQuery {
     /// Sends further responses the way that a retry names. The asker now chooses the relays, so random ones are not
     /// needed.
     pub fn reroute(&mut self, retry: &OpenQuery) {
-        (self.addr, self.port) = (retry.addr, retry.port);
-        (self.via, self.relay_factor) = (retry.via, 0);
+        self.addr = retry.addr;
+        self.port = retry.port;
+        self.via = retry.via;
+        self.relay_factor = 0;
     }
 
     /// Sends an answer.
@@ -111,7 +113,8 @@ impl OpenQuery {
             flags,
             payload,
         }));
-        let (to, len) = (self.addr.socket(self.port), message.len() - 1);
+        let to = self.addr.socket(self.port);
+        let len = message.len() - 1;
         let limit = cx.config.query_response_size_limit;
         // A query can name any address, and every node answers it. So the length of the answer depends on
         // whether a member is known there.
@@ -127,7 +130,8 @@ impl OpenQuery {
         }
         if len > limit {
             if self.takes_streams
-                && let Some((_, asker)) = asker.filter(|_| is_member)
+                && is_member
+                && let Some((_, asker)) = asker
                 && len <= STREAM_ANSWER_MAX
             {
                 match self.via {
@@ -149,10 +153,11 @@ impl OpenQuery {
             ));
         }
         let relay = self.relay(cx, members, &message);
-        match (self.via, asker.filter(|_| is_member)) {
-            (Some(via), Some(_)) => cx.send_any_size(via, self.wrap(&message)),
-            (None, Some((_, asker))) => self.seek_help(cx, &asker.facts.name, &message),
-            (_, None) => {}
+        if is_member && let Some((_, asker)) = asker {
+            match self.via {
+                Some(via) => cx.send_any_size(via, self.wrap(&message)),
+                None => self.seek_help(cx, &asker.facts.name, &message),
+            }
         }
         cx.send(to, message);
         for (relay, to) in relay? {
@@ -229,13 +234,15 @@ pub(super) fn wrap((addr, port): (&RawAddr, u16), name: &str, inner: &[u8]) -> V
 /// where this node sends packets.
 pub(super) fn pass_on(cx: &mut Context, members: &MemberList, relay: &Relay<'_>) {
     let Some(addr) = RawAddr::from_bytes(relay.dest_addr) else {
-        return cx.refuse(format_args!("a relay without a destination"));
+        cx.refuse(format_args!("a relay without a destination"));
+        return;
     };
     let to = addr.socket(relay.dest_port);
     if cx.holding.blocks(relay.inner) {
-        return cx.refuse(format_args!(
+        cx.refuse(format_args!(
             "to relay a key message, because this agent is holding back a key or accepts plaintext"
         ));
+        return;
     }
     let named = members.find(relay.dest_name).map(|(_, entry)| entry);
     if named

@@ -275,7 +275,8 @@ impl Profile {
 
     /// The maximum suspicion timeout in a cluster of this size.
     pub fn longest_suspicion(&self, members: usize) -> Duration {
-        let (mult, max_mult) = (self.suspicion_mult, self.suspicion_max_timeout_mult);
+        let mult = self.suspicion_mult;
+        let max_mult = self.suspicion_max_timeout_mult;
         suspicion_bounds(mult, max_mult, members, self.probe_interval).1
     }
 

@@ -264,7 +264,8 @@ impl<'a> Contents<'a> {
                 each(Subject::Events(slot.ltime), hash.finish(), ENTRY_OVERHEAD);
             }
             for event in &slot.events {
-                let (name, payload) = (event.name.as_bytes(), event.payload);
+                let name = event.name.as_bytes();
+                let payload = event.payload;
                 let hash = WordHash::new(4).word(slot.ltime).bytes(name).bytes(payload);
                 let size = name.len() + payload.len() + ENTRY_OVERHEAD;
                 each(Subject::Events(slot.ltime), hash.finish(), size);

@@ -86,7 +86,8 @@ pub fn decode_news<'a>(
     };
     let plain = match plain.split_first() {
         Some((&kind::COMPRESS, body)) => {
-            let (out, spans) = (&mut scratch.inflated, &mut scratch.spans);
+            let out = &mut scratch.inflated;
+            let spans = &mut scratch.spans;
             lzw::inflate(body, |_| DATAGRAM_PLAIN_MAX, out, spans)?;
             scratch.inflated.as_slice()
         }
@@ -112,7 +113,8 @@ fn verify_checksum(body: &[u8]) -> Result<&[u8], DecodeError> {
     let (sum, message) = body
         .split_first_chunk()
         .ok_or_else(|| fail(Fault::Value(msgpack::Fault::Truncated)))?;
-    let (found, computed) = (u32::from_be_bytes(*sum), crc32fast::hash(message));
+    let found = u32::from_be_bytes(*sum);
+    let computed = crc32fast::hash(message);
     if found == computed {
         Ok(message)
     } else {

@@ -23,7 +23,8 @@ pub(super) fn lzw_decode(
 ) -> Result<(), Fault> {
     out.clear();
     spans.clear();
-    let (mut codes, mut width) = (BitReader::new(data), WIDTH_MIN);
+    let mut codes = BitReader::new(data);
+    let mut width = WIDTH_MIN;
     // A code has at least nine bits, and the table gets at most one string for each code.
     let most = (8 * data.len() / WIDTH_MIN as usize).min(1 << WIDTH_MAX);
     spans.reserve(most);
@@ -35,7 +36,9 @@ pub(super) fn lzw_decode(
         let start = out.len();
         if code == CLEAR {
             spans.clear();
-            (last, newest, width) = (None, FIRST - 1, WIDTH_MIN);
+            last = None;
+            newest = FIRST - 1;
+            width = WIDTH_MIN;
             continue;
         } else if code == END {
             return Ok(());
@@ -47,7 +50,11 @@ pub(super) fn lzw_decode(
         } else {
             // The newest entry may be used before its last byte is known. That byte is then the first byte of
             // the same entry.
-            let repeat = last.filter(|_| code == newest).map(Span::and_one);
+            let repeat = if code == newest {
+                last.map(Span::and_one)
+            } else {
+                None
+            };
             let known = || spans.get((code - FIRST) as usize).copied();
             let Span { start: from, len } = repeat.or_else(known).ok_or(Fault::Lzw)?;
             if len > max - start {
@@ -67,7 +74,8 @@ pub(super) fn lzw_decode(
                 width += 1;
             } else {
                 // The table is full. It stays unchanged until a code empties it.
-                (last, newest) = (None, newest - 1);
+                last = None;
+                newest -= 1;
             }
         }
     }

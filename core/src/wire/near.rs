@@ -29,7 +29,10 @@ pub fn address_near(own: &[(Cow<'_, str>, Cow<'_, str>)], meta: &[u8]) -> Option
         let site = value(&tags, tag).filter(|site| !site.is_empty());
         (address, site.is_some() && site == value(own, tag))
     };
-    let address: SocketAddr = address.parse().ok().filter(|_| is_near)?;
+    if !is_near {
+        return None;
+    }
+    let address: SocketAddr = address.parse().ok()?;
     let is_one_host = !address.ip().is_unspecified() && !address.ip().is_multicast() && address.port() != 0;
     is_one_host.then_some(address)
 }

@@ -186,7 +186,8 @@ impl<'a> Form<'a, Vec<(&'a str, u64)>> for Listed {
     fn read(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, u64)>, Fault> {
         let mut times = Vec::new();
         reader.map(PUSH_PULL_NODES_MAX, |reader| {
-            let (name, time) = (Listed::name(reader)?, reader.u64()?);
+            let name = Listed::name(reader)?;
+            let time = reader.u64()?;
             times.extend(name.map(|name| (name, time)));
             Ok(())
         })?;

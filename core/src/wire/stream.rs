@@ -72,7 +72,8 @@ impl StreamDecoder {
         }
         let result = match self.scan.advance(&self.received) {
             Ok(false) if self.received.len() > self.limit => {
-                let (len, max) = (self.received.len() as u64, self.limit as u64);
+                let len = self.received.len() as u64;
+                let max = self.limit as u64;
                 Err(DecodeError::new(
                     "stream message",
                     self.limit,

@@ -82,7 +82,8 @@ impl StreamScan {
                     let Some(end) = step(scan, bytes, "push/pull node")? else {
                         return Ok(false);
                     };
-                    let (nodes_left, user_len) = (*nodes_left, *user_len);
+                    let nodes_left = *nodes_left;
+                    let user_len = *user_len;
                     self.nodes_or_raw(end, nodes_left, user_len)?
                 }
                 Stage::UserHeader(scan) => {

@@ -68,7 +68,7 @@ fn decode_map(body: &[u8]) -> Result<WireTags<'_>, Fault> {
         let key = String::from_utf8_lossy(reader.bytes()?);
         let value = String::from_utf8_lossy(reader.bytes()?);
         match tags.iter_mut().find(|(known, _)| *known == key) {
-            Some(tag) => tag.1 = value,
+            Some((_, old)) => *old = value,
             None => tags.push((key, value)),
         }
         Ok(())

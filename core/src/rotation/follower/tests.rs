@@ -117,9 +117,10 @@ fn a_key_query_that_is_saved_late_stops_an_ordinary_rotation_but_no_exclusion() 
         cluster.start(plan, 10);
         cluster.a.disk = Disk::Works;
         cluster.run(300);
-        match is_stopped {
-            true => assert_eq!(cluster.stop().cause, Cause::Superseded),
-            false => assert_eq!(*cluster.last(), Progress::Switched),
+        if is_stopped {
+            assert_eq!(cluster.stop().cause, Cause::Superseded);
+        } else {
+            assert_eq!(*cluster.last(), Progress::Switched);
         }
     }
 }

@@ -257,10 +257,15 @@ impl Leader {
         let mut time = self.timeout;
         match (command, self.kind) {
             _ if self.is_ending() => return,
-            (Command::Cancel, _) => return self.stop(cx, Cause::Cancelled),
+            (Command::Cancel, _) => {
+                self.stop(cx, Cause::Cancelled);
+                return;
+            }
             _ if !self.is_paused => return,
             (Command::Switch { new, old, fallback }, Kind::Ordinary) if self.key.is_none() => {
-                (self.key, self.old, self.fallback) = (Some(new), old, fallback);
+                self.key = Some(new);
+                self.old = old;
+                self.fallback = fallback;
                 self.tasks.extend([Task::Install, Task::Use, Task::Verify]);
             }
             (Command::Finish, Kind::Ordinary) if self.key.is_some() => {
@@ -269,10 +274,11 @@ impl Leader {
             }
             (Command::Store(notes), Kind::Exclusive) => {
                 if notes.iter().any(|note| note.len() > NOTE_MAX) {
-                    return self.stop(
+                    self.stop(
                         cx,
                         Cause::Invalid(format!("a note has more than {NOTE_MAX} bytes")),
                     );
+                    return;
                 }
                 self.tasks
                     .extend((self.notes.len()..).take(notes.len()).map(Task::Note));
@@ -289,11 +295,13 @@ impl Leader {
                     Step::Remove => Task::KeepOnly,
                 }];
                 self.choose(cx, members);
-                (self.open, time) = (1, STEP_TIME);
+                self.open = 1;
+                time = STEP_TIME;
             }
             _ => return,
         }
-        (self.is_paused, self.deadline) = (false, cx.now + time);
+        self.is_paused = false;
+        self.deadline = cx.now + time;
     }
 
     /// Returns the last report if the rotation must end at once. It sends nothing more, not even a release: a request
@@ -312,7 +320,8 @@ impl Leader {
 
     /// Makes one pass over the members. Returns the last report when the rotation has ended.
     pub fn work(&mut self, cx: &mut Context<'_>, follower: &mut Follower) -> Option<Progress> {
-        (self.last_pass, self.next_pass) = (cx.now, cx.now + IDLE_INTERVAL);
+        self.last_pass = cx.now;
+        self.next_pass = cx.now + IDLE_INTERVAL;
         if self.mode == Mode::Forward {
             self.follow_members(cx);
             self.advance(cx);
@@ -332,31 +341,44 @@ impl Leader {
     /// Opens the next task, pauses, or ends the rotation, if the time has come.
     fn advance(&mut self, cx: &mut Context<'_>) {
         if let Some(rival) = self.rival.take() {
-            return self.stop(cx, Cause::Rival(rival));
+            self.stop(cx, Cause::Rival(rival));
+            return;
         }
         if self.is_confirmed() {
             self.check_restarts(cx);
             self.repeat_unsaved(cx);
         }
         let is_late = cx.now >= self.deadline;
-        match self.is_confirmed() {
-            _ if self.is_paused && is_late => self.stop(cx, Cause::Cancelled),
-            is_confirmed if self.kind == Kind::Stepwise => {
-                if !self.is_paused && (is_confirmed || is_late) {
-                    self.end_step(cx);
-                }
+        let is_confirmed = self.is_confirmed();
+        if self.is_paused && is_late {
+            self.stop(cx, Cause::Cancelled);
+        } else if self.kind == Kind::Stepwise {
+            if !self.is_paused && (is_confirmed || is_late) {
+                self.end_step(cx);
             }
-            true if matches!(self.tasks.get(self.open), Some(Task::Remove(0)))
-                && cx.now < self.opened + DRAIN_TIME => {}
-            true if self.open < self.tasks.len() => self.open_next_task(cx),
-            true if self.is_final => self.succeed(cx),
-            true if self.is_paused => {}
-            true => self.pause(cx),
-            false if is_late => self.stop(cx, Cause::Timeout),
-            false if self.may_go_back() && self.peers.values().any(Peer::is_missing) => {
-                self.set_mode(cx, Mode::Back);
-            }
-            false => self.tell_who_is_missing(cx),
+        } else if is_confirmed {
+            self.go_on_after_confirmation(cx);
+        } else if is_late {
+            self.stop(cx, Cause::Timeout);
+        } else if self.may_go_back() && self.peers.values().any(Peer::is_missing) {
+            self.set_mode(cx, Mode::Back);
+        } else {
+            self.tell_who_is_missing(cx);
+        }
+    }
+
+    /// Opens the next task, or succeeds or pauses after the last one. The first removal waits for [`DRAIN_TIME`].
+    fn go_on_after_confirmation(&mut self, cx: &mut Context<'_>) {
+        let is_first_removal = matches!(self.tasks.get(self.open), Some(Task::Remove(0)));
+        if is_first_removal && cx.now < self.opened + DRAIN_TIME {
+            return;
+        }
+        if self.open < self.tasks.len() {
+            self.open_next_task(cx);
+        } else if self.is_final {
+            self.succeed(cx);
+        } else if !self.is_paused {
+            self.pause(cx);
         }
     }
 
@@ -366,11 +388,13 @@ impl Leader {
 
     fn open_next_task(&mut self, cx: &mut Context<'_>) {
         let before = self.stage();
-        (self.open, self.opened) = (self.open + 1, cx.now);
+        self.open += 1;
+        self.opened = cx.now;
         self.told.clear();
         // Going back and forth does not extend the timeout.
         if self.open > self.furthest {
-            (self.furthest, self.deadline) = (self.open, cx.now + self.timeout);
+            self.furthest = self.open;
+            self.deadline = cx.now + self.timeout;
         }
         if let Some(stage) = self.stage().filter(|stage| before != Some(*stage)) {
             report(cx, self.id, Progress::Began(stage));
@@ -378,7 +402,8 @@ impl Leader {
     }
 
     fn pause(&mut self, cx: &mut Context<'_>) {
-        (self.is_paused, self.deadline) = (true, cx.now + PAUSE_MAX);
+        self.is_paused = true;
+        self.deadline = cx.now + PAUSE_MAX;
         let progress = if self.key.is_some() {
             Progress::Switched
         } else {
@@ -394,10 +419,13 @@ impl Leader {
         let is_complete = self.tasks == [Task::KeepOnly] && has_own_turn && doubts.is_empty();
         report(cx, self.id, Progress::Stepped(doubts));
         if is_complete {
-            return self.succeed(cx);
+            self.succeed(cx);
+            return;
         }
         self.abandon_requests(cx);
-        (self.open, self.is_paused, self.deadline) = (0, true, cx.now + PAUSE_MAX);
+        self.open = 0;
+        self.is_paused = true;
+        self.deadline = cx.now + PAUSE_MAX;
     }
 
     fn succeed(&mut self, cx: &mut Context<'_>) {
@@ -438,7 +466,8 @@ impl Leader {
         }
         if let Some(Progress::Stopped(stop)) = &mut self.result {
             stop.primary = self.primary;
-            return self.set_mode(cx, Mode::Release);
+            self.set_mode(cx, Mode::Release);
+            return;
         }
         self.open = self.place_of(Task::Use);
         for peer in self.peers.values_mut() {
@@ -453,7 +482,9 @@ impl Leader {
 
     fn set_mode(&mut self, cx: &mut Context<'_>, mode: Mode) {
         self.abandon_requests(cx);
-        self.peers.values_mut().for_each(|peer| peer.was_told = false);
+        for peer in self.peers.values_mut() {
+            peer.was_told = false;
+        }
         self.mode = mode;
         self.hurry();
     }

@@ -75,7 +75,8 @@ impl Leader {
         };
         if is_needless {
             peer.done += 1;
-            return self.hurry();
+            self.hurry();
+            return;
         }
         match ask {
             Ask::Task(Task::Use) => {
@@ -94,10 +95,16 @@ impl Leader {
             ask == Ask::Task(Task::Install) && !can_prove_key || peer.lacks_key && ask != Ask::Release;
         let rotation = self.id.0.get();
         let (step, text) = match ask {
-            _ if self.kind.is_sealed() && needs_key => return self.offer_key(cx, follower, name, ask),
+            _ if self.kind.is_sealed() && needs_key => {
+                self.offer_key(cx, follower, name, ask);
+                return;
+            }
             Ask::Task(Task::StopUsing) => (CONTROL, Control::StopUsing(rotation).to_string()),
             Ask::Task(Task::Withdraw) => (CONTROL, Control::Withdraw(rotation).to_string()),
-            _ if !self.kind.is_sealed() => return self.send_key_query(cx, follower, name, ask, is_last),
+            _ if !self.kind.is_sealed() => {
+                self.send_key_query(cx, follower, name, ask, is_last);
+                return;
+            }
             Ask::Task(Task::Use) => (Step::Use.as_str(), WANTS_STATUS.to_owned()),
             Ask::Task(Task::KeepOnly) => (Step::Remove.as_str(), WANTS_STATUS.to_owned()),
             Ask::Task(Task::Note(place)) => (CONTROL, Control::Note(&self.notes[place]).to_string()),
@@ -154,10 +161,8 @@ impl Leader {
         };
         match result {
             Ok(sealed) => {
-                let (expects, payload) = (
-                    Expects::KeyConfirmation(challenge),
-                    ext::Request::Key(&sealed.0).encode(),
-                );
+                let expects = Expects::KeyConfirmation(challenge);
+                let payload = ext::Request::Key(&sealed.0).encode();
                 self.query(cx, &name, ask, expects, PING_QUERY.to_owned(), payload);
             }
             Err(reason) => self.note_doubt(cx, &name, Doubt::Refused(reason)),
@@ -171,7 +176,10 @@ impl Leader {
         let reply = match &asked.expects {
             Expects::KeyResponse => self.judge_response(&name, asked.ask, answer),
             Expects::Challenge => match Challenge::try_from(answer) {
-                Ok(challenge) => return self.seal_key(cx, &name, asked.ask, challenge),
+                Ok(challenge) => {
+                    self.seal_key(cx, &name, asked.ask, challenge);
+                    return;
+                }
                 Err(_) => refusal(answer),
             },
             Expects::KeyConfirmation(challenge) => {
@@ -181,7 +189,9 @@ impl Leader {
                 let reply = self.open(&context, answer).unwrap_or_else(|| refusal(answer));
                 if let (Reply::Done(_), Some(peer)) = (&reply, self.peers.get_mut(&name)) {
                     peer.is_current = challenge.starts_with(CHALLENGE_MARK);
-                    (peer.has_key, peer.lacks_key, peer.may_have_lease) = (true, false, peer.is_current);
+                    peer.has_key = true;
+                    peer.lacks_key = false;
+                    peer.may_have_lease = peer.is_current;
                     // The key was sent again for a later task, which is still to do.
                     if asked.ask != Ask::Task(Task::Install) {
                         return;
@@ -225,7 +235,9 @@ impl Leader {
     /// Ends all queries, so that no request is repeated after the leader has changed its mind.
     pub(super) fn abandon_requests(&mut self, cx: &mut Context<'_>) {
         let asked: Vec<Arc<str>> = self.tickets.values().cloned().collect();
-        asked.iter().for_each(|name| self.abandon_request(cx, name));
+        for name in &asked {
+            self.abandon_request(cx, name);
+        }
     }
 
     pub(super) fn abandon_request(&mut self, cx: &mut Context<'_>, name: &str) {
@@ -266,7 +278,8 @@ impl Leader {
         };
         if *name == self.own {
             let number = self.ask_own(cx, ask, Expects::KeyResponse);
-            return follower.handle_query(cx, Source::Own(number), op, key, Some(claim));
+            follower.handle_query(cx, Source::Own(number), op, key, Some(claim));
+            return;
         }
         let mut payload = Vec::with_capacity(512);
         RotationRequest::new(&key.0, &claim).encode(&mut payload);
@@ -277,7 +290,8 @@ impl Leader {
     fn offer_key(&mut self, cx: &mut Context<'_>, follower: &mut Follower, name: &Arc<str>, ask: Ask) {
         if *name != self.own {
             let payload = ext::Request::Challenge.encode();
-            return self.query(cx, name, ask, Expects::Challenge, PING_QUERY.to_owned(), payload);
+            self.query(cx, name, ask, Expects::Challenge, PING_QUERY.to_owned(), payload);
+            return;
         }
         match (messages::draw_challenge(cx), self.key.clone()) {
             (Ok(challenge), Some(key)) => {
@@ -315,7 +329,8 @@ impl Leader {
     ) -> Result<(Vec<u8>, Expects), String> {
         let challenge = messages::draw_challenge(cx)?;
         let binding = self.binding(cx, step, name, &challenge);
-        let (order, done) = (binding.context("order"), binding.context("done"));
+        let order = binding.context("order");
+        let done = binding.context("done");
         let sealed = messages::seal(cx, self.key.as_ref().ok_or("there is no key")?, &order, text)?;
         let payload = ext::Request::Step(&[&challenge[..], &sealed].concat()).encode();
         Ok((payload, Expects::Confirmation(done)))
@@ -362,7 +377,8 @@ impl Leader {
     }
 
     fn ask_own(&mut self, cx: &mut Context<'_>, ask: Ask, expects: Expects) -> u64 {
-        let (number, own) = (cx.shared.number(), Arc::clone(&self.own));
+        let number = cx.shared.number();
+        let own = Arc::clone(&self.own);
         self.note_asked(cx, &own, ask, Ticket::Own(number), expects);
         number
     }
@@ -412,18 +428,18 @@ impl Leader {
             _ if holds_back && status.is_some() => Some(HOLDS_A_KEY_BACK),
             _ => self.objection_to_list(name, ask, &response),
         };
-        if let Some(peer) = self
-            .peers
-            .get_mut(name)
-            .filter(|_| ask == Ask::Task(Task::Survey))
+        if ask == Ask::Task(Task::Survey)
+            && let Some(peer) = self.peers.get_mut(name)
         {
-            (peer.listing, peer.holds_back) = (KeyBytes(answer.to_vec().into()), holds_back);
+            peer.listing = KeyBytes(answer.to_vec().into());
+            peer.holds_back = holds_back;
         }
         objection.map_or(Reply::Done(status), |reason| Reply::Failed(reason.to_owned()))
     }
 
     fn objection_to_list(&mut self, name: &str, ask: Ask, list: &KeyResponse<'_>) -> Option<&'static str> {
-        let (new, peer) = (self.key.as_ref()?.to_text(), self.peers.get(name)?);
+        let new = self.key.as_ref()?.to_text();
+        let peer = self.peers.get(name)?;
         if self.has_confirmed(peer, Task::Install) && !list.keys.contains(&new.as_str()) {
             return Some("has lost the new key");
         }
@@ -449,13 +465,17 @@ impl Leader {
     fn handle_reply(&mut self, cx: &mut Context<'_>, name: &Arc<str>, asked: &Asked, reply: Reply) {
         let status = match reply {
             Reply::Done(status) => status,
-            Reply::Failed(reason) => return self.note_doubt(cx, name, Doubt::Refused(reason)),
+            Reply::Failed(reason) => {
+                self.note_doubt(cx, name, Doubt::Refused(reason));
+                return;
+            }
             Reply::Busy { leader, idle } => {
                 // A leader that has died leaves a lease that expires. One that is alive renews it.
                 if asked.sent.since(self.started) >= idle {
                     self.rival = Some(leader.clone());
                 }
-                return self.note_doubt(cx, name, Doubt::Busy(leader));
+                self.note_doubt(cx, name, Doubt::Busy(leader));
+                return;
             }
         };
         let is_unsaved = status.is_some_and(|status| status.is_unsaved) && self.needs_stored_key();
@@ -468,7 +488,8 @@ impl Leader {
         }
         let run = status.map(|status| status.run);
         let has_restarted = peer.run.zip(run).is_some_and(|(before, now)| before != now);
-        (peer.run, peer.confirmed) = (run.or(peer.run), asked.sent);
+        peer.run = run.or(peer.run);
+        peer.confirmed = asked.sent;
         match asked.ask {
             Ask::Task(task) => {
                 peer.done += 1;
@@ -504,9 +525,10 @@ impl Leader {
             return;
         }
         // Refusals of an exclusive rotation may be forged, so they end it only by the timeout.
-        match is_refusal && !self.kind.is_sealed() {
-            true => peer.refusals += 1,
-            false => peer.not_before = cx.now + RETRY_PAUSE,
+        if is_refusal && !self.kind.is_sealed() {
+            peer.refusals += 1;
+        } else {
+            peer.not_before = cx.now + RETRY_PAUSE;
         }
         if !is_silence && (!self.kind.is_sealed() || !is_refusal) {
             self.void(cx, name);

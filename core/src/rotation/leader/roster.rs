@@ -105,7 +105,9 @@ impl Leader {
             .filter(is_void)
             .map(|(name, _)| Arc::clone(name))
             .collect();
-        void.iter().for_each(|name| self.void(cx, name));
+        for name in &void {
+            self.void(cx, name);
+        }
     }
 
     /// Voids the confirmations of members that may have restarted since. Call this before a task counts as confirmed.
@@ -119,7 +121,9 @@ impl Leader {
             .filter(has_changed)
             .map(|(name, _)| Arc::clone(name))
             .collect();
-        changed.iter().for_each(|name| self.void(cx, name));
+        for name in &changed {
+            self.void(cx, name);
+        }
     }
 
     /// Repeats the installation on members that could not store the key. Call this only when all have confirmed it, so
@@ -131,7 +135,8 @@ impl Leader {
             .values_mut()
             .filter(|peer| peer.doubt == Some(Doubt::Unsaved))
         {
-            (peer.done, peer.not_before) = (peer.done.min(install), cx.now + STORE_PAUSE);
+            peer.done = peer.done.min(install);
+            peer.not_before = cx.now + STORE_PAUSE;
         }
     }
 
@@ -148,7 +153,8 @@ impl Leader {
         }
         self.abandon_request(cx, name);
         if let Some(peer) = self.peers.get_mut(name) {
-            (peer.done, peer.run) = (0, None);
+            peer.done = 0;
+            peer.run = None;
         }
     }
 
@@ -164,9 +170,10 @@ impl Leader {
 
     /// Sets the hosts for the next step of a stepwise rotation.
     pub(super) fn choose(&mut self, cx: &mut Context<'_>, members: BTreeSet<String>) {
-        self.peers
-            .values_mut()
-            .for_each(|peer| (peer.done, peer.doubt) = (1, None));
+        for peer in self.peers.values_mut() {
+            peer.done = 1;
+            peer.doubt = None;
+        }
         for name in &members {
             self.peers.entry(name.as_str().into()).or_default().done = 0;
         }

@@ -41,8 +41,8 @@ impl Absence {
 
     /// While this node may be behind its cluster: a Lamport time before which all events are older than a restart or a join.
     pub fn behind(&self, now: Time) -> Option<u64> {
-        self.stale_before
-            .filter(|_| self.first_peer.is_none_or(|met| now < met + self.timeout))
+        let has_timed_out = self.first_peer.is_some_and(|met| now >= met + self.timeout);
+        if has_timed_out { None } else { self.stale_before }
     }
 
     /// Returns true once a restarted node has the events of a peer that is up to date.
@@ -74,7 +74,11 @@ impl Absence {
         }
         self.first_peer.get_or_insert(now);
         let is_current = behind.is_none() && clock >= stale_before;
-        self.stale_before = behind.max(Some(stale_before)).filter(|_| !is_current);
+        self.stale_before = if is_current {
+            None
+        } else {
+            behind.max(Some(stale_before))
+        };
     }
 
     /// Call this with the event clock when a member joins. The jobs of all earlier events were assigned without it, and

@@ -109,7 +109,8 @@ impl EarlyEvents {
 
     /// Makes all events due, and queues no more.
     pub fn give_up(&mut self) {
-        (self.until, self.has_given_up) = (None, true);
+        self.until = None;
+        self.has_given_up = true;
     }
 
     /// The next event that is due. If it is not due yet, this sets the timer.

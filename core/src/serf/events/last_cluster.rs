@@ -102,9 +102,10 @@ impl LastCluster {
         let names = memory.members.iter().map(|member| Arc::clone(&member.facts.name));
         let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
         LastCluster {
-            newcomer: match (has_left_for_good || names.is_empty()) && !config.replay {
-                true => Newcomer::Alone,
-                false => Newcomer::No,
+            newcomer: if (has_left_for_good || names.is_empty()) && !config.replay {
+                Newcomer::Alone
+            } else {
+                Newcomer::No
             },
             names,
             has_left_for_good,
@@ -202,7 +203,8 @@ impl LastCluster {
         let listed = peer.state.status_ltimes.iter().map(|(name, _)| *name);
         let listed = listed.filter(|name| !cx.is_me(name));
         let known = listed.clone().filter(|name| self.names.contains(*name)).count();
-        let (mut is_home, mut is_proved) = (false, false);
+        let mut is_home = false;
+        let mut is_proved = false;
         if known > 0 {
             let live = listed.filter(|name| members.status_of(name) == Some(MemberStatus::Alive));
             let (old, new): (Vec<_>, Vec<_>) = live.partition(|name| self.names.contains(*name));

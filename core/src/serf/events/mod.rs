@@ -144,9 +144,10 @@ impl UserEvents {
 
     /// The floor for the next run. That run knows only the events of the store, so it must ignore all earlier events.
     pub fn next_floor(&self, members: &MemberList) -> u64 {
-        let floor = match self.keeps_last_key(members) {
-            true => self.admission.floor(),
-            false => self.admission.next_floor(),
+        let floor = if self.keeps_last_key(members) {
+            self.admission.floor()
+        } else {
+            self.admission.next_floor()
         };
         floor.max(self.known.ring_start())
     }
@@ -174,7 +175,8 @@ impl UserEvents {
         if let Some(until) = self.absence.waits_until(cx.now)
             && (1..=HELD_EVENT_BYTES_MAX).contains(&self.order.bytes)
         {
-            return cx.timers.set_earliest(until, Timer::Gap);
+            cx.timers.set_earliest(until, Timer::Gap);
+            return;
         }
         self.order
             .deliver(cx, &self.known, self.admission.floor(), members);
@@ -187,7 +189,8 @@ impl UserEvents {
 
     /// Counts the settled events that have not arrived, and forgets the contents of the others.
     pub fn fade_settled(&mut self, cx: &mut Context) {
-        let (floor, until) = (self.admission.floor(), self.known.fading_until());
+        let floor = self.admission.floor();
+        let until = self.known.fading_until();
         self.order.count_missed(&self.known, floor, until);
         self.known.fade_settled(&mut self.admission, cx);
         self.order.has_changed = true;
@@ -196,7 +199,9 @@ impl UserEvents {
     /// Records again all events that the store keeps, for a store that starts empty.
     pub fn record_all(&self, cx: &mut Context) {
         let handled = self.known.since(0).filter(|event| !self.order.holds(event));
-        handled.for_each(|event| self.known.record(cx, event));
+        for event in handled {
+            self.known.record(cx, event);
+        }
     }
 
     /// Handles a user event that gossip has brought in `message`.
@@ -262,7 +267,8 @@ impl UserEvents {
             return None;
         }
         self.known.clock.witness(ltime);
-        let (window_start, now) = (self.known.window_start(), self.known.clock.time());
+        let window_start = self.known.window_start();
+        let now = self.known.clock.time();
         if self.admission.is_too_old(ltime, source, window_start) {
             // Events below a floor are not logged, because each push/pull repeats them.
             if !self.admission.is_too_old(ltime, source, 0) {

@@ -137,7 +137,7 @@ impl EventOrder {
 
     /// The Lamport time for which events are held, if any are.
     pub fn gap(&self, cx: &Context, known: &Remembered, floor: u64) -> Option<u64> {
-        let last = self.held.last_key_value()?.0.0;
+        let (&(last, _), _) = self.held.last_key_value()?;
         if let Some((previous, _)) = self.missing_previous(known, floor) {
             return Some(previous.ltime);
         }
@@ -242,12 +242,15 @@ impl EventOrder {
 
     /// Gives up the first gap if the held events are too large. Returns true if it has.
     fn make_room(&mut self) -> bool {
-        let first = self.first().filter(|_| self.bytes > HELD_EVENT_BYTES_MAX);
-        if let Some(ltime) = first {
-            self.skip_to(ltime.saturating_add(1));
-            self.is_catching_up = false;
+        if self.bytes <= HELD_EVENT_BYTES_MAX {
+            return false;
         }
-        first.is_some()
+        let Some(ltime) = self.first() else {
+            return false;
+        };
+        self.skip_to(ltime.saturating_add(1));
+        self.is_catching_up = false;
+        true
     }
 
     /// The next event that is behind no gap.
@@ -303,7 +306,9 @@ impl EventOrder {
 
     fn note_late(&mut self, now: Time, event: &SeenEvent) {
         self.late += 1;
-        let (name, ltime, newest) = (event.name.escape_debug(), event.ltime, self.delivered);
+        let name = event.name.escape_debug();
+        let ltime = event.ltime;
+        let newest = self.delivered;
         let text = format_args!(
             "User event '{name}' (Lamport time {ltime}) is delivered after a later one ({newest})"
         );

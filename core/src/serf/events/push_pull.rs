@@ -60,7 +60,11 @@ impl UserEvents {
 
     /// The fields that Fyrd adds to Serf's state.
     pub fn flags(&self, cx: &Context) -> EventFlags {
-        let age = self.last_cluster.events_age(cx.now).filter(|_| cx.repairs());
+        let age = if cx.repairs() {
+            self.last_cluster.events_age(cx.now)
+        } else {
+            None
+        };
         EventFlags {
             behind: self.absence.behind(cx.now).unwrap_or(0),
             events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
@@ -105,7 +109,9 @@ impl UserEvents {
 
     /// Decides which events this node takes from a peer, and which it offers from now on.
     fn meet(&mut self, cx: &Context, members: &MemberList, peer: &Peer<'_>) {
-        let (known, admission, order) = (&mut self.known, &mut self.admission, &mut self.order);
+        let known = &mut self.known;
+        let admission = &mut self.admission;
+        let order = &mut self.order;
         self.absence.peer_clock = peer.state.event_ltime;
         if members.has_company() {
             self.absence.meet(cx.now, peer.behind, order.first());
@@ -132,7 +138,11 @@ impl UserEvents {
         if clock >= self.clock_at_start || !cx.repairs() {
             self.order.is_catching_up = false;
         }
-        let held = self.order.first().filter(|_| !was_catching_up).unwrap_or(0);
+        let held = if was_catching_up {
+            0
+        } else {
+            self.order.first().unwrap_or(0)
+        };
         let mut awaited = Vec::new();
         self.order.has_changed = true;
         // A later event may push earlier ones out of the window, and the slots of a ring have no order.
@@ -146,7 +156,8 @@ impl UserEvents {
             let mut events: Vec<_> = slot.events.iter().enumerate().collect();
             events.sort_unstable_by_key(|(_, event)| (event.name, event.payload));
             for (index, &RingEvent { name, payload }) in events {
-                let (ltime, coalesce) = (slot.ltime, false);
+                let ltime = slot.ltime;
+                let coalesce = false;
                 let event = UserEvent {
                     ltime,
                     name,

@@ -113,7 +113,9 @@ impl Remembered {
         };
         let mut seen: Vec<&SeenEvent> = memory.events.iter().collect();
         seen.sort_unstable_by_key(|event| (event.ltime, event.place));
-        seen.iter().for_each(|event| events.clock.witness(event.ltime));
+        for event in &seen {
+            events.clock.witness(event.ltime);
+        }
         // The store does not have the events before this floor. The node would take them for new events, so
         // it ignores them.
         admission.raise_floor(marks.event_floor.max(events.ring_start()));
@@ -178,7 +180,8 @@ impl Remembered {
 
     /// Compares the ring of a push/pull with the withheld events.
     pub fn compare(&self, admission: &Admission, ring: &[Option<WireSlot<'_>>]) -> History {
-        let (mut same, mut different) = (0, 0);
+        let mut same = 0;
+        let mut different = 0;
         for slot in ring.iter().flatten() {
             let keys = admission.withheld.range((slot.ltime, 0)..=(slot.ltime, u32::MAX));
             let mut own = keys.filter_map(|key| self.recent.get(key)).peekable();
@@ -186,9 +189,10 @@ impl Remembered {
                 let is_theirs = |SeenEvent { name, payload, .. }: &SeenEvent| {
                     slot.events.contains(&RingEvent { name, payload })
                 };
-                match own.any(|recent| is_theirs(&recent.event)) {
-                    true => same += 1,
-                    false => different += 1,
+                if own.any(|recent| is_theirs(&recent.event)) {
+                    same += 1;
+                } else {
+                    different += 1;
                 }
             }
         }
@@ -373,7 +377,8 @@ impl Remembered {
         let &[t0, t1, c0, c1, c2, c3, s0, s1, s2, s3] = digest else {
             return true;
         };
-        let (times, sum) = (u16::from_be_bytes([t0, t1]), u32::from_be_bytes([s0, s1, s2, s3]));
+        let times = u16::from_be_bytes([t0, t1]);
+        let sum = u32::from_be_bytes([s0, s1, s2, s3]);
         let own = self.clock.time();
         // If the clocks differ much, the events differ as well, even if the sums of the hashes are equal.
         let ahead = u32::from_be_bytes([c0, c1, c2, c3]).wrapping_sub(own as u32) as i32;

@@ -31,7 +31,8 @@ impl UserEvents {
     /// Returns true if members would receive another event of this node in time. Newer events are sent before
     /// older events, so members miss some events if too many wait.
     pub fn has_room(&self, cx: &Context, limit: u32) -> bool {
-        let (queue, most) = (&cx.broadcasts.events, self.known.window as usize / 2);
+        let queue = &cx.broadcasts.events;
+        let most = self.known.window as usize / 2;
         self.has_ended || queue.len() * limit as usize <= most || queue.sends_left(limit) <= most
     }
 

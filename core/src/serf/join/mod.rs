@@ -125,7 +125,8 @@ impl Dialer {
     pub fn join(&mut self, cx: &mut Context, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if cx.is_leaving {
             let reason = "Serf can't Join after Leave or Shutdown".to_owned();
-            return cx.answer(id, Answer::Failed(reason));
+            cx.answer(id, Answer::Failed(reason));
+            return;
         }
         let targets = targets.into_iter().map(|target| contact(target.addr)).collect();
         self.start_join(cx, Purpose::Command(id), targets, ignore_old);
@@ -253,7 +254,8 @@ impl Dialer {
         if members.here() > 1 || cx.is_leaving {
             return;
         }
-        let (name, heard) = (Arc::from(name), cx.now);
+        let name = Arc::from(name);
+        let heard = cx.now;
         self.targets.knock(KnownNode { name, addr, heard });
         self.dial(cx, members);
     }
@@ -401,7 +403,8 @@ impl Dialer {
             info!(target: "agent", "joined: {contacted} nodes");
             info!(target: "agent", "Join completed. Synced with {contacted} initial agents");
             self.seeds.look_again(cx.now, true);
-            return self.dial(cx, members);
+            self.dial(cx, members);
+            return;
         }
         let reason = list_errors(&join_errors(looked_up, errors));
         warn!(target: "agent", "error joining: {reason}");
@@ -486,7 +489,8 @@ impl Dialer {
             }
             Dial::Seed { name, addr, met } => {
                 debug!(target: "agent", "Seed {name} is not a member; connecting to it");
-                let (addr, name) = (*addr, met.clone());
+                let addr = *addr;
+                let name = met.clone();
                 vec![Contact { addr, name }]
             }
             Dial::Discovered(addrs) => {

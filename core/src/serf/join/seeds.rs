@@ -167,9 +167,10 @@ impl SeedWatch {
             self.clear();
             return None;
         }
-        let every = match std::mem::take(&mut retry.is_hurried) {
-            true => Duration::ZERO,
-            false => retry.join.every,
+        let every = if std::mem::take(&mut retry.is_hurried) {
+            Duration::ZERO
+        } else {
+            retry.join.every
         };
         self.next = Some(now + every);
         Some(every)

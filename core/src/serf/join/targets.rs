@@ -345,7 +345,8 @@ impl Targets {
             target.met = by_address.then_some(member);
         } else if matches!(target.state, TargetState::Resting(until) if until <= now) {
             target.state = TargetState::Dialling;
-            let (name, met) = (Arc::clone(name), target.met.clone());
+            let name = Arc::clone(name);
+            let met = target.met.clone();
             self.ready.push_back(Dial::Seed { name, addr, met });
         }
     }
@@ -426,7 +427,8 @@ impl Targets {
                 if failed.is_empty() {
                     // Another node may have answered. Then the peer is no longer there.
                     self.reached += 1;
-                    return self.forget(&who);
+                    self.forget(&who);
+                    return;
                 }
                 // All other targets get a turn between two dials of the same peer.
                 let round = ALONE_SPACING.mul_f64(0.5) * u32::try_from(self.turns.len()).unwrap_or(u32::MAX);
@@ -511,7 +513,10 @@ impl Targets {
 
     /// The time of the next turn. `None` if no target waits, or if a running turn has to end first.
     fn next_turn(&self) -> Option<Time> {
-        let (due, ..) = self.turns.first().filter(|_| self.turns_taken < AT_ONCE)?;
+        if self.turns_taken >= AT_ONCE {
+            return None;
+        }
+        let (due, ..) = self.turns.first()?;
         Some(self.next_turn.max(*due))
     }
 

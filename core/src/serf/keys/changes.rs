@@ -50,7 +50,8 @@ impl Keys {
     /// Handles a key query. A peer or this node itself wants this node's keyring changed.
     pub fn handle(&mut self, cx: &mut Context, op: KeyOp, payload: &[u8], open: OpenQuery) {
         if self.open.len() >= MAX_OPEN_QUERIES {
-            return cx.refuse(format_args!("a key query: {MAX_OPEN_QUERIES} are already open"));
+            cx.refuse(format_args!("a key query: {MAX_OPEN_QUERIES} are already open"));
+            return;
         }
         match RotationRequest::decode_payload(payload) {
             Ok(request) => {

@@ -156,7 +156,8 @@ impl Exchange {
 
     fn handle_stored(&mut self, cx: &mut Context, members: &MemberList, stored: Directory) {
         let old = std::mem::replace(&mut self.stored, stored);
-        let (peers, serial) = (&self.stored.peers, self.stored.serial);
+        let peers = &self.stored.peers;
+        let serial = self.stored.serial;
         let is_listed = |name: &str| members.find(name).is_some();
         self.unsaved.retain(|name, new| {
             let is_saved = |peer: &Peer| peer.key == new.key && peer.delivered >= new.delivered;
@@ -254,7 +255,8 @@ impl Exchange {
             Some(name) if body.is_empty() => self.schedule.add(cx, members, name),
             // While a key is held back, the sender may be the thief whom the rotation excludes.
             Some(name) if cx.holding == Holding::Nothing => {
-                let (from, body) = (Arc::clone(name), body.to_vec());
+                let from = Arc::clone(name);
+                let body = body.to_vec();
                 cx.emit(Outgoing::HostKeys(Event::Message { from, body }));
             }
             _ => {}
@@ -269,7 +271,7 @@ impl Exchange {
         query: &Query<'_>,
     ) {
         let is_older = !query.filters.is_empty() && query.flags & FLAG_STATUS == 0;
-        if let Some(name) = asker(cx, members, query).filter(|_| is_older) {
+        if is_older && let Some(name) = asker(cx, members, query) {
             self.schedule.add(cx, members, name);
         }
     }
@@ -327,8 +329,10 @@ impl Exchange {
             return;
         }
         self.checked.insert(Arc::clone(name));
-        let Some(key) = key.filter(|_| delivered < self.stored.serial) else {
-            return self.schedule.remove(name);
+        let recipient = if delivered < self.stored.serial { key } else { None };
+        let Some(key) = recipient else {
+            self.schedule.remove(name);
+            return;
         };
         self.schedule.await_delivery(cx.now, name, answer.is_current);
         if cx.holding == Holding::Nothing {
@@ -372,7 +376,8 @@ impl Serf {
 
     pub(crate) fn handle_host_keys(&mut self, now: Time, input: Input) {
         self.cx.now = now;
-        let (cx, members) = (&mut self.cx, &self.members);
+        let cx = &mut self.cx;
+        let members = &self.members;
         match (input, &mut self.keys.exchange) {
             (Input::Stored(stored), _) if cx.holding == Holding::Unencrypted => {
                 self.keys.paused = Some(stored)

@@ -65,7 +65,9 @@ impl Serf {
 
     /// Answers a key query with the result of the change. A success carries the remark.
     pub(crate) fn answer_key_query(&mut self, id: KeyringId, result: &KeyringResult, remark: &str) {
-        let (cx, members, open) = (&mut self.cx, &self.members, &mut self.queries.open);
+        let cx = &mut self.cx;
+        let members = &self.members;
+        let open = &mut self.queries.open;
         match self.keys.respond(cx, members, id, result, remark) {
             Some(answer) => open.note_answer(cx, id.0, &answer),
             None => open.decline(cx, members, id.0, NoAnswer::Silent, true),

@@ -80,7 +80,8 @@ impl Failure {
     /// A later intent wins. At the same Lamport time a tombstone wins, and then the earlier failure, so that passing a
     /// failure around never makes it younger. Ages travel in whole seconds, so smaller differences mean nothing.
     fn replaces(&self, known: &Failure) -> bool {
-        let (new, old) = ((self.ltime, self.fate), (known.ltime, known.fate));
+        let new = (self.ltime, self.fate);
+        let old = (known.ltime, known.fate);
         new > old || (new == old && known.since.since(self.since) > Duration::from_secs(60))
     }
 }
@@ -122,7 +123,8 @@ impl Inherited {
         let Some(failure) = known.filter(|known| !known.is_cleared() && ltime >= known.ltime) else {
             return false;
         };
-        (failure.ltime, failure.fate) = (ltime, Fate::Cleared);
+        failure.ltime = ltime;
+        failure.fate = Fate::Cleared;
         self.changes += 1;
         true
     }
@@ -142,7 +144,8 @@ impl Inherited {
 
     /// Drops the failures and tombstones that have expired. Returns the names of the failures.
     pub fn reap(&mut self, cx: &Context) -> Vec<Arc<str>> {
-        let (now, timeout) = (cx.now, cx.config.profile.serf.reconnect_timeout);
+        let now = cx.now;
+        let timeout = cx.config.profile.serf.reconnect_timeout;
         let expired = self
             .failures
             .extract_if(.., |_, failure| now.since(failure.since) > timeout);
@@ -257,7 +260,10 @@ impl MemberList {
             }
             let age = Duration::from_secs(wire.age);
             let is_news = age <= oldest && self.table.find(wire.name).is_none();
-            let Some(addr) = RawAddr::from_bytes(wire.addr).filter(|_| is_news) else {
+            if !is_news {
+                continue;
+            }
+            let Some(addr) = RawAddr::from_bytes(wire.addr) else {
                 continue;
             };
             let facts = Facts {
@@ -286,7 +292,9 @@ impl MemberList {
             MemberStatus::Alive | MemberStatus::Leaving => false,
         };
         let listed = self.find(tombstone.name).filter(|(_, entry)| is_meant(entry));
-        if let Some((id, _)) = listed.filter(|_| !cx.is_me(tombstone.name)) {
+        if let Some((id, _)) = listed
+            && !cx.is_me(tombstone.name)
+        {
             self.take_leave(cx, id, tombstone.ltime);
             self.erase(cx, id, true);
         }

@@ -79,7 +79,8 @@ impl MemberList {
     /// Broadcasts that this node has joined. Call this after push/pulls are merged. Then the intent is newer
     /// than the intents from before a restart.
     pub fn announce_join(&mut self, cx: &mut Context) {
-        let (ltime, name) = (self.clock.stamp(), Arc::clone(&cx.facts.name));
+        let ltime = self.clock.stamp();
+        let name = Arc::clone(&cx.facts.name);
         self.take_join(cx, &name, ltime);
         let message = user_message(&SerfMessage::Join(JoinIntent { ltime, node: &name }));
         push(cx, &name, Kind::Pressing, message, None);
@@ -182,7 +183,8 @@ impl MemberList {
             return;
         }
         let Some((id, entry)) = self.find(node) else {
-            return self.keep_early_leave(cx, node, ltime);
+            self.keep_early_leave(cx, node, ltime);
+            return;
         };
         let leaves = matches!(entry.status, MemberStatus::Leaving | MemberStatus::Left);
         if ltime < entry.status_ltime || (ltime == entry.status_ltime && leaves) {
@@ -214,7 +216,8 @@ impl MemberList {
             debug!(target: "serf", "Pruning {} ({:?})", entry.facts.name, entry.status);
             if entry.is_gone() {
                 // Many copies of the first broadcast went to the pruned members themselves.
-                let (node, prune) = (&*entry.facts.name, true);
+                let node = &*entry.facts.name;
+                let prune = true;
                 let message = user_message(&SerfMessage::Leave(LeaveIntent { ltime, node, prune }));
                 push(cx, node, Kind::Prune, message, None);
             }
@@ -230,7 +233,8 @@ impl MemberList {
     pub fn remind_leaving(&self, cx: &mut Context) {
         let leaving = self.iter().filter(|entry| entry.status == MemberStatus::Leaving);
         for entry in leaving {
-            let (ltime, node) = (entry.status_ltime, &*entry.facts.name);
+            let ltime = entry.status_ltime;
+            let node = &*entry.facts.name;
             if !cx.is_me(node) {
                 let intent = LeaveIntent {
                     ltime,
@@ -254,7 +258,8 @@ fn pass_on(cx: &mut Context, members: usize, node: &str, kind: Kind, is_new: boo
     } else if !cx.broadcasts.intents.is_empty() {
         let profile = &cx.config.profile;
         let is_same = |queued: &[u8]| queued.split_first() == Some((&USER, message));
-        let (limit, least) = (sends(profile, members), profile.gossip_least);
+        let limit = sends(profile, members);
+        let least = profile.gossip_least;
         cx.broadcasts
             .intents
             .spare(Subject::Node(node), limit, least, is_same);

@@ -75,7 +75,9 @@ impl MemberList {
                 ));
                 return false;
             }
-            None => drop(self.early_intents.insert(name.into(), intent)),
+            None => {
+                self.early_intents.insert(name.into(), intent);
+            }
         }
         true
     }
@@ -85,7 +87,8 @@ impl MemberList {
         self.keep_early_intent(cx, name, ltime, true);
         let known = self.early_intents.get_mut(name);
         if let Some(known) = known.filter(|known| known.ltime == ltime) {
-            (known.leaves, known.is_over) = (true, true);
+            known.leaves = true;
+            known.is_over = true;
         }
     }
 }

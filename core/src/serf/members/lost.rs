@@ -108,11 +108,10 @@ impl Lost {
                 stable_hash([cx.facts.name.as_bytes(), name.as_bytes()]),
             )
         };
-        let (name, _) = self
-            .0
-            .iter()
-            .max_by_key(rank)
-            .filter(|_| self.0.len() > LOST_MAX)?;
+        if self.0.len() <= LOST_MAX {
+            return None;
+        }
+        let (name, _) = self.0.iter().max_by_key(rank)?;
         self.0.remove_entry(&Arc::clone(name)).map(|(name, _)| name)
     }
 

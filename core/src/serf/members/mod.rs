@@ -370,7 +370,9 @@ impl MemberList {
     /// Records a member. This node itself is not recorded.
     fn record(&self, cx: &mut Context, id: MemberId) {
         let entry = self.table.get(id).filter(|entry| !cx.is_me(&entry.facts.name));
-        if let Some(entry) = entry.filter(|_| cx.config.records) {
+        if let Some(entry) = entry
+            && cx.config.records
+        {
             cx.asks.push_back(Ask::Record(Arc::clone(&entry.facts.name)));
         }
     }

@@ -15,7 +15,8 @@ impl MemberList {
     /// Forgets members that have been gone for long, and old intents. Call this from time to time.
     pub fn reap(&mut self, cx: &mut Context) {
         let serf = &cx.config.profile.serf;
-        let (now, intents_last) = (cx.now, serf.recent_intent_timeout);
+        let now = cx.now;
+        let intents_last = serf.recent_intent_timeout;
         let expired = self.gone_since.iter().filter(|&(&id, &since)| {
             let is_failed = self
                 .table
@@ -59,7 +60,8 @@ impl MemberList {
         };
         let since = self.gone_since.remove(&id);
         self.failed_in_isolation.remove(&id);
-        let (name, addr) = (&entry.facts.name, entry.facts.addr);
+        let name = &entry.facts.name;
+        let addr = entry.facts.addr;
         if is_forced {
             self.inherited.note_prune(&entry, since.unwrap_or(cx.now));
             info!(target: "serf", "EventMemberReap (forced): {name} {addr}");
@@ -81,7 +83,8 @@ impl MemberList {
         // Many members are forgotten at once, so that a flood of invented names does not cost a search of all
         // members for each name.
         gone.truncate(MAX_MEMBERS / 8);
-        let (known, count) = (self.len(), gone.len());
+        let known = self.len();
+        let count = gone.len();
         warn!(target: "serf", "The member list is full ({known} members); removing the {count} that failed or left \
             longest ago");
         for (_, id) in gone {

@@ -125,7 +125,8 @@ impl MemberList {
             (Alive, _) => (Failed, Some(MemberEventKind::Failed)),
         };
         if let Some(known) = known.filter(|known| known.status == Left) {
-            (entry.facts, entry.came) = (known.facts, known.came);
+            entry.facts = known.facts;
+            entry.came = known.came;
         }
         if !entry.is_gone() {
             self.gone_since.insert(id, cx.now);
@@ -152,7 +153,8 @@ impl MemberList {
 
     /// Call this when this node's isolation begins or ends.
     pub fn note_isolation(&mut self, is_isolated: bool) {
-        (self.is_isolated, self.has_healed) = (is_isolated, false);
+        self.is_isolated = is_isolated;
+        self.has_healed = false;
         if is_isolated {
             self.failed_in_isolation.clear();
         }
@@ -169,7 +171,13 @@ impl MemberList {
 
     /// See [`Node::unconfirmed_failures`](crate::node::Node::unconfirmed_failures).
     pub fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
-        let listed = |id| self.table.get(id).filter(|_| self.is_isolated);
+        let listed = |id| {
+            if self.is_isolated {
+                self.table.get(id)
+            } else {
+                None
+            }
+        };
         let ids = self.failed_in_isolation.iter();
         let shown = ids.filter_map(|id| self.unannounced.get(id).or(listed(*id)));
         let failed = shown.filter(|entry| entry.status == MemberStatus::Failed);

@@ -103,7 +103,8 @@ impl Queries {
         let is_direct = query.flags & FLAG_NO_BROADCAST != 0;
         let retry = (is_direct && cx.repairs()).then(|| Retry::of(bytes)).flatten();
         let key = retry.map_or((query.ltime, query.id), |retry| (retry.ltime, retry.id));
-        let (ltime, name) = (key.0, query.name);
+        let ltime = key.0;
+        let name = query.name;
         if !self.clock.accepts(ltime) {
             cx.refuse(format_args!(
                 "query '{name}' at Lamport time {ltime}: too far ahead"
@@ -123,7 +124,9 @@ impl Queries {
         let is_new = is_private || !may_have_run && self.admit(cx, key, name);
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
         if cx.bars_query(name, query.payload) {
-            if let Some(open) = OpenQuery::new(cx, query, key, via).filter(|_| is_new || retry.is_some()) {
+            if (is_new || retry.is_some())
+                && let Some(open) = OpenQuery::new(cx, query, key, via)
+            {
                 Keys::refuse_unencrypted(cx, members, &open);
             }
         } else if self.open.contains(key) {
@@ -163,7 +166,8 @@ impl Queries {
         }
         self.leveller.note_gossip(ltime);
         let ping = levelling_ping(cx, ltime);
-        let (key, message) = ((ltime, ping.id), user_message(&SerfMessage::Query(ping)));
+        let key = (ltime, ping.id);
+        let message = user_message(&SerfMessage::Query(ping));
         self.admit(cx, key, PING_QUERY);
         cx.broadcasts.queries.push(None, message, None);
     }
@@ -278,7 +282,11 @@ impl Queries {
         // Serf's agents ignore the payload of a ping. Here the program around the node can answer a ping that
         // has one.
         let is_question = query.name == PING_QUERY && !query.payload.is_empty();
-        let internal = query.name.strip_prefix(INTERNAL_PREFIX).filter(|_| !is_question);
+        let internal = if is_question {
+            None
+        } else {
+            query.name.strip_prefix(INTERNAL_PREFIX)
+        };
         let key_op = internal.and_then(KeyOp::from_query_name);
         let is_answered_later = internal.is_none() || key_op.is_some();
         if query.flags & FLAG_ACK != 0 {
@@ -294,10 +302,12 @@ impl Queries {
             self.open.insert(cx, open.clone(), timeout);
         }
         if let Some(op) = key_op {
-            return keys.handle(cx, op, query.payload, open);
+            keys.handle(cx, op, query.payload, open);
+            return;
         }
         if let Some(name) = internal {
-            return Self::answer_internal(cx, members, name, query.payload, &open);
+            Self::answer_internal(cx, members, name, query.payload, &open);
+            return;
         }
         let (ltime, id) = open.key;
         let event = Event::Query {

@@ -150,7 +150,8 @@ impl OpenQueries {
             self.cached.insert(key);
             self.cached_bytes += payload.len();
         }
-        (entry.progress, entry.reason) = (Progress::Answered(answer), NoAnswer::Silent);
+        entry.progress = Progress::Answered(answer);
+        entry.reason = NoAnswer::Silent;
         for backoff in &mut entry.streams {
             backoff.allows(cx);
         }

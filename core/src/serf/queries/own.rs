@@ -187,14 +187,16 @@ impl Queries {
             payload,
         } = *response;
         let Some((key, query)) = self.find((ltime, id)) else {
-            return debug!(target: "serf", "reply for non-running query (LTime: {ltime}, ID: {id})");
+            debug!(target: "serf", "reply for non-running query (LTime: {ltime}, ID: {id})");
+            return;
         };
         // A host that this node does not list yet may respond, too. Any name can be claimed, so their number is
         // limited, but they never take the place of a member.
         let is_known =
             members.find(from).is_some() || query.acks.contains(from) || query.responses.contains(from);
         if !is_known && query.acks.len().max(query.responses.len()) >= 2 * members.len() {
-            return cx.refuse(format_args!("a response of {from}, which is no member"));
+            cx.refuse(format_args!("a response of {from}, which is no member"));
+            return;
         }
         let is_answer = flags & (FLAG_ACK | FLAG_RUNNING | FLAG_FINISHED) == 0;
         // An answer shows that the query has arrived, even if the acknowledgement was lost.
@@ -224,7 +226,8 @@ impl Queries {
         if self.own.running.contains_key(&key) {
             return Some((key, self.own.running.get_mut(&key)?));
         }
-        let has_alias = |query: &OwnQuery| query.retries.as_ref().is_some_and(|it| it.has_alias(key.1));
+        let (_, id) = key;
+        let has_alias = |query: &OwnQuery| query.retries.as_ref().is_some_and(|it| it.has_alias(id));
         let (key, query) = self.own.running.iter_mut().find(|(_, query)| has_alias(query))?;
         Some((*key, query))
     }
@@ -237,7 +240,8 @@ impl Queries {
         if cx.holding == Holding::Unencrypted && matches!(query.asker, Asker::Keys { .. } | Asker::Rotation) {
             return;
         }
-        let (retries, clock) = (query.retries.as_mut(), self.clock.time());
+        let retries = query.retries.as_mut();
+        let clock = self.clock.time();
         match retries.and_then(|retries| retries.send(cx, members, clock, &mut self.own.budget)) {
             Some(pause) => cx.wait(pause, Timer::Retry(key)),
             None if query.is_over() => self.end(cx, key),
@@ -302,7 +306,8 @@ impl OwnQuery {
         cx.measures.responses += 1;
         match &mut self.asker {
             Asker::User | Asker::Rotation => {
-                let (from, payload) = (from.to_owned(), payload.to_vec());
+                let from = from.to_owned();
+                let payload = payload.to_vec();
                 self.asker
                     .update(cx, key, QueryUpdateKind::Response { from, payload });
             }
@@ -319,10 +324,8 @@ impl OwnQuery {
             return None;
         }
         let last = self.statuses.as_mut()?.entry(from.into()).or_default();
-        let (is_final, reason) = (
-            response.flags & FLAG_FINISHED != 0,
-            NoAnswer::decode(response.payload),
-        );
+        let is_final = response.flags & FLAG_FINISHED != 0;
+        let reason = NoAnswer::decode(response.payload);
         (*last < (is_final, reason)).then(|| {
             *last = (is_final, reason);
             let from = from.to_owned();

@@ -44,20 +44,24 @@ impl Serf {
 
     /// Handles a query of a peer, which was decoded from `bytes`.
     pub(in crate::serf) fn handle_query(&mut self, query: &Query<'_>, bytes: &[u8]) {
-        let (cx, members) = (&mut self.cx, &self.members);
+        let cx = &mut self.cx;
+        let members = &self.members;
         let request = (query.name == PING_QUERY).then(|| Request::decode(query.payload));
-        let exchange = self
-            .keys
-            .exchange
-            .as_mut()
-            .filter(|_| query.flags & FLAG_NO_BROADCAST != 0);
+        let is_direct = query.flags & FLAG_NO_BROADCAST != 0;
+        let exchange = if is_direct {
+            self.keys.exchange.as_mut()
+        } else {
+            None
+        };
         let recipient: fn(Effect) -> Outgoing = match (request.flatten(), exchange) {
             (Some(Request::Challenge | Request::Key(_) | Request::Step(_)), _) => Outgoing::Keys,
             (Some(Request::HostKeys(body)), Some(exchange)) => {
-                return exchange.handle_statements(cx, members, query, body);
+                exchange.handle_statements(cx, members, query, body);
+                return;
             }
             (Some(Request::Report), Some(exchange)) if query.flags & FLAG_HOST_KEYS != 0 => {
-                return exchange.answer(cx, members, query);
+                exchange.answer(cx, members, query);
+                return;
             }
             (Some(Request::Report), Some(exchange)) => {
                 exchange.note_report_request(cx, members, query);

@@ -172,7 +172,8 @@ impl Retries {
         let Some(member) = self.awaited.get_mut(from) else {
             return false;
         };
-        (member.heard, member.misses) = (heard, 0);
+        member.heard = heard;
+        member.misses = 0;
         true
     }
 
@@ -204,7 +205,8 @@ impl Retries {
             return None;
         }
         if budget.until.is_none_or(|until| until <= cx.now) {
-            (budget.until, budget.left) = (Some(cx.now + BATCH_INTERVAL), BATCH);
+            budget.until = Some(cx.now + BATCH_INTERVAL);
+            budget.left = BATCH;
         }
         if self.due.is_empty() {
             self.begin_round(cx, members);
@@ -312,10 +314,12 @@ impl Retries {
             let is_refusing = member.heard == Heard::Nothing
                 && member.misses >= MISSES_BEFORE_NEW_TIME
                 && member.clock == clock;
-            (query.ltime, query.id) = (clock.saturating_sub(u64::from(!is_refusing)), alias);
+            query.ltime = clock.saturating_sub(u64::from(!is_refusing));
+            query.id = alias;
         } else if member.heard == Heard::Running && self.expect == Expect::Handler {
             // The member has the query, so its key is enough.
-            (query.name, query.payload) = (PING_QUERY, &[]);
+            query.name = PING_QUERY;
+            query.payload = &[];
             query.filters.clear();
         }
         query

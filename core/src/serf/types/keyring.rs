@@ -277,9 +277,10 @@ pub struct MissedSwitch {
 impl std::fmt::Display for MissedSwitch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let MissedSwitch { member, key, .. } = self;
-        let cure = match self.is_held {
-            true => format!("'fyrd keys use -here {key}' and 'fyrd keys remove -here'"),
-            false => format!("'fyrd keys use {key}'"),
+        let cure = if self.is_held {
+            format!("'fyrd keys use -here {key}' and 'fyrd keys remove -here'")
+        } else {
+            format!("'fyrd keys use {key}'")
         };
         write!(
             f,

@@ -148,11 +148,19 @@ impl Keeper {
     /// Applies a record.
     pub fn apply(&mut self, record: Record) {
         match record {
-            Record::Member(member) => drop(self.members.insert(Arc::clone(&member.facts.name), member)),
-            Record::ForgetMember(name) => drop(self.members.remove(&name)),
-            Record::Event(event) => drop(self.events.insert((event.ltime, event.place), event)),
+            Record::Member(member) => {
+                self.members.insert(Arc::clone(&member.facts.name), member);
+            }
+            Record::ForgetMember(name) => {
+                self.members.remove(&name);
+            }
+            Record::Event(event) => {
+                self.events.insert((event.ltime, event.place), event);
+            }
             Record::ForgetEvents(ltime) => self.events.retain(|(held, _), _| *held != ltime),
-            Record::Query(query) => drop(self.queries.insert(query)),
+            Record::Query(query) => {
+                self.queries.insert(query);
+            }
             Record::ForgetQueries(ltime) => self.queries.retain(|(held, _)| *held != ltime),
         }
     }

@@ -226,7 +226,8 @@ impl Address {
 
     /// The content of a guest's tag: its address in its own network, and the number of that network.
     pub fn guest_tag(&self) -> Option<(SocketAddr, u32)> {
-        let (via, (addr, port)) = (self.relay()?, self.candidates.own()?);
+        let via = self.relay()?;
+        let (addr, port) = self.candidates.own()?;
         Some((addr.socket(port), via.network().unwrap_or_default()))
     }
 
@@ -286,17 +287,20 @@ impl Address {
             address,
             reach,
             confirmed: self.watch.confirmed(),
-            fallback_from: self
-                .candidates
-                .fallback_from()
-                .filter(|_| self.state == State::Direct),
+            fallback_from: if self.state == State::Direct {
+                self.candidates.fallback_from()
+            } else {
+                None
+            },
         }
     }
 
     /// Names the public address that `-advertise` could announce, if that is the cure.
     fn or_public(&self, obstacle: Obstacle) -> Obstacle {
-        let public = self.candidates.forbidden().filter(|_| self.via.is_none());
-        public.map_or(obstacle, Obstacle::OnlyPublic)
+        match self.candidates.forbidden() {
+            Some(public) if self.via.is_none() => Obstacle::OnlyPublic(public),
+            _ => obstacle,
+        }
     }
 
     fn cancel_check(&mut self, cx: &mut Context<'_>) {

@@ -124,7 +124,7 @@ impl Allocation {
 
     /// The port at which others reach this node, once it has shown that it is open.
     pub fn home(&self) -> Option<Home> {
-        self.given.filter(|_| self.is_open)
+        if self.is_open { self.given } else { None }
     }
 
     /// When the last refresh was.
@@ -273,7 +273,9 @@ impl Allocation {
         }
         self.is_dialling = false;
         let was_closed = std::mem::replace(&mut self.closed_tcp, error.is_some());
-        if let Some(error) = error.filter(|_| !was_closed) {
+        if let Some(error) = error
+            && !was_closed
+        {
             warn!(target: "memberlist", "This host cannot reach its port {} on the gateway {} over TCP: open the \
                 gateway_ports range in the gateway's firewall ({error})", to.port(), to.ip());
         }
@@ -288,7 +290,8 @@ impl Allocation {
     pub fn note_return(&mut self, cx: &mut Context<'_>, refresh: &Visit<'_>) {
         let is_own = self.number.wrapping_sub(refresh.number) < UNDER_WAY && self.given.is_some();
         if is_own {
-            (self.port_checks, self.is_open) = (0, true);
+            self.port_checks = 0;
+            self.is_open = true;
             cx.peer_errors
                 .repeats
                 .over(PeerError::Gateway, &self.gateway.to_string());
@@ -298,7 +301,8 @@ impl Allocation {
     /// Takes the answer to a refresh. Returns whether the gateway waits for another refresh at once.
     pub fn handle_welcome(&mut self, cx: &mut Context<'_>, welcome: &Welcome<'_>) -> bool {
         if self.tunnel.note_answer(welcome.number, self.number) {
-            (self.unanswered, self.pass) = (0, welcome.pass);
+            self.unanswered = 0;
+            self.pass = welcome.pass;
             return true;
         }
         if self.number.wrapping_sub(welcome.number) >= UNDER_WAY {
@@ -307,7 +311,8 @@ impl Allocation {
         self.ends = welcome.ends;
         if welcome.number != self.number {
             // It was under way for long, but the gateway is there.
-            (self.unanswered, self.late) = (0, (self.late + 1).min(LATE_MAX));
+            self.unanswered = 0;
+            self.late = (self.late + 1).min(LATE_MAX);
             return false;
         }
         if self.unanswered > UNANSWERED_MAX {
@@ -324,7 +329,12 @@ impl Allocation {
             self.unanswered = UNANSWERED_MAX - 2;
             return false;
         }
-        let Some(addr) = RawAddr::from_bytes(welcome.addr).filter(|_| welcome.port != 0) else {
+        let addr = if welcome.port == 0 {
+            None
+        } else {
+            RawAddr::from_bytes(welcome.addr)
+        };
+        let Some(addr) = addr else {
             self.pass = welcome.pass;
             self.hurries += 1;
             // The gateway wants to see that its answer has arrived.
@@ -340,7 +350,9 @@ impl Allocation {
             }
             return false;
         }
-        (self.port_checks, self.is_open, self.is_dialling) = (0, false, false);
+        self.port_checks = 0;
+        self.is_open = false;
+        self.is_dialling = false;
         true
     }
 }

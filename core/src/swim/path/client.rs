@@ -173,14 +173,17 @@ impl Via {
             self.spare.take_if(|spare| !is_listed(spare));
             self.offered = gateways.iter().copied().collect();
             self.seek_first_port(cx);
-            return self.wait(cx);
+            self.wait(cx);
+            return;
         }
         let here = self.home.map(|(addr, _)| addr.ip());
         let others = gateways
             .iter()
             .filter(|other| Some(other.ip()) != here && Some(**other) != self.gateway());
         let other = others.min_by_key(|other| Some(**other) == self.useless).copied();
-        if let Some(other) = other.filter(|_| !self.spare.as_ref().is_some_and(is_listed)) {
+        if let Some(other) = other
+            && !self.spare.as_ref().is_some_and(is_listed)
+        {
             self.spare = Some(Allocation::new(cx, other));
             self.refresh_spare(cx);
         }
@@ -230,10 +233,9 @@ impl Via {
 
     /// Refreshes the allocations at once, because this host is in another network.
     pub(crate) fn hurry(&mut self, cx: &mut Context<'_>) {
-        self.allocation
-            .iter_mut()
-            .chain(&mut self.spare)
-            .for_each(Allocation::end_backoff);
+        for allocation in self.allocation.iter_mut().chain(&mut self.spare) {
+            allocation.end_backoff();
+        }
         self.lost = None;
         self.refresh(cx);
         self.refresh_spare(cx);
@@ -266,10 +268,12 @@ impl Via {
             return;
         };
         allocation.note_tunnel(is_open);
-        match is_open {
-            true if self.gateway() == Some(gateway) => self.refresh(cx),
-            true => self.refresh_spare(cx),
-            false => {}
+        if is_open {
+            if self.gateway() == Some(gateway) {
+                self.refresh(cx);
+            } else {
+                self.refresh_spare(cx);
+            }
         }
         self.wait(cx);
     }
@@ -293,7 +297,11 @@ impl Via {
         }
         let is_lost = self.allocation.as_ref().is_some_and(Allocation::is_unanswered);
         // A host name may lead to another address of the same gateway.
-        let here = self.home.map(|(addr, _)| addr).filter(|_| !is_lost);
+        let here = if is_lost {
+            None
+        } else {
+            self.home.map(|(addr, _)| addr)
+        };
         let is_same = |spare: &Allocation| here.is_some() && spare.home().map(|(addr, _)| addr) == here;
         if let Some(useless) = self.spare.take_if(|spare| spare.is_useless() || is_same(spare)) {
             self.useless = Some(useless.gateway());
@@ -310,7 +318,8 @@ impl Via {
     }
 
     fn next_refresh(&self, cx: &Context<'_>) -> Option<Time> {
-        let (allocation, profile) = (self.allocation.as_ref()?, &cx.config.profile);
+        let allocation = self.allocation.as_ref()?;
+        let profile = &cx.config.profile;
         let most = (interval(cx) * REFRESH_PROBES).min(REFRESH_INTERVAL);
         if self.home.is_none() {
             return Some(allocation.retry(RETRY, most));
@@ -338,9 +347,10 @@ impl Via {
 
     fn next_refresh_to_spare(&self) -> Option<Time> {
         let spare = self.spare.as_ref()?;
-        Some(match spare.is_ready() {
-            true => spare.last_refresh() + REFRESH_INTERVAL,
-            false => spare.retry(RETRY, REFRESH_INTERVAL),
+        Some(if spare.is_ready() {
+            spare.last_refresh() + REFRESH_INTERVAL
+        } else {
+            spare.retry(RETRY, REFRESH_INTERVAL)
         })
     }
 
@@ -361,9 +371,11 @@ impl Via {
         };
         let is_silent =
             self.home.is_some() && (allocation.is_unanswered() || self.silent_at(cx, allocation) <= cx.now);
-        self.lost = match self.lost.filter(|_| is_silent) {
+        self.lost = match self.lost {
             Some(lost)
-                if allocation.is_unanswered() && self.spare.as_ref().is_some_and(Allocation::is_ready) =>
+                if is_silent
+                    && allocation.is_unanswered()
+                    && self.spare.as_ref().is_some_and(Allocation::is_ready) =>
             {
                 Some(lost + 1)
             }
@@ -383,9 +395,9 @@ impl Via {
 
     fn refresh_spare(&mut self, cx: &mut Context<'_>) {
         let identity = self.identity();
-        self.spare
-            .iter_mut()
-            .for_each(|spare| spare.refresh(cx, identity));
+        if let Some(spare) = &mut self.spare {
+            spare.refresh(cx, identity);
+        }
     }
 
     fn identity(&self) -> Identity {
@@ -416,7 +428,9 @@ impl Via {
             .filter(|record| may_live(record) && has_tag(&record.facts.meta, GATEWAY));
         let known = gateways.map(|record| record.facts.socket()).chain(named);
         let mut others: BTreeSet<SocketAddr> = known.filter(is_other).collect();
-        if let Some(useless) = self.useless.filter(|_| others.len() > 1) {
+        if let Some(useless) = self.useless
+            && others.len() > 1
+        {
             others.remove(&useless);
         }
         let first = named.filter(|named| others.contains(named));
@@ -467,10 +481,9 @@ impl Via {
     /// The host of a gateway has answered a ping.
     pub fn note_ack(&mut self, from: SocketAddr) {
         let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
-        allocations
-            .find(|allocation| allocation.gateway() == from)
-            .into_iter()
-            .for_each(Allocation::note_ack);
+        if let Some(allocation) = allocations.find(|allocation| allocation.gateway() == from) {
+            allocation.note_ack();
+        }
     }
 
     /// Takes a message of a gateway, or one of this node that has come back from its port.
@@ -479,7 +492,9 @@ impl Via {
         let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
         let refreshes_again = match message {
             GuestMessage::Visit(refresh) if refresh.id == self.id => {
-                allocations.for_each(|allocation| allocation.note_return(cx, refresh));
+                for allocation in allocations {
+                    allocation.note_return(cx, refresh);
+                }
                 self.adopt_port(cx);
                 false
             }
@@ -490,13 +505,18 @@ impl Via {
             GuestMessage::Parcel(relayed) if relayed.id == 0 => {
                 allocations.any(|allocation| allocation.gateway() == from)
             }
-            GuestMessage::Parcel(relayed) if is_in_use => return self.fetch(cx, relayed.id),
+            GuestMessage::Parcel(relayed) if is_in_use => {
+                self.fetch(cx, relayed.id);
+                return;
+            }
             _ => return,
         };
-        match refreshes_again {
-            true if is_in_use => self.refresh(cx),
-            true => self.refresh_spare(cx),
-            false => {}
+        if refreshes_again {
+            if is_in_use {
+                self.refresh(cx);
+            } else {
+                self.refresh_spare(cx);
+            }
         }
         if self.allocation.as_ref().is_some_and(Allocation::ends) {
             self.next_look = self.next_look.min(cx.now);
@@ -518,16 +538,20 @@ impl Via {
         if self.home.replace(home) != Some(home) {
             self.has_moved = true;
             self.next_look = self.next_look.max(cx.now + interval(cx));
-            let ((addr, port), gateway) = (home, allocation.gateway());
+            let (addr, port) = home;
+            let gateway = allocation.gateway();
             info!(target: "memberlist", "Other members reach this host at {addr}:{port}, through the gateway \
                 {gateway}");
         }
     }
 
     fn fetch(&mut self, cx: &mut Context<'_>, id: u64) {
-        let Some(gateway) = self.gateway().filter(|_| self.fetching.insert(id)) else {
+        let Some(gateway) = self.gateway() else {
             return;
         };
+        if !self.fetching.insert(id) {
+            return;
+        }
         let plain = relayed_stream(id, &[]);
         cx.dial(Exchange::Fetch(id), gateway, plain, cx.config.profile.tcp_timeout);
     }
@@ -558,7 +582,10 @@ impl Via {
         stream: StreamId,
         reply: &[u8],
     ) -> Option<(ExchangeId, SocketAddr, Vec<u8>)> {
-        let gateway = self.gateway().filter(|_| stream.0 & RELAYED != 0)?;
+        if stream.0 & RELAYED == 0 {
+            return None;
+        }
+        let gateway = self.gateway()?;
         let id = questions.open_exchange(Exchange::UserMessage(gateway));
         Some((id, gateway, relayed_stream(stream.0 & !RELAYED, reply)))
     }

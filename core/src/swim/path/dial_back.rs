@@ -50,13 +50,15 @@ impl DialBacks {
         let Some(addr) = RawAddr::from_bytes(question.addr) else {
             return;
         };
-        let (to, id) = (addr.socket(question.port), question.id);
+        let to = addr.socket(question.port);
+        let id = question.id;
         let is_elsewhere = to.ip() != from.ip();
         if is_elsewhere && to.port() != cx.config.facts.port {
             let port = cx.config.facts.port;
-            return cx.refuse(format_args!(
+            cx.refuse(format_args!(
                 "to connect to {to} for {from}: hosts other than the requester are only contacted on port {port}"
             ));
+            return;
         }
         let most = if is_elsewhere {
             ELSEWHERE_MAX

@@ -26,7 +26,8 @@ impl Path {
         if let Message::User(bytes) = message
             && let Some(message) = GuestMessage::decode(bytes)
         {
-            return self.handle_guest_message(cx, detector.members(), from, message);
+            self.handle_guest_message(cx, detector.members(), from, message);
+            return;
         }
         let speaker = self.nearby.speaker(from);
         match message {
@@ -105,7 +106,8 @@ impl Path {
         if let Some(Ok(GuestMessage::DialBack(dial_back))) = &own
             && let Some(answer) = self.address.recognise(dial_back)
         {
-            return cx.delegate.reply(stream, answer);
+            cx.delegate.reply(stream, answer);
+            return;
         }
         if self.address.is_missing() {
             return;
@@ -223,11 +225,8 @@ impl Path {
             Timer::Address => self.address.handle_timer(cx, detector),
             Timer::Dispute(_) => {
                 detector.handle_timer(cx, timer);
-                if let Some(left) = detector
-                    .liveness
-                    .vacated
-                    .take()
-                    .filter(|_| self.address.is_watched())
+                if let Some(left) = detector.liveness.vacated.take()
+                    && self.address.is_watched()
                 {
                     detector.reclaim_name(cx, left, self.address.is_local(left));
                 }

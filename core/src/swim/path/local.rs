@@ -91,9 +91,12 @@ impl Nearby {
         };
         let sought =
             LazyCell::new(|| BTreeSet::from_iter(cx.delegate.sought().iter().map(|facts| facts.socket())));
-        let routes = self.routes.iter().filter(|(at, route)| match route.is_living() {
-            true => !lives_at(&route.name, **at),
-            false => !sought.contains(at),
+        let routes = self.routes.iter().filter(|(at, route)| {
+            if route.is_living() {
+                !lives_at(&route.name, **at)
+            } else {
+                !sought.contains(at)
+            }
         });
         let vacated = self.successors.iter().filter(|(at, name)| !lives_at(name, **at));
         let stale: BTreeSet<SocketAddr> = routes
@@ -179,7 +182,8 @@ impl Nearby {
     /// Changes the route to the member with this address, if there is one, and notes the consequences.
     fn change<T>(&mut self, announced: SocketAddr, change: impl FnOnce(&mut NearMember) -> T) -> Option<T> {
         let route = self.routes.get_mut(&announced)?;
-        let (before, was_undecided) = ((route.works(), route.is_silent()), route.is_undecided());
+        let before = (route.works(), route.is_silent());
+        let was_undecided = route.is_undecided();
         let result = change(route);
         self.changes += u64::from((route.works(), route.is_silent()) != before);
         self.has_decided |= was_undecided && !route.is_undecided();
@@ -217,7 +221,11 @@ impl Nearby {
         match self.change(announced, |route| route.end_round(cx.now)).flatten() {
             // One router leads to the announced addresses of all neighbours. If each of them had to fail a probe
             // first, the neighbours would declare each other failed meanwhile.
-            Some(Finding::Broken) => self.routes.values_mut().for_each(NearMember::doubt),
+            Some(Finding::Broken) => {
+                for route in self.routes.values_mut() {
+                    route.doubt();
+                }
+            }
             Some(Finding::Silent) if !self.has_told && announced != cx.config.facts.socket() => {
                 self.has_told = true;
                 let NearMember { name, at, .. } = &self.routes[&announced];

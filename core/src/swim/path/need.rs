@@ -58,10 +58,12 @@ impl Need {
     pub fn read(&mut self, cx: &mut Context<'_>, list: &PushPull<'_>) {
         if let Step::Open { .. } = self.0 {
             let own = &cx.config.facts;
-            let (survey, home) = (Survey::of(cx, own.socket(), list), (own.addr, own.port));
-            self.0 = match survey.gateways.is_empty() {
-                true => Step::Over,
-                false => Step::Asking(Box::new(Check::begin(cx, survey, vec![(home, Standard::One)]))),
+            let survey = Survey::of(cx, own.socket(), list);
+            let home = (own.addr, own.port);
+            self.0 = if survey.gateways.is_empty() {
+                Step::Over
+            } else {
+                Step::Asking(Box::new(Check::begin(cx, survey, vec![(home, Standard::One)])))
             };
         }
     }
@@ -88,7 +90,11 @@ impl Need {
             return None;
         }
         let is_needed = check.is_refused() && check.best(Evidence::Reached).is_none();
-        let gateway = check.gateways().first().copied().filter(|_| is_needed);
+        let gateway = if is_needed {
+            check.gateways().first().copied()
+        } else {
+            None
+        };
         self.0 = gateway.map_or(Step::Over, |_| Step::Allocating);
         gateway
     }

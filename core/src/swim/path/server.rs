@@ -312,8 +312,10 @@ impl Gateway {
             record.is_some_and(|record| record.state == State::Alive && record.facts.addr.ip() != here)
         };
         let port = port.or_else(|| {
-            let mut guests = self.guests.iter().filter(|_| !is_elsewhere(request.node));
-            let spare = guests.find(|(_, guest)| is_elsewhere(&guest.name));
+            if is_elsewhere(request.node) {
+                return None;
+            }
+            let spare = self.guests.iter().find(|(_, guest)| is_elsewhere(&guest.name));
             spare.map(|(&port, _)| port)
         })?;
         // The driver listens there already if another guest had the port.
@@ -336,14 +338,17 @@ impl Gateway {
         request: &Visit<'_>,
     ) {
         let Some(limits) = &self.limits else {
-            return cx.refuse(format_args!(
+            cx.refuse(format_args!(
                 "the guest {} from={from}: this agent is not a gateway (-gateway)",
                 request.node
             ));
+            return;
         };
-        let (first, last, ends) = (*limits.ports.start(), *limits.ports.end(), self.is_ending);
+        let first = *limits.ports.start();
+        let last = *limits.ports.end();
+        let ends = self.is_ending;
         if cx.is_me(request.node) {
-            return answer(
+            answer(
                 cx,
                 from,
                 request.number,
@@ -351,6 +356,7 @@ impl Gateway {
                 0,
                 false,
             );
+            return;
         }
         let Some(port) = self
             .port_of(request.node)
@@ -360,7 +366,7 @@ impl Gateway {
                 warn!(target: "memberlist", "No free port for the guest {}: ports {first} to {last} are all \
                     allocated; widen gateway_ports", request.node);
             }
-            return answer(
+            answer(
                 cx,
                 from,
                 request.number,
@@ -368,6 +374,7 @@ impl Gateway {
                 0,
                 ends,
             );
+            return;
         };
         let Some(guest) = self.guests.get_mut(&port) else {
             return;
@@ -379,13 +386,16 @@ impl Gateway {
                     guest.route = Some(from);
                     guest.claimant = None;
                 }
-                Verdict::Waits(pass) => return answer(cx, from, request.number, Ok(0), pass, ends),
+                Verdict::Waits(pass) => {
+                    answer(cx, from, request.number, Ok(0), pass, ends);
+                    return;
+                }
                 Verdict::IsAnother => {
                     if cx.peer_errors.repeats.again(PeerError::Conflict, request.node) {
                         warn!(target: "memberlist", "Two guests are named {}: the one at {:?} keeps the port, and \
                             the one at {from} is refused", request.node, guest.route);
                     }
-                    return answer(
+                    answer(
                         cx,
                         from,
                         request.number,
@@ -393,13 +403,17 @@ impl Gateway {
                         0,
                         ends,
                     );
+                    return;
                 }
             }
         }
-        (guest.id, guest.number, guest.heard) = (request.id, request.number, cx.now);
+        guest.id = request.id;
+        guest.number = request.number;
+        guest.heard = cx.now;
         if !guest.is_open {
             // The driver opens it at this moment.
-            return answer(cx, from, request.number, Ok(0), 0, ends);
+            answer(cx, from, request.number, Ok(0), 0, ends);
+            return;
         }
         for (is_closed, transport) in [(request.closed_udp, "UDP"), (request.closed_tcp, "TCP")] {
             if is_closed && cx.peer_errors.repeats.again(PeerError::Guest, request.node) {
@@ -430,9 +444,10 @@ impl Gateway {
             return;
         };
         if is_full {
-            return cx.refuse(format_args!(
+            cx.refuse(format_args!(
                 "a stream to the guest on port {port}: {RELAYED_STREAMS_MAX} relayed streams are already open"
             ));
+            return;
         }
         let has_answer = !matches!(message, StreamMessage::User(_));
         let waiting = RelayedStream {
@@ -470,7 +485,9 @@ impl Gateway {
             .guests
             .get(&waiting.port)
             .and_then(|guest| guest.live_route(cx.now));
-        if let Some(route) = route.filter(|_| !waiting.message.is_empty()) {
+        if let Some(route) = route
+            && !waiting.message.is_empty()
+        {
             call(cx, route, id);
             cx.timers.set(
                 cx.now + cx.config.profile.probe_timeout / 2,
@@ -570,7 +587,11 @@ impl Guest {
 
     /// Where it gets its packets, unless it has been silent for too long.
     fn live_route(&self, now: Time) -> Option<SocketAddr> {
-        self.route.filter(|_| now.since(self.heard) < SILENT)
+        if now.since(self.heard) < SILENT {
+            self.route
+        } else {
+            None
+        }
     }
 
     /// Whether another guest may have the port.
@@ -590,7 +611,10 @@ impl Guest {
             self.claimant = Some(Claimant { from, pass, asked });
             return Verdict::Waits(pass);
         };
-        let Some(old) = self.live_route(cx.now).filter(|_| self.id != request.id) else {
+        if self.id == request.id {
+            return Verdict::Comes;
+        }
+        let Some(old) = self.live_route(cx.now) else {
             return Verdict::Comes;
         };
         match claimant.asked {
@@ -617,7 +641,8 @@ impl Flow {
     fn takes(&mut self, now: Time, len: usize, rate: u64) -> bool {
         let Flow(since, passed) = self;
         if now.since(*since) >= Duration::from_secs(1) {
-            (*since, *passed) = (now, 0);
+            *since = now;
+            *passed = 0;
         }
         *passed += len as u64;
         *passed <= rate
@@ -645,7 +670,8 @@ pub(super) fn datagram(message: &GuestMessage<'_>) -> Vec<u8> {
 
 /// Answers the request of this number with a port, with 0 if it has to come again, or with the reason why there is none.
 fn answer(cx: &mut Context<'_>, to: SocketAddr, number: u32, port: Result<u16, &str>, pass: u64, ends: bool) {
-    let (outer, own) = (RawAddr::from(to.ip()), cx.config.facts.addr);
+    let outer = RawAddr::from(to.ip());
+    let own = cx.config.facts.addr;
     let welcome = Welcome {
         addr: own.as_bytes(),
         ends,

@@ -42,14 +42,16 @@ impl Tunnel {
     pub fn note_refresh(&mut self) {
         if self.unanswered >= UNANSWERED_MAX {
             self.number += 1;
-            (self.is_wanted, self.is_open) = (true, false);
+            self.is_wanted = true;
+            self.is_open = false;
         }
         self.unanswered += 1;
     }
 
     /// Sends a refresh of this number by UDP.
     pub fn try_udp(&mut self, number: u32, refresh: Vec<u8>) {
-        (self.udp_refresh, self.unsent) = (Some(number), Some(refresh));
+        self.udp_refresh = Some(number);
+        self.unsent = Some(refresh);
     }
 
     /// Takes the refresh that the driver has to send by UDP.
@@ -61,7 +63,8 @@ impl Tunnel {
     pub fn note(&mut self, is_open: bool, last: u32) {
         // The last refresh went by UDP, and its answer may still come.
         self.udp_refresh = is_open.then_some(last);
-        (self.is_open, self.is_proven) = (is_open, false);
+        self.is_open = is_open;
+        self.is_proven = false;
         self.unanswered = if is_open { 0 } else { UNANSWERED_MAX };
     }
 
@@ -74,15 +77,18 @@ impl Tunnel {
         }
         self.unanswered = 0;
         if std::mem::replace(&mut self.is_proven, !is_by_udp) == is_by_udp {
-            let what = match is_by_udp {
-                true => "UDP to the gateway works again",
-                false => "UDP to the gateway is blocked: tunnelling packets over TCP",
+            let what = if is_by_udp {
+                "UDP to the gateway works again"
+            } else {
+                "UDP to the gateway is blocked: tunnelling packets over TCP"
             };
             info!(target: "memberlist", "{what}");
         }
         let was_open = self.is_open;
         if is_by_udp {
-            (self.is_wanted, self.is_open, self.udp_refresh) = (false, false, None);
+            self.is_wanted = false;
+            self.is_open = false;
+            self.udp_refresh = None;
         }
         is_by_udp && was_open
     }

@@ -177,9 +177,10 @@ fn syntax_error(text: &str, error: &toml::de::Error) -> String {
 
 /// Reads a duration in the notation of Go without a sign: numbers with units, as in `1m30.5s`.
 fn parse_duration(text: &str) -> Option<Duration> {
-    let nanos = duration::parse(text)
-        .ok()
-        .filter(|_| !text.starts_with(['-', '+']))?;
+    if text.starts_with(['-', '+']) {
+        return None;
+    }
+    let nanos = duration::parse(text).ok()?;
     u64::try_from(nanos).ok().map(Duration::from_nanos)
 }
 

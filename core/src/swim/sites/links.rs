@@ -121,7 +121,10 @@ impl Links {
             return;
         };
         link.relayed = link.relayed.saturating_add(1);
-        let Some(record) = members.get(relay).filter(|_| link.relayed >= RELAYED_PROBES) else {
+        if link.relayed < RELAYED_PROBES {
+            return;
+        }
+        let Some(record) = members.get(relay) else {
             return;
         };
         relays.note_dead_link(link.hosts.ids.iter(), relay);

@@ -134,8 +134,10 @@ impl Sites {
 
     /// The fastest timing with which this node probes members.
     pub fn pace(&self, config: &SwimConfig) -> Pace {
-        let own = self.settings.as_ref().filter(|_| self.is_judging());
-        own.map_or_else(|| config.profile.pace(), |settings| settings.pace)
+        match &self.settings {
+            Some(settings) if self.is_judging() => settings.pace,
+            _ => config.profile.pace(),
+        }
     }
 
     /// Whether this node has enough neighbours to use the site's timing.
@@ -167,7 +169,8 @@ impl Sites {
             return;
         }
         let site = members.own().map(|own| site_of(tag, &own.facts));
-        let (me, site) = (members.me(), site.unwrap_or_default());
+        let me = members.me();
+        let site = site.unwrap_or_default();
         let own = Some((me, Arc::clone(&site)));
         if std::mem::replace(&mut self.own, own) != self.own {
             changed.extend(members.sites().values().flat_map(|hosts| hosts.ids.iter()));
@@ -176,7 +179,11 @@ impl Sites {
         }
         crossing.update(members, &site, &changed);
         self.links.update(me, &site, members.sites());
-        let home = members.sites().get(&site).filter(|_| !site.is_empty());
+        let home = if site.is_empty() {
+            None
+        } else {
+            members.sites().get(&site)
+        };
         self.home = home.cloned().unwrap_or_default();
         for id in changed.into_iter().filter(|id| !self.home.ids.contains(id)) {
             if let Some(path) = self.paths.remove(&id) {
@@ -248,9 +255,13 @@ impl Sites {
 
     /// The names of the hosts whose tag seems to be wrong.
     pub fn misplaced(&self, members: &Members) -> Vec<Arc<str>> {
-        let odd = self.odd.iter().copied().filter(|_| !self.is_astray);
-        let ids = odd.chain(self.is_astray.then(|| members.me()));
-        ids.filter_map(|id| members.get(id))
+        let ids = if self.is_astray {
+            vec![members.me()]
+        } else {
+            self.odd.iter().copied().collect()
+        };
+        ids.into_iter()
+            .filter_map(|id| members.get(id))
             .map(|record| Arc::clone(&record.facts.name))
             .collect()
     }

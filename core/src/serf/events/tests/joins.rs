@@ -158,9 +158,10 @@ impl Meeting {
             }
             .add_to(&mut state);
         }
-        match self.is_caller {
-            true => serf.merge_request(now, &state),
-            false => serf.merge_state(now, &state, self.ignore_old),
+        if self.is_caller {
+            serf.merge_request(now, &state);
+        } else {
+            serf.merge_state(now, &state, self.ignore_old);
         }
         serf.events.known.has_any(self.clock - 1)
     }

@@ -155,7 +155,9 @@ impl Schedule {
 
     pub fn retain(&mut self, keeps: impl Fn(&str) -> bool) {
         let dropped: Vec<Arc<str>> = self.tasks.keys().filter(|name| !keeps(name)).cloned().collect();
-        dropped.iter().for_each(|name| self.remove(name));
+        for name in &dropped {
+            self.remove(name);
+        }
     }
 
     pub fn next_deadline(&self) -> Option<Time> {
@@ -197,7 +199,8 @@ impl Schedule {
 
     /// Counts a request that has taken a packet of its own.
     pub fn pay(&mut self, now: Time) {
-        (self.credit, self.last_sent) = (self.credit.saturating_sub(1), now);
+        self.credit = self.credit.saturating_sub(1);
+        self.last_sent = now;
     }
 
     /// Notes a request, and schedules its repetition.
@@ -231,7 +234,9 @@ impl Schedule {
 
     pub fn note_answer(&mut self, now: Time, name: &str, answer: &Answer) {
         if let Some(task) = self.tasks.get_mut(name) {
-            (task.open, task.acks, task.awaits_delivery) = (None, 0, false);
+            task.open = None;
+            task.acks = 0;
+            task.awaits_delivery = false;
         }
         if answer.is_busy {
             self.busy_until = self.busy_until.clamp(now, now + BUSY_FOR * CROWD) + BUSY_FOR;

@@ -50,7 +50,8 @@ impl Candidates {
             old.len() == list.len() && old.iter().all(|old| list.iter().any(|new| new.ip == old.ip))
         };
         let has_changed = self.list.as_deref().is_some_and(|old| !is_same(old));
-        (self.list, self.is_encrypted) = (Some(list), is_encrypted);
+        self.list = Some(list);
+        self.is_encrypted = is_encrypted;
         if let (Some(list), None) = (&self.list, self.socket) {
             let best = self.preferred().cloned();
             self.first.update(now, list, best.as_ref());
@@ -85,7 +86,9 @@ impl Candidates {
 
     /// Chooses another address.
     pub fn choose(&mut self, now: Time, home: Home) {
-        (self.own, self.interface, self.vanished) = (Some(home), None, None);
+        self.own = Some(home);
+        self.interface = None;
+        self.vanished = None;
         self.locate(now);
     }
 
@@ -94,7 +97,8 @@ impl Candidates {
             return;
         };
         if let Some(local) = list.iter().find(|local| local.ip == own) {
-            (self.interface, self.vanished) = (Some(local.interface.clone()), None);
+            self.interface = Some(local.interface.clone());
+            self.vanished = None;
         } else {
             self.vanished.get_or_insert(now);
             let is_lost = !self.first.is_on_host(own) && self.fallback_from().is_none();
@@ -118,7 +122,7 @@ impl Candidates {
 
     /// The peer for whose route the caller must report the source address.
     pub fn target(&self) -> Option<SocketAddr> {
-        self.target.filter(|_| self.list.is_some())
+        if self.list.is_some() { self.target } else { None }
     }
 
     pub fn own(&self) -> Option<Home> {
@@ -250,7 +254,7 @@ impl Candidates {
 
     /// The addresses to test, best first: the first choice, the chosen one, the source of the route, then the others.
     pub fn to_test(&self) -> Vec<Home> {
-        let own = self.own.filter(|_| self.vanished.is_none());
+        let own = if self.vanished.is_none() { self.own } else { None };
         let others = self.eligible().filter_map(|local| self.home(local));
         let mut homes = Vec::new();
         for home in [self.way_back(), own, self.routed()]

@@ -131,13 +131,13 @@ impl Address {
             }
             return;
         }
-        if let Some(first) = self
-            .candidates
-            .way_back()
-            .filter(|_| !self.is_tested && self.via.is_none())
+        if !self.is_tested
+            && self.via.is_none()
+            && let Some(first) = self.candidates.way_back()
         {
             self.cancel_check(cx);
-            return self.take(cx, detector, first, Reason::Untested);
+            self.take(cx, detector, first, Reason::Untested);
+            return;
         }
         let is_starting = matches!(self.state, State::Waiting | State::Checking { .. });
         if !is_starting && vanished.is_none() || self.is_testing() || self.via.is_some() {
@@ -153,9 +153,13 @@ impl Address {
         if Some(home) == self.candidates.own() || members.iter().any(can_test) {
             return;
         }
-        let due = vanished.filter(|_| !is_starting && !self.is_renumbered());
-        if let Some(due) = due.map(|vanished| vanished + GRACE).filter(|due| cx.now < *due) {
-            return self.wake_at(cx, due);
+        if let Some(vanished) = vanished
+            && !is_starting
+            && !self.is_renumbered()
+            && cx.now < vanished + GRACE
+        {
+            self.wake_at(cx, vanished + GRACE);
+            return;
         }
         self.take(cx, detector, home, Reason::Untested);
     }
@@ -195,7 +199,8 @@ impl Address {
             _ => false,
         };
         if is_back && self.next.is_none() {
-            return self.resume(cx, detector, Reason::Contact);
+            self.resume(cx, detector, Reason::Contact);
+            return;
         }
         match tell_at {
             Some(at) if cx.now < at => self.wake_at(cx, at),
@@ -240,7 +245,8 @@ impl Address {
             return;
         }
         if !is_witness && !has_lost_all {
-            return self.watch.forget_misses();
+            self.watch.forget_misses();
+            return;
         }
         if is_witness {
             self.watch.note_contact(cx.now, survey.peer);
@@ -292,7 +298,7 @@ impl Address {
             .ready_spare()
             .filter(|(spare, _)| survey.gateways.contains(spare));
         let is_free = spare.is_some_and(|(spare, _)| self.holds.weigh(cx.now, spare, Evidence::Reached));
-        if let Some(left) = via.gateway().filter(|_| is_free) {
+        if is_free && let Some(left) = via.gateway() {
             self.holds.place(cx.now, left, Evidence::Reached);
             return via.leave(cx, "answers, but no other host can reach this host through it");
         }
@@ -308,7 +314,8 @@ impl Address {
         let is_first = matches!(goal, Goal::First { .. });
         if is_first && survey.gateways.is_empty() && self.candidates.vanished().is_none() {
             // Without a gateway, only the source of the route can do better.
-            let (own, routed) = (self.candidates.own(), self.candidates.routed());
+            let own = self.candidates.own();
+            let routed = self.candidates.routed();
             homes.retain(|home| routed.is_some() && routed != own && [own, routed].contains(&Some(*home)));
         }
         if let Some(gateway) = self.relay().filter(|via| !via.is_ready()).and_then(Via::gateway) {
@@ -330,8 +337,8 @@ impl Address {
 
     fn continue_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         // A sleep restarts the watch, but the time for which the address has been gone still counts.
-        let vanished = self.candidates.vanished().filter(|_| self.relay().is_none());
-        let is_long_gone = vanished.is_some_and(|since| since + GRACE <= cx.now);
+        let vanished = self.candidates.vanished();
+        let is_long_gone = self.relay().is_none() && vanished.is_some_and(|since| since + GRACE <= cx.now);
         let is_urgent = self.is_renumbered() || self.watch.has_verdict() || is_long_gone;
         let last_chance = cx.config.profile.probe_timeout * if self.is_port_lost() { LAST_CHANCE } else { 0 };
         let last_sign = match self.witnesses(cx) {
@@ -373,9 +380,14 @@ impl Address {
         doubt_until: Time,
     ) {
         if let Some(home) = check.best(Evidence::Reached) {
-            return self.take(cx, detector, home, Reason::Tested);
+            self.take(cx, detector, home, Reason::Tested);
+            return;
         }
-        let by_route = self.candidates.routed().filter(|_| self.doubts_guests());
+        let by_route = if self.doubts_guests() {
+            self.candidates.routed()
+        } else {
+            None
+        };
         if self.state == State::Direct
             && by_route.is_none()
             && self.watch.confirmed().is_some()
@@ -386,11 +398,14 @@ impl Address {
             return;
         }
         if check.is_refused() && cx.now < doubt_until {
-            return self.plan(cx, Goal::First { doubt_until }, check.survey);
+            self.plan(cx, Goal::First { doubt_until }, check.survey);
+            return;
         }
         let has_no_address = self.candidates.to_test().is_empty();
         let gateways = check.gateways();
-        if let Some(gateway) = gateways.first().filter(|_| check.is_refused() || has_no_address) {
+        if let Some(gateway) = gateways.first()
+            && (check.is_refused() || has_no_address)
+        {
             warn!(target: "memberlist", "The gateway {gateway} cannot reach this host at {} (NAT or firewall), so \
                 this host becomes its guest (disable with -via=none)", cx.config.facts.socket());
             self.via.get_or_insert_with(|| Via::new(cx)).offer(cx, &gateways);
@@ -442,7 +457,8 @@ impl Address {
     /// Replaces an address that has failed: by a local one that gateways reach, a port, a local one that members echo, or
     /// the source of the route, in this order.
     fn repair(&mut self, cx: &mut Context<'_>, detector: &mut Detector, check: &Check) {
-        let (now, own) = (cx.now, cx.config.facts.socket());
+        let now = cx.now;
+        let own = cx.config.facts.socket();
         let is_fresh_verdict = self.watch.has_verdict() && !self.is_unreachable();
         let is_misleading = is_fresh_verdict && self.witnesses(cx) == Witnesses::NoGateways;
         let mut usable = Vec::new();
@@ -462,16 +478,19 @@ impl Address {
             .routed()
             .filter(|(addr, port)| addr.socket(*port) != own);
         let by_route = usable.iter().copied().find(|(home, _)| Some(*home) == routed);
-        let by_route = by_route.filter(|_| self.via.is_none() && !check.is_refused());
+        let trusts_route = self.via.is_none() && !check.is_refused();
+        let by_route = if trusts_route { by_route } else { None };
         let has_failed = self.watch.has_verdict() || self.is_unreachable() || self.is_renumbered();
         // The gateway answers again, or another one may still take over.
         let expects_port = self
             .relay()
             .is_some_and(|via| via.is_ready() || !gateways.is_empty())
             && !has_failed;
-        let weak = with(Evidence::Echoed)
-            .or(by_route)
-            .filter(|_| !asks_for_port && !expects_port);
+        let weak = if asks_for_port || expects_port {
+            None
+        } else {
+            with(Evidence::Echoed).or(by_route)
+        };
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
             if has_failed || evidence != Evidence::None || self.is_bad_guess() {
                 self.holds.place(now, addr.socket(port), evidence);

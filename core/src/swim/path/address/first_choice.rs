@@ -53,7 +53,9 @@ impl FirstChoice {
         // The order of like addresses changes when one is added again, so it says nothing.
         let is_outranked = |first, best| self.vanished.is_none() && !is_like(first, best);
         let best = best.filter(|best| self.first.as_ref().is_none_or(|first| is_outranked(first, best)));
-        if let Some(best) = best.filter(|_| !self.is_settled) {
+        if let Some(best) = best
+            && !self.is_settled
+        {
             self.first = Some(best.clone());
         }
     }
@@ -70,7 +72,8 @@ impl FirstChoice {
                 self.appeared.insert(new.ip, now);
             }
         }
-        (self.list, self.is_begun) = (list.to_vec(), true);
+        self.list = list.to_vec();
+        self.is_begun = true;
     }
 
     /// Notes that members have reached this address. Off the route to the seeds, it becomes the first choice only if the
@@ -89,12 +92,17 @@ impl FirstChoice {
             Some(routed) => routed,
             None => return,
         };
-        (self.first, self.vanished, self.is_settled) = (Some(first.clone()), None, true);
+        self.first = Some(first.clone());
+        self.vanished = None;
+        self.is_settled = true;
     }
 
     /// The first choice, once an address has worked.
     pub fn settled(&self) -> Option<IpAddr> {
-        Some(self.first.as_ref()?.ip).filter(|_| self.is_settled)
+        if !self.is_settled {
+            return None;
+        }
+        Some(self.first.as_ref()?.ip)
     }
 
     /// Returns true if the host has this address, with or without sockets there.

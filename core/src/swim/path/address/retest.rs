@@ -59,13 +59,20 @@ impl Address {
 
     /// Plans a test if there is a better address than the announced one, and the test is due.
     pub(super) fn plan_retest(&mut self, cx: &mut Context<'_>, detector: &Detector) {
-        let first = self.candidates.way_back().filter(|_| self.state == State::Direct);
+        let first = if self.state == State::Direct {
+            self.candidates.way_back()
+        } else {
+            None
+        };
         let is_guest = self.state == State::Relayed && self.role == Role::Any;
         if first.is_none() && !is_guest || self.is_testing() {
             return;
         }
         if cx.now < self.retest.at {
-            return first.into_iter().for_each(|_| self.wake_at(cx, self.retest.at));
+            if first.is_some() {
+                self.wake_at(cx, self.retest.at);
+            }
+            return;
         }
         let mut sample = |count, fits: &dyn Fn(&[u8]) -> bool| -> Vec<SocketAddr> {
             let members = detector.members().iter();
@@ -80,9 +87,10 @@ impl Address {
         let gateways = sample(GATEWAYS_MAX, &|meta| {
             self.role == Role::Any && has_tag(meta, GATEWAY)
         });
-        let witnesses = match is_guest || !gateways.is_empty() {
-            true => Vec::new(),
-            false => sample(WITNESSES, &|meta| !has_tag(meta, GUEST)),
+        let witnesses = if is_guest || !gateways.is_empty() {
+            Vec::new()
+        } else {
+            sample(WITNESSES, &|meta| !has_tag(meta, GUEST))
         };
         let Some(&peer) = gateways.first().or(witnesses.first()) else {
             self.retest.at = cx.now + self.retest_pauses(cx).0;
@@ -108,7 +116,10 @@ impl Address {
                 self.holds.place(cx.now, addr.socket(port), evidence);
                 self.take(cx, detector, (addr, port), Reason::Return);
             }
-            Some((home, _)) => (self.retest.at, self.retest.passed) = (cx.now + shortest, Some(home)),
+            Some((home, _)) => {
+                self.retest.at = cx.now + shortest;
+                self.retest.passed = Some(home);
+            }
             None => self.retest = Retest::after(cx.now, (self.retest.pause * 2).clamp(shortest, longest)),
         }
     }

@@ -81,7 +81,11 @@ impl Address {
         self.candidates.begin(cx);
         let mut others = targets.iter().filter(|seed| !self.candidates.is_own(seed.addr));
         if let Some(seed) = others.next().or(targets.first()) {
-            let peer = self.watch.contact().filter(|_| self.is_tested);
+            let peer = if self.is_tested {
+                self.watch.contact()
+            } else {
+                None
+            };
             self.candidates.aim_at(peer.unwrap_or(seed.addr), true);
         }
     }
@@ -156,7 +160,8 @@ impl Address {
             return;
         }
         if !is_witness {
-            return self.watch.note_heard(cx.now);
+            self.watch.note_heard(cx.now);
+            return;
         }
         match self.state {
             // The hole that the last run has left in a firewall soon closes, so the check goes on.

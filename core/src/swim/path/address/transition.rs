@@ -58,11 +58,13 @@ impl Address {
 
     /// Announces a local address, which may be the present one.
     pub(super) fn take(&mut self, cx: &mut Context<'_>, detector: &mut Detector, home: Home, reason: Reason) {
-        let addr = home.0.socket(home.1);
+        let (ip, port) = home;
+        let addr = ip.socket(port);
         self.candidates.choose(cx.now, home);
         self.via = None;
         if addr == cx.config.facts.socket() {
-            return self.resume(cx, detector, reason);
+            self.resume(cx, detector, reason);
+            return;
         }
         let interface = self.candidates.interface().map(|name| format!(" on {name}"));
         let fallback = self.candidates.fallback_from();

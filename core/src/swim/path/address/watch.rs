@@ -85,7 +85,9 @@ impl Watch {
     /// Forgets all signs, because the address is new or this process has slept.
     pub fn restart(&mut self, cx: &mut Context<'_>, incarnation: u32) {
         self.note_proof(cx);
-        (self.is_proven, self.failures, self.unfailed) = (false, [None; 2], incarnation);
+        self.is_proven = false;
+        self.failures = [None; 2];
+        self.unfailed = incarnation;
     }
 
     pub fn note_heard(&mut self, now: Time) {
@@ -93,8 +95,11 @@ impl Watch {
     }
 
     pub fn note_proof(&mut self, cx: &mut Context<'_>) {
-        (self.heard, self.proof, self.is_proven) = (cx.now, cx.now, true);
-        (self.misses, self.first_list) = (0, None);
+        self.heard = cx.now;
+        self.proof = cx.now;
+        self.is_proven = true;
+        self.misses = 0;
+        self.first_list = None;
         self.hurry();
         if let Some((seq_no, _)) = self.ping.take() {
             cx.questions.close(seq_no);
@@ -103,7 +108,8 @@ impl Watch {
 
     /// Lets the next list be read at once.
     pub fn hurry(&mut self) {
-        (self.unread, self.asked) = (0, None);
+        self.unread = 0;
+        self.asked = None;
     }
 
     /// Notes that a member has declared this node failed in this incarnation.
@@ -158,12 +164,14 @@ impl Watch {
         let is_fresh = self
             .contacted
             .is_some_and(|at| cx.now.since(at) < list_pause(cx) * 3);
-        self.contact.filter(|_| is_fresh)
+        if is_fresh { self.contact } else { None }
     }
 
     /// Notes a member that has answered at this address.
     pub fn note_contact(&mut self, now: Time, peer: SocketAddr) {
-        (self.contact, self.contacted, self.unread) = (Some(peer), Some(now), 0);
+        self.contact = Some(peer);
+        self.contacted = Some(now);
+        self.unread = 0;
     }
 
     /// Notes the probable address of a peer that has dialled this node.
@@ -181,7 +189,8 @@ impl Watch {
     pub fn note_miss(&mut self, cx: &Context<'_>) -> bool {
         let counts = self.misses == 0 || cx.now.since(self.missed) >= list_pause(cx) * 3 / 4;
         if counts {
-            (self.misses, self.missed) = (self.misses.saturating_add(1), cx.now);
+            self.misses = self.misses.saturating_add(1);
+            self.missed = cx.now;
         }
         counts
     }
@@ -245,7 +254,9 @@ impl Watch {
             .map(|_| self.pick_peer(cx, members, witnesses))
             .collect::<Option<_>>()?;
         // The last peer that has answered is asked, too, because many members may be down.
-        peers.extend(self.contact.filter(|_| self.unread > 0));
+        if self.unread > 0 {
+            peers.extend(self.contact);
+        }
         peers.sort_unstable();
         peers.dedup();
         for to in peers {
@@ -256,7 +267,8 @@ impl Watch {
                 cx.config.profile.tcp_timeout,
             );
         }
-        (self.unread, self.asked) = (self.unread.saturating_add(1), Some(cx.now));
+        self.unread = self.unread.saturating_add(1);
+        self.asked = Some(cx.now);
         Some(cx.now + pause)
     }
 

@@ -153,7 +153,8 @@ impl NearMember {
     ) -> impl Iterator<Item = (SocketAddr, u32)> + use<> {
         self.close(cx);
         let mut ask = || cx.questions.open(Purpose::Nearby(announced));
-        let (near, far) = (ask(), self.takes_gossip.then(ask));
+        let near = ask();
+        let far = self.takes_gossip.then(ask);
         if self.takes_gossip {
             cx.timers.set(cx.now + PING_TIMEOUT, Timer::Nearby(announced));
         }
@@ -172,7 +173,8 @@ impl NearMember {
     pub fn answered(&mut self, seq_no: u32) {
         let Some(round) = &mut self.round else { return };
         if round.near.take_if(|asked| *asked == seq_no).is_some() {
-            (self.works, self.silence) = (true, 0);
+            self.works = true;
+            self.silence = 0;
         } else if round.announced.take_if(|asked| *asked == seq_no).is_some() {
             self.announced = Announced::Answers;
         }
@@ -193,7 +195,7 @@ impl NearMember {
             Announced::Unknown | Announced::Silent => (Announced::Silent, Some(Finding::Silent)),
         };
         self.announced = state;
-        finding.filter(|_| round.near.is_none())
+        if round.near.is_none() { finding } else { None }
     }
 
     /// Returns true unless the pings of the last round still have time.
