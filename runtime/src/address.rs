@@ -134,9 +134,10 @@ fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, Problem> {
     let mut found: Vec<SocketAddr> = found.map_err(|e| go::lookup_error(host, &e))?.collect();
     found.sort_by_key(SocketAddr::is_ipv6);
     found.dedup();
-    match found.is_empty() {
-        true => Err(format!("lookup {host}: no such host").into()),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(format!("lookup {host}: no such host").into())
+    } else {
+        Ok(found)
     }
 }
 
@@ -195,16 +196,16 @@ impl Advice for InterfaceError {}
 pub fn interface_addresses(name: &str) -> Result<Vec<IpAddr>, InterfaceError> {
     let all = local::interfaces().map_err(|e| InterfaceError::Invalid(go::os_error(&e)))?;
     let addresses: Vec<IpAddr> = all.iter().filter(|i| i.name == name).map(Interface::ip).collect();
-    match addresses.is_empty() {
-        // The system's list omits interfaces without addresses.
-        true if std::path::Path::new("/sys/class/net").join(name).exists() && !name.contains('/') => {
-            Err(InterfaceError::NoAddresses(name.to_owned()))
-        }
-        true => Err(InterfaceError::Invalid(
-            "route ip+net: no such network interface".to_owned(),
-        )),
-        false => Ok(addresses),
+    if !addresses.is_empty() {
+        return Ok(addresses);
     }
+    // The system's list omits interfaces without addresses.
+    if std::path::Path::new("/sys/class/net").join(name).exists() && !name.contains('/') {
+        return Err(InterfaceError::NoAddresses(name.to_owned()));
+    }
+    Err(InterfaceError::Invalid(
+        "route ip+net: no such network interface".to_owned(),
+    ))
 }
 
 /// True if an address can be reached from everywhere: it is in none of the special blocks of RFC 6890. Serf uses the
@@ -271,9 +272,10 @@ pub fn bind_to_interface(
     on_it: &[IpAddr],
 ) -> Result<(SocketAddr, bool), Problem> {
     if !bind.ip().is_unspecified() {
-        return match on_it.contains(&bind.ip()) {
-            true => Ok((bind, false)),
-            false => Err(format!("Interface '{name}' has no '{}' address", bind.ip()).into()),
+        return if on_it.contains(&bind.ip()) {
+            Ok((bind, false))
+        } else {
+            Err(format!("Interface '{name}' has no '{}' address", bind.ip()).into())
         };
     }
     let usable = on_it.iter().find(|ip| match ip {

@@ -30,7 +30,11 @@ impl Instance {
         resolve_seed: Resolve,
     ) -> Result<Instance, Problem> {
         // The driver takes both out of the configuration.
-        let keyring_file = config.keyring_file.clone().filter(|_| config.keyring.is_some());
+        let keyring_file = if config.keyring.is_some() {
+            config.keyring_file.clone()
+        } else {
+            None
+        };
         let (driver, handle) = Driver::new(sockets, config)?;
         let identity = Identity {
             name: &config.node.name,

@@ -126,7 +126,9 @@ impl Seeker {
         .await;
         let mut joins = JoinSet::new();
         joins.spawn(contact(self.driver.clone(), targets(&found), replay));
-        let (mut contacted, mut failures, mut refusal) = (0, Vec::new(), None);
+        let mut contacted = 0;
+        let mut failures = Vec::new();
+        let mut refusal = None;
         loop {
             tokio::select! {
                 Some(next) = look_ups.join_next() => {
@@ -284,9 +286,10 @@ pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, P
             addrs.push(addr);
         }
     }
-    match addrs.is_empty() {
-        true => Err(format!("lookup {host}: no such host").into()),
-        false => Ok(targets(&mut addrs.into_iter())),
+    if addrs.is_empty() {
+        Err(format!("lookup {host}: no such host").into())
+    } else {
+        Ok(targets(&mut addrs.into_iter()))
     }
 }
 

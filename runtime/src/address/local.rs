@@ -66,7 +66,8 @@ const IFA_F_DEPRECATED: u32 = 0x20;
 
 /// The host's addresses in the system's order, but deprecated and temporary ones last.
 pub(super) fn interfaces() -> std::io::Result<Vec<Interface>> {
-    let (mut all, table) = (if_addrs::get_if_addrs()?, ipv6_table());
+    let mut all = if_addrs::get_if_addrs()?;
+    let table = ipv6_table();
     all.sort_by_cached_key(|one| {
         [IFA_F_DEPRECATED, IFA_F_TEMPORARY].map(|flag| has_flag(&table, one.ip(), flag))
     });
@@ -75,7 +76,8 @@ pub(super) fn interfaces() -> std::io::Result<Vec<Interface>> {
 
 /// All addresses that other hosts could reach, the preferred one first. The source of the route to `peer` is marked.
 fn candidates(peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
-    let (interfaces, table) = (if_addrs::get_if_addrs()?, ipv6_table());
+    let interfaces = if_addrs::get_if_addrs()?;
+    let table = ipv6_table();
     let is_loopback = |name: &str| interfaces.iter().any(|one| one.name == name && one.is_loopback());
     let usable = interfaces
         .iter()
@@ -102,7 +104,8 @@ pub(crate) fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
 /// `routed` are the sources of the default route, and of the route to the peer.
 fn rank(mut found: Vec<Found>, default: Option<IpAddr>, routed: Option<IpAddr>) -> Vec<LocalAddress> {
     let locate = |ip| found.iter().find(|one| Some(one.ip) == ip).cloned();
-    let (main, source) = (locate(default), locate(routed));
+    let main = locate(default);
+    let source = locate(routed);
     // Hosts that speak BGP have the source of all their routes on `lo`.
     let is_good = |one: &Found| !one.is_temporary && (!one.is_idle || Some(one.ip) == default);
     let has_good = |private: bool| {

@@ -99,8 +99,12 @@ impl Callers {
 
     pub fn add_ping(&mut self, started: Result<PingId, PingError>, caller: Pinger) {
         match started {
-            Ok(id) => drop(self.pings.insert(id, caller)),
-            Err(error) => drop(caller.send(Err(error))),
+            Ok(id) => {
+                self.pings.insert(id, caller);
+            }
+            Err(error) => {
+                let _ = caller.send(Err(error));
+            }
         }
     }
 
@@ -119,7 +123,9 @@ impl Callers {
                 self.reply(key, QueryReply::Response { from, payload })
             }
             // The end of a query closes the queue. So it needs no room, and the queue may be full.
-            QueryUpdateKind::Done => drop(self.queries.remove(&key)),
+            QueryUpdateKind::Done => {
+                self.queries.remove(&key);
+            }
         }
     }
 

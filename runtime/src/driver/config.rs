@@ -143,7 +143,8 @@ impl DriverConfig {
                 _ => bind.ip().into(),
             };
             self.node.port = 0;
-            (self.addresses, self.scope) = (Addresses::Local(list), Some(scope));
+            self.addresses = Addresses::Local(list);
+            self.scope = Some(scope);
         }
         Ok(match interface {
             // Until the interface has an address, the sockets must not be open to other networks.

@@ -72,7 +72,9 @@ impl Datagrams {
 
     /// Continues with a socket at another address.
     pub fn replace_socket(&mut self, socket: UdpSocket, is_v6: bool) {
-        (self.socket, self.socket_is_v6, self.sources) = (socket, is_v6, None);
+        self.socket = socket;
+        self.socket_is_v6 = is_v6;
+        self.sources = None;
         self.unsent.clear();
     }
 
@@ -130,7 +132,8 @@ impl Datagrams {
         let reason = go::os_error(error);
         if is_of_one_datagram(error) {
             // Windows reports each datagram to a stopped agent in this way.
-            return tracing::debug!(target: "memberlist", "Error reading UDP packet: {reason}");
+            tracing::debug!(target: "memberlist", "Error reading UDP packet: {reason}");
+            return;
         }
         self.ledger
             .peer_error(format_args!("Error reading UDP packet: {reason}"));
@@ -149,11 +152,13 @@ impl Datagrams {
     /// Sends a packet. If the socket has no room, the packet waits.
     pub fn send(&mut self, to: SocketAddr, packet: &[u8]) {
         let Some(target) = to_socket_family(to, self.socket_is_v6) else {
-            return self.note_failure(to, "the socket's address family does not match the destination");
+            self.note_failure(to, "the socket's address family does not match the destination");
+            return;
         };
         if !self.unsent.is_empty() {
             // The packet must not overtake the waiting datagrams.
-            return self.postpone(target, packet);
+            self.postpone(target, packet);
+            return;
         }
         match self.try_send(packet, target) {
             Ok(len) => self.ledger.sent(len),
@@ -184,7 +189,7 @@ impl Datagrams {
     /// Waits until the socket has room for the waiting datagrams. Never completes if there are none.
     pub async fn writable(&self) {
         if self.unsent.is_empty() {
-            std::future::pending().await
+            std::future::pending().await;
         }
         // On an error, `send_waiting` fails too, and reports it.
         let _ = self.socket.writable().await;

@@ -242,7 +242,8 @@ impl Handle {
         let keys = self.key_store.status().await;
         let installed = self.installed_keys().await.ok().flatten();
         let encryption = installed.map(|keys| (keys.step, keys.fingerprint));
-        let host = host.filter(|_| matches!(encryption, Some((EncryptionStep::Done, _))));
+        let is_enforced = matches!(encryption, Some((EncryptionStep::Done, _)));
+        let host = if is_enforced { host } else { None };
         let cannot_save = host.is_some() && self.cannot_save_keyring().await;
         let look = move |node: &Node| {
             let report = Report {

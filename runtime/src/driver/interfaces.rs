@@ -78,7 +78,9 @@ impl Interfaces {
         }
         sleep_until(*this.next_look.get_or_insert_with(|| Instant::now() + POLL)).await;
         this.next_look = None;
-        this.changes.iter().for_each(Changes::clear);
+        if let Some(changes) = &this.changes {
+            changes.clear();
+        }
     }
 
     fn list(&self) -> std::io::Result<Vec<LocalAddress>> {
@@ -114,8 +116,8 @@ impl Driver {
         let mut list = match interfaces.list() {
             Ok(list) => list,
             Err(error) => {
-                return interfaces
-                    .note_failure(format_args!("Failed to list this host's addresses: {error}"));
+                interfaces.note_failure(format_args!("Failed to list this host's addresses: {error}"));
+                return;
             }
         };
         let mut moved = None;
@@ -128,14 +130,17 @@ impl Driver {
             }
             list.retain(|local| Some(local.ip) == chosen);
             let has_route = interfaces.peer.is_none_or(|peer| source_towards(peer).is_some());
-            list.iter_mut().for_each(|local| local.is_routed = has_route);
+            for local in &mut list {
+                local.is_routed = has_route;
+            }
             moved = chosen
                 .filter(|ip| *ip != bound.ip())
                 .map(|ip| SocketAddr::new(ip, bound.port()));
         }
         match moved.map(Sockets::bind_once) {
             Some(Ok(sockets)) => {
-                (interfaces.bound, interfaces.has_warned) = (sockets.local_addr(), false);
+                interfaces.bound = sockets.local_addr();
+                interfaces.has_warned = false;
                 info!(target: "agent", "Using interface '{}' address '{}'", list[0].interface, list[0].ip);
                 self.datagrams
                     .replace_socket(sockets.udp, interfaces.bound.is_ipv6());
@@ -233,7 +238,9 @@ impl Changes {
             let mut notifier = if_addrs::IfChangeNotifier::new();
             while driver.upgrade().inspect(|driver| driver.notify_one()).is_some() {
                 match &mut notifier {
-                    Ok(notifier) => drop(notifier.wait(Some(Changes::RECHECK))),
+                    Ok(notifier) => {
+                        let _ = notifier.wait(Some(Changes::RECHECK));
+                    }
                     Err(_) => std::thread::sleep(POLL),
                 }
             }

@@ -44,7 +44,8 @@ impl Drop for Lead {
 impl Handle {
     /// Starts a rotation that this agent leads.
     pub async fn lead(&self, id: RotationId, plan: Plan, timeout: Duration) -> Result<Lead, Stopped> {
-        let ((sender, news), requests) = (mpsc::unbounded_channel(), self.requests.clone());
+        let (sender, news) = mpsc::unbounded_channel();
+        let requests = self.requests.clone();
         self.send(Request::KeyManagement(KeyRequest::Start(
             id, plan, timeout, sender,
         )))

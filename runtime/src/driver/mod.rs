@@ -174,7 +174,8 @@ impl Driver {
         let keys = Keys::open(config)?;
         let ledger = Arc::new(Ledger::new());
         let gate = Gate::new(limits);
-        let (home, bound) = (config.home, sockets.local_addr());
+        let home = config.home;
+        let bound = sockets.local_addr();
         config.node.bind_port = bound.port();
         if config.node.port == 0 {
             config.node.port = bound.port();
@@ -244,7 +245,9 @@ impl Driver {
         // Subscribers from before the start also get the node's first events, so they come before all other requests.
         let mut waiting: Vec<Request> = std::iter::from_fn(|| self.requests.try_recv().ok()).collect();
         waiting.sort_by_key(|request| !matches!(request, Request::Subscribe(_)));
-        waiting.into_iter().for_each(|request| self.request(request));
+        for request in waiting {
+            self.request(request);
+        }
         self.flush();
         let mut ticked = false;
         let ended = loop {
@@ -457,7 +460,8 @@ impl Driver {
             }
             Request::Tell(input) => self.feed(input),
             Request::Keys(asker) => {
-                let (ring, step) = (self.endpoint.installed_keyring(), self.endpoint.encryption_step());
+                let ring = self.endpoint.installed_keyring();
+                let step = self.endpoint.encryption_step();
                 let _ = asker.send(ring.map(|ring| KeySummary::of(ring, step)));
             }
             Request::EncryptionStep(step) => self.set_encryption_step(step),
@@ -471,7 +475,9 @@ impl Driver {
                     .add_ping(self.endpoint.ping(clock::now(), &target), caller);
                 self.flush();
             }
-            Request::TakeMeasures(taker) => drop(taker.send(self.endpoint.take_measures())),
+            Request::TakeMeasures(taker) => {
+                let _ = taker.send(self.endpoint.take_measures());
+            }
             Request::Stop => self.ended = Some(Ended::Stopped),
         }
     }

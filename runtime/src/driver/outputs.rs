@@ -26,7 +26,8 @@ impl Driver {
             self.endpoint.handle_link(clock::now(), event);
             self.drain();
         }
-        let (totals, counters) = (self.endpoint.counters(), &self.ledger.counters);
+        let totals = self.endpoint.counters();
+        let counters = &self.ledger.counters;
         counters
             .datagrams_received
             .store(totals.datagrams_received, Ordering::Relaxed);
@@ -54,10 +55,13 @@ impl Driver {
                 link: Link::GuestPort(port),
                 to,
                 bytes,
-            } => match self.ports.send(port, to, &bytes) {
-                true => self.ledger.sent(bytes.len()),
-                false => count(&self.ledger.counters.datagrams_unsent),
-            },
+            } => {
+                if self.ports.send(port, to, &bytes) {
+                    self.ledger.sent(bytes.len())
+                } else {
+                    count(&self.ledger.counters.datagrams_unsent)
+                }
+            }
             Output::Transmit {
                 link: Link::Source(source),
                 to,
@@ -80,7 +84,9 @@ impl Driver {
                     let _ = reply.send(bytes);
                 }
             }
-            Output::Close(id) => drop(self.streams.release(id)),
+            Output::Close(id) => {
+                self.streams.release(id);
+            }
             Output::Listen(port) => {
                 let result = self.ports.listen(port, &mut self.streams);
                 let result = result.map_err(|problem| problem.to_string());
@@ -103,20 +109,27 @@ impl Driver {
 
     /// Counts and logs bytes that are not of this cluster, or damaged.
     fn note_rejection(&self, from: SocketAddr, reason: &Rejection) {
-        let (ledger, counters) = (&self.ledger, &self.ledger.counters);
+        let ledger = &self.ledger;
+        let counters = &self.ledger.counters;
         let counter = match reason {
             // A former gateway goes on relaying for some minutes, which is no error.
-            Rejection::NotFromGateway => return count(&counters.datagrams_refused),
+            Rejection::NotFromGateway => {
+                count(&counters.datagrams_refused);
+                return;
+            }
             Rejection::Datagram(Unopened::Label(_)) => {
                 count(&counters.datagrams_mislabelled);
-                return ledger.other_cluster(reason, from);
+                ledger.other_cluster(reason, from);
+                return;
             }
             Rejection::StreamFraming(Unreadable::OtherLabel(_)) => {
                 count(&counters.streams_mislabelled);
-                return ledger.other_cluster(reason, from);
+                ledger.other_cluster(reason, from);
+                return;
             }
             Rejection::StreamFraming(_) | Rejection::StreamEncryption(_) | Rejection::StreamMalformed(_) => {
-                return super::streams::note_refused(ledger, from, reason);
+                super::streams::note_refused(ledger, from, reason);
+                return;
             }
             Rejection::Datagram(Unopened::Sealed(_)) => &counters.datagrams_undecryptable,
             Rejection::Datagram(Unopened::Stale(_)) => &counters.datagrams_stale,
@@ -134,7 +147,9 @@ impl Driver {
             .send_if_modified(|known| std::mem::replace(known, address) != address);
         let silent = node.silent_changes();
         if std::mem::replace(&mut self.silent_changes, silent) != silent {
-            self.event_subscribers.iter().for_each(queue::Sender::wake);
+            for subscriber in &self.event_subscribers {
+                subscriber.wake();
+            }
         }
         let missed = node.missed_events() - self.missed_events;
         if missed > 0 {

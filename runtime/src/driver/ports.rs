@@ -61,7 +61,9 @@ impl Ports {
 
     pub fn close(&mut self, port: u16) {
         if let Some((_, tasks)) = self.open.remove(&port) {
-            tasks.iter().for_each(AbortHandle::abort);
+            for task in &tasks {
+                task.abort();
+            }
         }
     }
 

@@ -67,16 +67,19 @@ mod system {
     use tokio::net::UdpSocket;
 
     pub fn report_destinations(socket: &UdpSocket, is_v6: bool) -> bool {
-        match is_v6 {
-            true => setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true).is_ok(),
-            false => setsockopt(socket, sockopt::Ipv4PacketInfo, &true).is_ok(),
+        if is_v6 {
+            setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true).is_ok()
+        } else {
+            setsockopt(socket, sockopt::Ipv4PacketInfo, &true).is_ok()
         }
     }
 
     pub fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr, Option<IpAddr>)> {
         socket.try_io(Interest::READABLE, || {
-            let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(in6_pktinfo));
-            let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
+            let mut parts = [IoSliceMut::new(buffer)];
+            let mut control = nix::cmsg_space!(in6_pktinfo);
+            let fd = socket.as_raw_fd();
+            let flags = MsgFlags::empty();
             let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control), flags)?;
             let from = message.address.and_then(|from| {
                 let v4 = from.as_sockaddr_in().map(|from| SocketAddr::from(*from));
@@ -103,7 +106,8 @@ mod system {
 
     pub fn send(socket: &UdpSocket, packet: &[u8], source: IpAddr, to: SocketAddr) -> io::Result<usize> {
         let send = |control: ControlMessage<'_>| {
-            let (parts, to) = ([IoSlice::new(packet)], SockaddrStorage::from(to));
+            let parts = [IoSlice::new(packet)];
+            let to = SockaddrStorage::from(to);
             Ok(sendmsg(
                 socket.as_raw_fd(),
                 &parts,

@@ -421,8 +421,14 @@ async fn serve_to_the_end(
         Ok(Err(Unread::Unreadable(error))) => Err(error),
         // The peer closed without sending a byte, which is how port checks behave.
         Ok(Err(Unread::Nothing)) => return,
-        Ok(Err(Unread::Io(error))) => return note_refused(&shared.ledger, from, go::os_error(&error)),
-        Ok(Err(Unread::Late)) | Err(_) => return note_refused(&shared.ledger, from, "i/o timeout"),
+        Ok(Err(Unread::Io(error))) => {
+            note_refused(&shared.ledger, from, go::os_error(&error));
+            return;
+        }
+        Ok(Err(Unread::Late)) | Err(_) => {
+            note_refused(&shared.ledger, from, "i/o timeout");
+            return;
+        }
     };
     let (reply, answered) = oneshot::channel();
     let event = StreamEvent::Arrived {

@@ -134,7 +134,8 @@ impl Tunnels {
     {
         while self.tasks.try_join_next().is_some() {}
         let (sender, unsent) = mpsc::channel(UNSENT);
-        let (events, ledger) = (self.sender(), self.ledger.clone());
+        let events = self.sender();
+        let ledger = self.ledger.clone();
         let task = self.tasks.spawn(run(Task {
             id,
             unsent,

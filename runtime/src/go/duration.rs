@@ -47,7 +47,8 @@ impl fmt::Display for Duration {
             MICROSECOND..MILLISECOND => write_decimal(f, nanos, MICROSECOND, "\u{b5}s"),
             MILLISECOND..SECOND => write_decimal(f, nanos, MILLISECOND, "ms"),
             _ => {
-                let (hours, minutes) = (nanos / HOUR, nanos / MINUTE % 60);
+                let hours = nanos / HOUR;
+                let minutes = nanos / MINUTE % 60;
                 if hours > 0 {
                     write!(f, "{hours}h")?;
                 }

@@ -117,7 +117,12 @@ pub async fn tokens(
     let ring = hosts.settled_ring().await?;
     let trust = Trust::of(&list, Basis::All);
     let token = |name: String| {
-        let Some(id) = trust.token_key(&name).filter(|_| name != hosts.name) else {
+        let id = if name == hosts.name {
+            None
+        } else {
+            trust.token_key(&name)
+        };
+        let Some(id) = id else {
             let listing = hosts.listing(&list, &members, Basis::All);
             let remark = listing
                 .hosts
@@ -286,12 +291,13 @@ async fn read(hosts: &Hosts, driver: &Handle, letter: &Letter) -> Result<Content
     let fits = |own: KeySummary| {
         own.fingerprint == content.key.fingerprint() || content.retired.contains(&own.fingerprint.to_string())
     };
-    match own.is_some_and(fits) {
-        true => Ok(content),
-        false => Err(format!(
+    if own.is_some_and(fits) {
+        Ok(content)
+    } else {
+        Err(format!(
             "the token is from a different rotation, and does not replace this host's key. {ANOTHER_TOKEN}"
         )
-        .into()),
+        .into())
     }
 }
 

@@ -28,7 +28,8 @@ impl Hosts {
         delivered: u64,
         takes_statements: bool,
     ) -> Option<Input> {
-        let (list, own) = (self.cached(), self.key_pair());
+        let list = self.cached();
+        let own = self.key_pair();
         let batch = next_batch(&list, &to, delivered);
         let Some(first) = batch.first() else {
             let serial = list.serial();
@@ -37,7 +38,11 @@ impl Hosts {
         if !takes_statements {
             return None;
         }
-        let pair = pair_of(&own, first.by).filter(|_| first.is_renewal());
+        let pair = if first.is_renewal() {
+            pair_of(&own, first.by)
+        } else {
+            None
+        };
         let lines: Vec<String> = batch.iter().map(|entry| entry.statement.to_string()).collect();
         self.seal_message(pair.unwrap_or(&own), to, key, &lines.join("\n"))
     }
@@ -46,7 +51,8 @@ impl Hosts {
     pub(super) async fn receive(&self, from: Arc<str>, body: &[u8]) -> Option<Input> {
         let (sender, sealed) = body.split_at(body.iter().position(|byte| *byte == b' ')?);
         let sender: HostId = std::str::from_utf8(sender).ok()?.parse().ok()?;
-        let (own, context) = (self.key_pair(), self.context(&from, &self.name));
+        let own = self.key_pair();
+        let context = self.context(&from, &self.name);
         // The receipt for a renewal is sealed for the renewed key.
         let mut pairs = std::iter::once(&*own).chain(own.previous());
         let text = pairs.find_map(|pair| pair.open_sealed(&sender, &context, &sealed[1..]))?;
@@ -60,14 +66,15 @@ impl Hosts {
         let stored = self.change(|list, today| {
             let is_trusted = Trust::of(list, Basis::All).senders(&from).contains(&sender);
             if is_trusted {
-                statements
-                    .iter()
-                    .for_each(|statement| store(list, &from, sender, statement, today));
+                for statement in &statements {
+                    store(list, &from, sender, statement, today);
+                }
             }
             // A renewal that this host cannot use now is of no use later.
-            match is_trusted || statements.iter().all(|statement| statement.is_renewal_by(sender)) {
-                true => Ok(()),
-                false => Err(Problem::from("its host key is not trusted by this agent")),
+            if is_trusted || statements.iter().all(|statement| statement.is_renewal_by(sender)) {
+                Ok(())
+            } else {
+                Err(Problem::from("its host key is not trusted by this agent"))
             }
         });
         if let Err(reason) = stored.await {
@@ -78,7 +85,8 @@ impl Hosts {
     }
 
     async fn take_receipt(&self, from: Arc<str>, sender: HostId, id: &str) -> Option<Input> {
-        let (id, name) = (u64::from_str_radix(id, 16).ok()?, Arc::clone(&from));
+        let id = u64::from_str_radix(id, 16).ok()?;
+        let name = Arc::clone(&from);
         let peer = self
             .driver
             .read(move |node| node.host_keys()?.peer(&name))

@@ -33,10 +33,8 @@ impl Hosts {
             .nth(1)
             .ok_or("no rotation is in progress: this agent has only one key")?;
         self.change(|list, today| {
-            let (proof, until) = (
-                proof(ring.primary()),
-                unix_seconds().saturating_add(duration.as_secs()),
-            );
+            let proof = proof(ring.primary());
+            let until = unix_seconds().saturating_add(duration.as_secs());
             let trust = Trust::of(list, Basis::All);
             let id = |name: &String| trust.token_key(name).map(Grant::abbreviate);
             let listed: BTreeSet<u64> = names.iter().filter_map(id).collect();
@@ -44,7 +42,8 @@ impl Hosts {
             for grant in made_for(list, old) {
                 let (extended, others) = grant.hosts.iter().partition(|host| listed.contains(host));
                 for (hosts, until) in [(extended, until.max(grant.until)), (others, grant.until)] {
-                    let (proof, ticket) = (proof.clone(), grant.ticket.clone());
+                    let proof = proof.clone();
+                    let ticket = grant.ticket.clone();
                     grants.push(Grant {
                         until,
                         proof,
@@ -103,7 +102,8 @@ impl Hosts {
 
     /// The token for a host that has shown this ticket, if it has a grant.
     pub(super) async fn granted_token(&self, name: &str, ticket: &Key) -> Option<String> {
-        let (list, ring) = (self.cached(), self.settled_ring().await.ok()?);
+        let list = self.cached();
+        let ring = self.settled_ring().await.ok()?;
         let key = Trust::of(&list, Basis::All).token_key(name)?;
         let is_for_host =
             |grant: &Grant| grant.ticket == *ticket && grant.hosts.contains(&Grant::abbreviate(key));
@@ -120,7 +120,8 @@ impl Hosts {
         let address = match away::open_fetched(self, token, replaces).await {
             Ok(address) => address,
             Err(problem) => {
-                return warn!(target: "agent", "Failed to install a fetched recovery token: {problem}");
+                warn!(target: "agent", "Failed to install a fetched recovery token: {problem}");
+                return;
             }
         };
         let targets = address.parse().ok().map(|addr| JoinTarget { name: None, addr });

@@ -47,7 +47,8 @@ pub(super) fn open(
 
 /// Records the owner of the list. If its key has changed, all other hosts will be told.
 pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &str) -> Result<(), Problem> {
-    let (name, key) = (listed_name(name), pair.id());
+    let name = listed_name(name);
+    let key = pair.id();
     let owner = Owner {
         name: name.clone(),
         key,
@@ -62,9 +63,9 @@ pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &st
             .map(|entry| entry.serial)
             .chain(delivered)
             .max();
-        list.owner
-            .iter_mut()
-            .for_each(|owner| owner.serial = serial.unwrap_or(0));
+        if let Some(owner) = &mut list.owner {
+            owner.serial = serial.unwrap_or(0);
+        }
         return Ok(());
     };
     if old.key == key {
@@ -91,14 +92,17 @@ pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &st
         serial = serial.saturating_add(1);
         entry.serial = serial;
     }
-    list.owner.iter_mut().for_each(|owner| owner.serial = serial);
+    if let Some(owner) = &mut list.owner {
+        owner.serial = serial;
+    }
     Ok(())
 }
 
 /// The name of this node in a form that fits into a line.
 fn listed_name(name: &str) -> String {
-    match KnownHosts::can_list(name) {
-        true => name.to_owned(),
-        false => format!("{name:?}"),
+    if KnownHosts::can_list(name) {
+        name.to_owned()
+    } else {
+        format!("{name:?}")
     }
 }

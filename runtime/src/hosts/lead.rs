@@ -100,7 +100,8 @@ impl Rotation {
         };
         let leading = Leading::new(driver, key, known).await?;
         let mut rotation = Rotation::start(driver, Some(hosts), plan, timeout).await?;
-        (rotation.leading, rotation.exclusion) = (Some(leading), exclusion);
+        rotation.leading = Some(leading);
+        rotation.exclusion = exclusion;
         Ok(rotation)
     }
 

@@ -18,7 +18,9 @@ pub(super) struct Digest(u64);
 impl Digest {
     pub fn of(lines: impl Iterator<Item = impl AsRef<[u8]>>) -> Digest {
         let mut hasher = DefaultHasher::new();
-        lines.for_each(|line| line.as_ref().hash(&mut hasher));
+        for line in lines {
+            line.as_ref().hash(&mut hasher);
+        }
         Digest(hasher.finish())
     }
 

@@ -36,8 +36,10 @@ pub(super) struct List {
     pub absent: Arc<BTreeMap<Arc<str>, Arc<str>>>,
     /// The lines that cannot be read, with their numbers.
     pub invalid: Vec<(usize, String)>,
-    /// The digests of the file and of this list at the last load or save. They differ after an edit by hand.
-    stored: (Option<Digest>, Digest),
+    /// The digest of the file at the last load or save. It differs from `list_digest` after an edit by hand.
+    file_digest: Option<Digest>,
+    /// The digest of this list at the last load or save.
+    list_digest: Digest,
 }
 
 /// The host that the file belongs to.
@@ -74,7 +76,8 @@ impl List {
         // The digest comes first, so that an edit during the load causes another one.
         let file = Digest::of_file(path);
         let mut first = KnownHosts::load(path)?;
-        let (mut list, mut seen) = (List::default(), Vec::new());
+        let mut list = List::default();
+        let mut seen = Vec::new();
         for (number, line) in first.records() {
             match read_seen(line) {
                 Some((name, last)) => seen.push((first.share_name(name), last)),
@@ -84,7 +87,8 @@ impl List {
         }
         list.seen = Arc::new(seen.into_iter().collect());
         first.set_records([]);
-        let (mut absent, mut keys) = (Vec::new(), BTreeSet::<Arc<str>>::new());
+        let mut absent = Vec::new();
+        let mut keys = BTreeSet::<Arc<str>>::new();
         for line in std::mem::take(first.comments_mut()) {
             let Some(([key], name)) = line.strip_prefix(ABSENT).and_then(words) else {
                 first.comments_mut().push(line);
@@ -93,28 +97,35 @@ impl List {
             keys.insert(key.into());
             absent.extend(keys.get(key).map(|key| (first.share_name(name), Arc::clone(key))));
         }
-        (list.first, list.absent) = (Arc::new(first), Arc::new(absent.into_iter().collect()));
+        list.first = Arc::new(first);
+        list.absent = Arc::new(absent.into_iter().collect());
         list.drop_orphans();
-        list.stored = (file, Digest::of(list.lines()));
+        list.file_digest = file;
+        list.list_digest = Digest::of(list.lines());
         Ok(list)
     }
 
     /// True if neither the file nor this list has changed since the last load or save.
     pub fn is_current(&self, path: &Path) -> bool {
-        self.stored.0.is_some() && self.stored == (Digest::of_file(path), Digest::of(self.lines()))
+        self.file_digest.is_some()
+            && self.file_digest == Digest::of_file(path)
+            && self.list_digest == Digest::of(self.lines())
     }
 
     /// Writes the list if it has changed.
     pub fn save(&mut self, path: &Path) -> Result<(), HostFileError> {
         let digest = Digest::of(self.lines());
-        if digest == self.stored.1 {
+        if digest == self.list_digest {
             return Ok(());
         }
         lines::write(path, || self.lines())?;
-        self.stored = (Some(digest), digest);
+        self.file_digest = Some(digest);
+        self.list_digest = digest;
         if !self.invalid.is_empty() {
             let numbers = self.host_lines().count() + 1..;
-            (self.invalid.iter_mut().zip(numbers)).for_each(|(line, number)| line.0 = number);
+            for ((old_number, _), number) in self.invalid.iter_mut().zip(numbers) {
+                *old_number = number;
+            }
         }
         Ok(())
     }
@@ -250,14 +261,16 @@ impl List {
 
     /// Forgets the records about hosts whose lines were removed. Revocations stay, because they name keys.
     fn drop_orphans(&mut self) {
-        let (mut seen, mut entries) = (std::mem::take(&mut self.seen), std::mem::take(&mut self.entries));
+        let mut seen = std::mem::take(&mut self.seen);
+        let mut entries = std::mem::take(&mut self.entries);
         let is_listed = |name: &str| self.first.get(name).is_some() || self.is_mistyped(name);
         Arc::make_mut(&mut seen).retain(|name, seen| is_listed(name) || seen.answer == Answer::NoKey);
         entries.retain(|entry| match &entry.statement.claim {
             Claim::Confirm { name, .. } => is_listed(name) || (entry.is_own() && entry.is_renewal()),
             _ => true,
         });
-        (self.seen, self.entries) = (seen, entries);
+        self.seen = seen;
+        self.entries = entries;
         Arc::make_mut(&mut self.absent).retain(|name, _| self.first.get(name).is_some());
     }
 }

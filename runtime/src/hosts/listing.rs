@@ -82,7 +82,8 @@ pub(super) struct View<'v> {
     list: &'v List,
     members: &'v Members,
     trust: Trust<'v>,
-    own: (&'v str, HostId),
+    own_name: &'v str,
+    own_key: HostId,
     /// The hosts that have answered with each key.
     holders: BTreeMap<HostId, Vec<&'v str>>,
 }
@@ -107,11 +108,11 @@ impl<'v> View<'v> {
         names: impl Iterator<Item = &'v str>,
         list: &'v List,
         members: &'v Members,
-        own: (&'v str, HostId),
+        (own_name, own_key): (&'v str, HostId),
         basis: Basis<'_>,
     ) -> View<'v> {
-        let mut holders: BTreeMap<HostId, Vec<&str>> = BTreeMap::from([(own.1, vec![own.0])]);
-        for name in names.filter(|name| *name != own.0) {
+        let mut holders: BTreeMap<HostId, Vec<&str>> = BTreeMap::from([(own_key, vec![own_name])]);
+        for name in names.filter(|name| *name != own_name) {
             if let Some(key) = list.presented(name) {
                 holders.entry(key).or_default().push(name);
             }
@@ -120,7 +121,8 @@ impl<'v> View<'v> {
             list,
             members,
             trust: Trust::of(list, basis),
-            own,
+            own_name,
+            own_key,
             holders,
         }
     }
@@ -132,14 +134,15 @@ impl<'v> View<'v> {
             .map(|name| &**name)
             .filter(|name| self.is_alive(name));
         let known = self.list.first.iter().map(|(name, _)| name);
-        let names: BTreeSet<&str> = known.chain(live).chain([self.own.0]).collect();
+        let names: BTreeSet<&str> = known.chain(live).chain([self.own_name]).collect();
         let hosts: Vec<ListedHost> = names.into_iter().map(|name| self.describe(name)).collect();
         let problems = hosts
             .iter()
             .filter(|host| self.is_problem(host))
             .map(|host| format!("{}: {}", host.name, host.remark));
         let revocations = self.trust.revoked.iter().filter_map(|(key, entries)| {
-            let (fingerprint, entry) = (key.fingerprint(), entries.first()?);
+            let fingerprint = key.fingerprint();
+            let entry = entries.first()?;
             Some(format!(
                 "{fingerprint} of {}, {}",
                 self.holder(*key),
@@ -169,22 +172,24 @@ impl<'v> View<'v> {
     }
 
     fn describe(&self, name: &str) -> ListedHost {
-        let is_own = name == self.own.0;
+        let is_own = name == self.own_name;
         let key = if is_own {
-            Some(self.own.1)
+            Some(self.own_key)
         } else {
             self.trust.key(name)
         };
         let (state, remark) = self.judge(name, key, is_own);
-        let (first, seen) = (self.list.first.get(name), self.list.seen.get(name));
-        let confirmed = self.trust.confirmation(name).filter(|_| !is_own);
+        let first = if is_own { None } else { self.list.first.get(name) };
+        let seen = self.list.seen.get(name);
+        let confirmed = if is_own {
+            None
+        } else {
+            self.trust.confirmation(name)
+        };
         ListedHost {
             name: name.to_owned(),
             key,
-            day: first
-                .filter(|_| !is_own)
-                .map(|host| host.day.clone())
-                .unwrap_or_default(),
+            day: first.map(|host| host.day.clone()).unwrap_or_default(),
             last_seen: seen.map(|seen| seen.day.to_string()).unwrap_or_default(),
             state,
             confirmed: confirmed.map(|entry| (self.sender(entry, name), entry.day.clone())),
@@ -206,18 +211,22 @@ impl<'v> View<'v> {
             return (KeyState::NoKey, remark.to_owned());
         }
         let Some(key) = key else {
-            return match fyrd_keys::KnownHosts::can_list(name) {
-                true if self.list.is_mistyped(name) => {
-                    (KeyState::Unknown, "its line in known-hosts is invalid".to_owned())
-                }
-                true => (KeyState::Unknown, "no answer yet".to_owned()),
-                false => (
+            if !fyrd_keys::KnownHosts::can_list(name) {
+                return (
                     KeyState::NoKey,
                     "cannot take part: its name does not fit into the list".to_owned(),
-                ),
-            };
+                );
+            }
+            if self.list.is_mistyped(name) {
+                return (KeyState::Unknown, "its line in known-hosts is invalid".to_owned());
+            }
+            return (KeyState::Unknown, "no answer yet".to_owned());
         };
-        let presented = self.list.presented(name).filter(|_| !is_own).unwrap_or(key);
+        let presented = if is_own {
+            key
+        } else {
+            self.list.presented(name).unwrap_or(key)
+        };
         let revocation = self
             .trust
             .revoked
@@ -233,7 +242,9 @@ impl<'v> View<'v> {
             (KeyState::Changed, remark)
         } else if let Some(stolen) = self.trust.stolen.get(&key) {
             (KeyState::Stolen, format!("has the key of {stolen}"))
-        } else if let Some(twin) = self.live_twin(name, Some(key)).filter(|_| self.is_alive(name)) {
+        } else if self.is_alive(name)
+            && let Some(twin) = self.live_twin(name, Some(key))
+        {
             (KeyState::Trusted, format!("has the key of {twin}"))
         } else if is_own {
             (KeyState::Trusted, "this host".to_owned())
@@ -270,7 +281,7 @@ impl<'v> View<'v> {
     /// The sender of a statement about the host `subject`.
     fn sender(&self, entry: &Entry, subject: &str) -> String {
         match entry {
-            _ if entry.is_own() => self.own.0,
+            _ if entry.is_own() => self.own_name,
             _ if entry.is_renewal() => subject,
             _ => self.holder(entry.by),
         }

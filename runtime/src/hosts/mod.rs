@@ -161,7 +161,8 @@ impl Hosts {
         sealed: &[u8],
     ) -> Result<Option<Zeroizing<Vec<u8>>>, Problem> {
         let (list, _) = self.read().await?;
-        let (keys, own) = (Trust::of(&list, Basis::All).senders(from), self.key_pair());
+        let keys = Trust::of(&list, Basis::All).senders(from);
+        let own = self.key_pair();
         match list.first.get(from) {
             None => Err(format!("the host key of {from} is unknown to this agent").into()),
             Some(_) if keys.is_empty() => {
@@ -180,7 +181,8 @@ impl Hosts {
     /// Trusts the key with this fingerprint, here and on all other hosts: confirms it if it is a host's new key, and undoes
     /// its revocation.
     pub async fn trust(&self, fingerprint: &str) -> Result<(), Problem> {
-        let (wanted, own) = (fingerprint.to_ascii_lowercase(), self.own());
+        let wanted = fingerprint.to_ascii_lowercase();
+        let own = self.own();
         self.change(|list, today| {
             let trust = Trust::of(list, Basis::All);
             let revoked = trust.revoked.iter().filter(|(key, _)| key.fingerprint() == wanted);
@@ -219,7 +221,8 @@ impl Hosts {
         self.change(|_, _| Ok(())).await?;
         {
             let _file = self.file.lock().await;
-            let (old, keyring) = (self.key_pair(), self.keyring.clone());
+            let old = self.key_pair();
+            let keyring = self.keyring.clone();
             let new = sync::blocking(move || old.renew(&keyring)).await?;
             info!(target: "agent", "Renewed the host key: the new one is {}", new.id().fingerprint());
             *lock(&self.own) = Arc::new(new);
@@ -256,10 +259,8 @@ impl Hosts {
     /// confirmations of all hosts that it leaves out.
     pub async fn notes_for(&self, exclusion: &Exclusion) -> Result<Vec<String>, Problem> {
         let (list, _) = self.read().await?;
-        let (trust, usual) = (
-            Trust::of(&list, Basis::Excluding(exclusion)),
-            Trust::of(&list, Basis::All),
-        );
+        let trust = Trust::of(&list, Basis::Excluding(exclusion));
+        let usual = Trust::of(&list, Basis::All);
         // A thief can confirm any number of keys. Most of them fall with the key that has confirmed them.
         let is_in_use = |(key, name): &(&HostId, &&str)| {
             [trust.key(name), usual.key(name), list.presented(name)].contains(&Some(**key))

@@ -28,6 +28,7 @@ pub fn answer(
         return None;
     };
     Request::decode(payload).filter(|request| name == PING_QUERY && *request == Request::Report)?;
-    let (driver, host) = (driver.clone(), hosts.map(|hosts| hosts.own()));
+    let driver = driver.clone();
+    let host = hosts.map(|hosts| hosts.own());
     Some(driver.report((*ltime, *id), config, uptime, host))
 }

@@ -118,7 +118,8 @@ impl fmt::Display for Statement {
             Claim::Restore(other) => write!(f, "restores {id:016x} {other:016x}"),
             Claim::Void(other) => write!(f, "voids {id:016x} {other:016x}"),
             Claim::Grant(grant) => {
-                let (proof, ticket) = (grant.proof.to_text(), grant.ticket.to_text());
+                let proof = grant.proof.to_text();
+                let ticket = grant.ticket.to_text();
                 write!(f, "grants {id:016x} {} {} {}", grant.until, *proof, *ticket)?;
                 grant.hosts.iter().try_for_each(|host| write!(f, " {host:016x}"))
             }
@@ -138,10 +139,12 @@ impl Entry {
 
 /// Splits off the first words of a line. The rest may be a name with spaces.
 pub(super) fn words<const N: usize>(line: &str) -> Option<([&str; N], &str)> {
-    let (mut words, mut rest) = ([""; N], line.trim());
+    let mut words = [""; N];
+    let mut rest = line.trim();
     for word in &mut words {
         let (first, tail) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-        (*word, rest) = (Some(first).filter(|first| !first.is_empty())?, tail.trim_start());
+        *word = Some(first).filter(|first| !first.is_empty())?;
+        rest = tail.trim_start();
     }
     Some((words, rest))
 }

@@ -188,8 +188,10 @@ impl Hosts {
         change: impl FnOnce(&mut List, &str) -> Result<(), Problem>,
     ) -> Result<(Arc<List>, Members, Result<(), Problem>), Problem> {
         let _file = self.file.lock().await;
-        let (path, today) = (KnownHosts::path(&self.keyring), today());
-        let (source, cached) = (path.clone(), self.cached());
+        let path = KnownHosts::path(&self.keyring);
+        let today = today();
+        let source = path.clone();
+        let cached = self.cached();
         let loaded = blocking(move || {
             (!cached.is_current(&source))
                 .then(|| List::load(&source))
@@ -271,7 +273,8 @@ impl Hosts {
         let directory = self.directory(&stored, list.serial());
         {
             let mut state = lock(&self.state);
-            (state.list, state.problems) = (Arc::clone(&list), problems + state.troubles.len());
+            state.list = Arc::clone(&list);
+            state.problems = problems + state.troubles.len();
         }
         let tickets = ring.map(|ring| grants::tickets(&list, ring.primary()));
         // An error shows in the next call.
@@ -349,7 +352,9 @@ fn note_answers<'n>(
             continue;
         }
         match (peer.key, list.first.get(name)) {
-            (Some(key), None) => drop(Arc::make_mut(&mut list.first).insert(name, key, &today.to_string())),
+            (Some(key), None) => {
+                let _ = Arc::make_mut(&mut list.first).insert(name, key, &today.to_string());
+            }
             (Some(key), Some(_)) if list.presented(name) != Some(key) => changed.push(&**name),
             _ => {}
         }
@@ -389,7 +394,10 @@ fn note_presence(list: &mut List, members: &Members, left: &[Arc<str>], today: N
         }
         let seen = list.seen_mut(name, today);
         match status {
-            MemberStatus::Alive => (seen.day, seen.has_left) = (today, false),
+            MemberStatus::Alive => {
+                seen.day = today;
+                seen.has_left = false;
+            }
             MemberStatus::Left => seen.has_left = true,
             _ => {}
         }

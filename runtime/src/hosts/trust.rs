@@ -68,7 +68,8 @@ impl<'l> Trust<'l> {
         let mut barred: BTreeSet<HostId> = suspects.iter().map(|(key, _)| *key).collect();
         // Barring a key voids its restorations, which can bar further keys.
         let mut trust = loop {
-            let (trust, before) = (Trust::replay(list, basis, &barred), barred.len());
+            let trust = Trust::replay(list, basis, &barred);
+            let before = barred.len();
             barred.extend(trust.revoked.keys());
             if barred.len() == before {
                 break trust;

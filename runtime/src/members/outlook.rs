@@ -155,15 +155,17 @@ impl Search {
 
     /// The states that the node is in now.
     pub fn outlook(&self, node: &Node) -> Outlook {
-        let (stats, is_first_minute) = (node.stats(), self.is_first_minute());
+        let stats = node.stats();
+        let is_first_minute = self.is_first_minute();
         let refusal = node.refusal().cloned().map(Reason::Refused);
         let mut states = Vec::from_iter(refusal.map(|reason| (State::CutOff, reason)));
         let obstacle = node.reachability().obstacle().map(Reason::Unreachable);
         let is_in_minority = node.is_in_minority(clock::now());
         states.extend(is_in_minority.then_some((State::Minority, Reason::Other(MINORITY))));
-        states.extend(match stats.isolated && !is_in_minority {
-            true => Some((State::CutOff, obstacle.unwrap_or(Reason::Other(ISOLATED)))),
-            false => obstacle.map(|reason| (State::Unreachable, reason)),
+        states.extend(if stats.isolated && !is_in_minority {
+            Some((State::CutOff, obstacle.unwrap_or(Reason::Other(ISOLATED))))
+        } else {
+            obstacle.map(|reason| (State::Unreachable, reason))
         });
         if !self.has_met(node) {
             let unmet = self.unmet(&stats, node.is_seed(), node.misses_all());
@@ -172,8 +174,11 @@ impl Search {
                 states.push((State::NotRejoined, Reason::Other(NOT_REJOINED)));
             }
         }
-        let missed = node.missed_switch().filter(|_| node.has_lost_cluster());
-        states.extend(missed.map(|missed| (State::Behind, Reason::Behind(missed))));
+        if node.has_lost_cluster()
+            && let Some(missed) = node.missed_switch()
+        {
+            states.push((State::Behind, Reason::Behind(missed)));
+        }
         if node.status_of(node.local_name()) != Some(MemberStatus::Alive) {
             states.push((State::Left, Reason::Other("this agent has left or is leaving")));
         }
@@ -192,10 +197,12 @@ impl Search {
         // If a seed is another address of this node, the node has joined itself.
         let is_first = is_seed || stats.has_merged && stats.members == 1;
         let misses_seeds = has_seeds && !is_first;
-        let state = match misses_seeds || misses_all {
-            true => State::Seeking,
-            false if is_first && !self.remembers => State::First,
-            false => State::Discovering,
+        let state = if misses_seeds || misses_all {
+            State::Seeking
+        } else if is_first && !self.remembers {
+            State::First
+        } else {
+            State::Discovering
         };
         let is_overdue = misses_seeds && !self.is_first_minute();
         Some((state, if is_overdue { STILL_NO_SEED } else { NO_SEED }))

@@ -91,7 +91,8 @@ fn drains(reason: &str) -> bool {
 /// So a failing check can neither take a whole service down nor send all work to the last hosts.
 pub fn keep_fittest<T>(members: &mut Vec<T>, share: f64, tags: impl Fn(&T) -> &Tags) {
     let count = |belongs: fn(&Tags) -> bool| members.iter().filter(|member| belongs(tags(member))).count();
-    let (fit, in_service) = (count(is_fit), count(|tags| !is_drained(tags)));
+    let fit = count(is_fit);
+    let in_service = count(|tags| !is_drained(tags));
     // The comparison is exact. Both the quotient and a share that is written as a fraction are the
     // floating-point numbers nearest to the fraction.
     if fit > 0 && fit as f64 / in_service as f64 >= share {

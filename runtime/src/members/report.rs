@@ -122,7 +122,8 @@ fn microseconds(coordinate: &WireCoordinate) -> String {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let version = env!("CARGO_PKG_VERSION");
-        let (health, uptime) = (self.health, self.uptime.as_secs());
+        let health = self.health;
+        let uptime = self.uptime.as_secs();
         write!(f, "version={version} health={health} uptime={uptime}")?;
         if let Some(config) = self.config {
             write!(f, " config={config:08x}")?;
