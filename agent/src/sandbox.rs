@@ -11,8 +11,9 @@ pub const MANUAL: &str = if cfg!(windows) {
 /// The pointer to append to a message, if it reports denied access. The message may be any program's output.
 pub fn hint(message: &str) -> String {
     let message = message.to_lowercase();
-    match message.contains("read-only file system") || message.contains("permission denied") {
-        true => format!(" (to grant the service access, see {MANUAL})"),
-        false => String::new(),
+    if message.contains("read-only file system") || message.contains("permission denied") {
+        format!(" (to grant the service access, see {MANUAL})")
+    } else {
+        String::new()
     }
 }

@@ -230,7 +230,8 @@ impl Checks {
         if (self.is_empty() && !has_tag) || self.is_told.replace(true) {
             return;
         }
-        let (host, mut changes) = (host.clone(), self.shared.changes.subscribe());
+        let host = host.clone();
+        let mut changes = self.shared.changes.subscribe();
         spawn_local(async move {
             loop {
                 changes.mark_unchanged();
@@ -339,7 +340,8 @@ impl Record {
             [] => &outcome.output,
             start => start,
         };
-        (self.first_line, self.last_line) = (line(start, false), line(&outcome.output, true));
+        self.first_line = line(start, false);
+        self.last_line = line(&outcome.output, true);
         self.failure = outcome.result.as_ref().err().map(Failure::to_string);
         self.took = took;
         let changed = self.standing.take(outcome.result.is_ok(), spec.fall, spec.rise);
@@ -379,7 +381,9 @@ impl Task {
                 keep: Keep::Last(OUTPUT),
                 complaints_apart: false,
             };
-            let stopped = async { drop(orders.changed().await) };
+            let stopped = async {
+                let _ = orders.changed().await;
+            };
             let run = script::run_repeatedly(&script, stopped);
             let mut is_noted = false;
             let outcome = script::watch(run, self.spec.timeout, self.spec.interval, |failure| {
@@ -420,7 +424,8 @@ impl Task {
     }
 
     fn note(&self, took: Duration, outcome: &Outcome) {
-        let (name, said) = (&self.spec.name, outcome.last_words());
+        let name = &self.spec.name;
+        let said = outcome.last_words();
         let is_first = !self.record.borrow().standing.has_result();
         let changed = self.record.borrow_mut().take(&self.spec, took, outcome);
         match &outcome.result {

@@ -112,7 +112,8 @@ impl Spec {
             });
         }
         let mut given = Object::read(text, &KEYS)?;
-        let (name, command) = (given.needed("name")?, given.needed("command")?);
+        let name = given.needed("name")?;
+        let command = given.needed("command")?;
         let in_name = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
         if !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(in_name) {
             let text = format!("name is '{name}', must be 1 to {NAME_MAX} characters from a-z, 0-9 and -");

@@ -45,9 +45,10 @@ impl Standing {
     /// Adds a result. Returns true if the state has changed. `fall` failures in a row make a check fail, and `rise`
     /// successes make it pass.
     pub fn take(&mut self, passed: bool, fall: u32, rise: u32) -> bool {
-        let (said, needed) = match passed {
-            true => (State::Passing, rise),
-            false => (State::Failing, fall),
+        let (said, needed) = if passed {
+            (State::Passing, rise)
+        } else {
+            (State::Failing, fall)
         };
         let needed = if std::mem::replace(&mut self.has_result, true) {
             needed
@@ -62,7 +63,8 @@ impl Standing {
         if self.against < needed {
             return false;
         }
-        (self.state, self.against) = (said, 0);
+        self.state = said;
+        self.against = 0;
         true
     }
 

@@ -50,7 +50,9 @@ pub(super) fn arguments() -> impl Iterator<Item = Arg> {
 }
 
 fn flag(entry: &'static Entry) -> Arg {
-    let (name, value, help) = (entry.flag, entry.placeholder(), entry.help);
+    let name = entry.flag;
+    let value = entry.placeholder();
+    let help = entry.help;
     match entry.kind {
         Kind::Switch(_) | Kind::Choice(_) => flags::boolean(name, help),
         Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => flags::integer(name, value, help),
@@ -65,8 +67,14 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let flags = match flags::parse(define(), words) {
         Ok(flags) => flags,
         Err(error) => {
-            let hint = error.hint(&define()).filter(|_| terminal.takes_hints());
-            if let Some(line) = error.line().filter(|_| hint.is_none()) {
+            let hint = if terminal.takes_hints() {
+                error.hint(&define())
+            } else {
+                None
+            };
+            if hint.is_none()
+                && let Some(line) = error.line()
+            {
                 terminal.help(&format!("{}\n", with_level(Level::Err, &line)));
                 correct_flag(&error, &define(), terminal);
             }

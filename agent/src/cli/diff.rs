@@ -14,7 +14,8 @@ const CONTEXT: usize = 3;
 /// The diff between two texts, each with its name. It is empty if the texts are equal.
 pub(super) fn unified((old_name, old): (&str, &str), (new_name, new): (&str, &str)) -> String {
     let [old, new] = [old, new].map(|text| text.split_inclusive('\n').collect::<Vec<_>>());
-    let (old, new) = (&old[..], &new[..]);
+    let old = &old[..];
+    let new = &new[..];
     let mut ops = Compact::new(Replace::new(Capture::new()), old, new);
     let Ok(()) = myers::diff(&mut ops, old, 0..old.len(), new, 0..new.len());
     let mut text = String::new();

@@ -80,24 +80,23 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         Some(Ok(nanos)) => Ok(Duration::from_nanos(nanos)),
         Some(Err(_)) => Err(Failure::error(format!("Error: -{name} must not be negative"))),
     };
-    let (wait, timeout) = (time("wait", WAIT)?, time("timeout", START)?);
+    let wait = time("wait", WAIT)?;
+    let timeout = time("timeout", START)?;
     let reason = drain_for(flags.string("reason").unwrap_or_default());
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let (changed, failure) = match is_off {
-            true if timeout.is_zero() => (
+        let (changed, failure) = if !is_off {
+            let tags = BTreeMap::from([(DRAIN.to_owned(), reason)]);
+            (client.tags(tags, Vec::new()).await, "Error setting tags")
+        } else if timeout.is_zero() {
+            (
                 client.tags(BTreeMap::new(), vec![DRAIN.to_owned()]).await,
                 "Error setting tags",
-            ),
-            true => (
+            )
+        } else {
+            (
                 client.end_drain(timeout).await,
                 "Error putting this host into service",
-            ),
-            false => (
-                client
-                    .tags(BTreeMap::from([(DRAIN.to_owned(), reason)]), Vec::new())
-                    .await,
-                "Error setting tags",
-            ),
+            )
         };
         changed.map_err(rpc::failed(failure))?;
         let stats = rpc::stats(&mut client).await?;

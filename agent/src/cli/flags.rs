@@ -192,7 +192,8 @@ fn late_flags(command: &Command, words: &[OsString]) -> Vec<String> {
         }
     }
     let shown = |word: &OsString| {
-        let (arg, word) = (find(command, word)?, word.to_string_lossy());
+        let arg = find(command, word)?;
+        let word = word.to_string_lossy();
         Some(match word.split_once('=') {
             Some((name, _)) if !is_boolean(arg) => name.to_owned(),
             _ => word.into_owned(),
@@ -255,7 +256,8 @@ pub fn parse_between(
     define: fn() -> Command,
     words: &[OsString],
 ) -> Result<(Flags, Vec<OsString>), FlagError> {
-    let (mut of_flags, mut others) = (Vec::new(), Vec::new());
+    let mut of_flags = Vec::new();
+    let mut others = Vec::new();
     let mut rest = words;
     loop {
         let after = parse_front(define(), rest)?.words().len();

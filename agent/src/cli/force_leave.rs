@@ -54,15 +54,18 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     };
     let name = rpc::text_word(name)?;
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let hint = match terminal.takes_hints() {
-            true => why_in_vain(&mut client, &name).await,
-            false => None,
+        let hint = if terminal.takes_hints() {
+            why_in_vain(&mut client, &name).await
+        } else {
+            None
         };
         client
             .force_leave(name, flags.is_set("prune"))
             .await
             .map_err(rpc::failed("Error force leaving"))?;
-        hint.iter().for_each(|hint| terminal.hint(hint));
+        if let Some(hint) = &hint {
+            terminal.hint(hint);
+        }
         Ok(())
     })
 }
@@ -78,12 +81,13 @@ fn clear_failed(terminal: &mut Terminal<'_>, flags: &Flags, nanos: i64) -> Resul
     rpc::with_agent(flags, terminal, async |terminal, mut client| {
         let names = client.force_leave_failed(age, flags.is_set("prune")).await;
         let names = names.map_err(rpc::failed("Error force leaving"))?;
-        names
-            .iter()
-            .for_each(|name| terminal.line(printable::lines(name)));
-        match names.is_empty() {
-            true => terminal.hint("No member has been down for that long"),
-            false => terminal.help(SECOND_MAJORITY),
+        for name in &names {
+            terminal.line(printable::lines(name));
+        }
+        if names.is_empty() {
+            terminal.hint("No member has been down for that long");
+        } else {
+            terminal.help(SECOND_MAJORITY);
         }
         Ok(())
     })

@@ -65,7 +65,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return Err(Failure::Exit(BAD_USAGE));
         }
     };
-    let (unit, directory) = (flags.string("unit"), flags.words().first());
+    let unit = flags.string("unit");
+    let directory = flags.words().first();
     migrate(terminal, unit, directory, flags.is_set("check")).map_err(|problem| {
         let causes: String = problem.causes().iter().map(|line| format!("{line}\n")).collect();
         terminal.help(&format!("from-serf: {problem}\n{causes}"));

@@ -69,7 +69,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         Some("run") if (2..=3).contains(&words.len()) => {
             let name = rpc::text_word(&words[1])?;
             let payload = rpc::payload(words.get(2));
-            let (event, of) = (flags.string("event"), flags.string("of"));
+            let event = flags.string("event");
+            let of = flags.string("of");
             rpc::with_agent(&flags, terminal, async |terminal, mut client| {
                 try_out(terminal, &mut client, &name, event, of, payload.clone()).await
             })

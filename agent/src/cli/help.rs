@@ -109,7 +109,11 @@ impl Flag {
         let description = arg.get_help().map(ToString::to_string).unwrap_or_default();
         Flag {
             name: format!("-{}", arg.get_long().unwrap_or_default()),
-            value: value.filter(|_| takes_value).map(ToString::to_string),
+            value: if takes_value {
+                value.map(ToString::to_string)
+            } else {
+                None
+            },
             description: description.split_whitespace().collect::<Vec<_>>().join(" "),
         }
     }

@@ -444,7 +444,8 @@ async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: b
     let held_back = held::take_from(&mut response.messages);
     let members = client.members().await.map_err(&failed)?;
     let keys = response.keys.iter().flatten().map(|(text, count)| {
-        let (key, users) = (Key::parse(text).ok(), users(&response, text));
+        let key = Key::parse(text).ok();
+        let users = users(&response, text);
         JsonKey {
             fingerprint: key.as_ref().map(|key| key.fingerprint().to_string()),
             cipher: key.as_ref().map(|key| key.cipher().to_string()),
@@ -475,9 +476,10 @@ async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: b
     written.map_err(|error| Failure::error(format!("Encoding error: {error}")))?;
     terminal.raw(json.as_slice());
     missed::tell_unanswered(terminal, client, &response).await;
-    match error.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::Exit(FAILED)),
+    if error.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Exit(FAILED))
     }
 }
 
@@ -508,7 +510,8 @@ fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, print
                 Ok(key) => format!("{}|{}|[{count}/{nodes}]", key.fingerprint(), key.cipher()),
                 Err(_) => format!("?|unknown|[{count}/{nodes}]"),
             });
-            let mark = match users(response, text).filter(|_| terminal.is_screen()) {
+            let mark = match users(response, text) {
+                _ if !terminal.is_screen() => String::new(),
                 None | Some(0) => String::new(),
                 Some(users) if users == nodes => "|primary".to_owned(),
                 Some(users) => format!("|primary on {users} of {nodes}"),
@@ -586,8 +589,12 @@ async fn object(
         ),
     };
     if objections.is_empty() {
-        let used = guard::still_used(key, survey).filter(|_| verb == Verb::Remove);
-        return used.map_or(Ok(()), |why| Err(Failure::error(format!("\n{failure}: {why}"))));
+        if verb == Verb::Remove
+            && let Some(why) = guard::still_used(key, survey)
+        {
+            return Err(Failure::error(format!("\n{failure}: {why}")));
+        }
+        return Ok(());
     }
     terminal.line(table::columns(&objections));
     // On a terminal, the table has just named them.

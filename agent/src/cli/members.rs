@@ -128,7 +128,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
 /// If no member matches the filter, names the valid statuses.
 fn hint_at_nobody(terminal: &mut Terminal<'_>, filter: &MembersFilteredRequest, is_nobody: bool) {
-    if let Some(hint) = hint_at_status(&filter.status).filter(|_| is_nobody) {
+    if is_nobody && let Some(hint) = hint_at_status(&filter.status) {
         terminal.hint(&hint);
     }
 }

@@ -389,7 +389,9 @@ fn end(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Term
             }
             terminal.line(usage(&define(), terminal));
             // A person does not see stdout if it is redirected.
-            if let Some(problem) = problem.filter(|_| !terminal.is_screen()) {
+            if let Some(problem) = problem
+                && !terminal.is_screen()
+            {
                 terminal.hint(problem);
             }
         }
@@ -400,8 +402,14 @@ fn end(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Term
 
 /// Reports invalid flags. A terminal gets a hint instead of Go's error line.
 fn refuse_flags(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
-    let hint = error.hint(definition).filter(|_| terminal.takes_hints());
-    if let Some(line) = error.line().filter(|_| hint.is_none()) {
+    let hint = if terminal.takes_hints() {
+        error.hint(definition)
+    } else {
+        None
+    };
+    if hint.is_none()
+        && let Some(line) = error.line()
+    {
         terminal.help(&format!("{line}\n"));
         correct_flag(error, definition, terminal);
     }
@@ -421,16 +429,18 @@ fn usage_after(error: &FlagError, definition: &Command, terminal: &Terminal<'_>)
 
 /// The command's usage lines.
 fn usage(definition: &Command, terminal: &Terminal<'_>) -> String {
-    match has_help(definition, terminal) {
-        true => help::short_help(terminal.program(), definition),
-        false => String::new(),
+    if has_help(definition, terminal) {
+        help::short_help(terminal.program(), definition)
+    } else {
+        String::new()
     }
 }
 
 fn full_help(definition: &Command, terminal: &Terminal<'_>) -> String {
-    match has_help(definition, terminal) {
-        true => help::command_help(terminal.program(), definition),
-        false => String::new(),
+    if has_help(definition, terminal) {
+        help::command_help(terminal.program(), definition)
+    } else {
+        String::new()
     }
 }
 

@@ -63,12 +63,14 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let members = members.map_err(rpc::failed("Error retrieving members"))?;
         let is_skipped = |member: &&Member| target.is_none() && member.status == "failed";
         let skipped = members.iter().filter(is_skipped).count();
-        let (progress, mut results) = (Progress::start(), Vec::new());
+        let progress = Progress::start();
+        let mut results = Vec::new();
         for request in requests(&members, target.as_deref())? {
             let answer = progress.wait(terminal, "Waiting for answers", client.ping(request));
             results.extend(answer.await.map_err(rpc::failed("Error pinging"))?);
         }
-        let (tested, mut code) = (results.len(), results.iter().map(exit_code).max());
+        let tested = results.len();
+        let mut code = results.iter().map(exit_code).max();
         if target.is_some() && results.iter().any(is_answered) {
             // One address of a name is enough to reach the target.
             code = code.min(Some(DEGRADED));

@@ -148,10 +148,12 @@ async fn ask(
             respondents.excuse_open();
             break;
         }
-        let max_wait = match has_waited && !respondents.can_meet(required) {
-            true if respondents.is_complete() => break,
-            true => LAST_REASONS,
-            false => Duration::MAX,
+        let max_wait = if !has_waited || respondents.can_meet(required) {
+            Duration::MAX
+        } else if respondents.is_complete() {
+            break;
+        } else {
+            LAST_REASONS
         };
         let so_far = format!("responses: {}", respondents.responded.len());
         let record = progress.wait(terminal, &so_far, timeout(max_wait, client.next_record()));

@@ -123,16 +123,17 @@ async fn test(
             break;
         }
     }
-    let times = (start.elapsed(), last.duration_since(start));
+    let total = start.elapsed();
+    let until_last = last.duration_since(start);
     note_relays(terminal, &mut client, &tally.from).await;
     if !is_text {
-        return tally.print(terminal, wait, members.len(), &alive, times);
+        return tally.print(terminal, wait, members.len(), &alive, (total, until_last));
     }
     if verbose {
         terminal.line(format!(
             "Query time: {:.2} sec, time to last response: {:.2} sec",
-            times.0.as_secs_f64(),
-            times.1.as_secs_f64()
+            total.as_secs_f64(),
+            until_last.as_secs_f64()
         ));
     }
     tally.judge(terminal, wait, &alive)
@@ -143,7 +144,8 @@ async fn note_relays(terminal: &mut Terminal<'_>, client: &mut Client, answered:
     // Serf and older agents do not know.
     let relays = client.relayed_acks().await.unwrap_or_default();
     for (name, relay) in relays.iter().filter(|(name, _)| answered.contains(*name)) {
-        let (name, relay) = (word(name), word(relay));
+        let name = word(name);
+        let relay = word(relay);
         terminal.help(&format!(
             "Note: '{name}' answered through '{relay}'. To test the direct path, run: fyrd ping {name}\n"
         ));
@@ -227,7 +229,8 @@ impl Tally {
 
     fn judge(self, terminal: &mut Terminal<'_>, wait: Wait, alive: &BTreeSet<String>) -> Result<(), Failure> {
         if self.is_well(wait, alive) {
-            let (answered, alive) = (self.from.len(), alive.len());
+            let answered = self.from.len();
+            let alive = alive.len();
             match wait {
                 Wait::Some(_) if answered < alive => {
                     terminal.line(format!("Successfully contacted {answered} of {alive} live nodes"));
@@ -237,28 +240,30 @@ impl Tally {
             return Ok(());
         }
         if !self.from.is_subset(alive) {
-            let more = match self.from.len() > alive.len() {
-                true => "Received more acks than live nodes! ",
-                false => "",
+            let more = if self.from.len() > alive.len() {
+                "Received more acks than live nodes! "
+            } else {
+                ""
             };
             terminal.line(format!("{more}Acks from non-live nodes:"));
-            self.from
-                .difference(alive)
-                .for_each(|name| terminal.line(format!("\t{}", word(name))));
+            for name in self.from.difference(alive) {
+                terminal.line(format!("\t{}", word(name)));
+            }
             terminal.line(
                 "These members are listed as failed or left but still answer, so member lists are out of \
                  sync.",
             );
         }
         if !alive.is_subset(&self.from) {
-            let less = match self.from.len() < alive.len() {
-                true => "Received less acks than live nodes! ",
-                false => "",
+            let less = if self.from.len() < alive.len() {
+                "Received less acks than live nodes! "
+            } else {
+                ""
             };
             terminal.line(format!("{less}Missing acks from:"));
-            alive
-                .difference(&self.from)
-                .for_each(|name| terminal.line(format!("\t{}", word(name))));
+            for name in alive.difference(&self.from) {
+                terminal.line(format!("\t{}", word(name)));
+            }
             terminal.line("These members are listed as alive, but are unreachable or could not answer.");
         }
         terminal.line(TROUBLESHOOTING);

@@ -95,9 +95,10 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
         Some(Ok(0) | Err(_)) => None,
         Some(Ok(nanos)) => Some(Duration::from_nanos(nanos)),
     };
-    let socket = match Path::new(SYSTEM_ORDERS_SOCKET).exists() {
-        true => SYSTEM_ORDERS_SOCKET,
-        false => ORDERS_SOCKET,
+    let socket = if Path::new(SYSTEM_ORDERS_SOCKET).exists() {
+        SYSTEM_ORDERS_SOCKET
+    } else {
+        ORDERS_SOCKET
     };
     #[cfg(windows)]
     let is_default = address.is_none() && token.is_empty();

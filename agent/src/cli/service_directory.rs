@@ -28,9 +28,10 @@ pub fn token() -> Option<Secret> {
 pub fn prepare(config: &Path) -> Result<Vec<String>, Problem> {
     let exists = config.try_exists().map_err(failed("look for", config))?;
     let is_default = default().is_some_and(|default| default.as_os_str().eq_ignore_ascii_case(config));
-    match exists {
-        true => check_owner(config)?,
-        false => fs::create_dir_all(config).map_err(failed("create", config))?,
+    if exists {
+        check_owner(config)?;
+    } else {
+        fs::create_dir_all(config).map_err(failed("create", config))?;
     }
     // Another existing directory may hold the files of other programs.
     if is_default || !exists {

@@ -237,10 +237,12 @@ fn trial(flags: &flags::Flags) -> Result<Trial, Problem> {
         .into());
     }
     let profile = read_profile(flags.string("profile").unwrap_or("lan"))?;
-    let usual = match profile.name == "wan" {
-        _ if flags.integer("sites").is_some() => "regions",
-        true => "wan",
-        false => "lan",
+    let usual = if flags.integer("sites").is_some() {
+        "regions"
+    } else if profile.name == "wan" {
+        "wan"
+    } else {
+        "lan"
     };
     let network = match flags.string("network").unwrap_or(usual) {
         "lan" => Network::Lan,
@@ -300,7 +302,8 @@ impl Bar {
         }
         self.drawn = Some((Instant::now(), progress.phase));
         let full = (progress.done * BAR as f64) as usize;
-        let (full, rest) = ("#".repeat(full), "-".repeat(BAR.saturating_sub(full)));
+        let rest = "-".repeat(BAR.saturating_sub(full));
+        let full = "#".repeat(full);
         terminal.draw(&format!(
             "\r[{full}{rest}] {:3.0} % {:<20}",
             progress.done * 100.0,

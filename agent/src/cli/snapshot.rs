@@ -327,9 +327,10 @@ fn row(member: &MemberRecord) -> Vec<String> {
 
 /// Formats a time of day. `None` if the time of day is unknown.
 fn when(time: Time) -> Option<String> {
-    let nanos = i64::try_from(time.as_nanos())
-        .ok()
-        .filter(|_| time.since(Time::ZERO) > A_DAY)?;
+    if time.since(Time::ZERO) <= A_DAY {
+        return None;
+    }
+    let nanos = i64::try_from(time.as_nanos()).ok()?;
     Some(utc(DateTime::from_timestamp_nanos(nanos)))
 }
 

@@ -34,7 +34,8 @@ pub(super) fn define() -> Command {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
-    let (set, delete) = (flags.list("set"), flags.list("delete"));
+    let set = flags.list("set");
+    let delete = flags.list("delete");
     if set.is_empty() && delete.is_empty() {
         return Err(Failure::Usage(None));
     }

@@ -44,7 +44,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         given.map(|(_, value)| value.clone())
     };
     let running = variable(validate::MAIN_PROCESS);
-    let agent = running.as_deref().filter(|_| words.is_empty());
+    let agent = if words.is_empty() {
+        running.as_deref()
+    } else {
+        None
+    };
     let words = match agent.map(words_of) {
         None => words.to_vec(),
         Some(Some(words)) => words,
@@ -85,7 +89,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let warning = warning.trim_start_matches("Warning: ");
         terminal.line(with_level(Level::Warn, &format!("warning: {warning}")));
     };
-    found.of_files.iter().for_each(|warning| warn(terminal, warning));
+    for warning in &found.of_files {
+        warn(terminal, warning);
+    }
     for problem in &found.mistakes {
         let mut text = format!("error: {problem}");
         for cause in problem.causes() {
@@ -96,7 +102,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         terminal.line(with_level(Level::Err, &text));
     }
-    found.warnings.iter().for_each(|warning| warn(terminal, warning));
+    for warning in &found.warnings {
+        warn(terminal, warning);
+    }
     let is_valid = found.mistakes.is_empty();
     if is_valid {
         terminal.line("The configuration is valid");

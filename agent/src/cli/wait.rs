@@ -179,7 +179,9 @@ async fn wait(
         }
         let wait = tokio::time::timeout(left.unwrap_or(pause).min(pause), client.next_record());
         match progress.wait(terminal, &now, wait).await {
-            Ok(changed) => drop(changed.map_err(rpc::failed("Error waiting for changes"))?),
+            Ok(changed) => {
+                changed.map_err(rpc::failed("Error waiting for changes"))?;
+            }
             Err(_) => pause = (2 * pause).min(longest),
         }
     }

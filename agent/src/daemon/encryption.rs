@@ -40,9 +40,15 @@ pub(super) async fn step_after_reload(
     options: &mut Options,
 ) -> Result<EncryptionStep, Problem> {
     let keys = driver.installed_keys().await.unwrap_or_default();
-    match keys.filter(|_| !options.has_key()).map(|keys| keys.step) {
+    let kept_step = if options.has_key() {
+        None
+    } else {
+        keys.map(|keys| keys.step)
+    };
+    match kept_step {
         Some(EncryptionStep::Decrypts) => {
-            (options.encrypt_verify_outgoing, options.encrypt_verify_incoming) = (Some(false), Some(false));
+            options.encrypt_verify_outgoing = Some(false);
+            options.encrypt_verify_incoming = Some(false);
         }
         Some(EncryptionStep::Encrypts) => options.encrypt_verify_incoming = Some(false),
         Some(EncryptionStep::Done) | None => {}

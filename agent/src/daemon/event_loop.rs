@@ -147,7 +147,9 @@ impl EventLoop {
                 let reserved = handlers.reserve(&event).await;
                 if coalesce {
                     let superseded = self.users.handle(self.now(), event, reserved);
-                    superseded.into_iter().for_each(|runs| handlers.cancel(runs));
+                    for runs in superseded {
+                        handlers.cancel(runs);
+                    }
                 } else {
                     let older = self.users.release_until(ltime);
                     for (event, reserved) in older.into_iter().chain([(event, reserved)]) {
@@ -156,7 +158,9 @@ impl EventLoop {
                 }
             }
             _ => match self.answer(&event) {
-                Some(answer) => drop(tokio::task::spawn_local(answer)),
+                Some(answer) => {
+                    tokio::task::spawn_local(answer);
+                }
                 None => self.announce(&event, Reserved::default()).await,
             },
         }
@@ -165,7 +169,8 @@ impl EventLoop {
     /// The answer to a question of another agent, if the event is such a question.
     fn answer(&self, event: &Event) -> Option<impl Future<Output = ()> + use<>> {
         let agent = &self.agent.0;
-        let (config, uptime) = (agent.configuration.get(), agent.uptime());
+        let config = agent.configuration.get();
+        let uptime = agent.uptime();
         hosts::answer(event, &agent.driver, agent.hosts.as_ref(), Some(config), uptime)
     }
 
@@ -181,7 +186,8 @@ impl EventLoop {
     async fn announce(&self, event: &Arc<Event>, reserved: Reserved) {
         if let Some(title) = title(event) {
             info!(target: "agent", "Received event: {title}");
-            let (handlers, hub) = (&self.agent.0.handlers, &self.agent.0.hub);
+            let handlers = &self.agent.0.handlers;
+            let hub = &self.agent.0.hub;
             match **event {
                 Event::Query { .. } => handlers.handle_query(event, hub.has_subscribers()),
                 _ => handlers.handle(event, reserved).await,

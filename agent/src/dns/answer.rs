@@ -295,8 +295,8 @@ impl<'a> Records<'a> {
 
     /// The names of members, without the names that have no form in DNS.
     fn members(&self, names: &[&str], kind: QTYPE) -> Found<'a> {
-        let names = names.iter().filter(|_| asks_for(kind, TYPE::PTR));
-        let names = names.filter_map(|name| self.zone.member(name));
+        let names = if asks_for(kind, TYPE::PTR) { names } else { &[] };
+        let names = names.iter().filter_map(|name| self.zone.member(name));
         Found {
             answers: names
                 .map(|name| self.record(self.owner.clone(), RData::PTR(PTR(name))))
@@ -375,12 +375,15 @@ impl<'a> Reply<'a> {
         if whole.len() <= self.limit {
             return Some(whole);
         }
-        let (mut fits, mut count, mut too_many) = (self.build(found, 0)?, 0, all);
+        let mut fits = self.build(found, 0)?;
+        let mut count = 0;
+        let mut too_many = all;
         while count + 1 < too_many {
             let middle = count.midpoint(too_many);
             let built = self.build(found, middle)?;
             if built.len() <= self.limit {
-                (fits, count) = (built, middle);
+                fits = built;
+                count = middle;
             } else {
                 too_many = middle;
             }

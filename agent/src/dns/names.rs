@@ -105,9 +105,10 @@ fn node(labels: &[&[u8]], living: &[Arc<Member>]) -> Meaning<'static> {
         .filter(|(_, rest)| *rest == 0)
         .map(|(member, _)| *member)
         .collect();
-    match named.is_empty() {
-        true => exists(labels.is_empty() || !found.is_empty()),
-        false => hosts(&named),
+    if named.is_empty() {
+        exists(labels.is_empty() || !found.is_empty())
+    } else {
+        hosts(&named)
     }
 }
 
@@ -168,9 +169,10 @@ fn services(key: &[u8], pairs: &[&[u8]], living: &[Arc<Member>], share: f64) -> 
     let all: Vec<Service> = all
         .filter(|service| seen.insert((service.ip, service.port)))
         .collect();
-    match all.is_empty() {
-        true => Meaning::Empty,
-        false => Meaning::Services(all),
+    if all.is_empty() {
+        Meaning::Empty
+    } else {
+        Meaning::Services(all)
     }
 }
 

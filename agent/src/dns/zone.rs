@@ -164,7 +164,8 @@ impl Zone {
 
     /// The labels of a name before the zone; `None` if the name is outside of the zone.
     pub(super) fn relative<'a>(&self, name: &'a Name<'_>) -> Option<Vec<&'a [u8]>> {
-        let (own, labels) = (self.name.get_labels(), name.get_labels());
+        let own = self.name.get_labels();
+        let labels = name.get_labels();
         let (before, last) = labels.split_at_checked(labels.len().checked_sub(own.len())?)?;
         (last == own).then(|| before.iter().map(AsRef::as_ref).collect())
     }

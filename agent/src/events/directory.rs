@@ -290,7 +290,8 @@ fn read_header(path: &Path) -> io::Result<Header> {
     fs::File::open(path)?
         .take(SEARCHED_BYTES)
         .read_to_end(&mut start)?;
-    let (mut definition, mut result) = (Definition::default(), Ok(()));
+    let mut definition = Definition::default();
+    let mut result = Ok(());
     let header = start.get(..HEADER_BYTES).unwrap_or(&start);
     for line in String::from_utf8_lossy(header).lines() {
         let Some(comment) = comment(line) else { break };
@@ -319,7 +320,9 @@ fn unread(content: &[u8]) -> Vec<Unread> {
     // If all lines end with CR alone, the system sees a single line.
     let has_old_ends = content.contains(&b'\r') && !content.contains(&b'\n');
     let text = Text::decode(content);
-    let (mut is_code, mut end, mut found) = (false, 0, Vec::new());
+    let mut is_code = false;
+    let mut end = 0;
+    let mut found = Vec::new();
     for (line, number) in text.as_str().lines().zip(1..) {
         let comment = comment(line);
         is_code |= comment.is_none();

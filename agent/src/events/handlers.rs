@@ -355,7 +355,8 @@ impl Handlers {
     /// The handlers whose conditions match, each with its part of the event. A handler is listed once
     /// for each of its filters that matches.
     fn wanting(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Arc<Event>)> {
-        let (active, tags) = (self.active.borrow(), self.shared.tags.borrow());
+        let active = self.active.borrow();
+        let tags = self.shared.tags.borrow();
         let wanting = active.iter().flat_map(|handler| {
             let matching = handler.spec.filters.iter().filter(|filter| filter.matches(event));
             let part = handler.spec.rule.part_of(event, &tags);
@@ -377,7 +378,8 @@ impl Handlers {
         } else {
             NoAnswer::Failed
         };
-        let (shared, query) = (Rc::clone(&self.shared), Arc::clone(query));
+        let shared = Rc::clone(&self.shared);
+        let query = Arc::clone(query);
         self.shared.spawn(async move {
             for handler in chain {
                 let _turn = handler.query_turn.lock().await;
@@ -424,7 +426,8 @@ impl Handlers {
 
     /// Starts no more scripts, and lets the running ones go on without the agent: one of them may be restarting it.
     pub async fn close(&self) {
-        let (queued, keeps_runs) = (self.waiting(), self.shared.schedule.borrow().leaves_stored());
+        let queued = self.waiting();
+        let keeps_runs = self.shared.schedule.borrow().leaves_stored();
         if queued > 0 {
             let except = if keeps_runs {
                 ", except user events, which run after the restart"
@@ -450,7 +453,8 @@ impl Handlers {
     /// The definitions of all handlers in their order, each with its mistake if it has one, and the files that cannot
     /// run.
     pub async fn definitions(&self) -> (Vec<(HandlerSpec, Option<String>)>, Vec<Ignored>) {
-        let (specs, ignored) = (self.specs(|_| true), self.ignored.borrow().clone());
+        let specs = self.specs(|_| true);
+        let ignored = self.ignored.borrow().clone();
         let looked = spawn_blocking(|| {
             let with_mistake = |spec: HandlerSpec| (spec.mistake(), spec);
             specs
@@ -519,10 +523,11 @@ impl Handler {
     /// the `replaced` handlers, so a new timeout or condition does not let two of its scripts overlap.
     fn new(spec: HandlerSpec, taken: &mut BTreeSet<Lane>, replaced: &[Rc<Handler>]) -> Handler {
         let id = stored::identify(&spec);
-        let mut lane = (id.digest.clone(), 0);
-        while !taken.insert(lane.clone()) {
-            lane.1 += 1;
+        let mut number = 0;
+        while !taken.insert((id.digest.clone(), number)) {
+            number += 1;
         }
+        let lane = (id.digest.clone(), number);
         let replaced = replaced.iter().find(|old| old.lane == lane);
         let ownership = match replaced {
             Some(old) if spec.rule.once.is_some() => old.ownership.take(),
@@ -583,7 +588,8 @@ impl Handler {
 
     fn log_drops(&self) {
         if self.has_unlogged_drops.take() {
-            let (script, dropped) = (&self.spec.script, self.dropped.get());
+            let script = &self.spec.script;
+            let dropped = self.dropped.get();
             warn!(target: "agent", "Script '{script}' has missed events because its queue was full (dropped in total: {dropped})");
         }
     }

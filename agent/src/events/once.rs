@@ -185,7 +185,8 @@ impl View {
     }
 
     fn came(&self, name: &str) -> Option<Time> {
-        self.find(name)?.1
+        let (_, came) = self.find(name)?;
+        *came
     }
 
     fn find(&self, name: &str) -> Option<&(Arc<Member>, Option<Time>)> {
@@ -230,7 +231,8 @@ impl OwnersAtArrival {
             .0
             .iter()
             .position(|(of, _)| of.as_ptr() == Arc::as_ptr(event))?;
-        match self.0.remove(place).1 {
+        let (_, owner) = self.0.remove(place);
+        match owner {
             Owner::Nobody | Owner::Unknown => None,
             owner => Some(owner),
         }

@@ -57,12 +57,14 @@ impl RollCall {
                 return true;
             }
             if !quorum.is_met(alive.len(), total) {
-                let (name, count) = (&spec.name, alive.len());
+                let name = &spec.name;
+                let count = alive.len();
                 info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates are alive");
                 return false;
             }
             if calls == ROLL_CALLS {
-                let (name, count) = (&spec.name, answered.unwrap_or_default());
+                let name = &spec.name;
+                let count = answered.unwrap_or_default();
                 info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates \
                     answered");
                 return false;
@@ -89,9 +91,12 @@ impl Candidates {
     async fn read(node: &Handle, me: &str, rule: &Rule) -> Option<Candidates> {
         let members = node.read(counted).await.ok()?;
         // An owner runs its last jobs while it leaves, and still counts for them.
-        let status_of = |member: &Member| match *member.name == *me {
-            true => MemberStatus::Alive,
-            false => member.status,
+        let status_of = |member: &Member| {
+            if *member.name == *me {
+                MemberStatus::Alive
+            } else {
+                member.status
+            }
         };
         let with = |status| {
             let at = rule.at.as_ref();

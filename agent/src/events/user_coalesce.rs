@@ -85,9 +85,10 @@ impl<T> UserCoalescer<T> {
 
     /// The events that are due.
     pub fn poll_events(&mut self, now: Time) -> Vec<(Arc<Event>, T)> {
-        match self.window.close_if_due(now) {
-            true => self.release_until(u64::MAX),
-            false => Vec::new(),
+        if self.window.close_if_due(now) {
+            self.release_until(u64::MAX)
+        } else {
+            Vec::new()
         }
     }
 

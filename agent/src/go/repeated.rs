@@ -56,7 +56,8 @@ impl<'de> Visitor<'de> for Keys<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        let (path, found) = (self.path, self.found);
+        let path = self.path;
+        let found = self.found;
         while list
             .next_element_seed(Keys {
                 path,

@@ -81,9 +81,10 @@ fn show_float(number: f64) -> String {
 fn syntax_error(text: &str, error: &serde_json::Error, end: &str) -> String {
     let reason = error.to_string();
     if error.classify() == Category::Eof {
-        return match text.trim().is_empty() {
-            true => end.to_string(),
-            false => format!("{end}: {reason}"),
+        return if text.trim().is_empty() {
+            end.to_string()
+        } else {
+            format!("{end}: {reason}")
         };
     }
     let line_start = match error.line() {

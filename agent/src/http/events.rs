@@ -45,10 +45,11 @@ impl Wanted {
     pub(super) fn read<'a>(texts: impl Iterator<Item = &'a str>) -> Wanted {
         let filters = |text| {
             let filters = EventFilter::parse_list(text);
-            match filters.iter().all(is_known) {
-                true => filters,
+            if filters.iter().all(is_known) {
+                filters
+            } else {
                 // If not all parts are known kinds, the comma belongs to the name of an event.
-                false => vec![EventFilter::parse(text)],
+                vec![EventFilter::parse(text)]
             }
         };
         Wanted(texts.flat_map(filters).collect())

@@ -130,7 +130,8 @@ impl Feed {
             Event::User { name, .. } | Event::Query { name, .. } => name,
             // A change of isolation also counts, because it tells whether the list is reliable.
             Event::Member { .. } | Event::Isolation { .. } => {
-                return self.push_change(kind(event), object(event));
+                self.push_change(kind(event), object(event));
+                return;
             }
         };
         self.push(kind(event), Some(name.clone()), object(event));

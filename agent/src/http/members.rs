@@ -174,9 +174,9 @@ pub(super) fn wanted_share(params: &Params<'_>) -> Result<Option<f64>, Problem> 
         None | Some("false") => Ok(None),
         Some("true") => Ok(Some(0.0)),
         // A client that sends 1 usually means true, but as a share, 1 means something else.
-        Some(text) => match parse_share(text).filter(|_| text.contains('.')) {
-            Some(share) => Ok(Some(share)),
-            None => Err(format!(
+        Some(text) => match parse_share(text) {
+            Some(share) if text.contains('.') => Ok(Some(share)),
+            _ => Err(format!(
                 "parameter \"ready\" is {text:?}, must be true, false or a threshold such as 0.5"
             )
             .into()),

@@ -464,7 +464,8 @@ fn reachability(page: &mut Page<'_>, state: &Reachability) -> fmt::Result {
 }
 
 fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
-    let (counters, traffic) = (&statistics.counters, &statistics.totals.traffic);
+    let counters = &statistics.counters;
+    let traffic = &statistics.totals.traffic;
     page.counters(
         "packets",
         "UDP packets sent and received, including rejected ones",
@@ -572,7 +573,8 @@ fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
 }
 
 fn messages(page: &mut Page<'_>, totals: &Totals) -> fmt::Result {
-    let (swim, serf) = (&totals.swim, &totals.serf);
+    let swim = &totals.swim;
+    let serf = &totals.serf;
     page.counters(
         "gossip_messages",
         "Messages that changed this agent's state",

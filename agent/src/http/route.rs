@@ -136,7 +136,8 @@ fn path(uri: &Uri) -> &str {
 }
 
 fn admit(request: &Request<Incoming>, gate: &Gate) -> Result<(), Failure> {
-    let (method, is_open) = (request.method(), OPEN.contains(&path(request.uri())));
+    let method = request.method();
+    let is_open = OPEN.contains(&path(request.uri()));
     let reads = method == Method::GET || method == Method::HEAD;
     if !(reads || is_open && method == Method::OPTIONS) {
         return Err(Failure(
@@ -179,7 +180,8 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
         "/" if page::is_wanted(request.headers()) => Ok(page::response()),
         "/" => Ok(plain(INDEX)),
         "/metrics" => {
-            let (statistics, view) = (statistics(shared).await?, view(shared).await?);
+            let statistics = statistics(shared).await?;
+            let view = view(shared).await?;
             let text = metrics::text(statistics, &view.members).map_err(|_| Failure::gone())?;
             let response = if text_format::is_preferred(request.headers()) {
                 typed(text_format::CONTENT_TYPE, text_format::of(&text))
@@ -195,7 +197,8 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
         },
         "/readyz" => ready(request, shared).await,
         "/v1/self" => {
-            let (statistics, view) = (statistics(shared).await?, view(shared).await?);
+            let statistics = statistics(shared).await?;
+            let view = view(shared).await?;
             Ok(with_doubts(object(&about(&statistics, &view)), &view))
         }
         "/v1/members" => {
@@ -315,7 +318,8 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
         ))
     })?;
     let filter = Filter::read(params).map_err(Failure::bad)?;
-    let (statistics, mut view) = (statistics(shared).await?, view(shared).await?);
+    let statistics = statistics(shared).await?;
+    let mut view = view(shared).await?;
     refuse_doubts(&view.owner_doubts)?;
     let members = filter.apply(std::mem::take(&mut view.members));
     let inherited = filter.apply(shared.backend.inherited_failures().await);

@@ -34,7 +34,9 @@ pub(crate) async fn serve<S, R>(
                     clients.spawn_local(serve(connection, slot));
                     continue;
                 }
-                None => drop(clients.spawn_local(refuse(connection))),
+                None => {
+                    clients.spawn_local(refuse(connection));
+                }
             },
             Err(error) => log(error),
         }

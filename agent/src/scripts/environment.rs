@@ -69,8 +69,10 @@ impl WayIn {
 pub fn lasting_tmpdir() -> Option<(String, String)> {
     static NAME: LazyLock<Option<u64>> = LazyLock::new(|| SysRng.try_next_u64().ok());
     let directories = std::env::var("CACHE_DIRECTORY").ok()?;
-    let parent = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"));
-    let parent = parent.filter(|_| std::env::var_os("TMPDIR").is_none())?;
+    let parent = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"))?;
+    if std::env::var_os("TMPDIR").is_some() {
+        return None;
+    }
     let directory = format!("{parent}/{:016x}", (*NAME)?);
     std::fs::create_dir_all(&directory).ok()?;
     #[cfg(unix)]
@@ -118,8 +120,10 @@ pub fn rpc_token() -> Option<(String, String)> {
 pub fn rpc_socket(socket: Option<&str>) -> Option<(String, String)> {
     const ADDRESS: &str = "SERF_RPC_ADDR";
     let is_set = std::env::var_os(ADDRESS).is_some_and(|address| !address.is_empty());
-    let socket = socket.filter(|_| !is_set)?;
-    Some((ADDRESS.to_owned(), socket.to_owned()))
+    if is_set {
+        return None;
+    }
+    Some((ADDRESS.to_owned(), socket?.to_owned()))
 }
 
 /// The variables with this node's name and current tags.

@@ -11,15 +11,16 @@ use fyrd_runtime::problem::Problem;
 #[cfg(unix)]
 pub fn trouble(line: &str, shell: Shell) -> Option<String> {
     let program = first(line, shell)?;
-    let path = match program.contains('/') {
-        true => program.into(),
-        false => match on_path(&program) {
+    let path = if program.contains('/') {
+        program.into()
+    } else {
+        match on_path(&program) {
             Some(path) => path,
             None if shell == Shell::System && is_of_the_shell(&program) => return None,
             None => {
                 return Some(format!("{program}: not found in this user's PATH"));
             }
-        },
+        }
     };
     trouble_of(&path)
 }
@@ -71,10 +72,10 @@ pub fn path(line: &str, shell: Shell) -> Option<PathBuf> {
         name => on_path(&name),
     };
     #[cfg(not(unix))]
-    return shell::split(line)
-        .ok()
-        .filter(|_| shell == Shell::System)
-        .map(|words| words.0.into());
+    return match shell::split(line) {
+        Ok((program, _)) if shell == Shell::System => Some(program.into()),
+        _ => None,
+    };
 }
 
 /// The program in a command line, as written there.
@@ -143,7 +144,10 @@ fn first_line_trouble(path: &Path) -> Option<String> {
         return Some(format!("its interpreter {interpreter} does not exist"));
     }
     // The program `env` searches the PATH. This code does not interpret the options and variables of `env`.
-    let program = words.next().filter(|_| interpreter.ends_with("/env"))?;
+    if !interpreter.ends_with("/env") {
+        return None;
+    }
+    let program = words.next()?;
     let is_plain = !program.starts_with('-') && !program.contains(['=', '/']);
     (is_plain && on_path(program).is_none())
         .then(|| format!("its interpreter {program} is not in this user's PATH"))

@@ -112,14 +112,16 @@ impl Outcome {
     /// The script's output on one line, for the log line about a failure. A long output is cut in the middle, because
     /// some programs print the reason first and others print it last.
     pub fn last_words(&self) -> String {
-        let (start, end) = (in_one_line(&self.start), in_one_line(&self.output));
+        let start = in_one_line(&self.start);
+        let end = in_one_line(&self.output);
         let is_whole = start.is_empty() && end.len() <= 2 * SHOWN;
         let said: String = if is_whole {
             end.into_iter().collect()
         } else {
             let start = if start.is_empty() { &end } else { &start };
             let surplus = end.len().saturating_sub(SHOWN);
-            let (start, end) = (start.iter().take(SHOWN), end.iter().skip(surplus));
+            let start = start.iter().take(SHOWN);
+            let end = end.iter().skip(surplus);
             start.chain(&[' ', '…', ' ']).chain(end).collect()
         };
         if said.is_empty() {
@@ -186,7 +188,8 @@ async fn explained(failure: Failure, script: &Script<'_>) -> Failure {
         Failure::NotStarted(_) => None,
         other => return other,
     };
-    let (line, shell) = (script.command.to_owned(), script.shell);
+    let line = script.command.to_owned();
+    let shell = script.shell;
     let reason = spawn_blocking(move || program::unreadable(&line, shell)).await;
     match (reason, status) {
         (Ok(Some(reason)), Some(status)) => Failure::NotRunnable { status, reason },

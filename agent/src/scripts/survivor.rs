@@ -70,7 +70,8 @@ pub(crate) async fn adopt(process: &Process, limit: Option<Duration>) -> bool {
         // Without a reader, the script blocks once the pipe is full, and its timeout ends it.
         let _ = discard(pipe.into());
     }
-    let (id, started) = (process.id, process.started.map(Duration::from_millis));
+    let id = process.id;
+    let started = process.started.map(Duration::from_millis);
     let age = started.map_or(Duration::ZERO, |started| time_of_day().saturating_sub(started));
     let limit = limit.unwrap_or(Duration::MAX);
     if !may_end(process) {

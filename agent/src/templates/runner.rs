@@ -290,7 +290,9 @@ impl<S: Source> Task<S> {
             let is_current = result.is_ok();
             self.busy = None;
             self.note(result);
-            let (mut others, dst, version) = (self.others.clone(), self.spec.dst.clone(), self.version);
+            let mut others = self.others.clone();
+            let dst = self.spec.dst.clone();
+            let version = self.version;
             // The template's command may move the file away on purpose.
             let can_be_missing = self.spec.command.is_some();
             let retry = async {
@@ -337,7 +339,8 @@ impl<S: Source> Task<S> {
 
     /// Reads whether an earlier agent or setting left the command undone, and removes its staged files.
     async fn take_over(&mut self) {
-        let (dst, has_command) = (self.spec.dst.clone(), self.spec.command.is_some());
+        let dst = self.spec.dst.clone();
+        let has_command = self.spec.command.is_some();
         let due = blocking(move || {
             file::sweep(&dst);
             if !has_command {
@@ -368,7 +371,8 @@ impl<S: Source> Task<S> {
             )));
         }
         let named = rendered.named;
-        let (path, mode) = (spec.dst.clone(), spec.mode);
+        let path = spec.dst.clone();
+        let mode = spec.mode;
         let staged = blocking(move || file::stage(&path, &rendered.text, mode)).await;
         if let Some(staged) = staged.map_err(Trouble::Failed)? {
             self.check(staged.path()).await?;
@@ -377,7 +381,8 @@ impl<S: Source> Task<S> {
             if ended.has_changed().is_err() {
                 return Ok(());
             }
-            let (dst, has_command) = (spec.dst.clone(), spec.command.is_some());
+            let dst = spec.dst.clone();
+            let has_command = spec.command.is_some();
             let committed = blocking(move || {
                 // The note is written before the change. After a crash in between, the command runs once more
                 // instead of never.
@@ -393,7 +398,9 @@ impl<S: Source> Task<S> {
             let members = if named == 1 { "member" } else { "members" };
             info!(target: "agent", "Template {}: written with {named} {members}", spec.name());
         }
-        if let Some(command) = spec.command.as_deref().filter(|_| self.command_due) {
+        if self.command_due
+            && let Some(command) = spec.command.as_deref()
+        {
             self.run_command(command).await?;
             self.command_due = false;
             let dst = spec.dst.clone();
@@ -498,7 +505,9 @@ impl<S: Source> Task<S> {
                 if report.trouble.take().is_some() {
                     info!(target: "agent", "Template {name}: up to date again");
                 }
-                (report.failed, report.reason, report.since) = (false, None, None);
+                report.failed = false;
+                report.reason = None;
+                report.since = None;
                 return;
             }
             Err(Trouble::Doubt(trouble)) => (trouble, Level::INFO),
@@ -521,7 +530,8 @@ impl<S: Source> Task<S> {
         }
         report.reason = reason.or_else(|| Some(trouble.clone()));
         report.since = report.since.or_else(|| Some(clock::now()));
-        (report.trouble, report.failed) = (Some(trouble), failed);
+        report.trouble = Some(trouble);
+        report.failed = failed;
     }
 }
 
@@ -536,7 +546,8 @@ fn asks_for_file(line: &str) -> bool {
 }
 
 async fn render(spec: &Spec, view: View) -> Result<Rendered, Problem> {
-    let (src, dst) = (spec.src.clone(), spec.dst.clone());
+    let src = spec.src.clone();
+    let dst = spec.dst.clone();
     blocking(move || {
         let name = src.display().to_string();
         let real = |path: &Path| fs::canonicalize(path).ok();

@@ -46,17 +46,19 @@ impl Spec {
 
     /// Like [`Spec::parse`], but the error names the key at fault.
     pub fn read(text: &str) -> Result<Spec, Wrong> {
-        let mut spec = match text.trim_start().starts_with('{') {
-            true => Spec::of_object(Object::read(text, &KEYS)?)?,
-            false => split(text).ok_or_else(|| {
+        let mut spec = if text.trim_start().starts_with('{') {
+            Spec::of_object(Object::read(text, &KEYS)?)?
+        } else {
+            split(text).ok_or_else(|| {
                 // The text after the paths is a command, which can contain a password.
                 let given = path(text).map_or("", |(src, _)| src);
                 let text = format!("expected SRC:DST or SRC:DST:COMMAND, not '{given}'");
                 Wrong { key: None, text }
-            })?,
+            })?
         };
         let is_full = |text: &String| !text.is_empty();
-        (spec.command, spec.check) = (spec.command.filter(is_full), spec.check.filter(is_full));
+        spec.command = spec.command.filter(is_full);
+        spec.check = spec.check.filter(is_full);
         if spec.check.as_ref().is_some_and(|check| !check.contains("{}")) {
             let text = "check must contain {}, the placeholder for the new file";
             return Err(Wrong::at("check", text.to_owned()));

@@ -97,10 +97,13 @@ fn dependents(unit: &Unit) -> Option<String> {
 
 /// The directives of the old unit that `fyrd.service` does not have.
 fn directives(unit: &Unit, service: &Unit) -> Vec<String> {
-    let (present, harmless) = (service.directives(), pattern(HARMLESS_DIRECTIVES));
+    let present = service.directives();
+    let harmless = pattern(HARMLESS_DIRECTIVES);
     let mut lost = BTreeMap::<&str, BTreeSet<String>>::new();
     for (file, name, value) in unit.directives() {
-        let is_present = present.iter().any(|own| (&own.1, &own.2) == (&name, &value));
+        let is_present = present
+            .iter()
+            .any(|(_, own_name, own_value)| *own_name == name && *own_value == value);
         if !is_present && !harmless.is_match(&[&name, "=", &value].concat()) {
             lost.entry(file).or_default().insert(name + "=");
         }
@@ -123,9 +126,12 @@ fn directives(unit: &Unit, service: &Unit) -> Vec<String> {
 
 /// The options that differ, apart from the paths that have moved.
 fn settings(migration: &Migration<'_>) -> Vec<String> {
-    let (old, after) = (&migration.source.options, migration.after);
+    let old = &migration.source.options;
+    let after = migration.after;
     let mut lines = Vec::new();
-    if let Some(keys) = migration.keys.filter(|_| old.keyring_file.is_empty()) {
+    if let Some(keys) = migration.keys
+        && old.keyring_file.is_empty()
+    {
         lines.push(format!(
             "the key ({}) moves to /var/lib/fyrd/keyring, and the host gets a host key. Configuration management \
              must not write encrypt_key or encrypt_key_file into /etc/fyrd: the agent would not start",
@@ -202,7 +208,8 @@ fn files(migration: &Migration<'_>) -> Vec<String> {
 
 /// What may keep handlers and other programs from working. This recognises only common commands and paths.
 fn programs(migration: &Migration<'_>) -> Vec<String> {
-    let (source, mut lines) = (migration.source, Vec::new());
+    let source = migration.source;
+    let mut lines = Vec::new();
     let has_handlers = !source.options.event_handlers.is_empty() || !source.options.handler_dir.is_empty();
     if has_handlers {
         lines.push("event handlers run as the fyrd user: they can write only to /var/lib/fyrd and /run/fyrd, and cannot use sudo".to_owned());
@@ -283,7 +290,8 @@ fn paths_in(options: &Options) -> BTreeSet<PathBuf> {
 
 /// The numbers of the first lines with commands or paths for which the fyrd user has no permission.
 fn privileged_lines(text: &str) -> Option<String> {
-    let (privileged, writable) = (pattern(PRIVILEGED), pattern(WRITABLE));
+    let privileged = pattern(PRIVILEGED);
+    let writable = pattern(WRITABLE);
     let needs_more = |line: &str| privileged.is_match(line) && !writable.is_match(line) && !is_comment(line);
     let numbers = (1..)
         .zip(text.lines())
@@ -339,9 +347,10 @@ fn head(path: &Path) -> String {
     if path.is_file() {
         let _ = fs::File::open(path).and_then(|file| file.take(1 << 20).read_to_end(&mut content));
     }
-    match content.contains(&0) {
-        true => String::new(),
-        false => String::from_utf8_lossy(&content).into_owned(),
+    if content.contains(&0) {
+        String::new()
+    } else {
+        String::from_utf8_lossy(&content).into_owned()
     }
 }
 

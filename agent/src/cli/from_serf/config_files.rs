@@ -46,7 +46,8 @@ pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem>
         !is_state && !host_keys.contains(&key)
     };
     let names = names(&source.files, moved.has_key());
-    let (mut contents, mut renamed) = (BTreeMap::new(), Vec::new());
+    let mut contents = BTreeMap::new();
+    let mut renamed = Vec::new();
     for (path, name) in source.files.iter().zip(names) {
         let content = Zeroizing::new(fs::read(path).map_err(|error| go::open_error(path, &error))?);
         let parsed = go::parse_first(Text::decode(&content).as_str().as_bytes())?;

@@ -49,7 +49,8 @@ pub fn migrate(
 
     let signals = defer_signals().map_err(|error| format!("cannot block signals: {error}"))?;
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
-    let (mut state, mut etc) = (Staging::new(STATE)?, Staging::new(ETC)?);
+    let mut state = Staging::new(STATE)?;
+    let mut etc = Staging::new(ETC)?;
     let (keys, copied) = stage_state(&source.options, &mut state)?;
     let files = config_files::convert(&source, &state_paths(&source.options, &format!("{STATE}/")))?;
     let kept = stage_config(&source, &files, &mut etc)?;
@@ -132,9 +133,12 @@ fn defer_signals() -> nix::Result<SignalFd> {
 
 /// The options for the state of an agent with the options `old`, in a directory whose path ends with a slash.
 fn state_paths(old: &Options, directory: &str) -> Options {
-    let path = |is_used: bool, name: &str| match is_used {
-        true => format!("{directory}{name}"),
-        false => String::new(),
+    let path = |is_used: bool, name: &str| {
+        if is_used {
+            format!("{directory}{name}")
+        } else {
+            String::new()
+        }
     };
     Options {
         keyring_file: path(old.has_key(), "keyring"),
@@ -154,7 +158,8 @@ fn stage_state(old: &Options, state: &mut Staging) -> Result<(Option<Keyring>, V
         (&old.tags_file, "tags.json", ""),
         (&old.snapshot_path, "snapshot", ""),
     ] {
-        let (original, name) = (format!("{path}{suffix}"), format!("{name}{suffix}"));
+        let original = format!("{path}{suffix}");
+        let name = format!("{name}{suffix}");
         if !path.is_empty() && Path::new(&original).exists() {
             state.copy(&original, &name)?;
             copied.push(format!("Copied {original} to {STATE}/{name}"));
@@ -168,7 +173,9 @@ fn stage_state(old: &Options, state: &mut Staging) -> Result<(Option<Keyring>, V
         snapshot_path,
         ..old.clone()
     })?;
-    if let Some(keys) = keys.as_ref().filter(|_| old.keyring_file.is_empty()) {
+    if let Some(keys) = &keys
+        && old.keyring_file.is_empty()
+    {
         state.write("keyring", to_json(keys).as_bytes())?;
         stored.delete().map_err(failed(STATE))?;
     }

@@ -41,7 +41,8 @@ impl Source {
         let directory = directory.map(std::path::absolute).transpose();
         let directory = directory.map_err(|error| format!("DIR: {}", go::os_error(&error)))?;
         let unit = find_unit(name, directory.is_some())?;
-        let (mut line, mut unread) = (CommandLine::default(), Vec::new());
+        let mut line = CommandLine::default();
+        let mut unread = Vec::new();
         if let Some(unit) = &unit {
             if let Some(variable) = unit.variables().keys().find(|name| name.starts_with("FYRD_")) {
                 let advice = "move the setting to a file in its -config-dir, and run this again";
@@ -76,7 +77,10 @@ impl Source {
                 "the unit has no settings, so the agent runs with the defaults, unencrypted. {OTHER_SUPERVISORS}"
             ));
         }
-        if let Some(reason) = unread.last().filter(|_| other.is_some() && !options.has_key()) {
+        if let Some(reason) = unread.last()
+            && other.is_some()
+            && !options.has_key()
+        {
             return Err(format!(
                 "found no encryption key, but {reason}. To avoid running unencrypted, add the key to a file in \
                  DIR, or {ASK_FOR_UNIT} and omit DIR"

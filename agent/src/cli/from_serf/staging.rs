@@ -68,7 +68,8 @@ impl Staging {
     /// The existing files that a commit moves to the backups. A file whose content stays the same needs no backup.
     pub fn displaced(&self) -> Vec<&str> {
         let is_displaced = |name: &&String| {
-            let (old, new) = (self.destination.join(name), self.path(name));
+            let old = self.destination.join(name);
+            let new = self.path(name);
             let is_same = matches!((fs::read(&old), fs::read(new)), (Ok(old), Ok(new)) if old == new);
             old.symlink_metadata().is_ok() && !is_same
         };
@@ -90,9 +91,12 @@ pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
         chrono::Local::now().format("%Y%m%d-%H%M%S"),
         std::process::id()
     );
-    let (mut renames, mut lines, mut directories) = (Vec::new(), Vec::new(), Vec::new());
+    let mut renames = Vec::new();
+    let mut lines = Vec::new();
+    let mut directories = Vec::new();
     for staging in stagings {
-        let (destination, displaced) = (&staging.destination, staging.displaced());
+        let destination = &staging.destination;
+        let displaced = staging.displaced();
         let backups = destination.join(BACKUPS).join(&run);
         let to_backups = |name: &&str| (destination.join(name), backups.join(name));
         let into_place = |name: &String| (staging.path(name).into(), destination.join(name));
@@ -119,7 +123,9 @@ pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
         .and_then(|()| rename_all(&renames))
     {
         // This spares a directory that still holds a file.
-        directories.iter().for_each(|path| drop(fs::remove_dir(path)));
+        for path in &directories {
+            let _ = fs::remove_dir(path);
+        }
         return Err(problem);
     }
     stagings.iter().try_for_each(Staging::sync)?;
@@ -146,13 +152,14 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<(), Problem> {
         .args(arguments)
         .output()
         .map_err(failed(program))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(format!(
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(format!(
             "{program} failed: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         )
-        .into()),
+        .into())
     }
 }
 

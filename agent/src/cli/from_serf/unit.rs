@@ -93,9 +93,12 @@ impl Unit {
             .into());
         }
         let is_literal = strings(&self.property("ExecStartEx")[0][2]).any(|flag| flag == "no-env-expand");
-        let expand = |word: &&str| match is_literal {
-            true => Some(word.into()),
-            false => without_variables(word).map(OsString::from),
+        let expand = |word: &&str| {
+            if is_literal {
+                Some(word.into())
+            } else {
+                without_variables(word).map(OsString::from)
+            }
         };
         let words: Option<Vec<OsString>> = words[2..].iter().map(expand).collect();
         let advice = "move the setting to a file in its -config-dir, and run this again";
@@ -200,7 +203,8 @@ fn without_variables(word: &str) -> Option<String> {
 
 /// The names and values in a unit file. An empty value only resets a list, and is left out.
 fn directives(text: &str) -> Vec<(String, Zeroizing<String>)> {
-    let (mut found, mut whole) = (Vec::new(), Zeroizing::new(String::new()));
+    let mut found = Vec::new();
+    let mut whole = Zeroizing::new(String::new());
     let lines = text.lines().map(str::trim).chain([""]);
     for line in lines.filter(|line| !line.starts_with(['#', ';'])) {
         whole.extend([line.trim_end_matches('\\'), " "]);

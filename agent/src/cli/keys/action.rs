@@ -47,7 +47,8 @@ impl Action {
             Some(_) => (flags::parse(define(), line)?, Vec::new()),
             None => flags::parse_between(define, line)?,
         };
-        let (serf, is_here) = (operation(&flags)?, flags.is_set("here"));
+        let serf = operation(&flags)?;
+        let is_here = flags.is_set("here");
         // Ignoring -without would give the key to the very host that must not get it.
         let is_without = |word: &OsString| word.to_string_lossy().contains("-without");
         let locks_out = !flags.list("without").is_empty() || flags.words().iter().any(is_without);
@@ -85,10 +86,11 @@ impl Action {
 
     fn of_subcommand(words: &[OsString], flags: &Flags) -> Result<Action, Failure> {
         if let Some(request) = hosts::read(words)? {
-            return match is_json(flags)? {
-                true if request != HostsRequest::default() => usage(FORMAT),
-                json => Ok(Action::Hosts { request, json }),
-            };
+            let json = is_json(flags)?;
+            if json && request != HostsRequest::default() {
+                return usage(FORMAT);
+            }
+            return Ok(Action::Hosts { request, json });
         }
         let verb = verb(words).ok_or_else(|| WrongWord::of(words.first(), VERBS))?;
         let key = words.get(1).map(|word| rpc::text_word(word)).transpose()?;

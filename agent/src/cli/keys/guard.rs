@@ -56,7 +56,8 @@ pub(super) fn objections_to_removal(key: &Key, survey: &Survey, silent: &BTreeSe
 /// the other ones could not read their messages any more. If all members encrypt with the key, all of them refuse, and
 /// nothing changes.
 pub(super) fn still_used(key: &Key, survey: &Survey) -> Option<String> {
-    let (users, asked) = (survey.users(key), survey.asked);
+    let users = survey.users(key);
+    let asked = survey.asked;
     (users > 0 && users < asked).then(|| {
         format!(
             "{} is still the primary key on {users} of {asked} members, and the others need it to decrypt \

@@ -86,9 +86,10 @@ pub(super) async fn run(
             .problems
             .extend(unable.iter().map(|name| format!("{}: {problem}", word(name))));
         let readiness = Readiness::of(&answer, &members);
-        match is_json {
-            true => terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?),
-            false => readiness.show(terminal),
+        if is_json {
+            terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?);
+        } else {
+            readiness.show(terminal);
         }
     }
     Ok(())
@@ -151,9 +152,10 @@ fn row(host: &HostReport) -> Vec<String> {
 
 /// Says who has confirmed the key of a host.
 pub(super) fn confirmation(host: &HostReport) -> String {
-    match host.confirmed_by == host.name {
-        true => format!("renewed on {}", host.confirmed_on),
-        false => format!("confirmed on {} by {}", host.confirmed_on, host.confirmed_by),
+    if host.confirmed_by == host.name {
+        format!("renewed on {}", host.confirmed_on)
+    } else {
+        format!("confirmed on {} by {}", host.confirmed_on, host.confirmed_by)
     }
 }
 
@@ -232,7 +234,8 @@ impl<'a> Readiness<'a> {
 
     fn show(&self, terminal: &mut Terminal<'_>) {
         if self.ready {
-            return terminal.line("\n==> A rotation after a theft would reach all live hosts today.");
+            terminal.line("\n==> A rotation after a theft would reach all live hosts today.");
+            return;
         }
         terminal.line("\n==> A rotation after a theft would not reach all live hosts today:");
         for problem in self.problems {

@@ -30,7 +30,8 @@ pub(super) async fn await_restarts(
     client: &mut Client,
     timeout: Duration,
 ) -> Result<(), ClientError> {
-    let (end, mut told) = (Instant::now() + timeout.min(RETURN_WAIT), String::new());
+    let end = Instant::now() + timeout.min(RETURN_WAIT);
+    let mut told = String::new();
     while Instant::now() < end
         && let Some(names) = stat(client, stats::RESTARTING).await?
     {

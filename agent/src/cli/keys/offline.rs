@@ -112,11 +112,12 @@ impl Offline {
                 Some(host) if state(host) == "trusted" => {
                     offline.known.push(name.clone());
                     offline.any_returns |= !grants.behind.contains(name);
-                    match grants.behind.contains(name) {
-                        true => "needs its recovery token: it has missed an earlier key change, and cannot fetch it",
-                        false => "gets a recovery token",
-                    }
-                    .to_owned()
+                    let remark = if grants.behind.contains(name) {
+                        "needs its recovery token: it has missed an earlier key change, and cannot fetch it"
+                    } else {
+                        "gets a recovery token"
+                    };
+                    remark.to_owned()
                 }
                 Some(host) => format!("needs the new key by hand: {}", host.remark),
                 None => "needs the new key by hand: its host key is not known here".to_owned(),

@@ -40,11 +40,12 @@ impl Selection {
         let without: BTreeSet<String> = flags.list("without").into_iter().collect();
         if without.is_empty() {
             let stray = flags.string("since").is_some() || !flags.list("trust").is_empty();
-            return match stray {
-                true => Err(Failure::Usage(Some(
+            return if stray {
+                Err(Failure::Usage(Some(
                     "-since and -trust can only be used with 'rotate -without=NAME'.",
-                ))),
-                false => Ok(None),
+                )))
+            } else {
+                Ok(None)
             };
         }
         let since = match flags.string("since") {
@@ -146,9 +147,15 @@ impl Plan {
                     )
                     .into());
                 }
-                (_, Some(reason)) => drop(plan.left_out.insert(name.to_owned(), reason)),
-                (_, None) if is_alive => drop(plan.chosen.insert(name.to_owned())),
-                (_, None) => drop(plan.away.insert(name.to_owned())),
+                (_, Some(reason)) => {
+                    plan.left_out.insert(name.to_owned(), reason);
+                }
+                (_, None) if is_alive => {
+                    plan.chosen.insert(name.to_owned());
+                }
+                (_, None) => {
+                    plan.away.insert(name.to_owned());
+                }
             }
         }
         if plan.own.is_empty() {
@@ -198,8 +205,8 @@ impl Plan {
         let has_other = others.iter().any(|gateway| gateway.status == "alive");
         for guest in members.iter().filter(|member| member.tags.contains_key(GUEST)) {
             let gateway = excluded.iter().find(|gateway| gateway.addr == guest.addr);
-            if let Some(gateway) =
-                gateway.filter(|_| self.chosen.contains(&guest.name) || self.own == guest.name)
+            if let Some(gateway) = gateway
+                && (self.chosen.contains(&guest.name) || self.own == guest.name)
             {
                 self.guests.insert(guest.name.clone(), gateway.name.clone());
                 if !has_other && self.chosen.remove(&guest.name) {
@@ -240,9 +247,12 @@ impl Plan {
             found.sort_by_key(|host| Reverse((&host.day).max(&host.confirmed_on)));
             found
         };
-        let known = |host: &HostReport| match host.confirmed_by.is_empty() {
-            true => format!("known since {}", host.day),
-            false => format!("known since {}, key {}", host.day, confirmation(host)),
+        let known = |host: &HostReport| {
+            if host.confirmed_by.is_empty() {
+                format!("known since {}", host.day)
+            } else {
+                format!("known since {}, key {}", host.day, confirmation(host))
+            }
         };
         let chosen = newest_first(&self.chosen)
             .into_iter()
@@ -266,9 +276,10 @@ impl Plan {
                 && member.status == "alive"
                 && !self.left_out.contains_key(&member.name)
         };
-        let fate = match members.iter().any(has_gateway) {
-            true => "moves to another gateway",
-            false => "is cut off until the cluster has another gateway",
+        let fate = if members.iter().any(has_gateway) {
+            "moves to another gateway"
+        } else {
+            "is cut off until the cluster has another gateway"
         };
         let guests = self
             .guests

@@ -113,12 +113,12 @@ async fn unfinished(client: &mut Client, survey: &Survey) -> Result<(), Stop> {
     };
     // An older agent does not know the request. The command then fails with a more general error.
     let newest = client.rotate(inspect).await.unwrap_or_default().newest;
-    let Some(new) = newest
-        .first()
-        .filter(|_| newest.len() == 1 && survey.keys.len() == 2)
-    else {
+    let Some(new) = newest.first() else {
         return Ok(());
     };
+    if newest.len() != 1 || survey.keys.len() != 2 {
+        return Ok(());
+    }
     let problem = format!(
         "members have 2 keys, possibly from an unfinished rotation, and {new} is the new one. To finish, run 'fyrd \
          keys rotate {new}'; or specify the key to keep"

@@ -76,9 +76,10 @@ pub(super) async fn rotate(
         client,
         timeout: options.timeout,
     };
-    let done = match can_lead {
-        true => steps.lead(&plan, options).await?,
-        false => steps.take_all(&plan, options).await?,
+    let done = if can_lead {
+        steps.lead(&plan, options).await?
+    } else {
+        steps.take_all(&plan, options).await?
     };
     for name in &options.selection.without {
         let pruned = steps.client.force_leave(name.clone(), true).await;
@@ -191,7 +192,8 @@ impl Steps<'_, '_> {
         };
         let why = match response.cause {
             _ if response.superseded => {
-                let (why, advice) = (response.reason, progress::ABANDONED);
+                let why = response.reason;
+                let advice = progress::ABANDONED;
                 return Err(Failure::error(format!("\n{FAILED}: {why}.\n{advice}")));
             }
             StopCause::Timeout | StopCause::Refused => return Err(self.unconfirmed(step, &response.doubts)),

@@ -134,7 +134,9 @@ fn text(members: &[(Member, MemberReport)], is_screen: bool) -> String {
     if members.iter().any(|(_, report)| !report.primary_key.is_empty()) {
         let steps = members.iter().map(|(_, report)| encryption(report));
         let cells = std::iter::once("ENCRYPTION".to_owned()).chain(steps);
-        rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
+        for (row, cell) in rows.iter_mut().zip(cells) {
+            row.push(cell);
+        }
     }
     let lines = table::cells(&rows);
     lines.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
@@ -150,17 +152,16 @@ fn encryption(report: &MemberReport) -> String {
 
 fn row((member, report): &(Member, MemberReport)) -> Vec<String> {
     let for_seconds = |seconds| uptime(Duration::from_secs(seconds));
-    let told = match report.version.is_empty() {
-        false => [
+    let told = if report.version.is_empty() {
+        let is_silent = member.status == "alive" && !report.answered;
+        [(); 4].map(|()| if is_silent { "?" } else { "-" }.to_owned())
+    } else {
+        [
             report.version.clone(),
             report.health.to_string(),
             for_seconds(report.uptime),
             report.config.clone(),
-        ],
-        true => {
-            let is_silent = member.status == "alive" && !report.answered;
-            [(); 4].map(|()| if is_silent { "?" } else { "-" }.to_owned())
-        }
+        ]
     };
     let known = [
         member.name.clone(),

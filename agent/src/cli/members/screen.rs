@@ -54,7 +54,9 @@ impl Screen {
             word(&member.status).into_owned(),
         ];
         if self.detailed {
-            let (current, min, max) = (member.delegate_cur, member.delegate_min, member.delegate_max);
+            let current = member.delegate_cur;
+            let min = member.delegate_min;
+            let max = member.delegate_max;
             cells.push(format!("{current} [{min}, {max}]"));
         }
         cells

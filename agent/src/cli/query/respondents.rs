@@ -134,15 +134,17 @@ impl Respondents {
     pub fn uncounted(&self) -> String {
         let left = self.left.difference(&self.responded).map(String::as_str);
         let names: Vec<_> = left.filter(|name| !self.missing.contains_key(*name)).collect();
-        match names.is_empty() {
-            true => String::new(),
-            false => format!("Not counted (member left): {}\n", list(&names)),
+        if names.is_empty() {
+            String::new()
+        } else {
+            format!("Not counted (member left): {}\n", list(&names))
         }
     }
 
     /// The error if the responses do not meet `-require`.
     pub fn shortfall(&self, required: Wait) -> Option<String> {
-        let (responded, needed) = (self.responded.len(), self.needed(required));
+        let responded = self.responded.len();
+        let needed = self.needed(required);
         (responded < needed).then(|| match responded + self.missing.len() {
             0 => "no member matches the query".to_owned(),
             _ => format!("got {responded} of {needed} required responses"),

@@ -89,7 +89,9 @@ pub fn install(name: &str, config: Option<&str>) -> Result<String, Problem> {
         config.display(),
         start_command(name)
     );
-    notes.iter().for_each(|note| line.push_str(&format!("\n{note}")));
+    for note in &notes {
+        line.push_str(&format!("\n{note}"));
+    }
     if let Err(e) = restart_after_failures(&service) {
         line.push_str(&format!(
             "\nThe service will not be restarted after a crash: {}",
@@ -106,9 +108,10 @@ pub fn install(name: &str, config: Option<&str>) -> Result<String, Problem> {
 /// writes a file.
 fn start_command(name: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-    match name.chars().all(is_plain) {
-        true => format!("net start {name}"),
-        false => format!("net start \"{name}\""),
+    if name.chars().all(is_plain) {
+        format!("net start {name}")
+    } else {
+        format!("net start \"{name}\"")
     }
 }
 
@@ -233,7 +236,8 @@ fn serve(name: &str, config: &Path) -> Result<(), Problem> {
     let (manager, signals) = mpsc::unbounded_channel();
     let stopping = Arc::new(AtomicBool::new(false));
     let handle: Arc<OnceLock<ServiceStatusHandle>> = Arc::default();
-    let (of_control, was_stopped) = (Arc::clone(&handle), Arc::clone(&stopping));
+    let of_control = Arc::clone(&handle);
+    let was_stopped = Arc::clone(&stopping);
     let is_stopping = Arc::clone(&stopping);
     let control = move |control| match control {
         ServiceControl::Stop | ServiceControl::Shutdown => {

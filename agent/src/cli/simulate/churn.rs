@@ -49,10 +49,8 @@ pub(super) fn arguments() -> [Arg; 4] {
 
 /// The load that the flags ask for, if any. `memory` is that of this machine in bytes, if it is known.
 pub(super) fn load(flags: &Flags, trial: &Trial, memory: Option<u64>) -> Result<Option<Churn>, Problem> {
-    let (churn, restarts) = (
-        flags.string("churn"),
-        flags.boolean("rolling-restart") == Some(true),
-    );
+    let churn = flags.string("churn");
+    let restarts = flags.boolean("rolling-restart") == Some(true);
     if flags.string("restart-rate").is_some() && !restarts {
         return Err("Invalid -restart-rate: requires -rolling-restart".into());
     }
@@ -125,7 +123,8 @@ fn duration(flags: &Flags) -> Result<Duration, Problem> {
 }
 
 pub(super) fn text(report: &ChurnReport) -> String {
-    let (quiet, churning) = (&report.quiet, &report.churning);
+    let quiet = &report.quiet;
+    let churning = &report.churning;
     let queues = report.longest_queues.iter();
     let queues: Vec<String> = queues
         .map(|(name, len)| format!("{} {len}", name.replace('_', " ")))

@@ -150,7 +150,8 @@ impl Decoder<'_> {
         let Err(wrong) = (entry.definition)(&text) else {
             return Some(text);
         };
-        let (index, about) = (index.to_string(), format!("{}[{index}]: {wrong}", entry.key));
+        let about = format!("{}[{index}]: {wrong}", entry.key);
+        let index = index.to_string();
         let keys = [Some(entry.key), Some(&*index), wrong.key.as_deref()];
         let keys: Vec<&str> = keys.into_iter().flatten().collect();
         self.causes.push(self.source.at_key(&keys, &about));

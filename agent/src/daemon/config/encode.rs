@@ -9,7 +9,8 @@ use crate::go;
 /// The JSON object from which [`decode`](super::decode::decode) reads these options. It includes their secrets.
 pub fn encode(options: &Options) -> Map<String, Value> {
     let set = options.differs(&Options::default(), |_| true);
-    let (mut options, mut object) = (options.clone(), Map::new());
+    let mut options = options.clone();
+    let mut object = Map::new();
     for entry in TABLE.iter().filter(|entry| set.contains(&entry.key)) {
         let options = &mut options;
         let value = match entry.kind {
@@ -27,7 +28,9 @@ pub fn encode(options: &Options) -> Map<String, Value> {
             Kind::Source | Kind::Ignored => continue,
         };
         match place(entry) {
-            ("", key) => drop(object.insert(key.to_owned(), value)),
+            ("", key) => {
+                object.insert(key.to_owned(), value);
+            }
             (group, key) => object.entry(group).or_insert(Value::Null)[key] = value,
         }
     }

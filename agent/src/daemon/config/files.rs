@@ -94,11 +94,12 @@ impl Sources {
     /// Reads a configuration file or a directory. On failure, the result has an error for each faulty file.
     fn read(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
         let unread = |e: io::Error| vec![unread(path, &e)];
-        match fs::metadata(path).map_err(unread)?.is_dir() {
-            true => self.directory(path),
-            false => read(path)
+        if fs::metadata(path).map_err(unread)?.is_dir() {
+            self.directory(path)
+        } else {
+            read(path)
                 .and_then(|content| self.decode(path, &content))
-                .map_err(|mistake| vec![mistake]),
+                .map_err(|mistake| vec![mistake])
         }
     }
 
@@ -234,7 +235,9 @@ pub fn read_all(
     variable: impl Fn(&str) -> Option<String>,
     flags: &Options,
 ) -> (Options, Sources, Vec<Problem>) {
-    let (mut options, mut sources, mut mistakes) = (Options::default(), Sources::default(), Vec::new());
+    let mut options = Options::default();
+    let mut sources = Sources::default();
+    let mut mistakes = Vec::new();
     let environment = Options::from_environment(variable);
     let others = environment.iter().chain([flags]);
     let named = others.filter_map(|said| fs::canonicalize(&said.tags_file).ok());
@@ -585,8 +588,12 @@ fn decode_tags(text: &Text) -> Result<Tags, Problem> {
     let mut tags = Tags::new();
     for (name, value) in object {
         match value {
-            Value::String(text) => drop(tags.insert(name, text)),
-            Value::Null => drop(tags.insert(name, String::new())),
+            Value::String(text) => {
+                tags.insert(name, text);
+            }
+            Value::Null => {
+                tags.insert(name, String::new());
+            }
             other => return Err(decoding(mismatch(&other, "string"))),
         }
     }

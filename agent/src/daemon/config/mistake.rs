@@ -145,7 +145,9 @@ impl Source<'_> {
             match token.as_str() {
                 "{" => levels.push(Level::Object("")),
                 "[" => levels.push(Level::List(0)),
-                "}" | "]" => drop(levels.pop()),
+                "}" | "]" => {
+                    levels.pop();
+                }
                 "," => {
                     if let Some(Level::List(number)) = levels.last_mut() {
                         *number += 1;

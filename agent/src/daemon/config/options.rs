@@ -176,18 +176,20 @@ options! {
     Text advertise_site: "Private address that other hosts in the same site use to reach this node. It
         appears in their DNS answers, templates and Prometheus targets. Gossip falls back to it if the
         advertised address is unreachable. Requires -site-tag. The port defaults to that of -bind."
-        { flag: "advertise-site", value: "<address>", check: |o| match o.site_tag.is_empty() && !o.advertise_site.is_empty() {
-            true => Err("advertise_site requires site_tag, the tag that names each host's site".into()),
-            false => Ok(()),
+        { flag: "advertise-site", value: "<address>", check: |o| if o.site_tag.is_empty() && !o.advertise_site.is_empty() {
+            Err("advertise_site requires site_tag, the tag that names each host's site".into())
+        } else {
+            Ok(())
         } }
     Text via: "Address of the gateway (relay) to use if this host is behind NAT or a firewall. By default,
         the agent detects whether it needs a gateway and picks one. Use 'none' to never use a gateway."
         { flag: "via", value: "<address>" }
     Switch gateway: "Act as a gateway: relay traffic to members behind NAT or a firewall (guests). All
         members must be able to reach this host."
-        { flag: "gateway", check: |o| match o.gateway && !["", NO_GATEWAY].contains(&&*o.via) {
-            true => Err("-via cannot be used with -gateway: a gateway must be directly reachable".into()),
-            false => Ok(()),
+        { flag: "gateway", check: |o| if o.gateway && !["", NO_GATEWAY].contains(&&*o.via) {
+            Err("-via cannot be used with -gateway: a gateway must be directly reachable".into())
+        } else {
+            Ok(())
         } }
     Text gateway_ports: "Port range that a gateway allocates to its guests. Each guest gets one port, for
         both UDP and TCP."
@@ -502,7 +504,8 @@ impl Options {
 
     /// A warning if the environment and the files have different keys. The key in the environment then counts.
     pub fn other_key(&self, environment: &Options, flags: &Options) -> Option<String> {
-        let (own, other) = (&self.encrypt_key, &environment.encrypt_key);
+        let own = &self.encrypt_key;
+        let other = &environment.encrypt_key;
         let has_file = [self, environment, flags]
             .iter()
             .any(|said| !said.encrypt_key_file.is_empty());
@@ -513,7 +516,8 @@ impl Options {
             Ok(key) => key.fingerprint().to_string(),
             Err(_) => "invalid".to_owned(),
         };
-        let (own, other) = (name(own), name(other));
+        let own = name(own);
+        let other = name(other);
         (own != other).then(|| {
             format!(
                 "Warning: FYRD_ENCRYPT_KEY ({other}) differs from encrypt_key in the configuration ({own}); \
@@ -542,7 +546,8 @@ impl Options {
     /// The keys of the options that differ in `new`, among the rows for which `concerns` is true.
     pub fn differs(&self, new: &Options, concerns: impl Fn(&&Entry) -> bool) -> Vec<&'static str> {
         let differs = TABLE.iter().filter(concerns).filter(|entry| {
-            let (mut changed, mut new) = (self.clone(), new.clone());
+            let mut changed = self.clone();
+            let mut new = new.clone();
             entry.kind.swap(&mut changed, &mut new);
             changed != *self
         });
@@ -579,7 +584,8 @@ impl Options {
         let mut mistakes = Vec::new();
         for entry in TABLE {
             if let Kind::Bytes(place) = entry.kind {
-                let (key, limit) = (entry.key, *place(self));
+                let key = entry.key;
+                let limit = *place(self);
                 if limit < 0 {
                     let text = format!("{key} is {limit}, must be a number of bytes, or 0 for the default");
                     mistakes.push(text.into());

@@ -62,9 +62,10 @@ pub fn warnings(options: &Options) -> Vec<String> {
 
 /// Only a drive letter marks a path here, because scripts may contain tabs and line breaks.
 fn has_escape_after_drive(definition: &str) -> bool {
-    let json = match definition.starts_with('{') {
-        true => definition.to_owned(),
-        false => serde_json::Value::from(definition).to_string(),
+    let json = if definition.starts_with('{') {
+        definition.to_owned()
+    } else {
+        serde_json::Value::from(definition).to_string()
     };
     json.as_bytes().windows(6).any(|window| {
         matches!(window, [before, b'A'..=b'Z', b':', b'\\', b'b' | b'f' | b'n' | b'r' | b't', b'a'..=b'z']

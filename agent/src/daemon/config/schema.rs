@@ -13,7 +13,8 @@ const GROUP: &str = "mdns";
 
 /// The schema of configuration files, for editors and for checks before a rollout.
 pub fn schema() -> Value {
-    let (mut properties, mut group) = (Map::new(), Map::new());
+    let mut properties = Map::new();
+    let mut group = Map::new();
     for entry in TABLE.iter().filter(|entry| !entry.key.is_empty()) {
         match entry.key.strip_prefix("mdns_") {
             Some(inner) => group.insert(inner.to_owned(), property(entry)),
@@ -64,10 +65,8 @@ fn of_kind(kind: &Kind) -> Value {
 }
 
 fn check() -> Value {
-    let (time, count) = (
-        json!({"type": "string", "pattern": TIME}),
-        json!({"type": "integer", "minimum": 1}),
-    );
+    let time = json!({"type": "string", "pattern": TIME});
+    let count = json!({"type": "integer", "minimum": 1});
     json!({
         "type": "object",
         "properties": {
@@ -100,10 +99,8 @@ fn handler() -> Value {
 }
 
 fn template() -> Value {
-    let (text, time) = (
-        json!({"type": "string"}),
-        json!({"type": "string", "pattern": TIME}),
-    );
+    let text = json!({"type": "string"});
+    let time = json!({"type": "string", "pattern": TIME});
     json!({
         "type": "object",
         "properties": {

@@ -145,7 +145,8 @@ impl Discovery {
 
     /// Answers questions, asks for other members and joins them. Runs until the agent ends.
     pub(crate) async fn run(self, agent: Agent) {
-        let (settings, mut address) = (self.settings.clone(), agent.0.driver.watch_address());
+        let settings = self.settings.clone();
+        let mut address = agent.0.driver.watch_address();
         let mut discovery = Some(self).filter(|discovery| !discovery.group.is_empty());
         loop {
             let serve = async {
@@ -234,7 +235,8 @@ async fn poll(
 /// Sends a question to all destinations. Returns false if none of them could be reached. Often one address family has
 /// no route, so that is not logged.
 async fn send_all(askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)], packet: &[u8]) -> bool {
-    let (mut sent, mut reasons) = (0, Vec::new());
+    let mut sent = 0;
+    let mut reasons = Vec::new();
     for (socket, targets) in askers {
         for target in targets {
             match socket.send_to(packet, target).await {
@@ -255,7 +257,8 @@ async fn send_all(askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)], packet: &[u8]) ->
 /// Answers questions and passes on answers. Runs until the discovery ends.
 async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Sender<Reply>) {
     let mut packet = vec![0; PACKET_MAX];
-    let (mut second, mut answered) = (Instant::now(), 0);
+    let mut second = Instant::now();
+    let mut answered = 0;
     while !replies.is_closed() {
         let (len, from) = match socket.recv_from(&mut packet).await {
             Ok(received) => received,
@@ -268,7 +271,8 @@ async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Send
         let packet = packet.get(..len).unwrap_or_default();
         if let Some(answer) = service.answer(packet) {
             if second.elapsed() >= Duration::from_secs(1) {
-                (second, answered) = (Instant::now(), 0);
+                second = Instant::now();
+                answered = 0;
             }
             answered += 1;
             if answered <= ANSWERS_PER_SECOND {

@@ -26,18 +26,16 @@ pub(super) fn wait_for_web_servers(checks: &Checks, room: Result<(), Problem>) {
         return;
     };
     if let Err(problem) = room {
-        return warn!(target: "agent", "This host is going into service before its web servers have started: {problem}");
+        warn!(target: "agent", "This host is going into service before its web servers have started: {problem}");
+        return;
     }
     info!(target: "agent", "This host is out of service until its web servers have started (unready={BOOTING})");
     checks.boot_until(async move {
-        match disappears(marker, BOOT_WAIT).await {
-            true => info!(target: "agent", "The web servers have started"),
-            false => warn!(
+        if disappears(marker, BOOT_WAIT).await { info!(target: "agent", "The web servers have started") } else { warn!(
                 target: "agent",
                 "The web servers did not start within {BOOT_WAIT:?}, so this host is no longer waiting for them; see \
                  'systemctl list-jobs'"
-            ),
-        }
+            ) }
     });
 }
 

@@ -23,8 +23,10 @@ pub(super) async fn start(
     reload: impl Fn(),
 ) -> Result<Option<Checks>, Problem> {
     let NodeConfig { name, tags, .. } = &mut setup.driver.node;
-    let drain = setup.snapshot.as_deref().filter(|_| setup.tags_file.is_none());
-    if let Some(reason) = drain.and_then(|path| snapshot::kept_drain(path, name)) {
+    if setup.tags_file.is_none()
+        && let Some(path) = setup.snapshot.as_deref()
+        && let Some(reason) = snapshot::kept_drain(path, name)
+    {
         add_drain(tags, reason, !setup.reloadable.checks.is_empty());
     }
     let socket = Some(&setup.options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));

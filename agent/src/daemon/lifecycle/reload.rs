@@ -49,7 +49,8 @@ impl Reload {
     pub fn new(paths: &[String], sources: Sources, mut flags: Options, mut in_force: Options) -> Reload {
         // A key on the command line overrides all others, so a reload only needs to know that there is one.
         if !flags.encrypt_key.is_empty() {
-            (flags.encrypt_key, in_force.encrypt_key) = (placeholder_key(), placeholder_key());
+            flags.encrypt_key = placeholder_key();
+            in_force.encrypt_key = placeholder_key();
         }
         let hasher = RandomState::new();
         Reload {
@@ -78,7 +79,8 @@ impl Reload {
         if !self.flags.encrypt_key.is_empty() {
             return;
         }
-        let (paths, flags) = (self.paths.clone(), self.flags.clone());
+        let paths = self.paths.clone();
+        let flags = self.flags.clone();
         store.follow_configuration(move || {
             // A pipe cannot be read twice.
             let is_on_disk = |path: &String| Path::new(path).is_file() || Path::new(path).is_dir();
@@ -109,7 +111,9 @@ impl Reload {
             if let Err(problem) = &reloaded {
                 console.error(&problem.to_string());
                 console.error("Failed to reload configs");
-                problem.advice().iter().for_each(|advice| console.hint(advice));
+                if let Some(advice) = problem.advice() {
+                    console.hint(advice);
+                }
             }
             if let Some(warning) = agent.0.driver.key_store().reload().await.warning {
                 console.warning(&format!("Warning: {warning}"));
@@ -126,15 +130,20 @@ impl Reload {
         console.reopen_file();
         let read = files::read_options(&self.paths, &self.flags);
         let log_causes = |problem: &Problem| {
-            let causes = problem.causes().iter();
-            causes.for_each(|cause| warn!(target: "agent", "{cause}"));
+            for cause in problem.causes() {
+                warn!(target: "agent", "{cause}");
+            }
         };
         let (mut options, sources) = read.inspect_err(log_causes)?;
-        sources.remarks.iter().for_each(|remark| console.warning(remark));
+        for remark in &sources.remarks {
+            console.warning(remark);
+        }
         sources.can_follow(&self.sources.borrow())?;
         let mut found = Findings::new(Occasion::Reload);
         let new = Reloadable::resolve(&mut options, &mut found);
-        found.warnings.iter().for_each(|warning| console.warning(warning));
+        for warning in &found.warnings {
+            console.warning(warning);
+        }
         found.verdict()?;
         let of_next_start = dry_run(options.clone(), new.clone()).await?;
         let tags = agent
@@ -144,7 +153,9 @@ impl Reload {
             .await
             .inspect_err(log_causes)?;
         self.check_room(&tags.tags, !new.checks.is_empty())?;
-        of_next_start.iter().for_each(|warning| console.warning(warning));
+        for warning in &of_next_start {
+            console.warning(warning);
+        }
         let step = encryption::step_after_reload(&agent.0.driver, &mut options).await?;
         let marks = options.secret_marks(&self.hasher).into_iter();
         let secrets = marks.filter_map(|mark| (!self.secrets.contains(&mark)).then_some(mark.0));
@@ -185,9 +196,10 @@ impl Reload {
         }
         let mut taken = before.changed_by_reload(&self.in_force());
         taken.extend((!tags.edited.is_empty()).then_some("tags_file"));
-        match taken.is_empty() {
-            true => info!(target: "agent", "Configuration reloaded: no reloadable setting has changed"),
-            false => info!(target: "agent", "Configuration reloaded, applied: {}", taken.join(", ")),
+        if taken.is_empty() {
+            info!(target: "agent", "Configuration reloaded: no reloadable setting has changed");
+        } else {
+            info!(target: "agent", "Configuration reloaded, applied: {}", taken.join(", "));
         }
         if let Err(reason) = agent.0.tags.apply(&agent.0.checks, tags).await {
             console.error(&format!("Failed to update tags: {reason}"));
@@ -200,9 +212,10 @@ impl Reload {
     fn check_room(&self, tags: &Tags, has_checks: bool) -> Result<(), Problem> {
         let tags = readiness::without_unready(tags);
         let protocol = limits::check_protocol(self.in_force().protocol)?;
-        let room = match has_checks {
-            true => readiness::check_room(&tags),
-            false => tags::write(&tags, protocol).map(drop).map_err(Problem::from),
+        let room = if has_checks {
+            readiness::check_room(&tags)
+        } else {
+            tags::write(&tags, protocol).map(drop).map_err(Problem::from)
         };
         room.map_err(|problem| problem.about("Failed to update tags"))
     }
@@ -215,19 +228,20 @@ impl Reload {
         if names.is_empty() {
             agent.0.driver.search().forget_seeds();
         }
-        let seeds = match is_alone {
-            true => Seeds {
+        let seeds = if is_alone {
+            Seeds {
                 joined: Vec::new(),
                 retry: Some(RetryJoin {
                     names,
                     every: options.retry_interval,
                     max: None,
                 }),
-            },
-            false => Seeds {
+            }
+        } else {
+            Seeds {
                 joined: names,
                 retry: None,
-            },
+            }
         };
         self.seeds.send_replace(seeds);
     }

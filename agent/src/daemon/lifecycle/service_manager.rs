@@ -130,7 +130,9 @@ fn trouble(
     unwritten: &[String],
 ) -> Option<String> {
     let mut reasons = Vec::new();
-    if let Some(reason) = tags.get(DRAIN).filter(|_| is_drained(tags)) {
+    if is_drained(tags)
+        && let Some(reason) = tags.get(DRAIN)
+    {
         reasons.push(format!("it is drained ({})", printable::word(reason)));
     }
     let (booting, failing): (Vec<&str>, Vec<&str>) = failing

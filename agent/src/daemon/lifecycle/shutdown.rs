@@ -92,12 +92,14 @@ pub(super) async fn watch(mut running: Running, console: &Console) -> u8 {
 pub(super) async fn close(mut running: Running, scripts: Scripts) {
     service_manager::tell(News::Stopping);
     info!(target: "agent", "requesting serf shutdown");
-    let (node, rpc) = (running.agent.0.driver.clone(), running.rpc.abort_handle());
+    let node = running.agent.0.driver.clone();
+    let rpc = running.rpc.abort_handle();
     // RPC ends before the node. Without the node, the server would tell clients that the cluster has no members.
     if !running.agent.has_left() {
         rpc.abort();
     }
-    let (handlers, signals) = (&running.agent.0.handlers, &mut running.signals);
+    let handlers = &running.agent.0.handlers;
+    let signals = &mut running.signals;
     let keeps_runs = handlers.suspend();
     running.agent.0.checks.finish().await;
     let deliver_last_events = async {

@@ -152,7 +152,9 @@ mod system {
         pub async fn next(&mut self) -> super::Signal {
             let quit = async {
                 match &mut self.quit {
-                    Some(quit) => drop(quit.recv().await),
+                    Some(quit) => {
+                        quit.recv().await;
+                    }
                     None => std::future::pending().await,
                 }
             };

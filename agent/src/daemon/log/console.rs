@@ -126,7 +126,8 @@ impl Console {
         });
         {
             let mut state = console.lock();
-            (state.form, state.is_screen) = (form, io::stdout().is_terminal());
+            state.form = form;
+            state.is_screen = io::stdout().is_terminal();
         }
         console
     }
@@ -382,7 +383,9 @@ impl State {
         let form = self.form;
         match &mut self.out {
             // An error of the console itself cannot be logged.
-            Out::Here(out) => drop(out.print(&line, |lost| form.line(&lost) + "\n")),
+            Out::Here(out) => {
+                let _ = out.print(&line, |lost| form.line(&lost) + "\n");
+            }
             Out::There(carrier) => carrier.give((form, line), |lost| {
                 let text = format!("Log lines dropped because the output was not being read: {lost}");
                 let notice = form.line(&LogLine::new(Level::Warn, "agent", &text));
@@ -489,7 +492,8 @@ impl Limiter {
         });
         // Suppressed lines are first summarised by `summarise`. Only then can the next interval begin.
         if interval.held_back == 0 && now.saturating_duration_since(interval.start) >= LOG_INTERVAL {
-            (interval.start, interval.passed) = (now, 0);
+            interval.start = now;
+            interval.passed = 0;
         }
         let passes = interval.passed < lines_of(metadata);
         if passes {
@@ -515,11 +519,14 @@ impl Limiter {
         for interval in self.0.values_mut() {
             let is_over = now.saturating_duration_since(interval.start) >= LOG_INTERVAL;
             if is_over && interval.held_back > 0 {
-                let (count, sample) = (interval.held_back, std::mem::take(&mut interval.sample));
+                let count = interval.held_back;
+                let sample = std::mem::take(&mut interval.sample);
                 let sample: String = sample.chars().take(SAMPLE_CHARS).collect();
                 let text = format!("Suppressed similar log lines ({count}): {sample}");
                 told.push((interval.level, text));
-                (interval.start, interval.passed, interval.held_back) = (now, 0, 0);
+                interval.start = now;
+                interval.passed = 0;
+                interval.held_back = 0;
             }
         }
         told

@@ -33,7 +33,8 @@ pub fn open(path: &str, form: Form) -> Result<(Sink, Reopen), Problem> {
         format!("Error opening log file: {reason}{}", sandbox::hint(&reason))
     };
     let mut out = Printer::new(append_to(Path::new(path)).map_err(|error| failed(&error))?);
-    let (reopen, path) = (Reopen::default(), PathBuf::from(path));
+    let reopen = Reopen::default();
+    let path = PathBuf::from(path);
     let asked = reopen.clone();
     let sink = line::sink(move |line: LogLine| {
         if asked.0.swap(false, Ordering::Relaxed) {

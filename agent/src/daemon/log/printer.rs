@@ -24,7 +24,8 @@ impl<W: Write> Printer<W> {
 
     /// Continues with another output.
     pub fn replace(&mut self, out: W) {
-        (self.out, self.is_truncated) = (out, false);
+        self.out = out;
+        self.is_truncated = false;
     }
 
     /// Prints a line. If no earlier line is lost and this line cannot be written, the result is the error.

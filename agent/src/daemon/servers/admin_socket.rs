@@ -24,7 +24,10 @@ pub(crate) fn make_token() -> Result<Secret, Problem> {
 /// A warning if strangers have rights at the RPC port. `is_encrypted` is true if the agent has keys, because RPC
 /// clients can list them.
 pub(crate) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
-    let rpc_addr = Some(&options.rpc_addr).filter(|_| options.rpc_auth.is_empty())?;
+    if !options.rpc_auth.is_empty() {
+        return None;
+    }
+    let rpc_addr = &options.rpc_addr;
     let addr = address::parse(rpc_addr, None).ok()?;
     match (addr.ip().is_loopback(), socket(options)) {
         (false, None) => Some(format!(

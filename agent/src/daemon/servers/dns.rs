@@ -69,9 +69,10 @@ impl DnsListener {
     pub fn serve(self, agent: &Agent) {
         let DnsListener(sockets, DnsConfig { addr, zone }) = self;
         // `0.0.0.0` means all addresses, and clients cannot send a question there.
-        let zone = match addr.ip().is_unspecified() {
-            true => zone.served_by(agent.0.driver.watch_address()),
-            false => zone.served_at(addr.ip().to_canonical()),
+        let zone = if addr.ip().is_unspecified() {
+            zone.served_by(agent.0.driver.watch_address())
+        } else {
+            zone.served_at(addr.ip().to_canonical())
         };
         let zone = match &agent.0.site_tag {
             Some(tag) => zone.at_site_of(&agent.0.name, tag),

@@ -24,11 +24,14 @@ impl Source for Agent {
             members,
             nearby,
             unconfirmed,
-            trust: match outlook.objections(User::Dns).any(|(state, _)| state.is_unmet()) {
-                true => Trust::Unmet,
-                false if !outlook.allows(User::Dns) => Trust::CutOff,
-                false if outlook.explain(State::Minority).is_some() => Trust::Minority,
-                false => Trust::Full,
+            trust: if outlook.objections(User::Dns).any(|(state, _)| state.is_unmet()) {
+                Trust::Unmet
+            } else if !outlook.allows(User::Dns) {
+                Trust::CutOff
+            } else if outlook.explain(State::Minority).is_some() {
+                Trust::Minority
+            } else {
+                Trust::Full
             },
             doubts: outlook.doubts(User::Http),
             owner_doubts: outlook.doubts(User::Owner),

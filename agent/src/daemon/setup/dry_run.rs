@@ -137,11 +137,17 @@ fn collide(a: SocketAddr, b: SocketAddr) -> bool {
 fn probe_directories(options: &Options, found: &mut Findings) {
     let socket = admin_socket::socket(options);
     let [rpc, http] = [&options.rpc_addr, &options.http_addr].map(|text| text.strip_prefix(UNIX_PREFIX));
-    if let Some(path) = http.filter(|_| http == rpc || http == socket.as_deref()) {
+    if let Some(path) = http
+        && (http == rpc || http == socket.as_deref())
+    {
         found.warn_of_start(format!("http_addr and RPC both use the socket {path}").into());
     }
     // Before the first start, the packaged service has no directory for its socket yet.
-    let socket = socket.as_deref().filter(|_| found.is_for_running_agent());
+    let socket = if found.is_for_running_agent() {
+        socket.as_deref()
+    } else {
+        None
+    };
     // An agent also starts from a snapshot that it cannot write.
     let snapshot = Some(&*options.snapshot_path).filter(|path| !Path::new(path).exists());
     for (key, path) in [

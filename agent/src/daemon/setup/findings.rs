@@ -81,7 +81,9 @@ impl Findings {
 
     /// Adds a warning about a missing option, unless that option may be in an unreadable file.
     pub(crate) fn miss(&mut self, warning: Option<impl Into<String>>) {
-        self.warn(warning.filter(|_| !self.is_partial));
+        if !self.is_partial {
+            self.warn(warning);
+        }
     }
 
     pub(crate) fn headline(&mut self, line: String) {

@@ -180,7 +180,9 @@ impl Setup {
         let dns = found.take(StopsStart, DnsConfig::of(&options));
         found.verdict().ok()?;
 
-        let (bind, advertise, (tags, tag_layers)) = (bind?, advertise?, tags?);
+        let bind = bind?;
+        let advertise = advertise?;
+        let (tags, tag_layers) = tags?;
         let node = node_config(&options, tags, bind, profile?, seed?)?;
         let step = options.encryption_step().ok()?;
         let link = address::link_of(&options.interface);
@@ -427,7 +429,9 @@ fn site(options: &Options) -> Result<Option<SiteSettings>, Problem> {
 
 /// The tags with which the node starts, and their sources.
 fn starting_tags(options: &Options) -> Result<(Tags, Layers), Problem> {
-    let (mut tags, mut layers, path) = (Tags::new(), Layers::default(), &options.tags_file);
+    let mut tags = Tags::new();
+    let mut layers = Layers::default();
+    let path = &options.tags_file;
     if !path.is_empty()
         && let Some(file) = files::read_tags(path).map_err(|e| e.with_causes(files::cause_in_tags(path)))?
     {

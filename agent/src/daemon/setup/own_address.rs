@@ -24,7 +24,9 @@ pub(crate) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, P
         Patience::Seeds
     };
     let interface = setup.interface.as_deref();
-    if let Some(name) = interface.filter(|_| patience != Patience::Waits && setup.bind.ip().is_unspecified())
+    if let Some(name) = interface
+        && patience != Patience::Waits
+        && setup.bind.ip().is_unspecified()
     {
         (setup.bind, _) = super::address_on(setup.bind, name)?;
     }
@@ -34,17 +36,23 @@ pub(crate) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, P
 }
 
 /// An agent that has started before its host has an address.
-pub(crate) struct Offline(Scope, SocketAddr);
+pub(crate) struct Offline {
+    scope: Scope,
+    bind: SocketAddr,
+}
 
 impl Offline {
     /// `None` if the host has an address. Otherwise the seeds of `-join` become seeds of `-retry-join`, because the first
     /// attempt must not end the agent.
     pub fn detect(setup: &mut Setup) -> Option<Offline> {
-        let offline = Offline(setup.driver.scope.clone()?, setup.bind);
+        let offline = Offline {
+            scope: setup.driver.scope.clone()?,
+            bind: setup.bind,
+        };
         if !offline.lasts() {
             return None;
         }
-        match &offline.0 {
+        match &offline.scope {
             Scope::Interface(name) => {
                 warn!(target: "agent", "The interface '{name}' has no address yet; waiting for one")
             }
@@ -57,7 +65,9 @@ impl Offline {
     }
 
     fn lasts(&self) -> bool {
-        self.0.list(self.1.ip(), None).is_ok_and(|list| list.is_empty())
+        self.scope
+            .list(self.bind.ip(), None)
+            .is_ok_and(|list| list.is_empty())
     }
 
     /// Waits for an address, so that no attempt to join is used up before.

@@ -97,13 +97,10 @@ impl Findings {
 
     /// Warns of secrets and ports that strangers can reach.
     fn security(&mut self, options: &Options) {
-        self.miss(match options.has_key() {
-            true => options.encryption_step().ok().and_then(encryption::warning),
-            false => Some(
+        self.miss(if options.has_key() { options.encryption_step().ok().and_then(encryption::warning) } else { Some(
                 "gossip is not encrypted: anyone who can reach this host can join, read and forge messages; create a \
                  key with 'fyrd keygen' and set encrypt_key_file or keyring_file",
-            ),
-        });
+            ) });
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
         self.warn(secrets.filter_map(|path| files::exposed(path)));
@@ -125,9 +122,10 @@ impl Findings {
     fn handlers(&mut self, options: &Options, mut handlers: Vec<HandlerSpec>) {
         for spec in &handlers {
             // An object may contain a long command with a password, so only its events are shown.
-            let name = match options.event_handlers.contains(&spec.text) {
-                true => spec.text.clone(),
-                false => spec.events(),
+            let name = if options.event_handlers.contains(&spec.text) {
+                spec.text.clone()
+            } else {
+                spec.events()
             };
             self.has_program(&format!("event handler '{name}'"), &spec.script, spec.shell);
         }
@@ -184,7 +182,8 @@ impl Findings {
 
     fn templates(&mut self, templates: &[templates::Spec]) {
         for spec in templates {
-            let (source, name) = (spec.src.display().to_string(), spec.name());
+            let source = spec.src.display().to_string();
+            let name = spec.name();
             let text = fyrd_keys::text::read(&spec.src)
                 .map_err(|e| format!("template {name}: {}", go::open_error(&source, &e)));
             let checked = text.and_then(|text| {

@@ -113,9 +113,10 @@ async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, mut note: impl FnMut(&Ar
     if asked.is_empty() {
         return;
     }
-    let filter_nodes = match fits(asked) {
-        true => asked.iter().map(|name| name.to_string()).collect(),
-        false => Vec::new(),
+    let filter_nodes = if fits(asked) {
+        asked.iter().map(|name| name.to_string()).collect()
+    } else {
+        Vec::new()
     };
     let params = QueryParams {
         name: PING_QUERY.to_owned(),
@@ -127,7 +128,8 @@ async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, mut note: impl FnMut(&Ar
     let mut answers = match agent.ask(params).await {
         Ok(answers) => answers,
         Err(reason) => {
-            return warn!(target: "agent", "Failed to request reports from the members: {reason}");
+            warn!(target: "agent", "Failed to request reports from the members: {reason}");
+            return;
         }
     };
     let mut open = asked.clone();

@@ -39,7 +39,8 @@ impl ProfileCheck {
         let others = members.iter().filter(|member| *member.name != agent.0.name);
         for member in others.take(PROFILES_ASKED - self.asked) {
             self.asked += 1;
-            let (agent, name) = (agent.clone(), Arc::clone(&member.name));
+            let agent = agent.clone();
+            let name = Arc::clone(&member.name);
             let has_warned = Rc::clone(&self.has_warned);
             spawn_local(async move {
                 sleep(DELAY).await;

@@ -42,7 +42,7 @@ impl ServiceLog {
 }
 
 fn reason(tags: &Tags) -> Option<String> {
-    let drain = tags.get(DRAIN).filter(|_| is_drained(tags));
+    let drain = if is_drained(tags) { tags.get(DRAIN) } else { None };
     let drain = drain.map(|reason| format!("drained with reason {}", go::quote(reason)));
     let checks = tags.get(UNREADY).map(|names| match names.as_str() {
         BOOTING => "its web servers have not started yet".to_owned(),

@@ -49,7 +49,8 @@ pub(crate) fn watch(agent: Agent) {
         return;
     }
     spawn_local(async move {
-        let (mut seen, mut warned) = (None, Vec::new());
+        let mut seen = None;
+        let mut warned = Vec::new();
         while let Ok(version) = agent.0.driver.read(|node| node.members_version()).await {
             if seen.replace(version) != Some(version)
                 && let Some(sites) = agent.sites().await

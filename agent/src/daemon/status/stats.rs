@@ -306,7 +306,8 @@ fn check(report: &checks::Report) -> (Text, Text) {
     };
     let since = time_of_day(report.since);
     let mut text = format!("{state} since {since}, last run {:.3}s", report.seconds);
-    let (first, last) = (report.first_line.as_str(), report.last_line.as_str());
+    let first = report.first_line.as_str();
+    let last = report.last_line.as_str();
     for said in [report.failure.as_deref().unwrap_or_default(), first] {
         if !said.is_empty() {
             text += &format!(": {said}");
@@ -349,7 +350,9 @@ fn snapshot(status: &Status) -> Group {
 /// Formats a duration in days, hours, minutes and seconds.
 pub fn uptime(time: Duration) -> String {
     let seconds = time.as_secs();
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds}s"),
         (0, 0, _) => format!("{minutes}m{}s", seconds % 60),

@@ -105,7 +105,8 @@ impl OwnTags {
             self.note_drain(&set);
         }
         let mut layers = self.layers.lock().await;
-        let (mut new, before) = (self.read().await?, layers.run_time.clone());
+        let mut new = self.read().await?;
+        let before = layers.run_time.clone();
         let mut run_time = before.clone();
         for name in delete.iter().chain(set.keys()) {
             put(&mut new, name, set.get(name));
@@ -138,7 +139,9 @@ impl OwnTags {
     /// [`OwnTags::apply`].
     pub async fn reload(&self, configured: Option<&Tags>) -> Result<Reloaded<'_>, Problem> {
         let locked = self.layers.lock().await;
-        let (mut layers, mut tags, mut edited) = (locked.clone(), self.read().await?, Vec::new());
+        let mut layers = locked.clone();
+        let mut tags = self.read().await?;
+        let mut edited = Vec::new();
         if let Some(path) = &self.file
             && let Some(file) = on_disk(path, read_edited).await?
         {
@@ -157,18 +160,20 @@ impl OwnTags {
 
     /// Makes reloaded tags the node's tags. The tags file is not written. After an error, the next reload tries again.
     pub async fn apply(&self, checks: &Checks, mut reloaded: Reloaded<'_>) -> Result<(), Problem> {
-        let (old, path) = (self.read().await?, self.file().unwrap_or_default());
+        let old = self.read().await?;
+        let path = self.file().unwrap_or_default();
         if reloaded.tags != old {
             if reloaded.tags.get(DRAIN) != old.get(DRAIN) {
                 self.note_drain(&reloaded.tags);
             }
             let published = async { self.publish(checks, &with_checks(&reloaded.tags, checks)?).await };
-            published
-                .await
-                .map_err(|problem| match reloaded.edited.is_empty() {
-                    true => problem,
-                    false => problem.about(format!("Cannot apply the edits in {path}")),
-                })?;
+            published.await.map_err(|problem| {
+                if reloaded.edited.is_empty() {
+                    problem
+                } else {
+                    problem.about(format!("Cannot apply the edits in {path}"))
+                }
+            })?;
             if self.file.is_none() {
                 self.keep(&mut reloaded.layers, Tags::new(), &reloaded.tags, true)
                     .await?;
@@ -214,7 +219,11 @@ impl OwnTags {
         let _alone = self.layers.lock().await;
         let me = self.name.clone();
         let read = self.driver.read(move |node| {
-            let joined = node.since(&me).filter(|_| !node.is_among_fyrd());
+            let joined = if node.is_among_fyrd() {
+                None
+            } else {
+                node.since(&me)
+            };
             (node.tags().clone(), node.status_of(&me), joined)
         });
         // A node that is leaving or has ended does not announce its checks any more.
@@ -271,7 +280,9 @@ impl OwnTags {
         };
         let mut unsaved = None;
         if let Some(path) = &self.file {
-            let (old, new, wanted) = (layers.in_file.clone(), lasting(&run_time), lasting(&run_time));
+            let old = layers.in_file.clone();
+            let new = lasting(&run_time);
+            let wanted = lasting(&run_time);
             match on_disk(path, move |path| update_file(path, old, &new)).await {
                 Ok(()) => layers.in_file = wanted,
                 Err(problem) if !is_optional => {
@@ -291,7 +302,9 @@ impl OwnTags {
         if let Some(watch) = &self.snapshot {
             let problem = readiness::keep_drain(&watch.status().path, &self.name, &lasting(live)).await;
             // With a tags file, a start ignores the drain in the snapshot.
-            unsaved = unsaved.or(problem.filter(|_| self.file.is_none()));
+            if self.file.is_none() {
+                unsaved = unsaved.or(problem);
+            }
         }
         self.unsaved_drain.replace(unsaved);
         Ok(())

@@ -79,8 +79,13 @@ impl Host for Agent {
 /// Stores the drain in the snapshot, so that it holds over a restart. If the disk does not work, the host still goes
 /// out of service, and the result is the reason.
 pub(crate) async fn keep_drain(path: &Path, node: &str, tags: &Tags) -> Option<String> {
-    let reason = tags.get(DRAIN).filter(|_| is_drained(tags)).cloned();
-    let (path, node) = (path.to_owned(), node.to_owned());
+    let reason = if is_drained(tags) {
+        tags.get(DRAIN).cloned()
+    } else {
+        None
+    };
+    let path = path.to_owned();
+    let node = node.to_owned();
     let kept = tokio::task::spawn_blocking(move || snapshot::keep_drain(&path, &node, reason.as_deref()));
     let problem = match timeout(DISK_TIMEOUT, kept).await {
         Ok(Ok(Err(error))) => crate::go::os_error(&error),

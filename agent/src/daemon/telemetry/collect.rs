@@ -242,7 +242,9 @@ impl Asked {
 
     async fn next(&mut self) {
         match &mut self.0 {
-            Some(signal) => drop(signal.recv().await),
+            Some(signal) => {
+                signal.recv().await;
+            }
             None => std::future::pending().await,
         }
     }

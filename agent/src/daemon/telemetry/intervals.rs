@@ -78,7 +78,8 @@ impl Intervals {
             return false;
         };
         entry.tally.merge(tally);
-        (entry.updated, entry.uptime) = (now, uptime);
+        entry.updated = now;
+        entry.uptime = uptime;
         true
     }
 
@@ -133,13 +134,15 @@ impl Entry {
         let Tally {
             count, sum, min, max, ..
         } = self.tally;
-        let (mean, deviation) = (self.tally.mean(), self.tally.deviation());
+        let mean = self.tally.mean();
+        let deviation = self.tally.deviation();
         let spread = if deviation == 0.0 {
             String::new()
         } else {
             format!("Min: {min:.3} Mean: {mean:.3} Max: {max:.3} Stddev: {deviation:.3} ")
         };
-        let (seconds, nanos) = (self.uptime.as_secs(), self.uptime.subsec_nanos());
+        let seconds = self.uptime.as_secs();
+        let nanos = self.uptime.subsec_nanos();
         let updated = go::time(&self.updated);
         format!("Count: {count} {spread}Sum: {sum:.3} LastUpdated: {updated} m=+{seconds}.{nanos:09}")
     }

@@ -111,7 +111,11 @@ impl Metrics {
             return;
         }
         let mut inner = self.0.borrow_mut();
-        let host = inner.host.as_deref().filter(|_| kind == Kind::Gauge);
+        let host = if kind == Kind::Gauge {
+            inner.host.as_deref()
+        } else {
+            None
+        };
         let name = full_name(host, name);
         let now: DateTime<Local> = Local::now();
         if inner.intervals.record(now, kind, &name, tally) {

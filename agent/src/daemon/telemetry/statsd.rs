@@ -141,7 +141,8 @@ impl Server {
 
     /// Notes whether a packet was sent. Logs the beginning and the end of a failure.
     fn note(&mut self, sent: io::Result<()>, now: Instant) {
-        let (what, addr) = (self.what, &self.addr);
+        let what = self.what;
+        let addr = &self.addr;
         let is_udp = matches!(self.connection, Some(Connection::Udp(_)));
         match sent {
             Ok(()) if self.is_reached => {}
@@ -160,7 +161,8 @@ impl Server {
                         "telemetry: cannot reach {what} at {addr}: {reason}; trying again every 5s"
                     );
                 }
-                (self.connection, self.is_reached) = (None, false);
+                self.connection = None;
+                self.is_reached = false;
                 self.try_at = now + RETRY;
             }
         }

@@ -44,7 +44,8 @@ impl Job {
     /// Queues a run that is due on this host, unless too many wait for its handler.
     pub fn enqueue(self, shared: &Rc<Shared>) {
         if !self.handler.admit(&self.event) {
-            return shared.forget(self.stored);
+            shared.forget(self.stored);
+            return;
         }
         let ticket = shared.schedule.borrow_mut().reserve(&self.handler.lane);
         if self.handler.spec.rule.once.is_none() || self.resumed == Some(Stage::Waiting) {
@@ -83,7 +84,8 @@ impl Job {
         let is_stored = self.stored.is_some();
         let is_left = is_stored && shared.schedule.borrow().leaves_stored_of(&handler.lane);
         if !is_left && self.has_quorum(&shared).await {
-            return self.take_place(&shared, ticket);
+            self.take_place(&shared, ticket);
+            return;
         }
         // During the shutdown, the members may no longer answer this host. The next agent asks them again.
         if is_stored && shared.schedule.borrow().leaves_stored() {

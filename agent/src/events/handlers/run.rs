@@ -207,7 +207,8 @@ impl Handler {
                 .result
                 .as_ref()
                 .map_or_else(Failure::to_string, |()| "success".to_owned());
-            let (label, seconds) = (&self.id.label, duration.as_secs_f64());
+            let label = &self.id.label;
+            let seconds = duration.as_secs_f64();
             info!(target: "agent", "Handler '{label}' finished event '{name}' (Lamport time {ltime}) in {seconds:.3}s: {result}");
         }
     }
@@ -241,7 +242,9 @@ impl Handler {
                 self.spec.script, outcome.written
             ))
         } else {
-            let (ltime, id, payload) = (*ltime, *id, outcome.output);
+            let ltime = *ltime;
+            let id = *id;
+            let payload = outcome.output;
             match node.command(Command::Respond { ltime, id, payload }).await {
                 Ok(Answer::Failed(reason)) => Some(reason),
                 _ => None,

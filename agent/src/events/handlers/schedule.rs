@@ -215,7 +215,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
                 .min_by_key(|(ticket, ..)| *ticket)
                 .filter(|first| self.running.is_empty() && is_due(first)),
             Order::Independent => first_of_each
-                .filter(|first| !self.running.contains(first.1) && is_due(first))
+                .filter(|first @ (_, lane, _)| !self.running.contains(*lane) && is_due(first))
                 .min_by_key(|(ticket, ..)| *ticket),
         }?;
         let lane = lane.clone();

@@ -47,7 +47,8 @@ impl SkippedJobs {
         let jobs = skipped.entry(reason).or_default();
         jobs.count += 1;
         if jobs.names.len() < NAMED_MAX {
-            let (label, name) = (&handler.id.label, name.escape_debug());
+            let label = &handler.id.label;
+            let name = name.escape_debug();
             jobs.names
                 .push(format!("'{label}' for event '{name}' (Lamport time {ltime})"));
         }

@@ -116,8 +116,9 @@ impl Handlers {
 
     /// Removes stored runs that will not be queued.
     pub fn cancel(&self, reserved: Reserved) {
-        let ids = reserved.0.into_iter().map(|(_, id)| id);
-        ids.for_each(|id| self.shared.forget(Some(id)));
+        for (_, id) in reserved.0 {
+            self.shared.forget(Some(id));
+        }
     }
 
     /// Begins the shutdown. Returns true if the stored runs that have not started are left to the next agent.
@@ -145,7 +146,8 @@ impl Handlers {
             };
             self.report_interrupted(id, &run, repeat);
         }
-        let (mut resumed, mut dropped) = (0, BTreeMap::<&str, usize>::new());
+        let mut resumed = 0;
+        let mut dropped = BTreeMap::<&str, usize>::new();
         for (id, run) in &waiting {
             let event = Arc::new(run.event());
             let Some(wanted) = &run.handler else {
@@ -218,7 +220,9 @@ impl Handlers {
         let event = (run.ltime != NO_LTIME).then(|| run.event());
         let found = self.find(wanted, event.as_ref());
         let ltime = event.as_ref().map(|_| format!(" (Lamport time {})", run.ltime));
-        let (label, name, ltime) = (&wanted.label, &run.name, ltime.unwrap_or_default());
+        let label = &wanted.label;
+        let name = &run.name;
+        let ltime = ltime.unwrap_or_default();
         let what = format!("Handler '{label}' was running for event '{name}'{ltime} when the agent stopped");
         if repeat == Repeat::Now {
             warn!(target: "agent", "{what}. It had started during the leave, and may have failed. Running it again");
@@ -232,8 +236,12 @@ impl Handlers {
                 warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
             }
             // Each shutdown starts the scripts for the last member events, so their end is no failure.
-            let killed = found.filter(|_| event.is_some() && was_killed(run));
-            killed.inspect(|handler| handler.note_ended("the host or container stopped during the run"));
+            if let Some(handler) = found
+                && event.is_some()
+                && was_killed(run)
+            {
+                handler.note_ended("the host or container stopped during the run");
+            }
             forget(&self.shared);
             return;
         };
@@ -253,7 +261,9 @@ impl Handlers {
         self.shared.spawn(async move {
             tokio::select! {
                 is_ended = survivor::adopt(&process, limit) => {
-                    found.as_ref().filter(|_| is_ended).inspect(|handler| handler.note_ended("timed out"));
+                    if is_ended && let Some(handler) = &found {
+                        handler.note_ended("timed out");
+                    }
                     forget(&shared);
                 }
                 never = survivor::remind(&process, &what), if blocks => match never {},

@@ -50,7 +50,8 @@ pub(super) struct Client<B> {
 pub(super) async fn refuse(connection: Connection, max: usize) {
     let Connection { reader, writer, .. } = connection;
     let requests = FrameReader::new(reader, RPC_FRAME_OF_STRANGER);
-    let (mut requests, outbox) = (requests, Outbox::new(writer));
+    let mut requests = requests;
+    let outbox = Outbox::new(writer);
     let refusing = async {
         let first = requests.next().await.ok().flatten();
         let header = first.map(|frame| RequestHeader::decode_after(&RequestHeader::default(), frame));

@@ -202,7 +202,9 @@ async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
     let serve = |connection: Connection, slot| {
         debug!(target: "agent.ipc", "Accepted client: {}", connection.peer);
         backend.note_client();
-        let (backend, guesses, listing) = (backend.clone(), guesses.clone(), Rc::clone(&listing));
+        let backend = backend.clone();
+        let guesses = guesses.clone();
+        let listing = Rc::clone(&listing);
         Client::new(connection, backend, slot, guesses, listing).run(left.clone())
     };
     let log = |error| error!(target: "agent.ipc", "Failed to accept client: {error}");

@@ -111,9 +111,10 @@ impl<B: Backend> Session<B> {
 
     /// The requests that the client may make.
     pub fn rights(&self) -> Rights<'_> {
-        match self.authenticated {
-            true => Rights::All,
-            false => Rights::of(&self.entrance, self.backend.rpc_auth().is_some()),
+        if self.authenticated {
+            Rights::All
+        } else {
+            Rights::of(&self.entrance, self.backend.rpc_auth().is_some())
         }
     }
 
@@ -123,7 +124,8 @@ impl<B: Backend> Session<B> {
         if !matches!(request, Request::Event(_)) {
             reply.outbox.flush().await?;
         }
-        let (backend, subscriptions) = (&self.backend, &mut self.subscriptions);
+        let backend = &self.backend;
+        let subscriptions = &mut self.subscriptions;
         match request {
             Request::Handshake(body) => self.handshake(reply, &body).await?,
             Request::Auth(body) => self.auth(reply, &body).await?,
@@ -237,7 +239,8 @@ impl<B: Backend> Session<B> {
             .handlers_token()
             .map(|token| token.as_bytes().ct_eq(shown));
         if !bool::from(handlers.map_or(expected, |handlers| expected | handlers)) {
-            let (source, count) = (&self.source, self.guesses.note_wrong(&self.source));
+            let source = &self.source;
+            let count = self.guesses.note_wrong(&self.source);
             warn!(target: "agent.ipc", "Wrong token from {source} (count: {count})");
             return reply.refuse("Invalid authentication token").await;
         }
@@ -272,7 +275,8 @@ impl<B: Backend> Session<B> {
                     return reply.answer(&matching(self.backend.members().await)).await;
                 }
                 let (members, inherited) = self.backend.counted_members().await;
-                let (members, inherited) = (matching(members).members, matching(inherited).members);
+                let members = matching(members).members;
+                let inherited = matching(inherited).members;
                 reply.answer(&CountedMembers { inherited, members }).await
             }
             Err(problem) => {

@@ -66,7 +66,8 @@ impl Subscriptions {
         let events = backend.events(RPC_RECORDS_WAITING);
         reply.acknowledge(Ok(())).await?;
         let (stop, stopped) = oneshot::channel();
-        let (pending, loss) = (self.pending.clone(), self.lost_events.clone());
+        let pending = self.pending.clone();
+        let loss = self.lost_events.clone();
         let relay = stream::relay(events, filters, stopped, reply.clone(), pending, loss);
         self.tasks.spawn_local(relay);
         self.streams.insert(reply.seq, stop);
@@ -169,7 +170,7 @@ impl Subscriptions {
     /// Waits until a subscription ends. Never completes if there is none.
     pub async fn one_ended(&mut self) {
         if self.tasks.join_next().await.is_none() {
-            std::future::pending().await
+            std::future::pending().await;
         }
     }
 

@@ -86,9 +86,10 @@ impl Backend for Fake {
 
     async fn members_since(&self, known: Option<u64>) -> Option<(u64, Vec<Arc<serf::Member>>)> {
         let version = self.state.version.get();
-        match known == Some(version) {
-            true => None,
-            false => Some((version, self.members().await)),
+        if known == Some(version) {
+            None
+        } else {
+            Some((version, self.members().await))
         }
     }
 
@@ -113,16 +114,17 @@ impl Backend for Fake {
 
     async fn join(&self, existing: Vec<String>, replay: bool) -> Result<Joined, Problem> {
         self.note(format!("join {existing:?} {replay}"));
-        match existing.iter().any(|address| address.ends_with(":1")) {
-            true => Err(
+        if existing.iter().any(|address| address.ends_with(":1")) {
+            Err(
                 "1 error occurred:\n\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: \
                          connection refused\n\n"
                     .into(),
-            ),
-            false => Ok(Joined {
+            )
+        } else {
+            Ok(Joined {
                 contacted: existing.len(),
                 failed: vec!["a reason".to_owned()],
-            }),
+            })
         }
     }
 

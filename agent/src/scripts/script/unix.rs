@@ -132,7 +132,9 @@ impl Child {
         let looks = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         while let Ok(WaitStatus::StillAlive) = waitid(Id::Pid(Pid::from_raw(id)), looks) {
             match &mut children {
-                Ok(children) => drop(children.recv().await),
+                Ok(children) => {
+                    children.recv().await;
+                }
                 Err(_) => tokio::time::sleep(LOOK).await,
             }
         }

@@ -81,9 +81,10 @@ impl Rotation<'_, '_> {
                 break survey;
             }
             if survey.is_refused() || !self.wait_for(&survey).await {
-                let what = match survey.is_refused() {
-                    true => "some members refused to list their keys".to_owned(),
-                    false => format!("not every member answered{}", self.waited()),
+                let what = if survey.is_refused() {
+                    "some members refused to list their keys".to_owned()
+                } else {
+                    format!("not every member answered{}", self.waited())
                 };
                 let state = outcome::UNCHANGED.to_owned();
                 return Err(self.doubt(&survey, what, state).await);
@@ -244,9 +245,10 @@ impl Rotation<'_, '_> {
             .iter()
             .map(|(name, status)| format!("{} ({status})", word(name)))
             .collect();
-        let told = match absent.is_empty() {
-            true => "members that do not answer".to_owned(),
-            false => absent.join(", "),
+        let told = if absent.is_empty() {
+            "members that do not answer".to_owned()
+        } else {
+            absent.join(", ")
         };
         if told != self.told {
             self.terminal.line(format!("    waiting for {told}"));
@@ -444,17 +446,21 @@ mod tests {
                 }
             }
             response.keys = Some(counts);
-            let error = match response.num_resp == response.num_nodes && response.num_err == 0 {
-                true => String::new(),
-                false => "not all".to_owned(),
+            let error = if response.num_resp == response.num_nodes && response.num_err == 0 {
+                String::new()
+            } else {
+                "not all".to_owned()
             };
             (error, response)
         }
 
         fn members(&self) -> MembersResponse {
-            let seen = |node: &Node| match self.talk(&self.nodes[0], node) {
-                true => "alive",
-                false => "failed",
+            let seen = |node: &Node| {
+                if self.talk(&self.nodes[0], node) {
+                    "alive"
+                } else {
+                    "failed"
+                }
             };
             let member = |node: &Node| Member {
                 name: node.name.clone(),

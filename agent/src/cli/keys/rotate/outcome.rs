@@ -55,22 +55,22 @@ impl Stop {
             } => {
                 terminal.line(table::columns(&rows));
                 let program = terminal.program();
-                let remedy = match refused {
-                    true => "Fix the errors above".to_owned(),
-                    false => format!(
+                let remedy = if refused {
+                    "Fix the errors above".to_owned()
+                } else {
+                    format!(
                         "Bring these members back, or remove them ('{program} force-leave NAME', or \
                          '{program} force-leave -failed-for=DURATION')"
-                    ),
+                    )
                 };
-                let hint = match can_skip
+                let hint = if can_skip
                     && rows.iter().any(|row| row.ends_with("|failed"))
                     && !again.contains("-offline")
                 {
-                    true => {
-                        "\nOr add -offline=DURATION to continue without the failed members. Those that \
+                    "\nOr add -offline=DURATION to continue without the failed members. Those that \
                          return within that time fetch the new key."
-                    }
-                    false => "",
+                } else {
+                    ""
                 };
                 Failure::error(format!(
                     "\nError rotating keys: {what}\n\
@@ -92,12 +92,14 @@ pub(super) fn again(choice: Option<&Choice>, options: &Options, removed: usize) 
         return format!("keys rotate{offline}");
     };
     // Without these, the next run would ask for them, or remove a key that is to stay.
-    let named = choice
-        .old
-        .iter()
-        .filter(|_| !options.old.is_empty())
-        .skip(removed);
-    let named: String = named.map(|key| format!(" -old={}", key.fingerprint())).collect();
+    let named: String = if options.old.is_empty() {
+        String::new()
+    } else {
+        let remaining = choice.old.iter().skip(removed);
+        remaining
+            .map(|key| format!(" -old={}", key.fingerprint()))
+            .collect()
+    };
     format!("keys rotate {}{named}{offline}", choice.new.fingerprint())
 }
 
@@ -141,7 +143,8 @@ pub(super) fn unsaved(choice: &Choice) -> String {
 /// The state of a rotation that has stopped before any member removed a key.
 pub(super) fn switching(choice: &Choice, went_back: bool) -> String {
     let new = choice.new.fingerprint();
-    match choice.fallback.as_ref().filter(|_| went_back) {
+    let restored = if went_back { choice.fallback.as_ref() } else { None };
+    match restored {
         Some(old) => format!(
             "Rolled back: {} is the primary key again, and {new} remains installed. All members can still \
              communicate.",

@@ -250,7 +250,8 @@ impl Round {
                 addrs.push(addr);
             }
         }
-        let (mut found, mut questions) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut questions = Vec::new();
         for (instance, progress) in &mut self.instances {
             if *progress == Known::Found {
                 continue;

@@ -35,7 +35,8 @@ pub(super) async fn force_leave_failed(
     for batch in names.chunks(AT_ONCE) {
         let mut running = JoinSet::new();
         for name in batch {
-            let (agent, name) = (agent.clone(), name.to_string());
+            let agent = agent.clone();
+            let name = name.to_string();
             running.spawn_local(async move { agent.force_leave(name, prune).await });
         }
         // An error here is a broadcast that is slow. The intent has been applied, and push/pulls spread it.

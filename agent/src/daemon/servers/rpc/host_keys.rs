@@ -21,18 +21,18 @@ pub(super) async fn serve(
             .grant(&request.tokens, std::time::Duration::from_secs(seconds))
             .await?;
     }
-    let tokens = match request.tokens.is_empty() {
-        true => Default::default(),
-        false => away::tokens(hosts, address, request.tokens).await?,
+    let tokens = if request.tokens.is_empty() {
+        Default::default()
+    } else {
+        away::tokens(hosts, address, request.tokens).await?
     };
     let exclusion = Exclusion {
         without: request.without.into_iter().collect(),
         since: request.since,
         trusted: request.admit.into_iter().collect(),
     };
-    let listing = hosts
-        .list(Some(&exclusion).filter(|_| !exclusion.since.is_empty()))
-        .await?;
+    let has_cutoff = !exclusion.since.is_empty();
+    let listing = hosts.list(has_cutoff.then_some(&exclusion)).await?;
     let usable = hosts.trusted().await?;
     let report = |host: ListedHost| {
         let (confirmed_by, confirmed_on) = host.confirmed.unwrap_or_default();

@@ -32,7 +32,9 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
             address.map_err(|_| "Address must be an IP address with a port")?,
         )]
     };
-    let (mut targets, mut running, mut results) = (targets.into_iter(), JoinSet::new(), Vec::new());
+    let mut targets = targets.into_iter();
+    let mut running = JoinSet::new();
+    let mut results = Vec::new();
     loop {
         for target in targets.by_ref().take(AT_ONCE - running.len()) {
             let driver = driver.clone();

@@ -40,7 +40,8 @@ pub(super) async fn rotate(
     slot: &mut Option<Rotation>,
     request: RotateRequest,
 ) -> Result<RotateResponse, Problem> {
-    let (driver, hosts) = (&agent.0.driver, agent.0.hosts.as_ref());
+    let driver = &agent.0.driver;
+    let hosts = agent.0.hosts.as_ref();
     let timeout = Duration::from_nanos(request.timeout);
     let members = request.members.iter().cloned().collect();
     let command = match request.action {
@@ -118,7 +119,8 @@ pub(super) async fn take_step(
     step: &str,
     mut members: Vec<String>,
 ) -> Result<RotateWithoutResponse, Problem> {
-    let (driver, hosts) = (&agent.0.driver, agent.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?);
+    let driver = &agent.0.driver;
+    let hosts = agent.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
     let mut answer = RotateWithoutResponse::default();
     let step = match step {
         "begin" => {
@@ -198,7 +200,8 @@ fn response(progress: Progress) -> RotateResponse {
         }
         Progress::Switched => RotateEvent::Switched,
         Progress::Done { members, older } => {
-            (response.members, response.older) = (members as u64, older.into_iter().collect());
+            response.members = members as u64;
+            response.older = older.into_iter().collect();
             RotateEvent::Done
         }
         Progress::Stopped(stop) => {
@@ -245,7 +248,8 @@ fn note_stop(response: &mut RotateResponse, stop: Stop) {
         Primary::New => RotationPrimary::New,
         _ => RotationPrimary::Mixed,
     };
-    (response.members, response.holders) = (stop.members as u64, stop.holders as u64);
+    response.members = stop.members as u64;
+    response.holders = stop.holders as u64;
     let unsaved = stop.doubts.iter().filter(|(_, doubt)| **doubt == Doubt::Unsaved);
     response.cannot_save = unsaved.map(|(name, _)| name.clone()).collect();
     response.doubts = texts(stop.doubts);

@@ -92,7 +92,8 @@ impl Fault {
     }
 
     pub(super) fn explain(self, report: &PingReport) -> PingProblem {
-        let (port, size) = (report.to.port(), report.full_size);
+        let port = report.to.port();
+        let size = report.full_size;
         let mut advice = match self {
             Fault::UdpBlocked => format!(
                 "TCP works, but UDP gets no answer, so events are slow and queries get lost. Allow UDP to port \
