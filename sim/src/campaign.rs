@@ -221,10 +221,12 @@ impl Run {
 
     /// Does what is due before time passes.
     fn operate(&mut self) {
-        match self.plan.is_plain {
-            true if self.is_calm => self.join_strangers(),
-            true => self.join_new_hosts(),
-            false => self.name_seeds(),
+        if !self.plan.is_plain {
+            self.name_seeds();
+        } else if self.is_calm {
+            self.join_strangers();
+        } else {
+            self.join_new_hosts();
         }
         self.note_changes();
     }

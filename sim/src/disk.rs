@@ -213,9 +213,10 @@ impl Store {
     }
 
     fn plan_flush(&mut self, net: &mut Net, id: HostId, hurry: bool) {
-        let at = match hurry {
-            true => net.now,
-            false => net.now.max(self.last_flush + SNAPSHOT_FLUSH),
+        let at = if hurry {
+            net.now
+        } else {
+            net.now.max(self.last_flush + SNAPSHOT_FLUSH)
         };
         let is_planned = match self.work {
             Work::Idle => self.waiting.is_empty(),
@@ -233,7 +234,8 @@ impl Store {
         match (self.work, self.disk) {
             (Work::Due(at), Disk::Slow(takes)) if at <= net.now => {
                 if let Some(last) = self.waiting.back() {
-                    let (until, done) = (last.commit.number, net.now + takes);
+                    let until = last.commit.number;
+                    let done = net.now + takes;
                     self.work = Work::Flushing { until, done };
                     net.agenda.set(done, Happening::Disk(id));
                 }
@@ -255,17 +257,17 @@ impl Store {
             if batch.whole {
                 self.kept = Contents::default();
             }
-            batch
-                .records
-                .into_iter()
-                .for_each(|record| self.kept.apply(record));
+            for record in batch.records {
+                self.kept.apply(record);
+            }
             self.kept.mark(batch.commit.marks);
             self.flushed = batch.commit.marks;
             self.left = batch.commit.left;
             self.told = batch.told;
             self.news.push_back(StoreNews::Stored(batch.commit.number));
         }
-        (self.work, self.last_flush) = (Work::Idle, now);
+        self.work = Work::Idle;
+        self.last_flush = now;
     }
 
     /// Handles a crash of the host. All state that is not on the disk is lost.
@@ -278,7 +280,9 @@ impl Store {
         self.open.clear();
         self.waiting.clear();
         self.news.clear();
-        (self.work, self.last, self.whole) = (Work::Idle, 0, false);
+        self.work = Work::Idle;
+        self.last = 0;
+        self.whole = false;
         if self.disk == Disk::Fails {
             self.news.push_back(StoreNews::Fails);
         }

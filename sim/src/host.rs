@@ -292,9 +292,10 @@ impl Host {
         let mut config = self.config.clone();
         config.memory = self.store.memory();
         change(&mut config);
-        let parked = match self.config.left && !config.rejoin_after_leave {
-            true => std::mem::take(&mut config.memory.members),
-            false => Vec::new(),
+        let parked = if self.config.left && !config.rejoin_after_leave {
+            std::mem::take(&mut config.memory.members)
+        } else {
+            Vec::new()
         };
         let former = parked
             .iter()
@@ -394,8 +395,10 @@ impl Host {
         self.endpoint = None;
         self.power = Power::Down;
         self.inbox.clear();
-        for &connection in self.transport.tunnels.keys().filter(|_| !self.is_silent) {
-            net.send_segment(self.id, connection, Segment::Close);
+        if !self.is_silent {
+            for &connection in self.transport.tunnels.keys() {
+                net.send_segment(self.id, connection, Segment::Close);
+            }
         }
         self.transport.clear();
         self.wake_at = None;
@@ -410,7 +413,8 @@ impl Host {
             Power::Down,
             "only a host that is down can be scrapped"
         );
-        (self.store, self.host_keys) = (Store::default(), None);
+        self.store = Store::default();
+        self.host_keys = None;
     }
 
     /// Wakes the node if its deadline has passed. Other wake-ups are outdated and do nothing.
@@ -515,7 +519,8 @@ impl Host {
                 self.trace_thresholds(net);
                 self.events.push((net.now, Arc::clone(&event)));
                 if let (Event::Query { ltime, id, .. }, Some(payload)) = (&*event, self.responder.clone()) {
-                    let (ltime, id) = (*ltime, *id);
+                    let ltime = *ltime;
+                    let id = *id;
                     self.command(net, Command::Respond { ltime, id, payload });
                 }
             }

@@ -338,7 +338,8 @@ impl World {
             && self.hosts[id.0].power != Power::Down
         {
             // The operating system accepts the connection, even if the process is frozen.
-            let (life, exchange) = (*life, *exchange);
+            let life = *life;
+            let exchange = *exchange;
             if self.hosts[from.0].transport.note_connected(life, exchange) {
                 let result = Ok(Vec::new());
                 let ended = Arrival::Replied {
@@ -478,7 +479,8 @@ impl World {
 
     /// Takes a host to a step of turning encryption on, as a reload does. It lasts over a restart.
     pub fn set_encryption_step(&mut self, id: HostId, step: fyrd_core::envelope::EncryptionStep) {
-        let (host, net) = (&mut self.hosts[id.0], &mut self.net);
+        let host = &mut self.hosts[id.0];
+        let net = &mut self.net;
         host.step = step;
         if host
             .call(net, |endpoint, now| endpoint.set_encryption_step(now, step))
@@ -552,7 +554,8 @@ impl World {
     /// Continues a frozen host. It handles its waiting packets and its timers in either order, as a real
     /// process may.
     pub fn thaw(&mut self, id: HostId) {
-        let (host, net) = (&mut self.hosts[id.0], &mut self.net);
+        let host = &mut self.hosts[id.0];
+        let net = &mut self.net;
         if host.power != Power::Frozen {
             return;
         }
@@ -567,7 +570,8 @@ impl World {
         for arrival in waited {
             self.arrive(id, arrival);
         }
-        let (host, net) = (&mut self.hosts[id.0], &mut self.net);
+        let host = &mut self.hosts[id.0];
+        let net = &mut self.net;
         host.read(net);
         host.tick(net);
         host.report_addresses(net);

@@ -320,10 +320,11 @@ impl Links {
     /// Sets whether a host receives nothing at its main address. It still sends from there, and its other addresses work.
     /// [`Links::heal`] does not change this.
     pub fn close_main_address(&mut self, host: HostId, is_closed: bool) {
-        match is_closed {
-            true => self.outages.insert(host),
-            false => self.outages.remove(&host),
-        };
+        if is_closed {
+            self.outages.insert(host);
+        } else {
+            self.outages.remove(&host);
+        }
     }
 
     pub(super) fn is_main_address_closed(&self, host: HostId) -> bool {
@@ -342,10 +343,11 @@ impl Links {
     /// Sets whether a host's network blocks UDP, as some hotels and offices do. Such a host needs a tunnel to a
     /// gateway. This is a property of the network and no fault, so [`Links::heal`] does not change it.
     pub fn block_udp(&mut self, host: HostId, is_blocked: bool) {
-        match is_blocked {
-            true => self.without_udp.insert(host),
-            false => self.without_udp.remove(&host),
-        };
+        if is_blocked {
+            self.without_udp.insert(host);
+        } else {
+            self.without_udp.remove(&host);
+        }
     }
 
     /// Returns true if the host's network blocks UDP.
@@ -361,10 +363,11 @@ impl Links {
     /// Sets whether the router of a site supports hairpinning. If not, the hosts with a second address there reach each
     /// other only at that address.
     pub fn set_hairpin(&mut self, site: usize, has_hairpin: bool) {
-        match has_hairpin {
-            true => self.without_hairpin.remove(&site),
-            false => self.without_hairpin.insert(site),
-        };
+        if has_hairpin {
+            self.without_hairpin.remove(&site);
+        } else {
+            self.without_hairpin.insert(site);
+        }
     }
 
     /// The second address of a host.
@@ -409,7 +412,10 @@ impl Links {
         if let Some(router) = self.hidden.get_mut(&from) {
             router.sent.insert(target, now);
         }
-        let Some(router) = self.hidden.get(&target).filter(|_| from != target) else {
+        if from == target {
+            return true;
+        }
+        let Some(router) = self.hidden.get(&target) else {
             return true;
         };
         let asked = router.sent.get(&from);

@@ -206,9 +206,10 @@ impl Net {
         };
         let targets = addrs.into_iter().map(|addr| JoinTarget { name: None, addr });
         let targets: Vec<JoinTarget> = targets.collect();
-        let found = match targets.is_empty() {
-            true => Err("no such host".to_owned()),
-            false => Ok(targets),
+        let found = if targets.is_empty() {
+            Err("no such host".to_owned())
+        } else {
+            Ok(targets)
         };
         LookedUp { name, found }
     }
@@ -259,16 +260,16 @@ impl Net {
     ) -> Option<SocketAddr> {
         let (target, guest_port) = self.listener_at(from, to)?;
         if self.links.is_forbidden(from, target) {
-            return Some(to).filter(|_| link == Link::Gossip);
+            return (link == Link::Gossip).then_some(to);
         }
         if !self.links.lets_through(self.now, from, target, to) {
             return None;
         }
         let is_inside = self.links.inside(target) == Some(to);
-        let inside = self.links.inside(from).filter(|_| is_inside);
+        let inside = if is_inside { self.links.inside(from) } else { None };
         let mut source = inside.unwrap_or_else(|| self.source(from));
         let is_off_main = self.routed(from).is_none() || !self.is_routable(target, to.ip());
-        if let Some(ip) = self.shared_network(from, target, to.ip()).filter(|_| is_off_main) {
+        if is_off_main && let Some(ip) = self.shared_network(from, target, to.ip()) {
             source.set_ip(ip);
         }
         match link {
@@ -307,12 +308,14 @@ impl Net {
         if self.links.is_forbidden(from, target) {
             let text = format!("dial tcp {to}: connect: no route to host");
             let failure = Failure::new(Cause::Unreachable, text);
-            return self.deliver(Duration::ZERO, from, failed(failure));
+            self.deliver(Duration::ZERO, from, failed(failure));
+            return;
         }
         if self.links.refuses(from, target) {
             // The refusal comes from the target or from a device on the path, so it takes a round trip.
             let latency = self.links.between(from, target).latency(&mut self.rng);
-            return self.deliver(latency * 2, from, failed(refused(to)));
+            self.deliver(latency * 2, from, failed(refused(to)));
+            return;
         }
         // A connection needs both directions.
         if !self.links.has_streams(from, target) {
@@ -346,15 +349,18 @@ impl Net {
         let (ended, others): (BTreeMap<_, _>, _) =
             replies.into_iter().partition(|(_, reply)| reply.host == host);
         self.replies = others;
-        for (_, reply) in ended.into_iter().filter(|_| !is_silent) {
-            self.send_reply(reply, Err(closed()));
+        if !is_silent {
+            for (_, reply) in ended {
+                self.send_reply(reply, Err(closed()));
+            }
         }
     }
 
     /// Sends the result of an exchange back to the host that opened the stream. If that direction is cut, the
     /// host's own deadline ends the exchange.
     pub(super) fn send_reply(&mut self, path: ReplyPath, result: Result<Vec<u8>, Failure>) {
-        let (from, to) = (path.host, path.dialler);
+        let from = path.host;
+        let to = path.dialler;
         if self.links.is_cut(from, to) {
             return;
         }

@@ -60,7 +60,10 @@ impl Thief {
     /// Makes one attempt, if the host runs.
     pub fn strike(&mut self, world: &mut World) {
         let host = world.host(self.host);
-        let Some(ring) = host.keyring().filter(|_| host.power() == Power::Up) else {
+        if host.power() != Power::Up {
+            return;
+        }
+        let Some(ring) = host.keyring() else {
             return;
         };
         let learned: Vec<Key> = ring
@@ -134,7 +137,8 @@ impl Thief {
             message = encoded(|out| relay.encode(out));
             to = *addrs.choose(&mut self.rng).expect("a node lists itself");
         }
-        let (host, net) = (&mut world.hosts[self.host.0], &mut world.net);
+        let host = &mut world.hosts[self.host.0];
+        let net = &mut world.net;
         let mut envelope = host.envelope(net);
         // The newest key works best, but any may still be in some ring.
         let key = if self.rng.random() {

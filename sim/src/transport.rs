@@ -101,8 +101,10 @@ impl Transport {
     /// Notes that the operating system of the other side has accepted a connection.
     /// Returns true if the exchange ends with that.
     pub fn note_connected(&mut self, life: u32, exchange: ExchangeId) -> bool {
-        let exchange = self.exchanges.get_mut(&exchange).filter(|_| self.life == life);
-        exchange.is_some_and(|exchange| {
+        if self.life != life {
+            return false;
+        }
+        self.exchanges.get_mut(&exchange).is_some_and(|exchange| {
             exchange.is_connected = true;
             !exchange.expects_reply
         })

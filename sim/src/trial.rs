@@ -292,7 +292,8 @@ impl<'a> Run<'a> {
             run.talk();
             run.quiet_down();
         });
-        let (at_rest, Trial { nodes, events, .. }) = (rest_bytes / rest_s, self.trial);
+        let at_rest = rest_bytes / rest_s;
+        let Trial { nodes, events, .. } = self.trial;
         let traffic = SiteTraffic {
             count,
             rest_bytes_per_s: (at_rest / *nodes as f64 * 1e3).round() / 1e3,
@@ -528,9 +529,10 @@ impl<'a> Run<'a> {
 
     /// Crashes a node, or its whole host.
     fn stop(&mut self, id: HostId) {
-        match self.trial.is_silent {
-            true => self.world.vanish(id),
-            false => self.world.crash(id),
+        if self.trial.is_silent {
+            self.world.vanish(id);
+        } else {
+            self.world.crash(id);
         }
     }
 
@@ -544,7 +546,8 @@ impl<'a> Run<'a> {
             self.stop(id);
         }
         self.hosts.retain(|id| !order.contains(id));
-        let (limit, all) = (now + self.timeouts().detect, self.hosts.len() * self.dead.len());
+        let limit = now + self.timeouts().detect;
+        let all = self.hosts.len() * self.dead.len();
         loop {
             let noticed: usize = self.noticed.values().map(|(_, _, count)| count).sum();
             self.tell("detecting crashes", noticed as f64 / all.max(1) as f64);
@@ -559,9 +562,12 @@ impl<'a> Run<'a> {
         let everyone = self.trial.nodes - 1;
         let mut everywhere = Samples::default();
         let complete = self.spreads.values().filter(|spread| spread.arrived >= everyone);
-        complete.for_each(|spread| everywhere.add(spread.last.since(spread.sent)));
+        for spread in complete {
+            everywhere.add(spread.last.since(spread.sent));
+        }
         let everywhere_s = everywhere.quantiles();
-        let (mut first, mut last) = (Samples::default(), Samples::default());
+        let mut first = Samples::default();
+        let mut last = Samples::default();
         for (name, (first_at, last_at, count)) in &self.noticed {
             let died = self.dead.get(name).copied().unwrap_or(self.started);
             first.add(first_at.since(died));

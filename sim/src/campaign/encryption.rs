@@ -16,9 +16,13 @@ use fyrd_core::serf::Command;
 /// package does: they have a snapshot, leave when they stop, and rejoin. Serf cannot take part, and there are no faults.
 pub fn encrypt(seed: u64, steps: &[EncryptionStep]) -> Outcome {
     let mut run = Run::with(seed, |plan| {
-        (plan.keys, plan.remembers, plan.has_host_keys) = (None, true, false);
+        plan.keys = None;
+        plan.remembers = true;
+        plan.has_host_keys = false;
         let serfs = plan.hosts.iter_mut().filter(|host| host.role == Role::Serf);
-        serfs.for_each(|host| host.role = Role::Server);
+        for host in serfs {
+            host.role = Role::Server;
+        }
     });
     run.form();
     run.plan.keys = Some(seed as usize % KEYS.len());

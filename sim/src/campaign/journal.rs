@@ -54,11 +54,15 @@ impl Run {
         let Some(journal) = &mut self.journal else { return };
         for &id in &self.hosts {
             let host = self.world.host(id);
-            let (power, disk, blocked) = (host.power(), self.world.disk(id), host.is_blocked());
+            let power = host.power();
+            let disk = self.world.disk(id);
+            let blocked = host.is_blocked();
             let mut state = format!("{} is {power:?}, disk {disk:?}, I/O blocked: {blocked}", id.0);
             if let Some(node) = host.node() {
-                let (life, status) = (host.transport.life, node.status_of(host.name()));
-                let (address, reach) = (node.address(), node.reachability().reach);
+                let life = host.transport.life;
+                let status = node.status_of(host.name());
+                let address = node.address();
+                let reach = node.reachability().reach;
                 state += &format!(", life {life}, {status:?}, at {address} {reach:?}");
                 state += &format!(", event floor {}", node.marks().event_floor);
             }

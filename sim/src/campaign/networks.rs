@@ -93,9 +93,10 @@ impl Run {
         };
         let was_hidden = self.world.net.links.is_hidden(host);
         self.note(format!("{} is behind NAT: {}", host.0, !was_hidden));
-        match was_hidden {
-            true => self.world.net.links.reveal(host),
-            false => self.put_behind_nat(host),
+        if was_hidden {
+            self.world.net.links.reveal(host);
+        } else {
+            self.put_behind_nat(host);
         }
         if self.rng.random() {
             self.renumber(host);

@@ -42,7 +42,8 @@ impl Run {
 
     /// Returns true if `host` lists `other` as alive, or dials it because it has failed or is in the snapshot.
     fn seeks(&self, host: HostId, other: HostId) -> bool {
-        let (own, name) = (self.world.host(host), self.world.host(other).name());
+        let own = self.world.host(host);
+        let name = self.world.host(other).name();
         match own.status_of(name) {
             Some(MemberStatus::Alive | MemberStatus::Failed) => host != other,
             Some(MemberStatus::Leaving | MemberStatus::Left) => false,
@@ -52,8 +53,10 @@ impl Run {
 
     fn join_by_hand(&mut self, host: HostId, to: HostId) {
         self.note(format!("{} joins {}", host.0, to.0));
-        let (name, addr) = (None, self.world.host(to).addr());
-        let (targets, ignore_old) = (vec![JoinTarget { name, addr }], true);
+        let name = None;
+        let addr = self.world.host(to).addr();
+        let targets = vec![JoinTarget { name, addr }];
+        let ignore_old = true;
         self.world.command(host, Command::Join { targets, ignore_old });
     }
 }

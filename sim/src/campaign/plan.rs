@@ -353,7 +353,9 @@ impl Plan {
 /// One screen of text, for the report of a failed world.
 impl std::fmt::Display for Plan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (nodes, profile, network) = (self.nodes, self.profile, self.network);
+        let nodes = self.nodes;
+        let profile = self.profile;
+        let network = self.network;
         write!(f, "{nodes} hosts, profile {profile}, network {network:?}")?;
         for (is_on, name) in [
             (self.is_plain, "plain set-up"),
@@ -480,7 +482,8 @@ fn draw_theft(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     let [stealth, sabotage, rotations] =
         [Tactic::Stealth, Tactic::Sabotage, Tactic::Rotations].map(Theft::Active);
     let thefts = [Theft::TwoOperators, stealth, stealth, sabotage, rotations];
-    plan.theft = thefts.choose(rng).copied().filter(|_| plan.keys.is_some());
+    let theft = thefts.choose(rng).copied();
+    plan.theft = if plan.keys.is_some() { theft } else { None };
 }
 
 fn draw_port_forwarding(plan: &mut Plan, _: &mut Xoshiro256PlusPlus) {

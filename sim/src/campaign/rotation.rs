@@ -63,9 +63,10 @@ impl Run {
         let leaders = self.hosts_where(Run::is_leading);
         let has_left = |run: &Run, host| run.world.host(host).power() == Power::Up && !run.is_citizen(host);
         if !self.hosts_where(has_left).is_empty() {
-            return leaders
-                .into_iter()
-                .for_each(|host| self.world.cancel_rotations(host));
+            for host in leaders {
+                self.world.cancel_rotations(host);
+            }
+            return;
         }
         if !leaders.is_empty() || self.rotation.is_complete || self.note_completion(&self.hosts.clone()) {
             return;
@@ -76,7 +77,9 @@ impl Run {
         };
         let all = self.hosts.len();
         self.start_rotation(first, new, BTreeSet::new(), all);
-        if let Some(&second) = able.choose(&mut self.rng).filter(|_| self.rng.random()) {
+        if let Some(&second) = able.choose(&mut self.rng)
+            && self.rng.random()
+        {
             self.world
                 .run_for(Duration::from_millis(self.rng.random_range(0..100)));
             self.start_rotation(second, RIVAL_KEY.parse().expect("a key"), BTreeSet::new(), all);
@@ -85,14 +88,17 @@ impl Run {
 
     /// Completes the rotation in a network that loses nothing, without the hosts that are down.
     pub(super) fn finish_rotation(&mut self) {
-        let Some([_, new]) =
-            Run::keys(self.plan.keys).filter(|_| !self.rotation.is_complete && !self.has_failed())
-        else {
+        if self.rotation.is_complete || self.has_failed() {
+            return;
+        }
+        let Some([_, new]) = Run::keys(self.plan.keys) else {
             return;
         };
         self.world.net.links.change_all(|link| link.loss = 0.0);
         let running = self.hosts_where(|run, host| run.world.host(host).power() == Power::Up);
-        running.iter().for_each(|&host| self.world.cancel_rotations(host));
+        for &host in &running {
+            self.world.cancel_rotations(host);
+        }
         // After this time no earlier suspicion is left, so the checkers blame new ones on the rotation.
         let rest = self.timeouts().detect + Duration::from_secs(5);
         self.watch.run_for(
@@ -114,11 +120,12 @@ impl Run {
         let led = self.world.host(leader).keys.led.last();
         let last = led.and_then(|led| led.progress.last()).cloned();
         if !led.is_some_and(|led| led.is_done()) || !self.note_completion(&running) {
-            return self.findings.push(Finding {
+            self.findings.push(Finding {
                 at: self.world.now(),
                 promise: "in a clean network a rotation succeeds",
                 what: format!("{last:?}"),
             });
+            return;
         }
         self.watch.run_for(&mut self.world, Duration::from_secs(10));
         self.talk();

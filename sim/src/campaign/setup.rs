@@ -171,7 +171,8 @@ impl Run {
 
     /// The name under which `host` joins `seed`. Neighbours use inside addresses.
     fn seed_name(&self, host: HostId, seed: HostId) -> String {
-        let (own, other) = (self.plan_of(host), self.plan_of(seed));
+        let own = self.plan_of(host);
+        let other = self.plan_of(seed);
         match self.world.net.links.inside(seed) {
             Some(inside) if own.inside && own.site == other.site => inside.to_string(),
             _ => self.world.host(seed).name().to_owned(),

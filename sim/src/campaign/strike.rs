@@ -68,10 +68,8 @@ impl Run {
     }
 
     fn cut_one_way(&mut self) {
-        let (from, to) = (
-            self.rng.random_range(0..self.hosts.len()),
-            self.rng.random_range(0..self.hosts.len()),
-        );
+        let from = self.rng.random_range(0..self.hosts.len());
+        let to = self.rng.random_range(0..self.hosts.len());
         match self.rng.random_range(0..3) {
             0 => self.heal(),
             _ => {
@@ -92,10 +90,9 @@ impl Run {
     }
 
     fn toggle_stall(&mut self) {
-        let frozen = self
-            .some_host(Power::Frozen)
-            .filter(|_| self.rng.random_range(0..3) > 0);
-        if let Some(host) = frozen {
+        if let Some(host) = self.some_host(Power::Frozen)
+            && self.rng.random_range(0..3) > 0
+        {
             self.world.thaw(host);
         } else if let Some(host) = self.some_host(Power::Up) {
             self.world.freeze(host);
@@ -111,8 +108,9 @@ impl Run {
     }
 
     fn toggle_crash(&mut self) {
-        let down = self.some_host(Power::Down).filter(|_| self.rng.random());
-        if let Some(host) = down {
+        if let Some(host) = self.some_host(Power::Down)
+            && self.rng.random()
+        {
             self.start(host);
         } else if let Some(host) = self.some_host(Power::Up) {
             // The worst moment for a crash is just after the host has sent a message that its disk
@@ -132,7 +130,9 @@ impl Run {
             .iter()
             .copied()
             .find(|&id| self.world.host(id).is_blocked());
-        if let Some(host) = blocked.filter(|_| self.rng.random_range(0..3) > 0) {
+        if let Some(host) = blocked
+            && self.rng.random_range(0..3) > 0
+        {
             self.world.unblock_io(host);
         } else if let Some(host) = self.some_host(Power::Up) {
             self.world.block_io(host);
@@ -194,18 +194,22 @@ impl Run {
     /// Kills the process of a host, or cuts its power. Only the first refuses connections afterwards.
     pub(super) fn take_down(&mut self, host: HostId) {
         self.watch.look(&mut self.world);
-        match self.rng.random() {
-            true => self.world.crash(host),
-            false => self.world.vanish(host),
+        if self.rng.random() {
+            self.world.crash(host);
+        } else {
+            self.world.vanish(host);
         }
     }
 
     /// Restarts a host within seconds. Now and then another host goes down first and comes back afterwards,
     /// so that the snapshot lists a member that has just failed.
     fn restart_some_host(&mut self) {
-        let other = self
-            .some_host(Power::Up)
-            .filter(|_| self.rng.random_range(0..3) == 0);
+        let candidate = self.some_host(Power::Up);
+        let other = if candidate.is_some() && self.rng.random_range(0..3) == 0 {
+            candidate
+        } else {
+            None
+        };
         if let Some(other) = other {
             self.take_down(other);
             self.pause(2000..10_000);
@@ -248,7 +252,8 @@ impl Run {
         let subject = self.some_host(power);
         let others = self.hosts_where(|run, host| run.is_citizen(host) && Some(host) != subject);
         if let Some((subject, &host)) = subject.zip(others.choose(&mut self.rng)) {
-            let (name, prune) = (self.world.host(subject).name().to_owned(), self.rng.random());
+            let name = self.world.host(subject).name().to_owned();
+            let prune = self.rng.random();
             self.note(format!("{} forces {name} to leave, prune: {prune}", host.0));
             self.world.command(host, Command::ForceLeave { name, prune });
         }

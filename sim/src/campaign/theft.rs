@@ -28,7 +28,10 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Run {
     pub(super) fn steal_a_host(&mut self) {
-        let Some(theft) = self.plan.theft.filter(|_| !self.has_failed()) else {
+        if self.has_failed() {
+            return;
+        }
+        let Some(theft) = self.plan.theft else {
             return;
         };
         let mut able =
@@ -73,9 +76,9 @@ impl Run {
         }
         let may_crash =
             |&host: &HostId| host != leader && host.0 != 0 && self.plan_of(host).role != Role::Gateway;
-        match able[2..].iter().position(may_crash).filter(|_| self.rng.random()) {
-            Some(place) => self.world.crash(able.remove(2 + place)),
-            None => self.world.host_mut(able[0]).keys.save_time = ROTATION_TIMEOUT * 2,
+        match able[2..].iter().position(may_crash) {
+            Some(place) if self.rng.random() => self.world.crash(able.remove(2 + place)),
+            _ => self.world.host_mut(able[0]).keys.save_time = ROTATION_TIMEOUT * 2,
         }
         self.interfere(None, 0..1000);
     }
@@ -123,10 +126,8 @@ impl Run {
             .iter()
             .map(|&host| self.world.host(host).name().to_owned())
             .collect();
-        let (key, leader) = (
-            draw_key(&mut self.rng),
-            *leaders.choose(&mut self.rng).expect("a leader"),
-        );
+        let key = draw_key(&mut self.rng);
+        let leader = *leaders.choose(&mut self.rng).expect("a leader");
         let plan = Plan::Exclusive {
             key: key.clone(),
             hosts,
@@ -143,9 +144,8 @@ impl Run {
             .collect();
         let end = self.world.now() + ROTATION_TIMEOUT;
         while self.world.now() < end && leaders.iter().any(|&host| self.is_leading(host)) {
-            if let Some(&trouble) = troubles
-                .choose(&mut self.rng)
-                .filter(|_| self.rng.random_range(0..6) == 0)
+            if let Some(&trouble) = troubles.choose(&mut self.rng)
+                && self.rng.random_range(0..6) == 0
             {
                 self.note(format!("{trouble:?}"));
                 self.strike(trouble);
@@ -191,11 +191,12 @@ impl Run {
                     .is_some_and(|(_, result)| result.is_none())
                 {
                     if self.world.now().since(asked) > Duration::from_secs(1) {
-                        return self.findings.push(Finding {
+                        self.findings.push(Finding {
                             at: self.world.now(),
                             promise: "a key change by hand waits for no request of a peer",
                             what: format!("{change:?} on {}", self.world.host(host).name()),
                         });
+                        return;
                     }
                     self.interfere(Some(thief), 10..60);
                 }

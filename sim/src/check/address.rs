@@ -173,7 +173,8 @@ impl KeepsAddress {
     }
 
     fn check_lists(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let (waited, mut open) = (sight.now.since(self.changed), BTreeMap::new());
+        let waited = sight.now.since(self.changed);
+        let mut open = BTreeMap::new();
         // A member whose own address is still broken may miss the moves of others.
         let longest = self.due.values().copied().max().unwrap_or_default();
         for (id, state) in watchers(sight).filter(|(id, _)| self.due.contains_key(id)) {
@@ -181,12 +182,13 @@ impl KeepsAddress {
                 let members = sight.world.node(*observer).members();
                 !is_at(find(&members, sight.name(id)), state.address)
             };
-            let fault = match works(sight, id, &state) {
-                true => sight
+            let fault = if works(sight, id, &state) {
+                sight
                     .citizens()
                     .find(misses)
-                    .map(|observer| format!("{} does not list it", sight.name(observer))),
-                false => Some("that does not work".to_owned()),
+                    .map(|observer| format!("{} does not list it", sight.name(observer)))
+            } else {
+                Some("that does not work".to_owned())
             };
             match fault {
                 Some(fault) if waited > longest => {
@@ -195,7 +197,9 @@ impl KeepsAddress {
                         sight.name(id)
                     ));
                 }
-                Some(_) => drop(open.insert(id, longest)),
+                Some(_) => {
+                    open.insert(id, longest);
+                }
                 None => {}
             }
         }
@@ -215,7 +219,8 @@ impl Checker for KeepsAddress {
             self.due.clear();
         }
         if sight.calm_since.is_none() {
-            return self.broken.clear();
+            self.broken.clear();
+            return;
         }
         if !self.due.is_empty() {
             self.check_lists(sight, report);
@@ -262,7 +267,8 @@ impl Checker for AdmitsFailure {
     }
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let (world, links) = (sight.world, &sight.world.net.links);
+        let world = sight.world;
+        let links = &sight.world.net.links;
         let is_stalled = |id| world.host(id).power() == Power::Frozen || world.host(id).is_blocked();
         let has_gateway = sight.citizens().any(|id| world.host(id).gateway.is_some());
         let is_hopeless =
@@ -324,7 +330,8 @@ impl Checker for AdmitsFailure {
 impl Returns {
     /// Returns true if the host's first choice is its main address.
     fn note_first(&mut self, sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
-        let (main, life) = (sight.world.net.main_address(id), sight.standing(id).life);
+        let main = sight.world.net.main_address(id);
+        let life = sight.standing(id).life;
         self.first.retain(|host, (then, _)| *host != id || *then == life);
         if state.confirmed.is_some() && matches!(state.reach, Reach::Direct { .. }) {
             let is_main = state.address.ip() == main.ip && works(sight, id, state);
@@ -383,7 +390,8 @@ impl Checker for Returns {
         let (short, long) = deadlines(sight);
         for (late, deadline) in [(&mut self.late_after_loss, short), (&mut self.late, long)] {
             for id in late.end_glance(sight.now, deadline) {
-                let (name, state) = (sight.name(id), sight.world.node(id).reachability());
+                let name = sight.name(id);
+                let state = sight.world.node(id).reachability();
                 report.push(format!(
                     "{deadline:?} after {} works again, {name} has {state:?}",
                     net.addr(id)

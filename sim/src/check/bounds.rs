@@ -125,7 +125,8 @@ impl Checker for WithinBounds {
             }
         }
         if sight.calm_since.is_none() {
-            return self.filled.clear();
+            self.filled.clear();
+            return;
         }
         for (id, table) in self.filled.end_glance(sight.now, UNDER_WAY_MAX) {
             report.push(format!(

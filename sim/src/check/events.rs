@@ -83,7 +83,8 @@ impl ExactlyOnce {
     fn read_commands(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         let mut new = Vec::new();
         for id in sight.world.hosts() {
-            let (log, receiver) = (&sight.world.host(id).sent, self.hosts.entry(id).or_default());
+            let log = &sight.world.host(id).sent;
+            let receiver = self.hosts.entry(id).or_default();
             new.extend(&log.events[std::mem::replace(&mut receiver.read_sent, log.events.len())..]);
             for _ in std::mem::replace(&mut receiver.read_lost, log.lost)..log.lost {
                 sight.excuse("lost: the sender crashed before its join");
@@ -100,7 +101,8 @@ impl ExactlyOnce {
         }
         new.sort_by_key(|event| event.at);
         for event in new {
-            let ((ltime, name, _), sender) = (&event.key, sight.name(event.sender));
+            let (ltime, name, _) = &event.key;
+            let sender = sight.name(event.sender);
             if self.newest.range(ltime..).next().is_none() {
                 self.newest.insert(*ltime, event.at);
             }
@@ -123,7 +125,8 @@ impl ExactlyOnce {
     }
 
     fn read_host(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) {
-        let (host, standing) = (sight.world.host(id), sight.standing(id));
+        let host = sight.world.host(id);
+        let standing = sight.standing(id);
         let receiver = self.hosts.entry(id).or_default();
         if std::mem::replace(&mut receiver.life, standing.life) != standing.life {
             let is_stored = |place| host.config.records && !host.has_forgotten(place);
@@ -177,7 +180,8 @@ impl ExactlyOnce {
 
     /// The documented reason why a host that has `joined` at this time may miss an event.
     fn excuse(&self, sight: &Sight<'_>, number: usize, id: HostId, joined: Time) -> Option<&'static str> {
-        let (event, world) = (&self.events[number], sight.world);
+        let event = &self.events[number];
+        let world = sight.world;
         let ltime = event.key.0;
         let offers = |host: &Receiver| {
             let place = host.heard.get(&number);
@@ -217,7 +221,8 @@ impl Checker for ExactlyOnce {
             self.read_host(sight, id, report);
         }
         if sight.calm_since.is_none() {
-            return self.missing.clear();
+            self.missing.clear();
+            return;
         }
         for id in sight.citizens() {
             let host = &self.hosts[&id];

@@ -26,8 +26,12 @@ pub struct Gossips {
 
 /// Returns true if a host has been running since `at`, and is able to gossip.
 fn can_gossip(sight: &Sight<'_>, id: HostId, at: Time) -> bool {
-    let (host, standing) = (sight.world.host(id), sight.standing(id));
-    let Some(node) = host.node().filter(|_| standing.since < at) else {
+    let host = sight.world.host(id);
+    let standing = sight.standing(id);
+    if standing.since >= at {
+        return false;
+    }
+    let Some(node) = host.node() else {
         return false;
     };
     let mut peers = node

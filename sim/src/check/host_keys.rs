@@ -23,7 +23,8 @@ impl Checker for KnowHostKeys {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         if sight.calm_since.is_none() {
-            return self.strangers.clear();
+            self.strangers.clear();
+            return;
         }
         if sight.views.is_none() {
             return;
@@ -40,7 +41,8 @@ impl Checker for KnowHostKeys {
             }
         }
         for (host, other) in self.strangers.end_glance(sight.now, TIMEOUT) {
-            let (host, other) = (sight.name(host), sight.name(other));
+            let host = sight.name(host);
+            let other = sight.name(other);
             report.push(format!("{host} lacks the host key of {other}"));
         }
     }

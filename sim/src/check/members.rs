@@ -88,7 +88,8 @@ impl Checker for LivingStay {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         if sight.calm_since.is_none() {
-            return self.missing.clear();
+            self.missing.clear();
+            return;
         }
         if sight.views.is_none() {
             return;
@@ -118,12 +119,17 @@ impl Checker for LivingStay {
 
 impl Conditions {
     fn of(sight: &Sight<'_>) -> Conditions {
-        let (world, links) = (sight.world, &sight.world.net.links);
+        let world = sight.world;
+        let links = &sight.world.net.links;
         let guests = world.hosts().filter(|&id| links.is_hidden(id));
         let gateways = world.hosts().filter(|&id| world.host(id).gateway.is_some());
         let gateways = gateways.map(|id| sight.standing(id));
         Conditions {
-            healthy_since: sight.calm_since.filter(|_| links.is_healthy()),
+            healthy_since: if links.is_healthy() {
+                sight.calm_since
+            } else {
+                None
+            },
             slept: world.hosts().map(|id| world.host(id).clock_ahead).sum(),
             guests: guests.map(|id| world.net.source(id)).collect(),
             gateways: gateways.map(|it| (it.life, it.power, it.departed)).collect(),
@@ -138,7 +144,8 @@ fn are_at_peace(sight: &Sight<'_>, hosts: &[HostId]) -> bool {
         lengths.all(|(table, len)| table != "suspicions" || len == 0)
     };
     let is_reachable = |&id: &HostId| {
-        let (net, ip) = (&sight.world.net, sight.world.node(id).address().ip());
+        let net = &sight.world.net;
+        let ip = sight.world.node(id).address().ip();
         let is_at = |&owner: &HostId| net.is_routable(owner, ip) && !net.links.is_hidden(owner);
         hosts.iter().any(is_at)
     };
@@ -168,8 +175,9 @@ impl Checker for NoFalseFailure {
             let read = self.read.insert(observer, events.len()).unwrap_or(0);
             // A host that has left gets no gossip, and so no refutation.
             let has_left = sight.standing(observer).departed;
-            for (_, event) in events.iter().skip(read).filter(|_| !has_left) {
-                if let Event::Member { kind, members } = &**event
+            for (_, event) in events.iter().skip(read) {
+                if !has_left
+                    && let Event::Member { kind, members } = &**event
                     && *kind == MemberEventKind::Failed
                 {
                     let names = self.protected.keys().map(|&id| sight.name(id));
@@ -197,7 +205,8 @@ impl Checker for DeadFail {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         if sight.calm_since.is_none() {
-            return self.alive.clear();
+            self.alive.clear();
+            return;
         }
         if sight.views.is_none() {
             return;
@@ -240,7 +249,8 @@ impl Checker for ViewsAgree {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         if sight.calm_since.is_none() {
-            return self.wrong.clear();
+            self.wrong.clear();
+            return;
         }
         let Some(views) = sight.views else { return };
         let citizens: Vec<HostId> = sight.citizens().collect();

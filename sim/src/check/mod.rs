@@ -325,7 +325,8 @@ impl Watch {
                     if known.life != fresh.life {
                         *known = fresh;
                     } else if known.power != fresh.power {
-                        (known.power, known.since) = (fresh.power, now);
+                        known.power = fresh.power;
+                        known.since = now;
                     }
                     known.departed = fresh.departed || stays_departed;
                 }
@@ -359,7 +360,7 @@ pub(crate) fn lacks_gateway(world: &World) -> bool {
     hidden.map(|id| world.host(id)).any(|host| {
         let Some(node) = host.node() else { return false };
         let is_waiting = node.via().is_some_and(|(_, is_waiting)| is_waiting);
-        let named = host.via.filter(|_| is_waiting);
+        let named = if is_waiting { host.via } else { None };
         !gateways().any(|gateway| named.is_none_or(|named| named == gateway.addr()))
     })
 }

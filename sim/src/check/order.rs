@@ -66,7 +66,8 @@ impl InOrder {
             let sent = &sight.world.host(id).sent.events;
             let read = std::mem::replace(&mut self.hosts.entry(id).or_default().read_sent, sent.len());
             for event in &sent[read..] {
-                let (sender, sent) = (id, event.at);
+                let sender = id;
+                let sent = event.at;
                 self.origins
                     .entry(event.key.clone())
                     .or_default()
@@ -219,8 +220,9 @@ impl Checker for InOrder {
                 .iter()
                 .find(is_later);
             // Deliveries since the last look may belong to either life.
-            let node = host.node().filter(|_| receiver.life == sight.standing(id).life);
-            let node = node.filter(|_| sender != id && !profile.behaves_as_serf());
+            let is_same_life = receiver.life == sight.standing(id).life;
+            let is_checked = is_same_life && sender != id && !profile.behaves_as_serf();
+            let node = if is_checked { host.node() } else { None };
             sight.count(usize::from(node.is_some()));
             if let (Some(overtaker), Some(node)) = (overtaker, node) {
                 if node.late_events() > receiver.counted
@@ -240,7 +242,8 @@ impl Checker for InOrder {
             self.hosts.entry(id).or_default().deliveries.push(delivery);
         }
         for (&id, receiver) in &mut self.hosts {
-            let (host, life) = (sight.world.host(id), sight.standing(id).life);
+            let host = sight.world.host(id);
+            let life = sight.standing(id).life;
             if std::mem::replace(&mut receiver.life, life) != life {
                 receiver.delivered_before = receiver.deliveries.len();
                 receiver.holds_since = None;

@@ -56,17 +56,20 @@ struct Running {
 impl QueriesComplete {
     /// Reads the new events of a host. Returns false if it has restarted or moved, or if its clock has jumped.
     fn read_events(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) -> bool {
-        let (host, seen) = (sight.world.host(id), self.hosts.entry(id).or_default());
+        let host = sight.world.host(id);
+        let seen = self.hosts.entry(id).or_default();
         let standing = sight.standing(id);
         let is_steady = (seen.life, seen.clock_ahead) == (standing.life, host.clock_ahead);
         if seen.life != standing.life {
             seen.handled.clear();
         }
-        (seen.life, seen.clock_ahead) = (standing.life, host.clock_ahead);
+        seen.life = standing.life;
+        seen.clock_ahead = host.clock_ahead;
         let source = sight.world.net.links.source(id, host.addr());
         let before = seen.source.replace(source);
         if before != Some(source) {
-            (self.roamed, seen.moved) = (Some(sight.now), before.map(|_| sight.now));
+            self.roamed = Some(sight.now);
+            seen.moved = before.map(|_| sight.now);
         }
         let is_steady = is_steady && seen.moved.is_none_or(|at| sight.now.since(at) > SETTLE);
         let read = std::mem::replace(&mut seen.events, host.events.len());
@@ -79,7 +82,9 @@ impl QueriesComplete {
             {
                 let is_new = |id: &HostId| members.iter().any(|member| *member.name == *sight.name(*id));
                 let own = self.running.values_mut().filter(|query| query.asker == id);
-                own.for_each(|query| query.owed.retain(|id| !is_new(id)));
+                for query in own {
+                    query.owed.retain(|id| !is_new(id));
+                }
             }
             let Event::Query {
                 ltime,
@@ -107,7 +112,8 @@ impl QueriesComplete {
     }
 
     fn read_updates(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) {
-        let (host, seen) = (sight.world.host(id), self.hosts.entry(id).or_default());
+        let host = sight.world.host(id);
+        let seen = self.hosts.entry(id).or_default();
         let read = std::mem::replace(&mut seen.updates, host.updates.len());
         for (_, update) in host.updates.iter().skip(read) {
             let Some(query) = self.running.get_mut(&(update.ltime, update.id)) else {
@@ -157,7 +163,8 @@ fn owed_at(sight: &Sight<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
 fn are_linked(sight: &Sight<'_>, hosts: [HostId; 2], guests_are_served: bool) -> bool {
     let links = &sight.world.net.links;
     let reaches = |from: HostId, to: HostId| {
-        let (host, link) = (sight.world.host(from), links.between(from, to));
+        let host = sight.world.host(from);
+        let link = links.between(from, to);
         let keys = host.keyring().zip(sight.world.host(to).keyring());
         host.power() == Power::Up
             && keys.is_none_or(|(own, other)| other.contains(own.primary()))
@@ -173,7 +180,8 @@ fn are_linked(sight: &Sight<'_>, hosts: [HostId; 2], guests_are_served: bool) ->
 
 /// Returns true if a host announces a working address of its own.
 fn is_direct(sight: &Sight<'_>, id: HostId) -> bool {
-    let (net, node) = (&sight.world.net, sight.world.node(id));
+    let net = &sight.world.net;
+    let node = sight.world.node(id);
     !net.links.is_hidden(id)
         && net.is_routable(id, node.address().ip())
         && node.reachability().obstacle().is_none()
@@ -185,9 +193,10 @@ fn has_path(sight: &Sight<'_>, asker: HostId, member: HostId, guests_are_served:
         |host, other| sight.world.host(host).status_of(sight.name(other)) == Some(MemberStatus::Alive);
     // The asker tries all members in turn, so a rare relay gets a single try, which loss may spoil.
     let link = sight.world.net.links.between(asker, member);
-    let needed = match link.loss + link.corrupt > Link::wan().loss {
-        true => sight.citizens().count().div_ceil(3),
-        false => 1,
+    let needed = if link.loss + link.corrupt > Link::wan().loss {
+        sight.citizens().count().div_ceil(3)
+    } else {
+        1
     };
     let relays = sight
         .citizens()

@@ -108,6 +108,7 @@ impl Checker for QuietRotation {
                 }
             }
         }
-        (self.rings, self.unreadable) = (rings, unreadable);
+        self.rings = rings;
+        self.unreadable = unreadable;
     }
 }

@@ -236,12 +236,12 @@ impl Checker for Recorded {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         for id in sight.world.hosts() {
-            let (host, life) = (sight.world.host(id), sight.standing(id).life);
+            let host = sight.world.host(id);
+            let life = sight.standing(id).life;
             let works = matches!(sight.world.disk(id), Disk::Swift | Disk::Slow(_));
-            let Some(node) = host
-                .node()
-                .filter(|_| host.config.records && works && host.power() == Power::Up)
-            else {
+            let is_storing = host.config.records && works && host.power() == Power::Up;
+            let node = if is_storing { host.node() } else { None };
+            let Some(node) = node else {
                 self.awaited.retain(|(of, _), _| *of != id);
                 continue;
             };

@@ -46,7 +46,10 @@ impl Checker for TrueSuccess {
             let is_chosen = |id: &HostId| id == leader || hosts.contains(sight.name(*id));
             let (chosen, excluded): (Vec<HostId>, Vec<HostId>) = world.hosts().partition(is_chosen);
             self.wiretap.check(sight, &excluded, &led.key, report);
-            for id in chosen.into_iter().filter(|_| led.is_done()) {
+            if !led.is_done() {
+                continue;
+            }
+            for id in chosen {
                 sight.count(1);
                 let mut keys = world.host(id).keyring().into_iter().flat_map(Keyring::keys);
                 if let Some(key) = keys.find(|key| !is_honest(key)) {
@@ -87,8 +90,10 @@ impl Checker for HandWins {
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         let mut secret = None;
         for id in sight.world.hosts() {
-            let (host, name) = (sight.world.host(id), sight.name(id));
-            let (mut installed, mut is_complete) = (None, false);
+            let host = sight.world.host(id);
+            let name = sight.name(id);
+            let mut installed = None;
+            let mut is_complete = false;
             for (change, result) in &host.keys.by_hand {
                 match (change, result) {
                     (_, Some(Err(reason))) => report.push(format!("{change:?} failed on {name}: {reason}")),
@@ -147,11 +152,12 @@ impl Wiretap {
                 *envelope.keyring_mut() = Some(Keyring::new(key.clone()));
                 let opens =
                     |label| open_stream(&envelope, sender.addr(), label, packet.bytes.clone()).is_ok();
-                let is_readable = match packet.is_datagram {
-                    true => envelope
+                let is_readable = if packet.is_datagram {
+                    envelope
                         .open_datagram(sender.addr(), &mut packet.bytes.clone())
-                        .is_ok(),
-                    false => opens(Some(envelope.label())) || opens(None),
+                        .is_ok()
+                } else {
+                    opens(Some(envelope.label())) || opens(None)
                 };
                 if is_readable {
                     report.push(format!(

@@ -31,9 +31,14 @@ impl Contents {
         let name = match &record {
             Record::Member(member) => &member.facts.name,
             Record::ForgetMember(name) => name,
-            _ => return self.own.apply(record),
+            _ => {
+                self.own.apply(record);
+                return;
+            }
         };
-        if let Some(common) = self.common.get(name).filter(|_| !self.replaced.contains(name)) {
+        if let Some(common) = self.common.get(name)
+            && !self.replaced.contains(name)
+        {
             if matches!(&record, Record::Member(member) if member == common) {
                 return;
             }

@@ -269,7 +269,10 @@ fn bend_effect(host: &mut Host, net: &mut Net, effect: Effect) -> Option<Effect>
 
 /// Applies the host's bugs to a keyring that was just saved and confirmed.
 pub(super) fn bend_keyring(host: &mut Host, before: Option<Keyring>) {
-    let (Some(before), Some(after)) = (before, host.keyring().filter(|_| !host.faults.0.is_empty())) else {
+    if host.faults.0.is_empty() {
+        return;
+    }
+    let (Some(before), Some(after)) = (before, host.keyring()) else {
         return;
     };
     let has = |fault: fn(HostId) -> Fault| host.faults.has(fault(host.id));
@@ -314,7 +317,8 @@ pub(crate) fn bend_arrival(host: &Host, net: &mut Net, arrival: Arrival) -> Opti
 
 fn answer_from_the_grave(host: &Host, net: &mut Net, mut bytes: Vec<u8>) {
     let from = host.addr();
-    let (mut envelope, mut sealer) = (host.envelope(net), host.envelope(net));
+    let mut envelope = host.envelope(net);
+    let mut sealer = host.envelope(net);
     let Ok(plain) = envelope.open_datagram(from, &mut bytes) else {
         return;
     };

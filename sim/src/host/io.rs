@@ -157,9 +157,10 @@ impl Host {
             } => self.receive_reply(net, life, exchange, result),
             Arrival::TimedOut { life, exchange, to } => {
                 let exchanged = self.transport.exchanges.get(&exchange);
-                let (cause, what) = match exchanged.is_some_and(|exchange| exchange.is_connected) {
-                    true => (Cause::Stalled, "read"),
-                    false => (Cause::Unanswered, "dial"),
+                let (cause, what) = if exchanged.is_some_and(|exchange| exchange.is_connected) {
+                    (Cause::Stalled, "read")
+                } else {
+                    (Cause::Unanswered, "dial")
                 };
                 let failure = Failure::new(cause, format!("{what} tcp {to}: i/o timeout"));
                 self.receive_reply(net, life, exchange, Err(failure));
@@ -170,7 +171,8 @@ impl Host {
 
     fn receive_request(&mut self, net: &mut Net, link: Link, path: ReplyPath, bytes: Vec<u8>) {
         net.trace.note(net.now, "dial", self.id.0, &bytes);
-        let (id, from) = (net.next_stream(), net.source(path.dialler));
+        let id = net.next_stream();
+        let from = net.source(path.dialler);
         self.call(net, |endpoint, now| {
             let request = assemble(endpoint.framing().request(), bytes);
             endpoint.handle_stream(now, link, from, id, request)
@@ -192,9 +194,12 @@ impl Host {
             .map_or_else(|failure| failure.text.as_bytes(), Vec::as_slice);
         net.trace.note(net.now, "reply", self.id.0, noted);
         self.call(net, |endpoint, now| {
-            let reply = result.and_then(|bytes| match bytes.is_empty() {
-                true => Ok(None),
-                false => Ok(Some(assemble(endpoint.framing().reply(), bytes)?)),
+            let reply = result.and_then(|bytes| {
+                if bytes.is_empty() {
+                    Ok(None)
+                } else {
+                    Ok(Some(assemble(endpoint.framing().reply(), bytes)?))
+                }
             });
             endpoint.handle_dialled(now, id, exchange.to, reply);
         });

@@ -242,7 +242,9 @@ impl Host {
         {
             self.keyring_file = Some(ring);
         }
-        self.keys.led.iter_mut().for_each(|led| led.has_ended = true);
+        for led in &mut self.keys.led {
+            led.has_ended = true;
+        }
     }
 
     fn tell_keys(&mut self, net: &Net, input: Input) {

@@ -61,10 +61,14 @@ impl Host {
     pub(super) fn note_sent(&mut self, net: &Net) {
         let is_refused = |id: &CommandId| matches!(self.answers.get(id), Some((_, Answer::Failed(_))));
         self.sent.unsent.retain(|(id, ..)| !is_refused(id));
-        let Some(node) = self.node().filter(|_| self.sent.has_unsent()) else {
+        if !self.sent.has_unsent() {
+            return;
+        }
+        let Some(node) = self.node() else {
             return;
         };
-        let (stats, now) = (node.stats(), self.clock(net));
+        let stats = node.stats();
+        let now = self.clock(net);
         let count = (self.sent.unsent.len() - node.early_events()) as u64;
         let expects_company = (self.has_seeds && !node.is_seed()) || !self.remembered.is_empty();
         let should_wait = expects_company

@@ -139,9 +139,10 @@ impl Net {
 impl Pipe {
     /// The direction in which this host sends, and the host at the other end.
     fn side_of(&self, from: HostId, connection: Connection) -> (usize, HostId) {
-        match from == connection.guest {
-            true => (0, self.gateway),
-            false => (1, connection.guest),
+        if from == connection.guest {
+            (0, self.gateway)
+        } else {
+            (1, connection.guest)
         }
     }
 }

@@ -57,7 +57,8 @@ impl Churn {
     /// An estimate of the bytes that a trial with this load takes. Nodes share what they knew at the start. Each holds
     /// its own copy of what has changed since, and of everything once it has restarted.
     pub fn memory(&self, nodes: usize) -> f64 {
-        let (nodes, seconds) = (nodes as f64, self.duration.as_secs_f64());
+        let nodes = nodes as f64;
+        let seconds = self.duration.as_secs_f64();
         let replaced = self.replaced_per_hour * seconds / 3600.0;
         let started = nodes.min(self.restarts_per_s * seconds + replaced);
         let shared = (nodes - started) * (nodes * 25.0 + started * 300.0);
@@ -139,7 +140,8 @@ const QUEUES: [(&str, &str); 5] = [
 
 /// Adapts the configuration of a node as the packages do.
 pub(super) fn as_packaged(config: &mut NodeConfig) {
-    (config.records, config.rejoin_after_leave) = (true, true);
+    config.records = true;
+    config.rejoin_after_leave = true;
 }
 
 /// Returns true if a node has merged a member list, and waits for no other.
@@ -202,7 +204,8 @@ impl Phase<'_, '_> {
     /// Applies the load, and then waits for the last restarts and events.
     fn measure(&mut self, name: &'static str, load: Churn) -> Period {
         let all = |run: &Run<'_>| run.sent(&run.world.hosts().collect::<Vec<_>>());
-        let (sent, cpu) = (all(self.run), usage::cpu_time());
+        let sent = all(self.run);
+        let cpu = usage::cpu_time();
         let start = self.run.world.now();
         for (after, action) in self.plan(load) {
             self.run.step((start + after).since(self.run.world.now()));

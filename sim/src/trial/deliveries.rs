@@ -97,13 +97,15 @@ impl Deliveries {
     /// The number of deliveries that are missing: at hosts that have run since the event was sent, and at those that
     /// have restarted since.
     pub fn missing(&self) -> (usize, usize) {
-        let (mut running, mut restarted) = (0, 0);
+        let mut running = 0;
+        let mut restarted = 0;
         for receiver in &self.receivers {
             let owed = receiver.first.unwrap_or(usize::MAX)..self.sent.len();
             for number in owed.filter(|&number| receiver.received.get(number) != Some(&true)) {
-                match receiver.running_from.is_some_and(|from| from <= number) {
-                    true => running += 1,
-                    false => restarted += 1,
+                if receiver.running_from.is_some_and(|from| from <= number) {
+                    running += 1;
+                } else {
+                    restarted += 1;
                 }
             }
         }
