@@ -10,7 +10,8 @@ fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let stdout_is_terminal = std::io::stdout().is_terminal();
     let stderr_is_terminal = std::io::stderr().is_terminal();
-    let (mut out, mut err) = (std::io::stdout(), std::io::stderr());
+    let mut out = std::io::stdout();
+    let mut err = std::io::stderr();
     let mut terminal = cli::Terminal::new(cli::program_name(&arguments), &mut out, &mut err)
         .with_screen(stdout_is_terminal)
         .with_pipe(cli::has_pipe())

@@ -87,7 +87,8 @@ impl<'a> Keys<'a> {
         // messages any more.
         let report = self.ask(KeyOp::List, KeyBytes::default()).await?;
         let writers = report.primary_keys.get(&KeyText(key.to_text()));
-        let (writers, members) = (writers.copied().unwrap_or_default(), report.nodes);
+        let writers = writers.copied().unwrap_or_default();
+        let members = report.nodes;
         if writers > 0 && writers < members {
             return Err(Error::Refused(format!(
                 "key {} is still the primary key on {writers} of {members} members; switch all members to another \
@@ -117,7 +118,8 @@ impl<'a> Keys<'a> {
 
     /// Waits for the members that have just left, unless an earlier step has waited for them in vain.
     async fn await_restarts(&self) -> Result<(), Error> {
-        let (agent, start) = (self.0, clock::now());
+        let agent = self.0;
+        let start = clock::now();
         let awaited_before = || {
             agent
                 .0

@@ -237,7 +237,8 @@ impl Agent {
     /// # Errors
     /// If the announcement could not be sent in time. It may still reach the other members, and can be repeated.
     pub async fn force_leave(&self, name: impl Into<String>) -> Result<(), Error> {
-        let (name, prune) = (name.into(), false);
+        let name = name.into();
+        let prune = false;
         self.command(Command::ForceLeave { name, prune }).await?;
         self.explain(self.0.view.refresh(&self.0.driver).await).await
     }

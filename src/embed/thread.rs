@@ -61,7 +61,10 @@ pub(super) async fn start(settings: Settings) -> Result<Agent, Error> {
 fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return drop(started.send(Err(error.into()))),
+        Err(error) => {
+            let _ = started.send(Err(error.into()));
+            return;
+        }
     };
     runtime.block_on(async {
         match Running::begin(settings).await {
@@ -73,18 +76,20 @@ fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
                 };
                 match joined {
                     Ok(()) => {
-                        drop(started.send(Ok(agent)));
+                        let _ = started.send(Ok(agent));
                         running.serve().await;
                     }
                     Err(error) => {
                         // Dropping the agent ends its node. The port is then free for another attempt.
                         drop(agent);
                         running.serve().await;
-                        drop(started.send(Err(error)));
+                        let _ = started.send(Err(error));
                     }
                 }
             }
-            Err(error) => drop(started.send(Err(error))),
+            Err(error) => {
+                let _ = started.send(Err(error));
+            }
         }
     });
     runtime.shutdown_timeout(THREAD_TIMEOUT);
@@ -154,7 +159,8 @@ impl Running {
         let refused = |problem: Problem| Error::Refused(problem.to_string());
         let sockets = Sockets::open(bind).await?;
         let instance = Instance::create(sockets, &mut config, seed_port, resolve_name).map_err(refused)?;
-        let (handle, hosts) = (instance.handle.clone(), instance.hosts.clone());
+        let handle = instance.handle.clone();
+        let hosts = instance.hosts.clone();
         let view = Arc::new(View::new(Arc::clone(handle.search())));
         let events = handle.subscribe(EVENT_QUEUE).await?;
         let follower = tokio::spawn(follow(Arc::clone(&view), handle.clone(), events, hosts));
@@ -310,7 +316,9 @@ async fn follow(
             }
             let uptime = clock::now().since(start);
             match hosts::answer(event, &driver, hosts.as_ref(), None, uptime) {
-                Some(answer) => drop(tokio::spawn(answer)),
+                Some(answer) => {
+                    tokio::spawn(answer);
+                }
                 None => view.publish(event),
             }
         }
