@@ -186,3 +186,15 @@ fn completed_values_are_taken() {
         }
     }
 }
+
+/// cargo-generate-rpm takes a path that does not exist for the text of the script.
+#[test]
+fn the_rpm_scripts_exist() {
+    let manifest = read("Cargo.toml");
+    let script = Regex::new(r#"(?m)^\w+_script = "(.*)"$"#).expect("a pattern");
+    let paths: Vec<_> = script.captures_iter(&manifest).collect();
+    assert_eq!(paths.len(), 4);
+    for path in paths {
+        assert!(read(&path[1]).contains("systemctl"), "{}", &path[1]);
+    }
+}

@@ -1,0 +1,3 @@
+# shellcheck shell=sh
+# Makes systemd forget the removed units.
+[ ! -d /run/systemd/system ] || systemctl daemon-reload || :
