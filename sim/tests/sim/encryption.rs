@@ -118,9 +118,10 @@ fn a_key_command_is_neither_obeyed_nor_forwarded_before_the_last_step() {
                 dest_name: &target.name,
                 inner: &query,
             });
-            match is_relayed {
-                true => relay.encode(&mut plain),
-                false => plain.extend(&query),
+            if is_relayed {
+                relay.encode(&mut plain);
+            } else {
+                plain.extend(&query);
             }
             world.forge(from, hosts[0], plain);
             world.run_for(Duration::from_secs(10));

@@ -358,9 +358,10 @@ fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
         let mut events = 0;
         for (dying, next) in [(hosts[0], hosts[1]), (hosts[1], hosts[0])] {
             let others: Vec<HostId> = hosts.iter().copied().filter(|host| *host != dying).collect();
-            match seed % 2 == 0 {
-                true => world.vanish(dying),
-                false => world.crash(dying),
+            if seed % 2 == 0 {
+                world.vanish(dying);
+            } else {
+                world.crash(dying);
             }
             events += moves(&mut world, &others, laptop, next);
             world.run_for(secs(30));

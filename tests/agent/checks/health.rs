@@ -423,9 +423,12 @@ fn a_drain_ends_when_the_checks_pass_anew() {
         host.cli(&["drain", "-wait=0s", "-reason=disk"]).success();
         has_tag(&other, "host", "drain", Some("disk"));
     };
-    let server = |host: &Agent, is_up: bool| match is_up {
-        true => host.write("up", ""),
-        false => std::fs::remove_file(host.file("up")).unwrap(),
+    let server = |host: &Agent, is_up: bool| {
+        if is_up {
+            host.write("up", "")
+        } else {
+            std::fs::remove_file(host.file("up")).unwrap()
+        }
     };
 
     // The server starts slowly.

@@ -168,9 +168,10 @@ fn a_container_that_is_stopped_waits_for_its_running_handler_and_starts_no_other
 fn a_second_signal_or_a_leave_command_ends_a_container_with_its_handler() {
     side_by_side(&[true, false], |&by_signal| {
         let mut agent = container(true);
-        match by_signal {
-            true => stop_container(&agent, 2),
-            false => drop(agent.cli(&["leave"]).success()),
+        if by_signal {
+            stop_container(&agent, 2);
+        } else {
+            drop(agent.cli(&["leave"]).success());
         }
         agent.ended();
         agent.says("is still running, and is killed with the container");
@@ -517,9 +518,10 @@ fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
         all_alive(&[&peer, &agent]);
         stop_with_backlog(&mut agent);
         let marker = run.path().join("booting");
-        match boots {
-            true => std::fs::create_dir(&marker).expect("the marker"),
-            false => peer.kill(),
+        if boots {
+            std::fs::create_dir(&marker).expect("the marker");
+        } else {
+            peer.kill();
         }
         agent.restart();
         if *boots {
@@ -530,9 +532,10 @@ fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
         let waiting = format!("queued={} running=0", if *boots { 3 } else { 2 });
         until("all runs wait", || queued(&agent) == waiting);
         assert_eq!(agent.read("runs"), "");
-        match boots {
-            true => std::fs::remove_dir(&marker).expect("the marker"),
-            false => peer.restart(),
+        if boots {
+            std::fs::remove_dir(&marker).expect("the marker");
+        } else {
+            peer.restart();
         }
         assert_eq!(
             runs(&agent),

@@ -225,9 +225,10 @@ fn a_stream_has_the_recorded_bytes_and_queries_take_one_answer() {
     eventually("the query is over", TIMEOUT, || {
         client.send(&[request("respond", 53), unhex("81a2494401")].concat());
         let answer = client.frame();
-        match contains(&answer, b"No pending queries matching ID") {
-            true => Ok(()),
-            false => Err(answer.escape_ascii().to_string()),
+        if contains(&answer, b"No pending queries matching ID") {
+            Ok(())
+        } else {
+            Err(answer.escape_ascii().to_string())
         }
     });
     client.ask("82a7436f6d6d616e64a473746f70a35365713481a453746f7032");

@@ -281,9 +281,12 @@ fn a_mistyped_line_is_reported_and_does_not_reset_its_host() {
     wait_until_ready(lead);
     let edit = |from: &str, to: &str| {
         let known = lead.read("ring.known-hosts");
-        let lines = known.lines().map(|line| match line.ends_with("= n2") {
-            true => line.replace(from, to) + "\n",
-            false => format!("{line}\n"),
+        let lines = known.lines().map(|line| {
+            if line.ends_with("= n2") {
+                line.replace(from, to) + "\n"
+            } else {
+                format!("{line}\n")
+            }
         });
         lead.write("ring.known-hosts", &lines.collect::<String>());
     };

@@ -54,9 +54,10 @@ fn a_stolen_host_is_out_within_ten_seconds_though_packets_are_lost() {
             TIMEOUT,
             || {
                 let heard = support::heard(&agent.log(), "job-");
-                match heard.len() == events && heard.values().all(|&times| times == 1) {
-                    true => Ok(()),
-                    false => Err(format!("{heard:?}")),
+                if heard.len() == events && heard.values().all(|&times| times == 1) {
+                    Ok(())
+                } else {
+                    Err(format!("{heard:?}"))
                 }
             },
         );

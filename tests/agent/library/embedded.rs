@@ -377,9 +377,10 @@ fn a_restarted_program_gets_the_events_that_it_has_missed() {
     wait(a.user_event("heard", "")).unwrap();
     assert_eq!(next(&mut b.events(), user_event_name), "heard");
     for leaves in [false, true] {
-        match leaves {
-            true => wait(b.leave()).unwrap(),
-            false => wait(b.stop()),
+        if leaves {
+            wait(b.leave()).unwrap();
+        } else {
+            wait(b.stop());
         }
         let missed: Vec<String> = (0..10)
             .map(|number| format!("missed {leaves} {number}"))

@@ -62,9 +62,10 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
     h3.restart();
     let reason = eventually("h3 says why it is alone", TIMEOUT, || {
         let answer = http::get(&h3, "/readyz");
-        match answer.body.contains("uses a different key") {
-            true => Ok(answer),
-            false => Err(format!("{answer:?}")),
+        if answer.body.contains("uses a different key") {
+            Ok(answer)
+        } else {
+            Err(format!("{answer:?}"))
         }
     });
     assert_eq!(reason.status, 503);
@@ -112,9 +113,10 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
     agents[0].cli(&["keys", "-use", NEW]).success();
     eventually("the change is no longer passed on", TIMEOUT, || {
         let waiting = [0, 1].map(|index: usize| agents[index].info()["serf"]["query_queue"].clone());
-        match waiting == ["0", "0"] {
-            true => Ok(()),
-            false => Err(format!("{waiting:?}")),
+        if waiting == ["0", "0"] {
+            Ok(())
+        } else {
+            Err(format!("{waiting:?}"))
         }
     });
     agents[2].restart();

@@ -214,12 +214,11 @@ fn shown() -> BTreeMap<String, Metric> {
         || {
             let text = http(port.number(), "/metrics")?;
             let shows = |name: &str| text.contains(&format!("\n{name}{{"));
-            match shows("fyrd_rejected_sender")
-                && shows("fyrd_member_failed")
-                && shows("fyrd_site_rtt_seconds")
+            if shows("fyrd_rejected_sender") && shows("fyrd_member_failed") && shows("fyrd_site_rtt_seconds")
             {
-                true => Ok(text),
-                false => Err(text),
+                Ok(text)
+            } else {
+                Err(text)
             }
         },
     );
@@ -232,9 +231,10 @@ fn shown() -> BTreeMap<String, Metric> {
         .start();
     let of_guest = eventually("the guest has its gateway", TIMEOUT, || {
         let text = http(guest_port.number(), "/metrics")?;
-        match text.contains("fyrd_reachability{path=\"gateway\"} 1") {
-            true => Ok(text),
-            false => Err(text),
+        if text.contains("fyrd_reachability{path=\"gateway\"} 1") {
+            Ok(text)
+        } else {
+            Err(text)
         }
     });
     // Where both have a metric, that of the agent with all features counts.

@@ -54,9 +54,10 @@ fn a_laptop_at_home_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
     for asker in &agents {
         eventually(&format!("{} gets an answer", asker.name()), TIMEOUT, || {
             let printed = asker.cli(&["query", "-node=laptop", "load"]).stdout;
-            match printed.contains("Response from 'laptop': fine") {
-                true => Ok(()),
-                false => Err(printed),
+            if printed.contains("Response from 'laptop': fine") {
+                Ok(())
+            } else {
+                Err(printed)
             }
         });
     }
@@ -90,9 +91,10 @@ fn a_laptop_without_udp_is_a_member_for_all_also_after_a_restart_of_its_gateway(
         for asker in &agents {
             eventually(&format!("{} gets an answer", asker.name()), TIMEOUT, || {
                 let printed = asker.cli(&["query", "-node=laptop", "load"]).stdout;
-                match printed.contains("Response from 'laptop': fine") {
-                    true => Ok(()),
-                    false => Err(printed),
+                if printed.contains("Response from 'laptop': fine") {
+                    Ok(())
+                } else {
+                    Err(printed)
                 }
             });
         }
@@ -163,9 +165,10 @@ fn a_laptop_that_only_joins_finds_its_gateway_before_any_member_lists_it() {
                 let mut named = members.iter().filter(|member| member.name == name);
                 named.any(|member| member.addr.starts_with(&start))
             };
-            match is_at("laptop", 0) && is_at("open", 4) {
-                true => Ok(()),
-                false => Err(format!("{}: {members:?}", agent.name())),
+            if is_at("laptop", 0) && is_at("open", 4) {
+                Ok(())
+            } else {
+                Err(format!("{}: {members:?}", agent.name()))
             }
         });
     }

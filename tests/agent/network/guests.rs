@@ -38,9 +38,10 @@ fn info_and_metrics_name_guests_on_a_gateway_and_the_gateway_on_a_guest() {
             .lines()
             .filter_map(|line| line.strip_prefix("fyrd_guest_bytes_total "))
             .any(|bytes| bytes != "0");
-        match has_passed && text.contains("\nfyrd_guests 1.0\n") {
-            true => Ok(()),
-            false => Err(text),
+        if has_passed && text.contains("\nfyrd_guests 1.0\n") {
+            Ok(())
+        } else {
+            Err(text)
         }
     });
 }

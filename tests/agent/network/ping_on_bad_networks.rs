@@ -45,9 +45,10 @@ fn expect(agent: &Agent, target: &str, code: i32, kinds: &[&str]) -> Value {
         let result = &json["results"][0];
         let problems = result["problems"].as_array().into_iter().flatten();
         let found: Vec<&str> = problems.filter_map(|problem| problem["kind"].as_str()).collect();
-        match run.code == Some(code) && found == kinds {
-            true => Ok(result.clone()),
-            false => Err(run.stdout),
+        if run.code == Some(code) && found == kinds {
+            Ok(result.clone())
+        } else {
+            Err(run.stdout)
         }
     })
 }

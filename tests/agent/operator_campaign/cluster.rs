@@ -218,9 +218,10 @@ impl Cluster {
         let number = self.hosts.len();
         let is_serf = self.setup.has_serf && number == SERF_HOST;
         let kind = if is_serf { Kind::Serf } else { Kind::Fyrd };
-        let name = match cluster == 1 && self.setup.has_equal_names {
-            true => format!("h{}", self.members(cluster).len()),
-            false => format!("h{number}"),
+        let name = if cluster == 1 && self.setup.has_equal_names {
+            format!("h{}", self.members(cluster).len())
+        } else {
+            format!("h{number}")
         };
         let label = if cluster == 0 {
             name.clone()
@@ -357,15 +358,16 @@ impl Cluster {
     pub fn configure_key(&mut self, host: usize, number: usize) {
         self.hosts[host].config.key = number;
         self.keys.replace_key(host);
-        match self.hosts[host].config.has_keyring_file() {
-            true => self.shell(
+        if self.hosts[host].config.has_keyring_file() {
+            self.shell(
                 host,
                 &format!("echo '{}' >ring", self.hosts[host].config.keyring()),
-            ),
-            false => self.journal.note(format_args!(
+            );
+        } else {
+            self.journal.note(format_args!(
                 "{} gets key {number} in -encrypt",
                 self.hosts[host].label
-            )),
+            ));
         }
     }
 

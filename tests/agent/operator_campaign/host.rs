@@ -72,9 +72,10 @@ impl Config {
             "wan"
         };
         let mut flags = vec![format!("-profile={profile}")];
-        flags.push(match self.has_keyring_file() {
-            true => "-keyring-file=ring".to_owned(),
-            false => format!("-encrypt={}", *key(self.key).to_text()),
+        flags.push(if self.has_keyring_file() {
+            "-keyring-file=ring".to_owned()
+        } else {
+            format!("-encrypt={}", *key(self.key).to_text())
         });
         flags.extend(["-snapshot=state", "-rejoin", "-config-file=handlers.json"].map(str::to_owned));
         if self.setup.has_independent_handlers && self.kind == Kind::Fyrd {

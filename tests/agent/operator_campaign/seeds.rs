@@ -150,9 +150,12 @@ impl Generator {
         let all = [self.members.as_slice(), &self.second].concat();
         let main = self.members[self.rng.random_range(0..self.members.len())];
         let count = self.rng.random_range(3..9);
-        let mut sender = || match self.rng.random_bool(0.8) {
-            true => main,
-            false => *all.choose(&mut self.rng).expect("a host"),
+        let mut sender = || {
+            if self.rng.random_bool(0.8) {
+                main
+            } else {
+                *all.choose(&mut self.rng).expect("a host")
+            }
         };
         (0..count).map(|_| Action::Send(sender())).collect()
     }
@@ -163,9 +166,10 @@ impl Generator {
             let hosts = self.members.iter().filter(|&&host| self.is_fyrd(host));
             task.extend(hosts.map(|&host| Action::ConfigureKey(host)));
         }
-        let steps = match self.rng.random() {
-            true => &[KeyStep::Rotate][..],
-            false => &[KeyStep::Install, KeyStep::Use, KeyStep::Remove],
+        let steps = if self.rng.random() {
+            &[KeyStep::Rotate][..]
+        } else {
+            &[KeyStep::Install, KeyStep::Use, KeyStep::Remove]
         };
         task.extend(steps.iter().map(|&step| Action::Keys(leader, step)));
         task.push(Action::AwaitKeys(self.up_to(5_000)));
@@ -197,9 +201,10 @@ impl Generator {
     }
 
     fn install_or_not(&mut self, leader: usize) -> Task {
-        match self.rng.random_bool(0.4) {
-            true => vec![Action::Keys(leader, KeyStep::Install), Action::AwaitKeys(TIMEOUT)],
-            false => Vec::new(),
+        if self.rng.random_bool(0.4) {
+            vec![Action::Keys(leader, KeyStep::Install), Action::AwaitKeys(TIMEOUT)]
+        } else {
+            Vec::new()
         }
     }
 

@@ -136,9 +136,10 @@ fn a_file_that_fails_its_check_never_goes_live() {
     holds(&agent, "servers", "server good;\n");
     agent.says("Template servers: written with 1 member");
     eventually("the command has run", TIMEOUT, || {
-        match agent.file("ran").exists() {
-            true => Ok(()),
-            false => Err("not yet".to_owned()),
+        if agent.file("ran").exists() {
+            Ok(())
+        } else {
+            Err("not yet".to_owned())
         }
     });
     drop(good);

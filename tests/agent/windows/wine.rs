@@ -121,11 +121,12 @@ fn new_prefix() -> tempfile::TempDir {
     for entry in std::fs::read_dir(TEMPLATE).unwrap() {
         let from = entry.unwrap().path();
         let to = prefix.path().join(from.file_name().unwrap());
-        match from.is_dir() {
-            true => std::os::unix::fs::symlink(from, to).unwrap(),
-            // The server of the unit tests replaces its registry through temporary files.
-            false if from.extension().is_some_and(|it| it == "tmp") => {}
-            false => drop(std::fs::copy(from, to).unwrap()),
+        // The server of the unit tests replaces its registry through temporary files.
+        let is_temporary = from.extension().is_some_and(|it| it == "tmp");
+        if from.is_dir() {
+            std::os::unix::fs::symlink(from, to).unwrap();
+        } else if !is_temporary {
+            std::fs::copy(from, to).unwrap();
         }
     }
     prefix

@@ -104,9 +104,12 @@ fn a_host_leaves_a_storage_network_once_its_firewall_or_its_address_is_repaired(
                 world.add_fallback(peer, Fallback::SecondNetwork);
             }
             let (host, storage) = member_with(&mut world, &hosts, Fallback::SecondNetwork, false);
-            let set_fault = |world: &mut World, is_on: bool| match is_firewall {
-                true => world.net.links.close_main_address(host, is_on),
-                false => world.set_online(host, !is_on),
+            let set_fault = |world: &mut World, is_on: bool| {
+                if is_firewall {
+                    world.net.links.close_main_address(host, is_on)
+                } else {
+                    world.set_online(host, !is_on)
+                }
             };
             set_fault(&mut world, true);
             falls_back(&mut world, host, storage, 200 * times);

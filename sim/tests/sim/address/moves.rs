@@ -102,9 +102,10 @@ fn a_host_that_members_reach_by_tcp_alone_or_through_a_stateful_firewall_stays()
             let (mut world, hosts) = cluster(seed, 0);
             let host = add(&mut world, "server");
             let own = world.host(host).addr();
-            match has_firewall {
-                true => world.net.links.hide(host, own),
-                false => world.net.links.block_udp(host, true),
+            if has_firewall {
+                world.net.links.hide(host, own);
+            } else {
+                world.net.links.block_udp(host, true);
             }
             start(&mut world, host, &hosts[4..]);
             let admits = |world: &World| obstacle(world, host).is_some();
