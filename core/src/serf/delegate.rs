@@ -9,7 +9,7 @@ use std::time::Duration;
 use tracing::{error, info, warn};
 
 use super::broadcasts::sends;
-use super::events::{Peer, WireRing};
+use super::events::{PeerState, WireRing};
 use super::queries::{Asker, Vote};
 use super::responses::CONFLICT_QUERY;
 use super::types::{Effect, Event, Member, MemberStatus, QueryParams};
@@ -98,7 +98,7 @@ impl Delegate for Serf {
 
     fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_news: bool) -> bool {
         self.cx.now = now;
-        self.events.note_joined();
+        self.events.handle_member_joined();
         let is_doubtful = self.members.joined(&mut self.cx, facts, is_news);
         if self.members.is_first_to_return(&facts.name) {
             self.dialer.note_healed(&mut self.cx, facts);
@@ -168,7 +168,7 @@ impl Delegate for Serf {
                  marked as failed"
             );
         }
-        self.events.reassigned.note_isolation(now, isolated);
+        self.events.reassigned.set_isolated(now, isolated);
         self.members.note_isolation(isolated);
         self.cx.tell(Event::Isolation { isolated });
     }
@@ -209,7 +209,7 @@ impl Delegate for Serf {
 
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr) {
         self.cx.now = now;
-        self.events.reassigned.note_contact(now);
+        self.events.reassigned.record_contact(now);
         self.dialer.note_pinger(&mut self.cx, &self.members, by, at);
     }
 
@@ -233,7 +233,7 @@ impl Delegate for Serf {
     }
 
     fn agrees(&self, digest: &[u8]) -> bool {
-        self.events.agrees(digest)
+        self.events.matches_digest(digest)
     }
 
     fn ping_answered(&mut self, _now: Time, facts: &Facts, rtt: Duration, payload: &[u8]) {
@@ -333,7 +333,7 @@ impl Delegate for Serf {
     }
 
     fn is_exchange_due(&mut self) -> bool {
-        self.events.is_exchange_due()
+        self.events.take_push_pull_request()
     }
 
     fn gap(&self) -> Option<u64> {
@@ -364,7 +364,7 @@ impl Delegate for Serf {
     }
 
     fn event_bytes(&self) -> usize {
-        self.events.bytes()
+        self.events.cached_bytes()
     }
 
     fn unknown_suspect(&mut self, facts: Facts) {
@@ -372,7 +372,7 @@ impl Delegate for Serf {
     }
 
     fn came_back(&mut self) {
-        self.events.came_back(self.cx.now);
+        self.events.mark_peer_events_missed(self.cx.now);
         self.members.came_back(&self.cx);
     }
 
@@ -470,15 +470,15 @@ impl Serf {
         } else {
             Predecessors::default()
         };
-        let peer = Peer {
+        let peer = PeerState {
             state: &remote,
             predecessors,
-            is_whole: Ranges::of(state) == Ranges::default(),
+            is_full_state: Ranges::of(state) == Ranges::default(),
             lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
             events_age: (age > 0).then(|| Duration::from_millis(age)),
             behind: (behind > 0).then_some(behind),
             ignore_old,
-            is_caller,
+            is_inbound: is_caller,
             is_first,
             lists_me_as_failed: has_failed_there,
         };
@@ -486,21 +486,21 @@ impl Serf {
             let failures = failures.as_deref().unwrap_or_default();
             self.events
                 .reassigned
-                .meet(now, self.has_worked_without_me(&peer, failures));
+                .begin_push_pull(now, self.has_worked_without_me(&peer, failures));
         }
         let is_listed_as_left = self.misses_events();
         self.events
             .merge(&mut self.cx, &self.members, &peer, is_listed_as_left);
-        if peer.ends_failure() {
+        if peer.is_return_from_failure() {
             self.members.came_back(&self.cx);
         }
-        self.dialer.hurries_until = self.events.awaits_current_peer_until(now);
+        self.dialer.hurries_until = self.events.up_to_date_peer_deadline(now);
     }
 
     /// Returns true if a peer lists this node as failed, or has forgotten it. One that has just restarted has not met it
     /// yet, and one that lists half of the members as failed may be isolated itself.
-    fn has_worked_without_me(&self, peer: &Peer<'_>, failures: &[WireFailure<'_>]) -> bool {
-        let has_forgotten_me = peer.is_whole && !peer.lists_me && peer.behind.is_none();
+    fn has_worked_without_me(&self, peer: &PeerState<'_>, failures: &[WireFailure<'_>]) -> bool {
+        let has_forgotten_me = peer.is_full_state && !peer.lists_me && peer.behind.is_none();
         let failed = failures.iter().filter(|failure| !failure.is_cleared).count();
         (peer.lists_me_as_failed || has_forgotten_me) && 2 * failed < self.members.len()
     }

@@ -180,13 +180,13 @@ impl Serf {
     }
 
     pub(crate) fn note_last_run(&mut self, last_run: LastRun) {
-        self.events.note_last_run(last_run);
+        self.events.set_last_run(last_run);
     }
 
     /// See [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
     pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
         if (has_seeds || self.dialer.rejoins) && self.cx.repairs() {
-            self.events.queue_early(self.cx.now);
+            self.events.start_queueing(self.cx.now);
         }
     }
 
@@ -197,24 +197,24 @@ impl Serf {
             has_peer: self.members.has_company(),
             // A node that has merged a state and is still alone has joined itself.
             is_founder: !self.dialer.rejoins && (self.is_seed() || self.members.has_merged()),
-            has_tried: self.dialer.has_tried(),
+            has_attempt_ended: self.dialer.has_tried(),
         };
-        self.events.note_join_progress(now, progress);
+        self.events.update_join_progress(now, progress);
         if self.early_events() > 0 {
             self.deliver_events();
-            self.events.send_early(&mut self.cx);
+            self.events.send_early_events(&mut self.cx);
         }
     }
 
     /// Queues all early and delayed events for gossip, because the node is about to stop.
     pub(crate) fn flush_early_events(&mut self, now: Time) {
-        self.events.give_up_join();
+        self.events.stop_waiting_for_join();
         self.send_early_events(now);
         self.events.sent.flush(&mut self.cx);
     }
 
     pub(crate) fn early_events(&self) -> usize {
-        self.events.early_len()
+        self.events.early_event_count()
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {
@@ -257,7 +257,7 @@ impl Serf {
                 Timer::Gap => self.events.handle_timeout(cx, members.len()),
                 Timer::EarlyEvents => self.send_early_events(now),
                 Timer::DelayedEvents => self.events.sent.gossip_due(cx),
-                Timer::Settled => self.events.fade_settled(cx),
+                Timer::Settled => self.events.compact_old_events(cx),
                 Timer::Dial => self.dialer.dial(cx, members),
                 Timer::Absent => members.list_absent(cx),
                 Timer::OwnQuery(key) => self.queries.end(cx, key),
@@ -305,7 +305,7 @@ impl Serf {
     /// Joins these nodes. The command is answered once each node has answered or failed.
     pub fn join(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if !ignore_old {
-            self.events.want_old_events();
+            self.events.enable_replay();
         }
         self.dialer.join(&mut self.cx, id, targets, ignore_old);
     }
@@ -326,7 +326,7 @@ impl Serf {
 
     /// Ends the leave. The agent is about to end.
     pub fn end_leave(&mut self) {
-        self.events.end();
+        self.events.stop();
     }
 
     /// Announces the leave of another node. Returns true if there is another member to receive the broadcast.
@@ -465,7 +465,7 @@ impl Serf {
     /// and no records.
     pub fn acquaint(&mut self, members: &Members) {
         self.members.acquaint(members);
-        self.events.acquaint();
+        self.events.assume_joined();
     }
 
     /// The number of known members, including failed and left members.
@@ -518,12 +518,12 @@ impl Serf {
 
     /// The least number of user events that did not arrive.
     pub fn missed_events(&self) -> u64 {
-        self.events.missed()
+        self.events.missed_count()
     }
 
     /// The number of user events that were delivered after one with a higher Lamport time.
     pub fn late_events(&self) -> u64 {
-        self.events.late()
+        self.events.late_count()
     }
 
     /// Returns true if the last run had other members, and this run has met none of them.

@@ -1,4 +1,5 @@
-//! Decides which events this node may take and offer. [`super::last_cluster`] moves these limits when the node meets a peer.
+//! The floors that decide which user events this node accepts, and which restored events it sends to peers.
+//! [`super::last_cluster`] adjusts them at each push/pull.
 
 use std::collections::BTreeSet;
 
@@ -6,14 +7,14 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Source {
     Gossip,
-    /// A push/pull, the store, or this node itself.
-    Other,
+    /// A push/pull, the snapshot, or this node itself.
+    NotGossip,
 }
 
-/// The limits on the events of this run and the next. These invariants hold, and [`super::invariants`] checks them:
+/// The event floors of this run and the next. These invariants hold, and [`super::invariants`] checks them:
 ///
 /// * `gossip_floor <= floor`, and neither ever falls.
-/// * `doubtful_before` either returns to 0, or becomes part of both floors when the join ends.
+/// * `tentative_floor` either returns to 0, or is merged into both floors when the join ends.
 /// * `next_floor` is 0, or above every withheld event. It has no effect on this run.
 /// * No event is withheld after the start, and a withheld one is forgotten only below both floors.
 #[derive(Debug, Default)]
@@ -22,24 +23,26 @@ pub(super) struct Admission {
     floor: u64,
     /// The floor for events that arrive by gossip.
     gossip_floor: u64,
-    /// The next run ignores events before this Lamport time, and so does not offer them.
+    /// The next run ignores events before this Lamport time, and so does not send them to peers.
     next_floor: u64,
-    /// The restored events that may belong to another cluster, by Lamport time and place. They serve only to recognise
-    /// repetitions, and to compare ranges with a peer. They are in no push/pull, and not in the digest of an ack.
+    /// The Lamport times and indexes of restored events that may belong to another cluster. They serve only
+    /// to detect duplicates, and to compare range digests with a peer. Push/pulls and the digests in acks
+    /// omit them.
     pub withheld: BTreeSet<(u64, u32)>,
-    /// Events before this Lamport time are ignored as well, until it is clear whether this node has missed
-    /// them.
-    doubtful_before: u64,
+    /// A floor that applies during a join. It is dropped if the join finds the cluster of the last run, whose
+    /// events this node has missed.
+    tentative_floor: u64,
 }
 
 impl Admission {
-    /// Returns true if this node must ignore an event. Before `window_start`, it cannot tell whether it has handled one.
+    /// Returns true if an event is below a floor, or before `window_start`, where duplicates cannot be
+    /// detected.
     pub fn is_too_old(&self, ltime: u64, source: Source, window_start: u64) -> bool {
         let floor = match source {
             Source::Gossip => self.gossip_floor,
-            Source::Other => self.floor,
+            Source::NotGossip => self.floor,
         };
-        ltime < floor.max(self.doubtful_before).max(window_start)
+        ltime < floor.max(self.tentative_floor).max(window_start)
     }
 
     /// Events before this Lamport time are ignored.
@@ -51,7 +54,7 @@ impl Admission {
         self.gossip_floor
     }
 
-    /// The floor that keeps the next run from offering disowned events.
+    /// The floor to store, which keeps the next run from sending the withheld events to another cluster.
     pub fn next_floor(&self) -> u64 {
         self.floor.max(self.next_floor)
     }
@@ -59,41 +62,41 @@ impl Admission {
     /// Ignores events before this Lamport time from now on.
     pub fn raise_floor(&mut self, ltime: u64) {
         self.gossip_floor = self.gossip_floor.max(ltime);
-        self.skip_unless_gossiped(ltime);
+        self.raise_push_pull_floor(ltime);
     }
 
-    /// Like [`Admission::raise_floor`], for a node that is a member already. Events that are still being gossiped may
-    /// have been sent since it joined.
-    pub fn skip_unless_gossiped(&mut self, ltime: u64) {
+    /// Raises the floor for push/pulls only. For a node that is already a member, events that are still being
+    /// gossiped may have been sent since it joined.
+    pub fn raise_push_pull_floor(&mut self, ltime: u64) {
         self.floor = self.floor.max(ltime);
     }
 
-    /// Call this when a join has reached a peer that does not know the cluster of this node's last run. The
-    /// peer's events are ignored, unless the join also reaches a node that knows that cluster.
-    pub fn doubt(&mut self, event_ltime: u64) {
-        self.doubtful_before = self.doubtful_before.max(event_ltime);
+    /// Tentatively ignores the events of a peer that is not in the cluster of the last run. Another target of
+    /// the same join may still turn out to be in that cluster.
+    pub fn raise_tentative_floor(&mut self, event_ltime: u64) {
+        self.tentative_floor = self.tentative_floor.max(event_ltime);
     }
 
-    /// Call this when the node has met the cluster of its last run again. The node has missed events there,
-    /// and handles them.
-    pub fn want_missed(&mut self) {
-        self.doubtful_before = 0;
+    /// Drops the tentative floor, because the node has found the cluster of its last run and must catch up.
+    pub fn clear_tentative_floor(&mut self) {
+        self.tentative_floor = 0;
     }
 
-    /// Call this when the join is over. Events that are still unconfirmed are ignored for good.
-    pub fn end_doubt(&mut self) {
-        self.raise_floor(self.doubtful_before);
-        debug_assert!(self.doubtful_before <= self.gossip_floor.min(self.floor));
+    /// Makes the tentative floor permanent, at the end of a join.
+    pub fn commit_tentative_floor(&mut self) {
+        self.raise_floor(self.tentative_floor);
+        debug_assert!(self.tentative_floor <= self.gossip_floor.min(self.floor));
     }
 
-    /// Call this when a peer has proved to be in the cluster of the last run.
-    pub fn offer_restored(&mut self) {
+    /// Stops withholding the restored events, because a peer has proved to be in the cluster of the last run.
+    pub fn release_withheld(&mut self) {
         self.withheld.clear();
         self.next_floor = 0;
     }
 
-    /// Keeps the next run from offering the withheld events. It would take the members of this run for their cluster.
-    pub fn disown_restored(&mut self) {
+    /// Raises the next run's floor above the withheld events. That run would otherwise send them to the
+    /// members of this run, which may be another cluster.
+    pub fn hide_withheld_from_next_run(&mut self) {
         let end = self.withheld.last().map_or(0, |(ltime, _)| ltime + 1);
         self.next_floor = self.next_floor.max(end);
     }

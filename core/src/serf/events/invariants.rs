@@ -1,15 +1,15 @@
-//! Checks the invariants of the event thresholds (docs/internals/user-events.md#event-thresholds) in builds with debug
-//! assertions, and so in every test and simulation. Each part checks its own state; this module checks what spans parts
-//! or time.
+//! Checks the invariants of the event thresholds (docs/internals/user-events.md#event-thresholds) in builds
+//! with debug assertions, and so in every test and simulation. Each component checks its own state; this
+//! module checks the invariants between components, and those over time.
 
 use super::UserEvents;
 
-/// The state at the last check.
+/// The values at the last check, against which the next check compares.
 #[derive(Debug)]
-pub(super) struct Checked {
+pub(super) struct LastCheck {
     /// The thresholds that never fall.
-    rising: [(&'static str, u64); 6],
-    withheld: usize,
+    monotonic_thresholds: [(&'static str, u64); 6],
+    withheld_count: usize,
 }
 
 impl UserEvents {
@@ -19,10 +19,10 @@ impl UserEvents {
             return;
         }
         self.admission.check_invariants();
-        self.known.check_invariants(&self.admission);
-        self.order.check_invariants();
+        self.cache.check_invariants(&self.admission);
+        self.ordering.check_invariants();
 
-        // Otherwise an event that this node sends now would count as one from its absence.
+        // Otherwise a new event of this node would count as one that it has missed.
         let clock = self.clock().time();
         debug_assert!(
             self.missed_before() <= clock,
@@ -33,27 +33,27 @@ impl UserEvents {
             "fetched_before is ahead of the clock"
         );
 
-        let now = Checked {
-            rising: [
+        let now = LastCheck {
+            monotonic_thresholds: [
                 ("the clock", clock),
                 ("floor", self.floor()),
                 ("gossip_floor", self.admission.gossip_floor()),
-                ("expected", self.order.expected()),
+                ("expected", self.ordering.expected()),
                 ("missed_before", self.missed_before()),
                 ("fetched_before", self.fetched_before()),
             ],
-            withheld: self.admission.withheld.len(),
+            withheld_count: self.admission.withheld.len(),
         };
-        if let Some(before) = &self.checked {
-            for ((name, old), (_, new)) in before.rising.iter().zip(&now.rising) {
+        if let Some(before) = &self.last_check {
+            for ((name, old), (_, new)) in before.monotonic_thresholds.iter().zip(&now.monotonic_thresholds) {
                 debug_assert!(old <= new, "{name} has fallen from {old} to {new}");
             }
             debug_assert!(
-                now.withheld <= before.withheld,
+                now.withheld_count <= before.withheld_count,
                 "an event was withheld after the start"
             );
         }
-        self.checked = Some(Box::new(now));
+        self.last_check = Some(Box::new(now));
     }
 }
 
@@ -63,8 +63,8 @@ mod tests {
     use crate::serf::events::admission::Admission;
     use crate::serf::tests::{event, gossip, handled, returned};
 
-    /// Plants a bug between two events of a node that has the floor 5.
-    fn plant(bug: fn(&mut UserEvents)) {
+    /// Corrupts the state of a node with floor 5 between two events, so that the next check sees the bug.
+    fn run_with_bug(bug: fn(&mut UserEvents)) {
         let mut serf = returned();
         gossip(&mut serf, event(5));
         handled(&mut serf);
@@ -75,19 +75,19 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "floor has fallen")]
-    fn a_floor_that_falls_is_caught() {
-        plant(|events| events.admission = Admission::default());
+    fn the_invariant_check_catches_a_lowered_floor() {
+        run_with_bug(|events| events.admission = Admission::default());
     }
 
     #[test]
     #[should_panic(expected = "withheld after the start")]
-    fn an_event_of_this_run_that_is_withheld_is_caught() {
-        plant(|events| events.admission.withheld.extend([(5, 0)]));
+    fn the_invariant_check_catches_an_event_withheld_after_the_start() {
+        run_with_bug(|events| events.admission.withheld.extend([(5, 0)]));
     }
 
     #[test]
     #[should_panic(expected = "missed_before is ahead")]
-    fn an_absence_that_covers_future_events_is_caught() {
-        plant(|events| events.absence.missed_before = 100);
+    fn the_invariant_check_catches_missed_before_ahead_of_the_clock() {
+        run_with_bug(|events| events.absence.missed_before = 100);
     }
 }

@@ -1,8 +1,20 @@
-//! User events. Each event is handled once. It is remembered while its Lamport time is recent, so that
-//! repetitions are recognised (docs/internals/protocol.md#b8-user-events).
+//! Sends, deduplicates, orders and delivers user events (docs/internals/protocol.md#b8-user-events,
+//! docs/internals/user-events.md).
 //!
-//! A new event is remembered and gossiped at once. It is recorded for the store only when [`EventOrder`] lets
-//! listeners have it, so the next run fetches a held event again.
+//! A new event is cached and gossiped at once. It is written to the snapshot only when [`EventOrder`]
+//! delivers it, so the next run fetches a held event again.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | window | the last `event_buffer` Lamport times, for which duplicates are detected |
+//! | ring | the last 512 Lamport times, whose events are in each push/pull and in the snapshot |
+//! | floor | the Lamport time below which events are ignored |
+//! | predecessor | the previous event of the same sender, which each event refers to |
+//! | gap | a missing Lamport time or predecessor |
+//! | held event | one that was received, and waits behind a gap for its delivery |
+//! | withheld event | one restored from the snapshot that is not sent to peers, who may be another cluster |
+//! | early event | one that this node queues until its first join |
+//! | catch-up | fetching the missed events by push/pull after a restart |
 
 mod absence;
 mod admission;
@@ -19,7 +31,7 @@ mod sent;
 use tracing::debug;
 
 pub(crate) use last_cluster::LastRun;
-pub(super) use last_cluster::Peer;
+pub(super) use last_cluster::PeerState;
 pub use order::HELD_EVENT_BYTES_MAX;
 pub(super) use remembered::WireRing;
 pub use remembered::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX};
@@ -37,71 +49,72 @@ use crate::wire::previous::Previous;
 use absence::Absence;
 use admission::{Admission, Source};
 use early::EarlyEvents;
-use invariants::Checked;
+use invariants::LastCheck;
 use last_cluster::LastCluster;
 use order::EventOrder;
-use reassigned::Reassigned;
-use remembered::Remembered;
+use reassigned::ReassignedEvents;
+use remembered::EventCache;
 use sent::SentEvents;
 
 #[derive(Debug)]
 pub(super) struct UserEvents {
-    known: Remembered,
+    cache: EventCache,
     admission: Admission,
     last_cluster: LastCluster,
-    order: EventOrder,
+    ordering: EventOrder,
     early: EarlyEvents,
     absence: Absence,
-    pub reassigned: Reassigned,
-    /// The time of the clock at the start of this run.
+    pub reassigned: ReassignedEvents,
+    /// The event clock that the snapshot has restored.
     clock_at_start: u64,
-    /// The Lamport time that a peer's coalescable event has opened, with its name and arrival, until this node uses it.
-    tie: Option<(u64, Box<str>, Time)>,
+    /// The Lamport time, name and arrival time of a peer's coalescable event that was the first with its
+    /// Lamport time. This node's next event may reuse that time, so that receivers coalesce both.
+    tie_candidate: Option<(u64, Box<str>, Time)>,
     pub sent: SentEvents,
-    /// True if the agent has left and is about to end. No event handler runs then, so the next run handles
-    /// the events.
-    has_ended: bool,
-    /// `None` without debug assertions.
-    checked: Option<Box<Checked>>,
+    /// True if the agent has left and is about to exit. No event handler runs then, so new events are left to
+    /// the next run.
+    is_stopped: bool,
+    /// The thresholds at the last invariant check; `None` without debug assertions.
+    last_check: Option<Box<LastCheck>>,
 }
 
 impl UserEvents {
-    /// Continues with the clock and the events of the last run.
+    /// Restores the event clock and the recent events of the last run.
     pub fn new(cx: &mut Context, memory: &Memory) -> UserEvents {
         let mut admission = Admission::default();
         UserEvents {
-            known: Remembered::restore(&mut admission, cx, memory),
+            cache: EventCache::restore(&mut admission, cx, memory),
             admission,
-            last_cluster: LastCluster::of(memory, &cx.config, cx.now),
-            order: EventOrder::new(memory),
+            last_cluster: LastCluster::new(memory, &cx.config, cx.now),
+            ordering: EventOrder::new(memory),
             early: EarlyEvents::default(),
             absence: Absence::new(&cx.config, memory.marks.event),
-            reassigned: Reassigned::new(cx.now, &cx.config.profile),
+            reassigned: ReassignedEvents::new(cx.now, &cx.config.profile),
             clock_at_start: memory.marks.event,
-            tie: None,
+            tie_candidate: None,
             sent: SentEvents::default(),
-            has_ended: false,
-            checked: None,
+            is_stopped: false,
+            last_check: None,
         }
     }
 
-    pub fn note_last_run(&mut self, last_run: LastRun) {
-        self.last_cluster.note_last_run(&mut self.admission, last_run);
+    pub fn set_last_run(&mut self, last_run: LastRun) {
+        self.last_cluster.set_last_run(&mut self.admission, last_run);
     }
 
-    /// Lets a new node take the events from before its join.
-    pub fn want_old_events(&mut self) {
-        self.last_cluster.want_old_events();
+    /// Makes a new node accept the events from before its join.
+    pub fn enable_replay(&mut self) {
+        self.last_cluster.enable_replay();
     }
 
-    /// Makes this node a founding member of a cluster that has formed without messages.
-    pub fn acquaint(&mut self) {
+    /// Treats this node as a founding member of a prebuilt cluster, so that it skips no events.
+    pub fn assume_joined(&mut self) {
         self.last_cluster.has_joined = true;
-        self.want_old_events();
+        self.enable_replay();
     }
 
     pub fn clock(&self) -> &LamportClock {
-        &self.known.clock
+        &self.cache.clock
     }
 
     /// Events before this Lamport time are ignored.
@@ -109,104 +122,109 @@ impl UserEvents {
         self.admission.floor()
     }
 
-    /// See [`Serf::missed_before`](super::Serf::missed_before).
+    /// Events before this Lamport time were sent while peers listed this node as gone, or did not know it.
     pub fn missed_before(&self) -> u64 {
         self.absence.missed_before
     }
 
-    /// Events before this Lamport time may have come from a catch-up, which the next run would repeat.
+    /// Events before this Lamport time may have been fetched by the catch-up, so the next run could fetch
+    /// them again.
     pub fn fetched_before(&self) -> u64 {
         self.last_cluster.fetched_before
     }
 
-    /// The least number of events that did not arrive.
-    pub fn missed(&self) -> u64 {
-        self.order.missed
+    /// A lower bound for the number of events that never arrived.
+    pub fn missed_count(&self) -> u64 {
+        self.ordering.missed_count
     }
 
     /// The number of events that were delivered after one with a higher Lamport time.
-    pub fn late(&self) -> u64 {
-        self.order.late
+    pub fn late_count(&self) -> u64 {
+        self.ordering.late_count
     }
 
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
-        let held = ("bytes of held events", self.order.bytes);
-        self.known.lengths().into_iter().chain([held])
+        let held = ("bytes of held events", self.ordering.held_bytes);
+        self.cache.lengths().into_iter().chain([held])
     }
 
-    /// Returns true if the node has a new key, and has neither met a peer nor handled an event with it. The store then keeps
-    /// the old key instead of a floor, which would also hide the events that the node has missed below its stored ones.
+    /// Returns true if the node has restarted with a new key, and has had neither a push/pull nor an event
+    /// since. The snapshot then keeps the old key, instead of raising the floor above the stored events. That
+    /// floor would also hide the events that the node has missed below them.
     pub fn keeps_last_key(&self, members: &MemberList) -> bool {
         self.last_cluster.has_other_key()
             && !members.has_merged()
-            && self.known.clock.time() == self.clock_at_start
+            && self.cache.clock.time() == self.clock_at_start
     }
 
-    /// The floor for the next run. That run knows only the events of the store, so it must ignore all earlier events.
+    /// The floor for the next run. That run knows only the events in the snapshot, so it must ignore earlier
+    /// ones.
     pub fn next_floor(&self, members: &MemberList) -> u64 {
         let floor = if self.keeps_last_key(members) {
             self.admission.floor()
         } else {
             self.admission.next_floor()
         };
-        floor.max(self.known.ring_start())
+        floor.max(self.cache.ring_start())
     }
 
-    /// Call this when a join has reached a node.
-    pub fn end_join(&mut self, has_company: bool) {
-        self.admission.end_doubt();
-        self.order.has_changed = true;
-        self.last_cluster.has_joined |= has_company;
+    /// Finalises the event floor after a successful join.
+    pub fn end_join(&mut self, has_peers: bool) {
+        self.admission.commit_tentative_floor();
+        self.ordering.needs_delivery_pass = true;
+        self.last_cluster.has_joined |= has_peers;
     }
 
-    /// Delivers the events that need not wait. Once this node `is_listed_as_left`, no gap closes any more: held events are left
-    /// to the next run, or delivered at once if there is no store.
+    /// Delivers the events that are not behind a gap. Once this node is listed as left, no gap can close, so
+    /// held events are left to the next run, or delivered at once if there is no snapshot.
     pub fn deliver(&mut self, cx: &mut Context, members: usize, is_listed_as_left: bool) {
-        if self.order.has_changed {
+        if self.ordering.needs_delivery_pass {
             self.check_invariants();
         }
-        self.last_cluster.note_clock(cx.now, self.known.clock.time());
-        if is_listed_as_left && self.order.first().is_some() {
+        self.last_cluster
+            .track_first_event(cx.now, self.cache.clock.time());
+        if is_listed_as_left && self.ordering.first_held_ltime().is_some() {
             if cx.config.records {
                 return;
             }
-            self.order.expire(cx.now);
+            self.ordering.expire_gaps(cx.now);
         }
-        if let Some(until) = self.absence.waits_until(cx.now)
-            && (1..=HELD_EVENT_BYTES_MAX).contains(&self.order.bytes)
+        if let Some(until) = self.absence.hold_deadline(cx.now)
+            && (1..=HELD_EVENT_BYTES_MAX).contains(&self.ordering.held_bytes)
         {
             cx.timers.set_earliest(until, Timer::Gap);
             return;
         }
-        self.order
-            .deliver(cx, &self.known, self.admission.floor(), members);
+        self.ordering
+            .deliver(cx, &self.cache, self.admission.floor(), members);
     }
 
+    /// Gives up the gaps whose timeout has expired.
     pub fn handle_timeout(&mut self, cx: &Context, members: usize) {
-        self.order
-            .handle_timeout(cx, &self.known, self.admission.floor(), members);
+        self.ordering
+            .handle_timeout(cx, &self.cache, self.admission.floor(), members);
     }
 
-    /// Counts the settled events that have not arrived, and forgets the contents of the others.
-    pub fn fade_settled(&mut self, cx: &mut Context) {
+    /// Counts the old events that never arrived, and reduces the other old events to their hashes.
+    pub fn compact_old_events(&mut self, cx: &mut Context) {
         let floor = self.admission.floor();
-        let until = self.known.fading_until();
-        self.order.count_missed(&self.known, floor, until);
-        self.known.fade_settled(&mut self.admission, cx);
-        self.order.has_changed = true;
+        let until = self.cache.compaction_end();
+        self.ordering.count_missed(&self.cache, floor, until);
+        self.cache.compact_settled(&mut self.admission, cx);
+        self.ordering.needs_delivery_pass = true;
     }
 
-    /// Records again all events that the store keeps, for a store that starts empty.
+    /// Emits a record for each delivered event in the ring, to fill an empty snapshot.
     pub fn record_all(&self, cx: &mut Context) {
-        let handled = self.known.since(0).filter(|event| !self.order.holds(event));
+        let handled = self.cache.since(0).filter(|event| !self.ordering.is_held(event));
         for event in handled {
-            self.known.record(cx, event);
+            self.cache.record(cx, event);
         }
     }
 
-    /// Handles a user event that gossip has brought in `message`.
+    /// Handles a gossiped user event. If it is new, queues it for delivery and rebroadcasts `message`.
     pub fn receive(&mut self, cx: &mut Context, event: UserEvent<'_>, message: &[u8]) {
-        let opens = event.ltime >= self.known.clock.time();
+        let opens = event.ltime >= self.cache.clock.time();
         let Some(seen) = self.accept(cx, &event, Source::Gossip) else {
             return;
         };
@@ -215,60 +233,61 @@ impl UserEvents {
         } else {
             None
         };
-        self.known.note_previous(&seen, previous);
+        self.cache.set_previous(&seen, previous);
         let has_caught_up = self.absence.has_caught_up() && event.ltime >= self.floor();
-        self.reassigned.note_gossiped(cx.now, &seen, has_caught_up);
+        self.reassigned.classify_gossiped(cx.now, &seen, has_caught_up);
         if opens && event.coalesce && cx.repairs() {
-            self.tie = Some((event.ltime, event.name.into(), cx.now));
+            self.tie_candidate = Some((event.ltime, event.name.into(), cx.now));
         }
-        self.order.push(cx.now, seen, event.coalesce, previous);
+        self.ordering.push(cx.now, seen, event.coalesce, previous);
         cx.broadcasts.events.push(None, verbatim(message), None);
     }
 
-    /// Handles a user event whose name is not UTF-8. It is passed on, because Serf members can read it.
+    /// Handles a user event whose name is not UTF-8. It is not delivered, but rebroadcast for members that
+    /// run Serf.
     pub fn receive_unreadable(&mut self, cx: &mut Context, ltime: u64, message: &[u8]) {
         if self.skip_unreadable(cx, ltime, Source::Gossip) {
             cx.broadcasts.events.push(None, verbatim(message), None);
         }
     }
 
-    /// Stops the handling of events. Call this when the agent is about to end.
-    pub fn end(&mut self) {
-        self.has_ended = true;
+    /// Rejects all further events, because the agent is about to exit.
+    pub fn stop(&mut self) {
+        self.is_stopped = true;
     }
 
     /// Drops an event whose name is not UTF-8, so that later events do not wait for it. Returns true if it is new.
     fn skip_unreadable(&mut self, cx: &mut Context, ltime: u64, source: Source) -> bool {
         let is_old = self
             .admission
-            .is_too_old(ltime, source, self.known.window_start());
-        let is_new = !is_old && self.known.clock.accepts(ltime) && self.known.remember_unreadable(ltime);
+            .is_too_old(ltime, source, self.cache.window_start());
+        let is_new = !is_old && self.cache.clock.accepts(ltime) && self.cache.insert_non_utf8(ltime);
         if is_new {
             cx.refuse(format_args!(
                 "the user event at Lamport time {ltime}: its name is not UTF-8"
             ));
-            self.order.has_changed = true;
+            self.ordering.needs_delivery_pass = true;
         }
         is_new
     }
 
-    /// Remembers a user event. Returns it if it is new, and not too old.
+    /// Witnesses and caches a user event. Returns it if it is new, and not too old.
     fn accept(&mut self, cx: &mut Context, event: &UserEvent<'_>, source: Source) -> Option<SeenEvent> {
         let UserEvent {
             ltime, name, payload, ..
         } = *event;
-        if self.has_ended {
+        if self.is_stopped {
             return None;
         }
-        if !self.known.clock.accepts(ltime) {
+        if !self.cache.clock.accepts(ltime) {
             cx.refuse(format_args!(
                 "user event '{name}' at Lamport time {ltime}: too far ahead"
             ));
             return None;
         }
-        self.known.clock.witness(ltime);
-        let window_start = self.known.window_start();
-        let now = self.known.clock.time();
+        self.cache.clock.witness(ltime);
+        let window_start = self.cache.window_start();
+        let now = self.cache.clock.time();
         if self.admission.is_too_old(ltime, source, window_start) {
             // Events below a floor are not logged, because each push/pull repeats them.
             if !self.admission.is_too_old(ltime, source, 0) {
@@ -278,15 +297,15 @@ impl UserEvents {
         }
         let seen = SeenEvent {
             ltime,
-            place: self.known.place(&mut self.admission, event)?,
+            place: self.cache.index_if_new(&mut self.admission, event)?,
             name: name.into(),
             payload: payload.into(),
         };
-        if !self.known.remember(&mut self.admission, cx, seen.clone()) {
+        if !self.cache.insert(&mut self.admission, cx, seen.clone()) {
             cx.refuse(format_args!("user event '{name}': the event buffer is full"));
             return None;
         }
-        self.order.has_changed = true;
+        self.ordering.needs_delivery_pass = true;
         Some(seen)
     }
 }

@@ -3,8 +3,8 @@
 //! The event clock advances only when an event is sent, so every Lamport time has at least one event. An event above
 //! the next expected time therefore proves a gap, and is held until the gap closes or its timeout expires.
 //!
-//! Another sender's event with the same Lamport time hides a gap. So an event also names its sender's previous one,
-//! and a missing predecessor is a gap like any other.
+//! Another sender's event with the same Lamport time hides a gap. So an event also refers to its predecessor,
+//! the previous event of its sender, and a missing predecessor is a gap like any other.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -12,210 +12,219 @@ use std::time::Duration;
 
 use tracing::{debug, warn};
 
-use super::remembered::{Remembered, size};
+use super::remembered::{EventCache, event_size};
 use crate::serf::context::Context;
 use crate::serf::memory::{Memory, SeenEvent};
 use crate::serf::{Event, Timer};
 use crate::time::Time;
 use crate::wire::previous::Previous;
 
-/// The limit for the size of the held events in bytes. Above it, the oldest gap is given up.
+/// The limit for the total size of undelivered events in bytes. Above it, the node stops waiting for the
+/// oldest gap.
 pub const HELD_EVENT_BYTES_MAX: usize = 8 << 20;
 
 /// The shortest time between two warnings about late events.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const LATE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An event of a peer that listeners have not received yet.
+/// A received event that has not been delivered yet.
 #[derive(Debug)]
-struct Held {
+struct HeldEvent {
     event: SeenEvent,
     coalesce: bool,
-    arrived: Time,
-    /// The event that this one follows, until the wait for it has timed out.
+    arrived_at: Time,
+    /// The sender's previous event; `None` if it is unknown, or the wait for it has timed out.
     previous: Option<Previous>,
 }
 
-/// Decides when each event of a peer is delivered.
+/// The reorder buffer, which holds received events until all earlier ones have arrived or timed out.
 #[derive(Debug, Default)]
 pub(super) struct EventOrder {
-    /// The first Lamport time that has no event yet and was not given up. Earlier events may be delivered.
+    /// The first Lamport time whose event is still awaited. Earlier events may be delivered.
     expected: u64,
-    /// Events before this Lamport time are from before the join. The floor rises to it only when the join has ended.
+    /// Predecessors before this Lamport time are not awaited, because they predate the join. The floor rises
+    /// to this time only when the join has ended.
     history_before: u64,
     /// The highest Lamport time of a peer's event that was delivered in this run.
     delivered: u64,
-    /// The held events by Lamport time and place.
-    held: BTreeMap<(u64, u32), Held>,
-    pub bytes: usize,
-    /// Each arrival that raised the highest held Lamport time, oldest first. The first one starts the timeout.
+    /// The undelivered events, by Lamport time and index.
+    held: BTreeMap<(u64, u32), HeldEvent>,
+    pub held_bytes: usize,
+    /// The arrival time and Lamport time of each event that was the highest held one when it arrived, oldest
+    /// first. The gap timeout runs from the first entry.
     arrivals: VecDeque<(Time, u64)>,
     /// True from a restart until the first push/pull with a peer that is up to date. Missed events may share a Lamport
     /// time with known ones and leave no gap, so all events are held.
     pub is_catching_up: bool,
     /// The number of events that were delivered after one with a higher Lamport time.
-    pub late: u64,
-    last_warning: Option<Time>,
-    /// True if no member that this node has met had received any event.
-    is_new: bool,
-    /// Events before this Lamport time are not counted as missed any more.
-    accounted: u64,
-    /// The least number of events that did not arrive.
-    pub missed: u64,
+    pub late_count: u64,
+    last_late_warning: Option<Time>,
+    /// True until a push/pull shows that the cluster has had events. Those from before that are not counted
+    /// as missed.
+    is_new_node: bool,
+    /// Lamport times before this one have been checked for missed events, or are exempt.
+    counted_before: u64,
+    /// A lower bound for the number of events that never arrived.
+    pub missed_count: u64,
     /// True if [`EventOrder::deliver`] may have work.
-    pub has_changed: bool,
+    pub needs_delivery_pass: bool,
 }
 
 impl EventOrder {
-    /// Continues after the events of the last run.
+    /// Expects the event after the newest one in the snapshot.
     pub fn new(memory: &Memory) -> EventOrder {
         let newest = memory.events.iter().map(|event| event.ltime).max();
         EventOrder {
             expected: newest.unwrap_or(0).saturating_add(1),
             is_catching_up: memory.marks.event > 0,
-            is_new: memory.marks.event == 0,
-            accounted: memory.marks.event,
-            has_changed: true,
+            is_new_node: memory.marks.event == 0,
+            counted_before: memory.marks.event,
+            needs_delivery_pass: true,
             ..EventOrder::default()
         }
     }
 
-    /// Call this when a member's event clock becomes known. Events from before this node became a member do
-    /// not count as missed.
-    pub fn meet(&mut self, known: &mut Remembered, clock: u64, is_first: bool) {
-        // The gossip of a member has revealed a gap among the cluster's first events.
-        self.is_new &= is_first || self.first().is_none();
-        if self.is_new {
-            self.accounted = self.accounted.max(clock);
-            known.exchanged = self.accounted;
-            self.is_new = clock <= 1;
-            self.skip_to(clock.saturating_sub(known.ring));
+    /// Takes a peer's event clock from a push/pull. For a new node, the events before it do not count as
+    /// missed.
+    pub fn handle_peer_clock(&mut self, known: &mut EventCache, clock: u64, is_first: bool) {
+        // If gossip has already revealed a gap, this node was a member when those events were sent.
+        self.is_new_node &= is_first || self.first_held_ltime().is_none();
+        if self.is_new_node {
+            self.counted_before = self.counted_before.max(clock);
+            known.burst_push_pull_clock = self.counted_before;
+            self.is_new_node = clock <= 1;
+            self.skip_to(clock.saturating_sub(known.ring_len));
         }
     }
 
-    /// Delivers the events that need not wait, and sets the timeout for the others.
-    pub fn deliver(&mut self, cx: &mut Context, known: &Remembered, floor: u64, members: usize) {
-        if !std::mem::take(&mut self.has_changed) {
+    /// Delivers the events that are not behind a gap, and sets the timer for the others.
+    pub fn deliver(&mut self, cx: &mut Context, cache: &EventCache, floor: u64, members: usize) {
+        if !std::mem::take(&mut self.needs_delivery_pass) {
             return;
         }
         loop {
-            self.skip_to(self.first_missing(cx, known, floor));
-            while self.missing_previous(known, floor).is_none()
-                && let Some(held) = self.pop(cx.now)
+            self.skip_to(self.first_missing(cx, cache, floor));
+            while self.missing_previous(cache, floor).is_none()
+                && let Some(held) = self.pop_deliverable(cx.now)
             {
                 let coalesce = held.coalesce && self.stays_coalescable(cx, &held);
-                tell(cx, known, held.event, coalesce);
+                deliver_event(cx, cache, held.event, coalesce);
             }
-            if !self.make_room() {
+            if !self.skip_gap_if_full() {
                 break;
             }
         }
-        debug_assert!(self.bytes <= HELD_EVENT_BYTES_MAX);
-        if let Some(since) = self.waits_since(known, floor) {
+        debug_assert!(self.held_bytes <= HELD_EVENT_BYTES_MAX);
+        if let Some(since) = self.oldest_wait_start(cache, floor) {
             cx.timers
                 .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
         }
     }
 
-    /// Returns true if the event that was just released has hardly waited, or if the next one would have superseded it even
-    /// without the gap. Otherwise coalescing would merge events that were sent far apart.
-    fn stays_coalescable(&self, cx: &Context, released: &Held) -> bool {
-        let quiet_end = released.arrived + cx.config.profile.serf.user_quiescent_period;
-        let supersedes = |next: &Held| next.event.name == released.event.name && next.arrived < quiet_end;
+    /// Returns true if a released event keeps its coalescing flag: it was held only briefly, or the next
+    /// event would have superseded it even without the gap. Otherwise coalescing would merge events that were
+    /// sent far apart.
+    fn stays_coalescable(&self, cx: &Context, released: &HeldEvent) -> bool {
+        let quiet_end = released.arrived_at + cx.config.profile.serf.user_quiescent_period;
+        let supersedes =
+            |next: &HeldEvent| next.event.name == released.event.name && next.arrived_at < quiet_end;
         cx.now <= quiet_end || self.held.values().next().is_some_and(supersedes)
     }
 
-    /// The first Lamport time whose event has not arrived, and is worth waiting for.
-    fn first_missing(&self, cx: &Context, known: &Remembered, floor: u64) -> u64 {
+    /// The first Lamport time that has no event yet, and is recent enough for its event to be accepted.
+    fn first_missing(&self, cx: &Context, cache: &EventCache, floor: u64) -> u64 {
         // Without repair, nothing fetches the event.
         if !cx.repairs() {
-            return known.clock.time();
+            return cache.clock.time();
         }
-        let accepted = floor.max(known.window_start());
+        let accepted = floor.max(cache.window_start());
         let mut ltimes = self.expected.max(accepted)..u64::MAX;
-        ltimes.find(|ltime| !known.has_any(*ltime)).unwrap_or(u64::MAX)
+        ltimes
+            .find(|ltime| !cache.has_event_at(*ltime))
+            .unwrap_or(u64::MAX)
     }
 
-    /// The Lamport time for which events are held, if any are.
-    pub fn gap(&self, cx: &Context, known: &Remembered, floor: u64) -> Option<u64> {
+    /// The missing Lamport time that blocks the held events, if any.
+    pub fn gap(&self, cx: &Context, cache: &EventCache, floor: u64) -> Option<u64> {
         let (&(last, _), _) = self.held.last_key_value()?;
-        if let Some((previous, _)) = self.missing_previous(known, floor) {
+        if let Some((previous, _)) = self.missing_previous(cache, floor) {
             return Some(previous.ltime);
         }
-        let missing = self.first_missing(cx, known, floor);
+        let missing = self.first_missing(cx, cache, floor);
         (self.is_catching_up || missing <= last).then_some(missing)
     }
 
     /// Stops waiting for the gaps before the events that have been held for the whole timeout.
-    pub fn handle_timeout(&mut self, cx: &Context, known: &Remembered, floor: u64, members: usize) {
+    pub fn handle_timeout(&mut self, cx: &Context, cache: &EventCache, floor: u64, members: usize) {
         let timeout = cx.config.profile.gap_timeout(members);
-        self.has_changed = true;
+        self.needs_delivery_pass = true;
         if self
-            .waits_since(known, floor)
+            .oldest_wait_start(cache, floor)
             .is_some_and(|since| since + timeout <= cx.now)
         {
-            if let Some((previous, since)) = self.missing_previous(known, floor)
+            if let Some((previous, since)) = self.missing_previous(cache, floor)
                 && since + timeout <= cx.now
-                && known.has_any(previous.ltime)
+                && cache.has_event_at(previous.ltime)
             {
-                // Another event has the same Lamport time, so `count_missed` does not see this one.
-                self.note_missed(1, previous.ltime..previous.ltime + 1);
+                // Another event has the same Lamport time, so `count_missed` would not notice the missing
+                // one.
+                self.report_missed(1, previous.ltime..previous.ltime + 1);
             }
-            self.expire(cx.now - timeout);
-            self.count_missed(known, floor, self.expected);
+            self.expire_gaps(cx.now - timeout);
+            self.count_missed(cache, floor, self.expected);
         }
     }
 
     /// Counts the Lamport times before `until` for which no event has arrived. Clocks advance only with
     /// events, so each of these times had an event. A late copy of a handled event does not change the count.
-    pub fn count_missed(&mut self, known: &Remembered, floor: u64, until: u64) {
-        let from = self.accounted.max(floor);
-        self.accounted = self.accounted.max(until);
+    pub fn count_missed(&mut self, cache: &EventCache, floor: u64, until: u64) {
+        let from = self.counted_before.max(floor);
+        self.counted_before = self.counted_before.max(until);
         if from >= until {
             return;
         }
-        let seen: BTreeSet<u64> = known.ltimes(from..until).collect();
+        let seen: BTreeSet<u64> = cache.ltimes(from..until).collect();
         let missed = until - from - seen.len() as u64;
         if missed > 0 {
-            self.note_missed(missed, from..until);
+            self.report_missed(missed, from..until);
         }
     }
 
-    fn note_missed(&mut self, count: u64, Range { start, end }: Range<u64>) {
-        self.missed = self.missed.saturating_add(count);
+    fn report_missed(&mut self, count: u64, Range { start, end }: Range<u64>) {
+        self.missed_count = self.missed_count.saturating_add(count);
         warn!(
             target: "serf",
             "Missed user events that are no longer being gossiped (count: {count}, Lamport times {start} to {end})"
         );
     }
 
-    /// The predecessor for which the first held event waits, and since when. Peers need not offer one from before the
-    /// ring, and this node would not take one from below its floor.
-    fn missing_previous(&self, known: &Remembered, floor: u64) -> Option<(Previous, Time)> {
+    /// The predecessor that blocks the first held event, and the time when that wait began. A predecessor
+    /// before the ring or below the floor is not awaited, because no push/pull would supply it.
+    fn missing_previous(&self, cache: &EventCache, floor: u64) -> Option<(Previous, Time)> {
         let first = self.held.values().next()?;
         let previous = first.previous?;
-        let can_arrive = previous.ltime >= floor.max(self.history_before).max(known.ring_start());
-        let may_wait = can_arrive && self.bytes <= HELD_EVENT_BYTES_MAX;
-        (may_wait && !known.contains(previous)).then_some((previous, first.arrived))
+        let can_arrive = previous.ltime >= floor.max(self.history_before).max(cache.ring_start());
+        let may_wait = can_arrive && self.held_bytes <= HELD_EVENT_BYTES_MAX;
+        (may_wait && !cache.contains(previous)).then_some((previous, first.arrived_at))
     }
 
-    /// Takes a new event. Even one that is in order waits for [`EventOrder::pop`], which sorts the events of one
-    /// datagram or push/pull.
+    /// Buffers a new event. Even one that is in order waits for the next delivery pass, which sorts the
+    /// events of one datagram or push/pull.
     pub fn push(&mut self, now: Time, event: SeenEvent, coalesce: bool, previous: Option<Previous>) {
-        let held = Held {
+        let held = HeldEvent {
             event,
             coalesce,
-            arrived: now,
+            arrived_at: now,
             previous,
         };
         let SeenEvent { ltime, place, .. } = held.event;
         if self.arrivals.back().is_none_or(|(_, highest)| *highest < ltime) {
             self.arrivals.push_back((now, ltime));
         }
-        self.bytes += size(&held.event);
+        self.held_bytes += event_size(&held.event);
         self.held.insert((ltime, place), held);
     }
 
-    /// Stops waiting for the events from before the join, even if later ones name them.
+    /// Stops waiting for the events before `ltime`, which predate the join, even if they are predecessors.
     pub fn skip_history(&mut self, ltime: u64) {
         self.history_before = self.history_before.max(ltime);
         self.skip_to(ltime);
@@ -226,11 +235,11 @@ impl EventOrder {
         self.expected = self.expected.max(ltime);
     }
 
-    /// Gives up the gaps before all events that arrived at `until` or earlier.
-    pub fn expire(&mut self, until: Time) {
-        self.has_changed = true;
+    /// Stops waiting for the gaps before all events that arrived at `until` or earlier.
+    pub fn expire_gaps(&mut self, until: Time) {
+        self.needs_delivery_pass = true;
         for held in self.held.values_mut() {
-            if held.arrived <= until {
+            if held.arrived_at <= until {
                 held.previous = None;
             }
         }
@@ -240,12 +249,12 @@ impl EventOrder {
         }
     }
 
-    /// Gives up the first gap if the held events are too large. Returns true if it has.
-    fn make_room(&mut self) -> bool {
-        if self.bytes <= HELD_EVENT_BYTES_MAX {
+    /// Stops waiting for the first gap if the held events exceed their size limit. Returns true if they do.
+    fn skip_gap_if_full(&mut self) -> bool {
+        if self.held_bytes <= HELD_EVENT_BYTES_MAX {
             return false;
         }
-        let Some(ltime) = self.first() else {
+        let Some(ltime) = self.first_held_ltime() else {
             return false;
         };
         self.skip_to(ltime.saturating_add(1));
@@ -253,38 +262,38 @@ impl EventOrder {
         true
     }
 
-    /// The next event that is behind no gap.
-    fn pop(&mut self, now: Time) -> Option<Held> {
+    /// Removes the first held event, unless an earlier Lamport time is missing or the catch-up is not over.
+    fn pop_deliverable(&mut self, now: Time) -> Option<HeldEvent> {
         let first = self.held.first_entry()?;
         if self.is_catching_up || first.key().0 >= self.expected {
             return None;
         }
         let held = first.remove();
         let ltime = held.event.ltime;
-        self.bytes -= size(&held.event);
-        if self.first().is_none_or(|first| first > ltime) {
+        self.held_bytes -= event_size(&held.event);
+        if self.first_held_ltime().is_none_or(|first| first > ltime) {
             while self.arrivals.pop_front_if(|(_, first)| *first <= ltime).is_some() {}
         }
         if ltime < self.delivered {
-            self.note_late(now, &held.event);
+            self.report_late(now, &held.event);
         }
         self.delivered = self.delivered.max(ltime);
         Some(held)
     }
 
     /// The lowest Lamport time of a held event.
-    pub fn first(&self) -> Option<u64> {
+    pub fn first_held_ltime(&self) -> Option<u64> {
         self.held.first_key_value().map(|((ltime, _), _)| *ltime)
     }
 
-    /// The beginning of the wait whose timeout comes first.
-    fn waits_since(&self, known: &Remembered, floor: u64) -> Option<Time> {
+    /// The start of the oldest wait for a gap, from which the next timeout runs.
+    fn oldest_wait_start(&self, cache: &EventCache, floor: u64) -> Option<Time> {
         let for_ltime = self.arrivals.front().map(|(arrived, _)| *arrived);
-        let for_previous = self.missing_previous(known, floor).map(|(_, since)| since);
+        let for_previous = self.missing_previous(cache, floor).map(|(_, since)| since);
         for_ltime.into_iter().chain(for_previous).min()
     }
 
-    pub fn holds(&self, event: &SeenEvent) -> bool {
+    pub fn is_held(&self, event: &SeenEvent) -> bool {
         self.held.contains_key(&(event.ltime, event.place))
     }
 
@@ -297,38 +306,38 @@ impl EventOrder {
             self.delivered < self.expected,
             "an event was delivered across a gap"
         );
-        debug_assert_eq!(self.bytes == 0, self.held.is_empty());
+        debug_assert_eq!(self.held_bytes == 0, self.held.is_empty());
         debug_assert!(
             self.arrivals.is_empty() || !self.held.is_empty(),
             "a timeout runs for no event"
         );
     }
 
-    fn note_late(&mut self, now: Time, event: &SeenEvent) {
-        self.late += 1;
+    fn report_late(&mut self, now: Time, event: &SeenEvent) {
+        self.late_count += 1;
         let name = event.name.escape_debug();
         let ltime = event.ltime;
         let newest = self.delivered;
         let text = format_args!(
             "User event '{name}' (Lamport time {ltime}) is delivered after a later one ({newest})"
         );
-        // Concurrent senders share Lamport times in a healthy cluster, too.
+        // Concurrent senders share Lamport times even in a healthy cluster, so that needs no warning.
         let is_concurrent = event.place > 0;
         let is_quiet = self
-            .last_warning
-            .is_some_and(|last| now.since(last) < WARNING_INTERVAL);
+            .last_late_warning
+            .is_some_and(|last| now.since(last) < LATE_WARNING_INTERVAL);
         if is_concurrent || is_quiet {
             debug!(target: "serf", "{text}");
         } else {
-            self.last_warning = Some(now);
-            warn!(target: "serf", "{text}: no member supplied it in time (late events so far: {})", self.late);
+            self.last_late_warning = Some(now);
+            warn!(target: "serf", "{text}: no member supplied it in time (late events so far: {})", self.late_count);
         }
     }
 }
 
-/// Records an event as handled, and gives it to the listeners.
-pub(super) fn tell(cx: &mut Context, known: &Remembered, event: SeenEvent, coalesce: bool) {
-    known.record(cx, &event);
+/// Writes an event to the snapshot, and delivers it to event handlers and other subscribers.
+pub(super) fn deliver_event(cx: &mut Context, cache: &EventCache, event: SeenEvent, coalesce: bool) {
+    cache.record(cx, &event);
     cx.tell(Event::User {
         ltime: event.ltime,
         name: event.name.into(),

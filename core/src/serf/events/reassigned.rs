@@ -1,8 +1,9 @@
-//! Decides for each user event whether peers have given its jobs to another member, because they took this node for gone
-//! (docs/internals/user-events.md#events-from-an-absence). A wrong yes loses a job, and a wrong no only repeats it.
+//! Decides for each user event whether its `once` jobs were reassigned: peers have given them to another
+//! member, because they listed this node as gone (docs/internals/user-events.md#events-from-an-absence). A
+//! false positive loses a job, while a false negative only runs it twice.
 //!
-//! After a start, a Lamport time divides the events. After a network outage none does, because both sides have used the
-//! same ones. There it counts who has supplied the event.
+//! After a start, all events below one Lamport time were reassigned. After a network outage there is no such
+//! time, because both sides have used the same ones. The event's source then decides: a push/pull, or gossip.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,87 +15,92 @@ use crate::wire::RING_EVENTS_MAX;
 use crate::wire::previous::event_hash;
 
 #[derive(Debug, Default)]
-pub(in crate::serf) struct Reassigned {
-    /// Events before this Lamport time were sent before this run had joined.
-    joined_at: u64,
-    first_peer: Option<Time>,
-    /// The events that `joined_at` judges wrongly, by Lamport time and hash.
+pub(in crate::serf) struct ReassignedEvents {
+    /// Events before this Lamport time were sent before this run had joined, and so count as reassigned by
+    /// default.
+    join_ltime: u64,
+    first_push_pull_at: Option<Time>,
+    /// The events for which that default is wrong, by Lamport time and hash. The value is true if it was
+    /// reassigned.
     exceptions: BTreeMap<(u64, u32), bool>,
     last_contact: Time,
     is_isolated: bool,
-    /// The end of the last isolation or long silence.
+    /// The time at which the last isolation, or the last long period without pings, ended.
     outage_end: Option<Time>,
-    /// True if the sender of the latest push/pull has worked without this node.
+    /// True if the peer of the latest push/pull listed this node as gone, and this node has noticed an outage
+    /// too.
     is_gone_for_peer: bool,
-    /// No shorter silence gets this node declared failed.
-    long_silence: Duration,
-    /// The time in which a node that returns meets its peers.
-    return_time: Duration,
+    /// The shortest period without pings after which peers can have declared this node failed.
+    min_outage: Duration,
+    /// How long the catch-up after a start or an outage may take.
+    catch_up_period: Duration,
 }
 
-impl Reassigned {
-    pub fn new(now: Time, profile: &Profile) -> Reassigned {
-        Reassigned {
+impl ReassignedEvents {
+    pub fn new(now: Time, profile: &Profile) -> ReassignedEvents {
+        ReassignedEvents {
             last_contact: now,
-            long_silence: profile.probe_interval.saturating_mul(profile.suspicion_mult),
-            return_time: profile.serf.reconnect_interval,
-            ..Reassigned::default()
+            min_outage: profile.probe_interval.saturating_mul(profile.suspicion_mult),
+            catch_up_period: profile.serf.reconnect_interval,
+            ..ReassignedEvents::default()
         }
     }
 
     pub fn contains(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
         let exception = self.exceptions.get(&(ltime, event_hash(ltime, name, payload)));
-        exception.copied().unwrap_or(ltime < self.joined_at)
+        exception.copied().unwrap_or(ltime < self.join_ltime)
     }
 
-    /// Call this when a peer pings this node, as one does in about every probe interval.
-    pub fn note_contact(&mut self, now: Time) {
-        if now.since(self.last_contact) > self.long_silence {
+    /// Records a ping from a peer. One arrives in about every probe interval, so a long pause shows an
+    /// outage.
+    pub fn record_contact(&mut self, now: Time) {
+        if now.since(self.last_contact) > self.min_outage {
             self.outage_end = Some(now);
         }
         self.last_contact = now;
     }
 
-    pub fn note_isolation(&mut self, now: Time, is_isolated: bool) {
+    pub fn set_isolated(&mut self, now: Time, is_isolated: bool) {
         self.is_isolated = is_isolated;
         self.outage_end = Some(now);
     }
 
-    /// Call this before the events of a push/pull are merged.
+    /// Decides whether the events of a push/pull were reassigned. Call this before they are merged.
     ///
-    /// A peer that was isolated lists healthy members as failed, and has run no jobs. So its list counts only if this node
-    /// has had an outage itself.
-    pub fn meet(&mut self, now: Time, lists_me_as_gone: bool) {
-        self.note_contact(now);
-        self.first_peer.get_or_insert(now);
+    /// A peer that was isolated lists healthy members as failed, and has run no jobs. So its view is trusted
+    /// only if this node has noticed an outage itself.
+    pub fn begin_push_pull(&mut self, now: Time, lists_me_as_gone: bool) {
+        self.record_contact(now);
+        self.first_push_pull_at.get_or_insert(now);
         let was_out = self.is_isolated || self.is_recent(self.outage_end, now);
         self.is_gone_for_peer = lists_me_as_gone && was_out;
     }
 
-    /// Call this when `missed_before` may have risen. Long after the start, any reconnect to an isolated peer raises it.
-    pub fn note_missed_before(&mut self, now: Time, ltime: u64) {
-        if self.is_recent(self.first_peer, now) {
-            self.joined_at = ltime;
+    /// Sets the Lamport time below which events were reassigned. This is ignored long after the start, when
+    /// any reconnect to an isolated peer would raise it.
+    pub fn set_join_ltime(&mut self, now: Time, ltime: u64) {
+        if self.is_recent(self.first_push_pull_at, now) {
+            self.join_ltime = ltime;
         }
     }
 
-    /// Call this for each new event in a push/pull.
-    pub fn note_fetched(&mut self, now: Time, event: &SeenEvent) {
-        if self.is_gone_for_peer || !self.is_recent(self.first_peer, now) {
-            self.set(event, self.is_gone_for_peer);
+    /// Classifies a new event from a push/pull.
+    pub fn classify_fetched(&mut self, now: Time, event: &SeenEvent) {
+        if self.is_gone_for_peer || !self.is_recent(self.first_push_pull_at, now) {
+            self.set_reassigned(event, self.is_gone_for_peer);
         }
     }
 
-    /// Call this for each new event that gossip brings. Once this node `has_caught_up`, such an event is new to its peers
-    /// as well, however old its Lamport time.
-    pub fn note_gossiped(&mut self, now: Time, event: &SeenEvent, has_caught_up: bool) {
-        if has_caught_up || !self.is_recent(self.first_peer, now) {
-            self.set(event, false);
+    /// Classifies a new event from gossip. After the catch-up, such an event is new to the peers as well, so
+    /// it was not reassigned, however old its Lamport time.
+    pub fn classify_gossiped(&mut self, now: Time, event: &SeenEvent, has_caught_up: bool) {
+        if has_caught_up || !self.is_recent(self.first_push_pull_at, now) {
+            self.set_reassigned(event, false);
         }
     }
 
-    fn set(&mut self, event: &SeenEvent, is_reassigned: bool) {
-        if is_reassigned == (event.ltime < self.joined_at) {
+    fn set_reassigned(&mut self, event: &SeenEvent, is_reassigned: bool) {
+        if is_reassigned == (event.ltime < self.join_ltime) {
             return;
         }
         if self.exceptions.len() >= RING_EVENTS_MAX {
@@ -105,7 +111,7 @@ impl Reassigned {
     }
 
     fn is_recent(&self, time: Option<Time>, now: Time) -> bool {
-        time.is_some_and(|time| now.since(time) <= self.return_time)
+        time.is_some_and(|time| now.since(time) <= self.catch_up_period)
     }
 }
 
@@ -126,23 +132,24 @@ mod tests {
         }
     }
 
-    /// A node on `lan` that has joined at Lamport time 10, and has had contact in each of these seconds.
-    fn node(contact: impl IntoIterator<Item = u64>) -> Reassigned {
-        let mut node = Reassigned::new(at(0), &Profile::builtin("lan").unwrap());
-        node.meet(at(0), false);
-        node.note_missed_before(at(0), 10);
+    /// A node with the `lan` profile that has joined at Lamport time 10, and was pinged in each of these
+    /// seconds.
+    fn node(contact: impl IntoIterator<Item = u64>) -> ReassignedEvents {
+        let mut node = ReassignedEvents::new(at(0), &Profile::builtin("lan").unwrap());
+        node.begin_push_pull(at(0), false);
+        node.set_join_ltime(at(0), 10);
         for second in contact {
-            node.note_contact(at(second));
+            node.record_contact(at(second));
         }
         node
     }
 
     #[test]
-    fn a_catch_up_is_reassigned_only_if_both_sides_know_of_the_outage() {
+    fn fetched_events_are_reassigned_only_if_both_sides_noticed_the_outage() {
         let isolated = |changes: &[(u64, bool)]| {
             let mut node = node(0..100);
             for &(second, is_isolated) in changes {
-                node.note_isolation(at(second), is_isolated);
+                node.set_isolated(at(second), is_isolated);
             }
             node
         };
@@ -160,10 +167,10 @@ mod tests {
             (node(0..50), false, false, "never declared failed"),
             (node(0..100), true, false, "the peer was isolated"),
         ] {
-            node.meet(at(100), is_gone);
-            node.note_fetched(at(100), &event(20));
-            node.note_gossiped(at(100), &event(21), false);
-            node.note_missed_before(at(100), 30);
+            node.begin_push_pull(at(100), is_gone);
+            node.classify_fetched(at(100), &event(20));
+            node.classify_gossiped(at(100), &event(21), false);
+            node.set_join_ltime(at(100), 30);
             assert_eq!(node.contains(20, "deploy", b""), expected, "{case}");
             assert!(!node.contains(20, "deploy", b"own"), "{case}");
             assert!(!node.contains(21, "deploy", b""), "{case}");
@@ -171,15 +178,15 @@ mod tests {
     }
 
     #[test]
-    fn an_old_lamport_time_counts_only_during_the_catch_up_after_a_start() {
+    fn events_from_before_the_join_are_reassigned_only_during_the_catch_up() {
         for row @ (second, has_caught_up, expected) in [
             (1, false, [true, true]),
             (1, true, [true, false]),
             (31, false, [false, false]),
         ] {
             let mut node = node(0..second);
-            node.note_fetched(at(second), &event(5));
-            node.note_gossiped(at(second), &event(6), has_caught_up);
+            node.classify_fetched(at(second), &event(5));
+            node.classify_gossiped(at(second), &event(6), has_caught_up);
             assert_eq!(
                 [5, 6].map(|ltime| node.contains(ltime, "deploy", b"")),
                 expected,

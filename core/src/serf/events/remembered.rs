@@ -1,9 +1,9 @@
-//! The events that a node remembers, to recognise repetitions and to offer them to peers.
+//! The cache of recent user events, which detects duplicates and supplies the events for push/pulls.
 //!
-//! The events of the last 512 Lamport times, the ring, are in every push/pull and in the store. In a burst,
-//! an event can be thousands of Lamport times old when it reaches the last member. So events from before the
-//! ring keep their contents for a minute or two, for members that miss some of them. After that, only their
-//! hashes are left.
+//! The events of the last 512 Lamport times, the *ring*, are in every push/pull and in the snapshot. In a
+//! burst, an event can be thousands of Lamport times old when it reaches the last member. So events before
+//! the ring keep their name and payload for a minute or two, for members that have missed them. They are then
+//! *compacted*: only a hash remains, until they leave the *window* of `event_buffer` Lamport times.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -20,95 +20,96 @@ use crate::wire::{RING_EVENTS_MAX, RingEvent, UserEvent, UserEvents as WireSlot}
 /// The number of Lamport times in the event ring of a push/pull. Serf has the same number.
 const RING: usize = 512;
 
-/// The least time for which events from before the ring keep their contents. They keep them for at most twice
-/// this time. By then, members have found and repaired their gaps.
-const FADING: Duration = Duration::from_secs(60);
+/// Events before the ring keep their name and payload for between one and two of these intervals. By then,
+/// members have found and repaired their gaps.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of peers that a node asks for events in a burst before any event gets too old.
-const EXCHANGES: u64 = 4;
+/// In a burst of events, the number of push/pulls that a node starts before a missed event leaves the window.
+const PUSH_PULLS_PER_WINDOW: u64 = 4;
 
-/// The number of user events that are remembered for one Lamport time. Senders choose the same time until
-/// they receive each other's events, so a burst from every node of a large cluster must fit.
+/// The maximum number of cached events with one Lamport time. Senders choose the same time until they receive
+/// each other's events, so a burst from every node of a large cluster must fit.
 const MAX_EVENTS_PER_LTIME: u32 = 4096;
 
 /// The limit for the size of the remembered user events in bytes. They are part of push/pulls, and peers
 /// refuse more than 20 MiB.
 pub const EVENT_RING_BYTES_MAX: usize = 8 << 20;
 
-/// The number of hashes of older user events that are remembered.
+/// The maximum number of compacted events, of which only the hash is kept.
 pub const EVENT_HASHES_MAX: usize = RING_EVENTS_MAX;
 
-/// The size of an event in the ring beside its name and payload, both in memory and in messages. Because of
+/// The bytes that each event takes besides its name and payload, both in memory and in messages. Because of
 /// this overhead, the ring never holds more than [`RING_EVENTS_MAX`] events.
 const EVENT_RING_OVERHEAD: usize = 64;
 
-/// The size with which an event counts towards the limits for held and for remembered events.
-pub(super) fn size(event: &SeenEvent) -> usize {
+/// The size of an event, as counted against the byte limits of the cache and the reorder buffer.
+pub(super) fn event_size(event: &SeenEvent) -> usize {
     event.name.len() + event.payload.len() + EVENT_RING_OVERHEAD
 }
 
-/// The events of a push/pull, and the names of their predecessors.
+/// The events of a push/pull, and for each the reference to its sender's previous event.
 pub(in crate::serf) type WireRing<'a> = (Vec<Option<WireSlot<'a>>>, Predecessors);
 
-/// An event whose contents are remembered.
+/// A cached event that still has its name and payload.
 #[derive(Debug)]
-struct Recent {
+struct CachedEvent {
     event: SeenEvent,
     hash: u32,
-    /// The store does not keep this.
+    /// The sender's previous event. The snapshot does not store it.
     previous: Option<Previous>,
 }
 
-/// How the events of a peer compare with the restored ones, at the Lamport times for which both have any.
+/// How a peer's events compare with those restored from the snapshot, at the Lamport times where both have
+/// any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum History {
+pub(super) enum HistoryMatch {
     Same,
     Different,
     Unknown,
 }
 
 #[derive(Debug)]
-pub(super) struct Remembered {
+pub(super) struct EventCache {
     pub clock: LamportClock,
-    /// The number of recent Lamport times in which repetitions are recognised.
-    pub window: u64,
+    /// The number of recent Lamport times for which duplicates are detected.
+    pub window_len: u64,
     /// The number of recent Lamport times whose events are in every push/pull.
-    pub ring: u64,
-    /// The remembered events by Lamport time and place.
-    recent: BTreeMap<(u64, u32), Recent>,
-    /// The size of all recent events.
+    pub ring_len: u64,
+    /// The events that still have their name and payload, by Lamport time and index.
+    recent: BTreeMap<(u64, u32), CachedEvent>,
+    /// The total size of the events in `recent`.
     pub bytes: usize,
-    /// The Lamport times and hashes of events whose contents are forgotten, in order.
-    older: VecDeque<(u64, u32)>,
+    /// The Lamport times and hashes of the compacted events, sorted.
+    compacted: VecDeque<(u64, u32)>,
     /// The Lamport times of events whose names are not UTF-8. They are neither stored nor part of the digest.
-    unreadable: BTreeSet<u64>,
+    non_utf8_ltimes: BTreeSet<u64>,
     /// Events before this Lamport time have had a minute or two to reach all members.
     settled: u64,
-    /// The time of the clock when the running timer was set. When the timer fires, this becomes `settled`.
-    /// `None` if no timer is running.
+    /// The event clock when the compaction timer was set, which becomes `settled` when it fires. `None` if
+    /// the timer is not running.
     settling: Option<u64>,
-    /// The time of the clock when this node last asked a peer for events because of a burst.
-    pub exchanged: u64,
-    /// The store has no event before this Lamport time.
+    /// The event clock at the last push/pull that a burst of events has triggered.
+    pub burst_push_pull_clock: u64,
+    /// The snapshot has no event before this Lamport time.
     stored_from: u64,
 }
 
-impl Remembered {
-    /// Continues with the clock and the events of the last run, which are withheld at first.
-    pub fn restore(admission: &mut Admission, cx: &mut Context, memory: &Memory) -> Remembered {
+impl EventCache {
+    /// Restores the clock and the events of the last run. The events are withheld from peers at first.
+    pub fn restore(admission: &mut Admission, cx: &mut Context, memory: &Memory) -> EventCache {
         let marks = &memory.marks;
         let window = cx.config.profile.serf.event_buffer.max(1);
-        let mut events = Remembered {
+        let mut events = EventCache {
             clock: LamportClock::from_time(marks.event),
-            window: window as u64,
-            ring: window.min(RING) as u64,
+            window_len: window as u64,
+            ring_len: window.min(RING) as u64,
             recent: BTreeMap::new(),
             bytes: 0,
-            older: VecDeque::new(),
-            unreadable: BTreeSet::new(),
+            compacted: VecDeque::new(),
+            non_utf8_ltimes: BTreeSet::new(),
             settled: marks.event,
             settling: None,
-            exchanged: marks.event,
+            burst_push_pull_clock: marks.event,
             stored_from: 0,
         };
         let mut seen: Vec<&SeenEvent> = memory.events.iter().collect();
@@ -116,39 +117,40 @@ impl Remembered {
         for event in &seen {
             events.clock.witness(event.ltime);
         }
-        // The store does not have the events before this floor. The node would take them for new events, so
-        // it ignores them.
+        // The snapshot lacks the events before this floor, so they could not be recognised as duplicates.
         admission.raise_floor(marks.event_floor.max(events.ring_start()));
         for event in seen {
-            if admission.is_too_old(event.ltime, Source::Other, events.window_start()) {
+            if admission.is_too_old(event.ltime, Source::NotGossip, events.window_start()) {
                 cx.record(|| Record::ForgetEvents(event.ltime));
-            } else if events.remember(admission, cx, event.clone()) {
+            } else if events.insert(admission, cx, event.clone()) {
                 admission.withheld.insert((event.ltime, event.place));
             }
         }
         events
     }
 
-    /// The first Lamport time at which repetitions are recognised.
+    /// The first Lamport time for which duplicates are detected.
     pub fn window_start(&self) -> u64 {
-        self.clock.time().saturating_sub(self.window)
+        self.clock.time().saturating_sub(self.window_len)
     }
 
-    /// The events from this Lamport time on whose contents are remembered, in order.
+    /// The uncompacted events from this Lamport time on, in order.
     pub fn since(&self, ltime: u64) -> impl Iterator<Item = &SeenEvent> {
         self.recent.range((ltime, 0)..).map(|(_, recent)| &recent.event)
     }
 
-    /// The Lamport time of each event in this range, also of those of which only the hash is left.
+    /// The Lamport time of each known event in this range, including compacted events and those with invalid
+    /// names.
     pub fn ltimes(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
-        let known = self.recent.keys().chain(&self.older).map(|(ltime, _)| *ltime);
-        let known = known.chain(self.unreadable.iter().copied());
+        let known = self.recent.keys().chain(&self.compacted).map(|(ltime, _)| *ltime);
+        let known = known.chain(self.non_utf8_ltimes.iter().copied());
         known.filter(move |ltime| range.contains(ltime))
     }
 
-    /// Returns true if a recent or an unreadable event has this Lamport time.
-    pub fn has_any(&self, ltime: u64) -> bool {
-        self.since(ltime).next().is_some_and(|event| event.ltime == ltime) || self.unreadable.contains(&ltime)
+    /// Returns true if an uncompacted event, or one whose name is not UTF-8, has this Lamport time.
+    pub fn has_event_at(&self, ltime: u64) -> bool {
+        self.since(ltime).next().is_some_and(|event| event.ltime == ltime)
+            || self.non_utf8_ltimes.contains(&ltime)
     }
 
     pub fn contains(&self, Previous { ltime, hash }: Previous) -> bool {
@@ -156,30 +158,30 @@ impl Remembered {
         known.any(|(_, recent)| recent.hash as u16 == hash)
     }
 
-    /// Records an event as handled, if it is among those that the store keeps.
+    /// Writes a delivered event to the snapshot, unless it is older than the ring or already compacted.
     pub fn record(&self, cx: &mut Context, event: &SeenEvent) {
         if event.ltime >= self.stored_from && self.recent.contains_key(&(event.ltime, event.place)) {
             cx.record(|| Record::Event(event.clone()));
         }
     }
 
-    /// The end of the events that [`Remembered::fade_settled`] is about to fade.
-    pub fn fading_until(&self) -> u64 {
+    /// The Lamport time before which [`EventCache::compact_settled`] will compact events.
+    pub fn compaction_end(&self) -> u64 {
         self.settling.unwrap_or_default().min(self.ring_start())
     }
 
-    /// Call this when the timer has fired. The events from before the timer was set have had the time to
-    /// reach all members.
-    pub fn fade_settled(&mut self, admission: &mut Admission, cx: &mut Context) {
-        self.fade(admission, self.fading_until());
+    /// Compacts the events that predate both the ring and the compaction timer, which has just fired. They
+    /// have had time to reach all members.
+    pub fn compact_settled(&mut self, admission: &mut Admission, cx: &mut Context) {
+        self.compact_before(admission, self.compaction_end());
         self.settled = self.settling.take().unwrap_or_default();
         if self.settled < self.ring_start() {
-            self.begin_settling(cx);
+            self.start_compaction_timer(cx);
         }
     }
 
-    /// Compares the ring of a push/pull with the withheld events.
-    pub fn compare(&self, admission: &Admission, ring: &[Option<WireSlot<'_>>]) -> History {
+    /// Compares a peer's events with the restored events that are withheld from peers.
+    pub fn compare_history(&self, admission: &Admission, ring: &[Option<WireSlot<'_>>]) -> HistoryMatch {
         let mut same = 0;
         let mut different = 0;
         for slot in ring.iter().flatten() {
@@ -197,51 +199,52 @@ impl Remembered {
             }
         }
         match (same, different) {
-            (0, 0) => History::Unknown,
-            _ if same > different => History::Same,
-            _ => History::Different,
+            (0, 0) => HistoryMatch::Unknown,
+            _ if same > different => HistoryMatch::Same,
+            _ => HistoryMatch::Different,
         }
     }
 
     /// The first Lamport time of the ring.
     pub fn ring_start(&self) -> u64 {
-        self.clock.time().saturating_sub(self.ring)
+        self.clock.time().saturating_sub(self.ring_len)
     }
 
-    /// The place of a new event after the other events of its Lamport time. `None` if the event was handled
-    /// before. Such an event is no longer withheld, because this cluster has it.
-    pub fn place(&mut self, admission: &mut Admission, event: &UserEvent<'_>) -> Option<u32> {
+    /// Returns the index that a new event gets among those with its Lamport time, or `None` for a duplicate.
+    /// If the duplicate was withheld from peers, it is released, because this cluster evidently has it.
+    pub fn index_if_new(&mut self, admission: &mut Admission, event: &UserEvent<'_>) -> Option<u32> {
         let UserEvent {
             ltime, name, payload, ..
         } = *event;
         let mut place = 0;
-        for (&(_, last), Recent { event: seen, .. }) in self.recent.range((ltime, 0)..=(ltime, u32::MAX)) {
+        for (&(_, last), CachedEvent { event: seen, .. }) in self.recent.range((ltime, 0)..=(ltime, u32::MAX))
+        {
             if *seen.name == *name && *seen.payload == *payload {
                 admission.withheld.remove(&(ltime, last));
                 return None;
             }
             place = last + 1;
         }
-        let may_be_older = self.older.back().is_some_and(|(last, _)| ltime <= *last);
+        let may_be_older = self.compacted.back().is_some_and(|(last, _)| ltime <= *last);
         let is_older = || {
-            self.older
+            self.compacted
                 .binary_search(&(ltime, event_hash(ltime, name, payload)))
                 .is_ok()
         };
         (!may_be_older || !is_older()).then_some(place)
     }
 
-    /// Remembers an event with its contents. Returns true if there was room.
-    pub fn remember(&mut self, admission: &mut Admission, cx: &mut Context, event: SeenEvent) -> bool {
+    /// Adds an event to the cache. Returns false if there is no room.
+    pub fn insert(&mut self, admission: &mut Admission, cx: &mut Context, event: SeenEvent) -> bool {
         let SeenEvent { ltime, place, .. } = event;
-        if place >= MAX_EVENTS_PER_LTIME || !self.make_room(admission, cx, size(&event), ltime) {
+        if place >= MAX_EVENTS_PER_LTIME || !self.make_room(admission, cx, event_size(&event), ltime) {
             return false;
         }
-        self.bytes += size(&event);
+        self.bytes += event_size(&event);
         let hash = event_hash(ltime, &event.name, &event.payload);
         self.recent.insert(
             (ltime, place),
-            Recent {
+            CachedEvent {
                 event,
                 hash,
                 previous: None,
@@ -249,37 +252,37 @@ impl Remembered {
         );
         self.trim_store(cx);
         if self.settling.is_none() && self.ring_start() > 0 {
-            self.begin_settling(cx);
+            self.start_compaction_timer(cx);
         }
         true
     }
 
-    /// Remembers the predecessor of a new event, so that push/pulls pass it on.
-    pub fn note_previous(&mut self, event: &SeenEvent, previous: Option<Previous>) {
+    /// Stores the predecessor of a new event, so that push/pulls include it.
+    pub fn set_previous(&mut self, event: &SeenEvent, previous: Option<Previous>) {
         if let Some(recent) = self.recent.get_mut(&(event.ltime, event.place)) {
             recent.previous = previous;
         }
     }
 
     /// Remembers the Lamport time of an event whose name is not UTF-8. Returns true if it is new.
-    pub fn remember_unreadable(&mut self, ltime: u64) -> bool {
+    pub fn insert_non_utf8(&mut self, ltime: u64) -> bool {
         self.clock.witness(ltime);
-        self.unreadable = self.unreadable.split_off(&self.window_start());
-        self.unreadable.insert(ltime)
+        self.non_utf8_ltimes = self.non_utf8_ltimes.split_off(&self.window_start());
+        self.non_utf8_ltimes.insert(ltime)
     }
 
-    /// Forgets the contents of the oldest events until `added` bytes fit. Returns false if events as new as
-    /// `ltime` would have to go.
+    /// Compacts the oldest events until `added` more bytes fit. Returns false if that would compact events as
+    /// new as `ltime`.
     ///
-    /// The store needs the contents of the events in the ring. If such an event loses its contents, it counts
-    /// as too old, so that the next run does not handle it again.
+    /// The snapshot cannot store a compacted event. So if one is still in the ring, the floor rises above it,
+    /// and the next run does not deliver it again.
     fn make_room(&mut self, admission: &mut Admission, cx: &mut Context, added: usize, ltime: u64) -> bool {
         while self.bytes + added > EVENT_RING_BYTES_MAX {
             let oldest = self.recent.keys().next().map(|(oldest, _)| *oldest);
             let Some(oldest) = oldest.filter(|oldest| *oldest < ltime) else {
                 return false;
             };
-            self.fade(admission, oldest + 1);
+            self.compact_before(admission, oldest + 1);
             if oldest >= self.stored_from {
                 cx.record(|| Record::ForgetEvents(oldest));
                 admission.raise_floor(oldest + 1);
@@ -288,33 +291,33 @@ impl Remembered {
         true
     }
 
-    /// Forgets the contents of all events before this Lamport time, and keeps their hashes.
-    fn fade(&mut self, admission: &mut Admission, until: u64) {
+    /// Replaces all events before this Lamport time by their hashes, and drops expired and excess hashes.
+    fn compact_before(&mut self, admission: &mut Admission, until: u64) {
         while let Some(first) = self.recent.first_entry().filter(|first| first.key().0 < until) {
-            let Recent { event, hash, .. } = first.remove();
-            self.bytes -= size(&event);
-            // A hash would count in the digest.
+            let CachedEvent { event, hash, .. } = first.remove();
+            self.bytes -= event_size(&event);
+            // A withheld event leaves no hash, because that would change the digest that peers see.
             if admission.withheld.remove(&(event.ltime, event.place)) {
                 admission.raise_floor(event.ltime + 1);
                 debug_assert!(admission.is_too_old(event.ltime, Source::Gossip, 0));
                 continue;
             }
             let entry = (event.ltime, hash);
-            self.older
-                .insert(self.older.partition_point(|older| *older < entry), entry);
+            self.compacted
+                .insert(self.compacted.partition_point(|older| *older < entry), entry);
         }
         let start = self.window_start();
-        while let Some((ltime, _)) = self.older.front().copied()
-            && (ltime < start || self.older.len() > EVENT_HASHES_MAX)
+        while let Some((ltime, _)) = self.compacted.front().copied()
+            && (ltime < start || self.compacted.len() > EVENT_HASHES_MAX)
         {
-            self.older.pop_front();
+            self.compacted.pop_front();
             if ltime >= start {
                 admission.raise_floor(ltime + 1);
             }
         }
     }
 
-    /// Removes events from the store that are older than the ring.
+    /// Deletes the events that are older than the ring from the snapshot.
     fn trim_store(&mut self, cx: &mut Context) {
         let start = self.ring_start();
         while let Some((&(ltime, _), _)) = self.recent.range((self.stored_from, 0)..(start, 0)).next() {
@@ -324,32 +327,32 @@ impl Remembered {
         self.stored_from = start;
     }
 
-    fn begin_settling(&mut self, cx: &mut Context) {
+    fn start_compaction_timer(&mut self, cx: &mut Context) {
         self.settling = Some(self.clock.time());
-        cx.wait(FADING, Timer::Settled);
+        cx.wait(COMPACTION_INTERVAL, Timer::Settled);
     }
 
-    /// Returns true if this node should ask a peer for its events. In a long burst, gossip leaves out a few
-    /// events, and they have to arrive before they are too old. The first peer may have missed them too, so
-    /// this node asks early enough to try several peers.
-    pub fn is_exchange_due(&mut self) -> bool {
+    /// Returns true if a burst of events calls for a push/pull, once for each quarter of the window. Gossip
+    /// loses a few events of a long burst, which must be fetched before they leave the window. The first peer
+    /// may have missed them too, so there is time to try several.
+    pub fn take_push_pull_request(&mut self) -> bool {
         let clock = self.clock.time();
-        let is_due =
-            self.window > self.ring && clock.saturating_sub(self.exchanged) > self.window / EXCHANGES;
+        let is_due = self.window_len > self.ring_len
+            && clock.saturating_sub(self.burst_push_pull_clock) > self.window_len / PUSH_PULLS_PER_WINDOW;
         if is_due {
-            self.exchanged = clock;
+            self.burst_push_pull_clock = clock;
         }
         is_due
     }
 
-    /// Returns true if peers should also send events from before their ring. This node needs such events
-    /// while it waits for the events that it missed, and after a burst that was longer than the ring.
-    pub fn wants_older(&self, is_catching_up: bool) -> bool {
-        self.window > self.ring && (is_catching_up || self.settled < self.ring_start())
+    /// Returns true if peers should also send the events before their ring. This node needs those during its
+    /// catch-up, and after a burst that was longer than the ring.
+    pub fn wants_older_events(&self, is_catching_up: bool) -> bool {
+        self.window_len > self.ring_len && (is_catching_up || self.settled < self.ring_start())
     }
 
-    /// The first Lamport time of the digest: the start of the ring, or an earlier time if there were too many
-    /// events for the ring lately.
+    /// The first Lamport time that the digest covers: the start of the ring, or earlier after a burst that
+    /// was longer than the ring.
     fn digest_start(&self, admission: &Admission) -> u64 {
         let oldest = self.recent.keys().next().map_or(0, |(oldest, _)| *oldest);
         admission
@@ -357,57 +360,62 @@ impl Remembered {
             .max(self.ring_start().min(self.settled.max(oldest)))
     }
 
-    /// Appends a digest of this node's events: the number of Lamport times that it covers, the last of them,
-    /// and the sum of the hashes of their events. The low halves of the last two numbers are enough.
+    /// Appends a digest of this node's events: the number of Lamport times that it covers, the event clock,
+    /// and the sum of the events' hashes. The last two are truncated to 32 bits.
     pub fn write_digest(&self, admission: &Admission, out: &mut Vec<u8>) {
         let clock = self.clock.time();
         let times = clock.saturating_sub(self.digest_start(admission));
         let times = u16::try_from(times).unwrap_or(u16::MAX);
         out.extend_from_slice(&times.to_be_bytes());
-        let sum = self.digest(admission, clock.saturating_sub(times.into()));
+        let sum = self.hash_sum(admission, clock.saturating_sub(times.into()));
         for number in [clock as u32, sum] {
             out.extend_from_slice(&number.to_be_bytes());
         }
     }
 
-    /// Returns true if a peer with this digest has the same events as this node. The result is also true if
-    /// the digest begins before this node's floor. The peer has more events then, but this node does not want
+    /// Returns true if a peer with this digest has the same events as this node. Also returns true if the
+    /// digest begins below this node's floor: the peer may then have more events, but this node would ignore
     /// them.
-    pub fn agrees(&self, admission: &Admission, digest: &[u8]) -> bool {
+    pub fn matches_digest(&self, admission: &Admission, digest: &[u8]) -> bool {
         let &[t0, t1, c0, c1, c2, c3, s0, s1, s2, s3] = digest else {
             return true;
         };
         let times = u16::from_be_bytes([t0, t1]);
         let sum = u32::from_be_bytes([s0, s1, s2, s3]);
         let own = self.clock.time();
-        // If the clocks differ much, the events differ as well, even if the sums of the hashes are equal.
+        // Restore the peer's full clock from its low 32 bits. The digests differ if the clocks do, even with
+        // equal sums.
         let ahead = u32::from_be_bytes([c0, c1, c2, c3]).wrapping_sub(own as u32) as i32;
         let clock = own.saturating_add_signed(ahead.into());
         let from = clock.saturating_sub(times.into());
-        from < admission.floor() || (clock == own && sum == self.digest(admission, from))
+        from < admission.floor() || (clock == own && sum == self.hash_sum(admission, from))
     }
 
-    /// The events from this Lamport time on that peers may have.
-    fn offered(&self, admission: &Admission, from: u64) -> impl Iterator<Item = &Recent> {
+    /// The events from this Lamport time on that are not withheld from peers.
+    fn shareable_since(&self, admission: &Admission, from: u64) -> impl Iterator<Item = &CachedEvent> {
         let recent = self.recent.range((from, 0)..);
         recent.filter_map(|(key, event)| (!admission.withheld.contains(key)).then_some(event))
     }
 
-    fn digest(&self, admission: &Admission, from: u64) -> u32 {
-        let recent = self.offered(admission, from).map(|recent| recent.hash);
-        let first = self.older.partition_point(|(ltime, _)| *ltime < from);
-        let older = self.older.range(first..).map(|(_, hash)| *hash);
+    fn hash_sum(&self, admission: &Admission, from: u64) -> u32 {
+        let recent = self.shareable_since(admission, from).map(|recent| recent.hash);
+        let first = self.compacted.partition_point(|(ltime, _)| *ltime < from);
+        let older = self.compacted.range(first..).map(|(_, hash)| *hash);
         recent.chain(older).fold(0, u32::wrapping_add)
     }
 
-    /// The ring in the form for a push/pull. With `with_older`, events from before the ring follow the ring.
+    /// The ring in the format of a push/pull. `with_older` appends the uncompacted events before the ring.
     pub fn wire_ring(&self, admission: &Admission, with_older: bool) -> WireRing<'_> {
         let start = self.ring_start();
-        let length = if with_older { self.window } else { self.ring };
+        let length = if with_older {
+            self.window_len
+        } else {
+            self.ring_len
+        };
         let first = self.clock.time().saturating_sub(length);
         let mut slots: Vec<WireSlot<'_>> = Vec::new();
         let mut predecessors = Predecessors::default();
-        for Recent { event, previous, .. } in self.offered(admission, first) {
+        for CachedEvent { event, previous, .. } in self.shareable_since(admission, first) {
             let ltime = event.ltime;
             let mut events = slots
                 .pop_if(|slot| slot.ltime == ltime)
@@ -422,14 +430,14 @@ impl Remembered {
             });
             slots.push(WireSlot { ltime, events });
         }
-        let mut ring = vec![None; self.ring as usize];
-        // An empty slot tells a Fyrd peer not to wait for that Lamport time, and means nothing to Serf.
-        for &ltime in self.unreadable.range(start..) {
+        let mut ring = vec![None; self.ring_len as usize];
+        // An empty slot tells a Fyrd peer not to wait for that Lamport time. Serf ignores it.
+        for &ltime in self.non_utf8_ltimes.range(start..) {
             let events = Vec::new();
-            ring[(ltime % self.ring) as usize] = Some(WireSlot { ltime, events });
+            ring[(ltime % self.ring_len) as usize] = Some(WireSlot { ltime, events });
         }
         for slot in slots {
-            match ring.get_mut((slot.ltime % self.ring) as usize) {
+            match ring.get_mut((slot.ltime % self.ring_len) as usize) {
                 Some(place) if slot.ltime >= start => *place = Some(slot),
                 _ => ring.push(Some(slot)),
             }
@@ -440,12 +448,12 @@ impl Remembered {
     pub fn check_invariants(&self, admission: &Admission) {
         debug_assert!(self.bytes <= EVENT_RING_BYTES_MAX);
         debug_assert_eq!(self.bytes == 0, self.recent.is_empty());
-        debug_assert!(self.older.len() <= EVENT_HASHES_MAX);
+        debug_assert!(self.compacted.len() <= EVENT_HASHES_MAX);
         debug_assert!(
             self.stored_from <= self.ring_start(),
             "the store lacks a part of the ring"
         );
-        // Events are forgotten oldest first.
+        // Events are compacted oldest first, so it is enough to check the oldest.
         let oldest = admission.withheld.first();
         debug_assert!(
             oldest.is_none_or(|key| self.recent.contains_key(key)),
@@ -457,7 +465,7 @@ impl Remembered {
         [
             ("remembered events", self.recent.len()),
             ("bytes of remembered events", self.bytes),
-            ("hashes of events", self.older.len()),
+            ("hashes of events", self.compacted.len()),
         ]
     }
 }

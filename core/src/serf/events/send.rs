@@ -1,11 +1,11 @@
-//! The events of this node: their size limits, their Lamport times, and their way into gossip.
+//! Sends this node's user events: checks their size, assigns their Lamport times, and queues them for gossip.
 
 use std::time::Duration;
 
 use super::UserEvents;
 use super::admission::Source;
-use super::early::Unstamped;
-use super::order::tell;
+use super::early::UnstampedEvent;
+use super::order::deliver_event;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::limits::USER_EVENT_HARD_LIMIT;
@@ -13,27 +13,27 @@ use crate::time::Time;
 use crate::wire::previous::Previous;
 use crate::wire::{SerfMessage, UserEvent};
 
-/// The time for which coalescable events of one name share a Lamport time. Serf's gossip takes about as long, so its
-/// hosts share one too, and scripts rely on that.
+/// The period in which coalescable events of the same name share a Lamport time. Serf's slower gossip has
+/// that effect for about as long, and scripts rely on it.
 const TIE_WINDOW: Duration = Duration::from_millis(500);
 
-/// How far a node has come in its first join.
+/// The progress of a node's first join, which decides when its queued events are sent.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::serf) struct JoinProgress {
     pub has_peer: bool,
     /// True if the node need not expect a peer, because it is the first of its cluster.
     pub is_founder: bool,
-    /// True once the first attempt to join has ended.
-    pub has_tried: bool,
+    /// True once the first attempt to join has ended, whether it succeeded or not.
+    pub has_attempt_ended: bool,
 }
 
 impl UserEvents {
-    /// Returns true if members would receive another event of this node in time. Newer events are sent before
-    /// older events, so members miss some events if too many wait.
+    /// Returns true if the gossip queue is short enough for another event. Newer events are sent first, so in
+    /// a long queue the older ones would expire before they reach all members. `limit` is the transmit limit.
     pub fn has_room(&self, cx: &Context, limit: u32) -> bool {
         let queue = &cx.broadcasts.events;
-        let most = self.known.window as usize / 2;
-        self.has_ended || queue.len() * limit as usize <= most || queue.sends_left(limit) <= most
+        let most = self.cache.window_len as usize / 2;
+        self.is_stopped || queue.len() * limit as usize <= most || queue.sends_left(limit) <= most
     }
 
     /// Sends a user event, or queues it until the join.
@@ -48,7 +48,7 @@ impl UserEvents {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<(), String> {
-        if self.has_ended {
+        if self.is_stopped {
             return Err("Serf can't send events after Leave or Shutdown".to_owned());
         }
         let configured = cx.config.user_event_size_limit;
@@ -63,99 +63,103 @@ impl UserEvents {
             ))
         };
         check(name.len() + payload.len(), "user event", "sane", "before")?;
-        let event = Unstamped {
+        let event = UnstampedEvent {
             name: name.to_owned(),
             payload: payload.to_vec(),
             coalesce,
         };
-        let message = user_message(&SerfMessage::UserEvent(event.stamped(self.known.clock.time())));
+        let message = user_message(&SerfMessage::UserEvent(event.with_ltime(self.cache.clock.time())));
         check(message.len() - 1, "encoded user event", "reasonable", "after")?;
-        if self.early.is_open(cx.now) {
+        if self.early.is_queueing(cx.now) {
             self.early.push(cx, event);
             return Ok(());
         }
-        // This event must not overtake those that still wait.
+        // Flush the queued events first, so that this one does not overtake them.
         self.early.give_up();
-        self.send_early(cx);
-        let ties = self.tie.take().is_some_and(|(opened, by, at)| {
-            let is_open = opened + 1 == self.known.clock.time()
+        self.send_early_events(cx);
+        let ties = self.tie_candidate.take().is_some_and(|(opened, by, at)| {
+            let is_open = opened + 1 == self.cache.clock.time()
                 && !self
                     .admission
-                    .is_too_old(opened, Source::Other, self.known.window_start());
-            // A mere repetition would vanish, although handlers may have run for the others before it was sent.
-            let mut others = self.known.since(opened);
+                    .is_too_old(opened, Source::NotGossip, self.cache.window_start());
+            // With the same Lamport time, an identical event would be dropped as a duplicate, although its
+            // handlers may have run before it was sent.
+            let mut others = self.cache.since(opened);
             let repeats = others.all(|other| *other.name == *name && *other.payload == *payload);
             coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW && !repeats
         });
-        let clock = &mut self.known.clock;
+        let clock = &mut self.cache.clock;
         let ltime = if ties { clock.share_stamp() } else { clock.stamp() };
-        self.broadcast(cx, event.stamped(ltime));
+        self.broadcast(cx, event.with_ltime(ltime));
         Ok(())
     }
 
-    /// Queues this node's events until it has joined.
-    pub fn queue_early(&mut self, now: Time) {
-        self.early.open(now);
+    /// Starts to queue this node's events until it has joined.
+    pub fn start_queueing(&mut self, now: Time) {
+        self.early.start_queueing(now);
     }
 
-    /// Ends the wait for the join if it is over. Call this after each input.
-    pub fn note_join_progress(&mut self, now: Time, progress: JoinProgress) {
+    /// Stops queueing events once the node has joined and caught up. Call this after each input.
+    pub fn update_join_progress(&mut self, now: Time, progress: JoinProgress) {
         let is_current = if progress.has_peer {
-            !self.is_catching_up() && self.awaits_current_peer_until(now).is_none()
+            !self.is_catching_up() && self.up_to_date_peer_deadline(now).is_none()
         } else {
             progress.is_founder
         };
         self.early
-            .note_progress(now, progress.has_peer, is_current && progress.has_tried);
+            .update_join_progress(now, progress.has_peer, is_current && progress.has_attempt_ended);
     }
 
-    /// Makes all queued events due, and queues no more.
-    pub fn give_up_join(&mut self) {
+    /// Stops waiting for the join: all queued events become due, and new ones are not queued.
+    pub fn stop_waiting_for_join(&mut self) {
         self.early.give_up();
     }
 
     /// The number of events that wait for the join.
-    pub fn early_len(&self) -> usize {
+    pub fn early_event_count(&self) -> usize {
         self.early.len()
     }
 
-    /// Stamps and sends the queued events that are due.
-    pub fn send_early(&mut self, cx: &mut Context) {
-        while let Some(due) = self.early.pop(cx) {
-            let mut event = due.event.stamped(self.known.clock.stamp());
+    /// Assigns Lamport times to the queued events that are due, and sends them.
+    pub fn send_early_events(&mut self, cx: &mut Context) {
+        while let Some(due) = self.early.pop_due(cx) {
+            let mut event = due.event.with_ltime(self.cache.clock.stamp());
             if due.loses_coalescing(cx) {
                 event.coalesce = false;
                 let previous = self.deliver_own(cx, event);
-                self.sent.gossip_in_turn(cx, event, previous);
+                self.sent.gossip_paced(cx, event, previous);
             } else {
                 self.broadcast(cx, event);
             }
         }
     }
 
-    /// Handles and gossips an event of this node.
+    /// Delivers an event of this node locally, and gossips it.
     fn broadcast(&mut self, cx: &mut Context, event: UserEvent<'_>) {
         let previous = self.deliver_own(cx, event);
         self.sent.gossip_now(cx, event, previous);
     }
 
-    /// Gives an event of this node to its own listeners. Returns the name of its predecessor, if that is in the ring.
+    /// Delivers an event of this node locally. Returns a reference to the node's previous event, if
+    /// push/pulls still carry that one.
     fn deliver_own(&mut self, cx: &mut Context, event: UserEvent<'_>) -> Option<Previous> {
         let previous = self
             .sent
             .last()
-            .filter(|last| last.ltime >= self.known.ring_start());
-        // The node's own event is never held: the caller is told that it was sent, so it has to be in the store.
-        if let Some(seen) = self.accept(cx, &event, Source::Other) {
-            self.known.note_previous(&seen, previous);
-            tell(cx, &self.known, seen, event.coalesce);
+            .filter(|last| last.ltime >= self.cache.ring_start());
+        // The event bypasses the reorder buffer: the caller is told that it was sent, so it must be stored
+        // now.
+        if let Some(seen) = self.accept(cx, &event, Source::NotGossip) {
+            self.cache.set_previous(&seen, previous);
+            deliver_event(cx, &self.cache, seen, event.coalesce);
         }
         previous
     }
 
-    /// Call this when a member has joined. It skips the Lamport times that are in use, so the next event needs a new one.
-    pub fn note_joined(&mut self) {
-        self.tie = None;
-        self.absence.note_joined(self.known.clock.time());
+    /// Makes the next event use a new Lamport time, because a member that has just joined skips those already
+    /// in use. Also records the clock at that join for the catch-up.
+    pub fn handle_member_joined(&mut self) {
+        self.tie_candidate = None;
+        self.absence.handle_member_joined(self.cache.clock.time());
     }
 }

@@ -14,12 +14,12 @@ use crate::serf::{Effect, Event, Serf};
 use crate::swim::delegate::Delegate;
 use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvents as WireSlot};
 
-/// A node without a last run.
-fn fresh() -> Serf {
+/// A node that starts without a snapshot.
+fn fresh_node() -> Serf {
     with_window(&Memory::default(), 8192)
 }
 
-fn after(millis: u64) -> Time {
+fn at_millis(millis: u64) -> Time {
     NOW + Duration::from_millis(millis)
 }
 
@@ -27,7 +27,7 @@ fn behave_as_serf(serf: &mut Serf) {
     serf.cx.config.profile.repair_interval = Duration::ZERO;
 }
 
-fn named<'a>(ltime: u64, name: &'a str, payload: &'a [u8], coalesce: bool) -> SerfMessage<'a> {
+fn user_event<'a>(ltime: u64, name: &'a str, payload: &'a [u8], coalesce: bool) -> SerfMessage<'a> {
     SerfMessage::UserEvent(UserEvent {
         ltime,
         name,
@@ -36,7 +36,7 @@ fn named<'a>(ltime: u64, name: &'a str, payload: &'a [u8], coalesce: bool) -> Se
     })
 }
 
-/// The coalescing flags of the user events that listeners get.
+/// The coalescing flags of the user events that the node has delivered since the last call.
 fn coalescing_flags(serf: &mut Serf) -> Vec<bool> {
     let mut flags = Vec::new();
     while let Some(effect) = serf.poll_effect() {

@@ -128,7 +128,7 @@ pub(super) fn restarted() -> TestNode {
 }
 
 pub(super) fn gossip_event(node: &mut TestNode, ltime: u64, name: &str) {
-    node.receive(named(ltime, name, b"", false));
+    node.receive(user_event(ltime, name, b"", false));
 }
 
 fn end_join(node: &mut TestNode, contacted: usize) {

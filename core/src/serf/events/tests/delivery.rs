@@ -193,7 +193,7 @@ fn a_full_cache_raises_the_floor_only_above_evicted_events_of_the_ring() {
         node.serf.cx.config.records = false;
         for (number, ltime) in ltimes.into_iter().enumerate() {
             let name = number.to_string();
-            node.receive(named(ltime, &name, &payload, false));
+            node.receive(user_event(ltime, &name, &payload, false));
         }
         let found = (node.length("remembered events"), node.serf.event_floor());
         assert_eq!(found, (8, floor), "{ltimes:?}");
@@ -216,7 +216,7 @@ fn an_own_event_follows_the_received_ones_and_names_its_predecessor_in_push_pull
 fn a_shared_lamport_time_counts_as_announced_and_a_member_join_prevents_it() {
     for (joiners, ltime) in [(&[][..], 1), (&["x"], 2)] {
         let mut node = member();
-        node.receive(named(1, "deploy", b"peer", true));
+        node.receive(user_event(1, "deploy", b"peer", true));
         for name in joiners {
             node.alive(name);
         }
@@ -297,11 +297,11 @@ fn a_queued_event_is_sent_after_a_minute_or_at_a_leave_and_never_queued_in_serf_
 
 #[test]
 fn a_burst_of_queued_events_does_not_keep_another_event_coalescable() {
-    let mut serf = fresh();
+    let mut serf = fresh_node();
     serf.queue_early_events(true);
     for name in ["other", "deploy", "deploy"] {
         serf.user_event(name, b"", true).unwrap();
     }
-    serf.flush_early_events(after(10_000));
+    serf.flush_early_events(at_millis(10_000));
     assert_eq!(coalescing_flags(&mut serf), [false, true, true]);
 }

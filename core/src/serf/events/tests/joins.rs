@@ -1,4 +1,4 @@
-//! Which events from before a join a node takes, and which of its own it offers.
+//! Tests which events from before a join a node accepts, and which restored events it sends to peers.
 
 use super::*;
 use crate::serf::MemberStatus;
@@ -6,19 +6,19 @@ use crate::serf::tests::member;
 use crate::wire::EventFlags;
 use crate::wire::ranges::Ranges;
 
-/// The last run of a node, which has had events 1 to 3.
+/// Describes a node's last run. If it has events, they have the Lamport times 1 to 3.
 #[derive(Clone, Copy, Debug)]
-struct Before {
+struct PreviousRun {
     members: &'static [&'static str],
     has_events: bool,
     has_left: bool,
     rejoins: bool,
     replays: bool,
-    /// `None` if that run has stored no key.
+    /// Whether the node restarts with the same key; `None` if the last run has stored none.
     has_same_key: Option<bool>,
 }
 
-const MEMBER: Before = Before {
+const WAS_MEMBER: PreviousRun = PreviousRun {
     members: &["b", "c", "d"],
     has_events: true,
     has_left: false,
@@ -26,25 +26,25 @@ const MEMBER: Before = Before {
     replays: false,
     has_same_key: Some(true),
 };
-const LEFT: Before = Before {
+const HAD_LEFT: PreviousRun = PreviousRun {
     has_left: true,
-    ..MEMBER
+    ..WAS_MEMBER
 };
-const OTHER_KEY: Before = Before {
+const HAD_OTHER_KEY: PreviousRun = PreviousRun {
     has_same_key: Some(false),
-    ..MEMBER
+    ..WAS_MEMBER
 };
-const SURVIVOR: Before = Before {
+const HAD_NO_PEERS: PreviousRun = PreviousRun {
     members: &[],
-    ..MEMBER
+    ..WAS_MEMBER
 };
-const NEW: Before = Before {
+const NEW_NODE: PreviousRun = PreviousRun {
     has_events: false,
     has_same_key: None,
-    ..SURVIVOR
+    ..HAD_NO_PEERS
 };
 
-impl Before {
+impl PreviousRun {
     fn restart(self) -> Serf {
         let mut memory = Memory::default();
         let record = |name: &&str| member(name, MemberStatus::Alive);
@@ -59,7 +59,7 @@ impl Before {
             (memory.marks.event, memory.events) = (4, (1..=3).map(seen).collect());
         }
         let own = facts("me");
-        let mut config = fresh().cx.config;
+        let mut config = fresh_node().cx.config;
         (config.left, config.rejoin_after_leave, config.replay) = (self.has_left, self.rejoins, self.replays);
         let mut serf = Serf::new(config, (*own).clone(), &memory, NOW);
         serf.note_last_run(LastRun {
@@ -71,52 +71,56 @@ impl Before {
     }
 }
 
-/// A push/pull with a peer whose last event is the one before its clock.
+/// Describes a push/pull. The peer's last event has the Lamport time `clock - 1`.
 #[derive(Clone, Copy, Debug)]
-struct Meeting {
+struct PushPull {
     millis: u64,
     live: &'static [&'static str],
     /// Members that the peer lists, but that this node does not list as alive.
-    others: &'static [&'static str],
+    not_live: &'static [&'static str],
     clock: u64,
-    /// The payloads of its events 1 and 2, if it has them. Those with an empty payload are unreadable.
+    /// The payload of the peer's events 1 and 2, if it has them. An empty payload stands for a name that is
+    /// not UTF-8.
     history: Option<&'static [u8]>,
     events_age: u64,
-    is_whole: bool,
+    is_full_state: bool,
     ignore_old: bool,
-    is_caller: bool,
+    is_inbound: bool,
 }
 
-const HOME: Meeting = Meeting {
+const OLD_CLUSTER: PushPull = PushPull {
     millis: 0,
     live: &["b", "c"],
-    others: &[],
+    not_live: &[],
     clock: 5,
     history: None,
     events_age: 0,
-    is_whole: true,
+    is_full_state: true,
     ignore_old: true,
-    is_caller: false,
+    is_inbound: false,
 };
-const STRANGER: Meeting = Meeting { live: &["x"], ..HOME };
-const CALLER: Meeting = Meeting {
+const OTHER_CLUSTER: PushPull = PushPull {
+    live: &["x"],
+    ..OLD_CLUSTER
+};
+const INBOUND_FROM_OTHER_CLUSTER: PushPull = PushPull {
     ignore_old: false,
-    is_caller: true,
-    ..STRANGER
+    is_inbound: true,
+    ..OTHER_CLUSTER
 };
 /// A peer whose cluster has had no event.
-const NEW_PEER: Meeting = Meeting {
+const NEW_PEER: PushPull = PushPull {
     live: &["n"],
     clock: 1,
-    ..CALLER
+    ..INBOUND_FROM_OTHER_CLUSTER
 };
 
-const SAME: Option<&[u8]> = Some(b"v2");
+const SAME_HISTORY: Option<&[u8]> = Some(b"v2");
 
-impl Meeting {
-    /// Returns true if the node takes the peer's last event.
-    fn with(self, serf: &mut Serf) -> bool {
-        let now = after(self.millis);
+impl PushPull {
+    /// Delivers the push/pull. Returns true if the node accepts the peer's last event.
+    fn deliver_to(self, serf: &mut Serf) -> bool {
+        let now = at_millis(self.millis);
         for name in self.live {
             serf.member_joined(now, &facts(name), true);
         }
@@ -139,7 +143,7 @@ impl Meeting {
             status_ltimes: self
                 .live
                 .iter()
-                .chain(self.others)
+                .chain(self.not_live)
                 .map(|name| (*name, 1))
                 .collect(),
             event_ltime: self.clock,
@@ -151,77 +155,77 @@ impl Meeting {
             ..EventFlags::default()
         }
         .add_to(&mut state);
-        if !self.is_whole {
+        if !self.is_full_state {
             Ranges {
                 is_last: true,
                 ..Ranges::default()
             }
             .add_to(&mut state);
         }
-        if self.is_caller {
+        if self.is_inbound {
             serf.merge_request(now, &state);
         } else {
             serf.merge_state(now, &state, self.ignore_old);
         }
-        serf.events.known.has_any(self.clock - 1)
+        serf.events.cache.has_event_at(self.clock - 1)
     }
 }
 
-/// Returns true if the node offers event 3 of its last run, which no peer has.
-fn offers(serf: &Serf) -> bool {
-    let (ring, _) = serf.events.known.wire_ring(&serf.events.admission, false);
+/// Returns true if the node's push/pulls include event 3 of its last run, which no peer has.
+fn shares_restored_events(serf: &Serf) -> bool {
+    let (ring, _) = serf.events.cache.wire_ring(&serf.events.admission, false);
     ring.iter().flatten().any(|slot| slot.ltime == 3)
 }
 
 #[test]
-fn a_restarted_node_takes_events_from_its_likely_cluster_and_offers_its_own_only_on_proof() {
-    let mostly_new = Meeting {
+fn restored_events_are_shared_only_with_a_peer_proven_to_be_the_old_cluster() {
+    let mostly_new = PushPull {
         live: &["b", "x", "y"],
-        ..HOME
+        ..OLD_CLUSTER
     };
     for (before, peer, takes, is_offering) in [
-        (MEMBER, HOME, true, true),
+        (WAS_MEMBER, OLD_CLUSTER, true, true),
         (
-            MEMBER,
-            Meeting {
+            WAS_MEMBER,
+            PushPull {
                 live: &[],
-                others: &["b"],
-                ..HOME
+                not_live: &["b"],
+                ..OLD_CLUSTER
             },
             true,
             true,
         ),
         (
-            MEMBER,
-            Meeting {
+            WAS_MEMBER,
+            PushPull {
                 live: &["b", "c", "x"],
-                ..HOME
+                ..OLD_CLUSTER
             },
             true,
             true,
         ),
         (
-            MEMBER,
-            Meeting {
-                is_whole: false,
-                ..HOME
+            WAS_MEMBER,
+            PushPull {
+                is_full_state: false,
+                ..OLD_CLUSTER
             },
             true,
             false,
         ),
-        (MEMBER, mostly_new, true, false),
+        (WAS_MEMBER, mostly_new, true, false),
         (
-            MEMBER,
-            Meeting {
-                history: SAME,
+            WAS_MEMBER,
+            PushPull {
+                history: SAME_HISTORY,
                 ..mostly_new
             },
             true,
             true,
         ),
         (
-            MEMBER,
-            Meeting {
+            WAS_MEMBER,
+            PushPull {
                 history: Some(b""),
                 ..mostly_new
             },
@@ -229,8 +233,8 @@ fn a_restarted_node_takes_events_from_its_likely_cluster_and_offers_its_own_only
             false,
         ),
         (
-            MEMBER,
-            Meeting {
+            WAS_MEMBER,
+            PushPull {
                 history: Some(b"v9"),
                 ..mostly_new
             },
@@ -238,39 +242,47 @@ fn a_restarted_node_takes_events_from_its_likely_cluster_and_offers_its_own_only
             false,
         ),
         (
-            MEMBER,
-            Meeting {
-                history: SAME,
-                ..STRANGER
+            WAS_MEMBER,
+            PushPull {
+                history: SAME_HISTORY,
+                ..OTHER_CLUSTER
             },
             false,
             false,
         ),
         (
-            MEMBER,
-            Meeting {
-                history: SAME,
-                ..CALLER
+            WAS_MEMBER,
+            PushPull {
+                history: SAME_HISTORY,
+                ..INBOUND_FROM_OTHER_CLUSTER
             },
             true,
             false,
         ),
-        (OTHER_KEY, HOME, true, false),
+        (HAD_OTHER_KEY, OLD_CLUSTER, true, false),
         (
-            OTHER_KEY,
-            Meeting {
-                history: SAME,
+            HAD_OTHER_KEY,
+            PushPull {
+                history: SAME_HISTORY,
                 ..mostly_new
             },
             true,
             false,
         ),
-        (OTHER_KEY, Meeting { live: &["b"], ..HOME }, false, false),
         (
-            OTHER_KEY,
-            Meeting {
+            HAD_OTHER_KEY,
+            PushPull {
+                live: &["b"],
+                ..OLD_CLUSTER
+            },
+            false,
+            false,
+        ),
+        (
+            HAD_OTHER_KEY,
+            PushPull {
                 live: &["b", "c", "x", "y"],
-                ..HOME
+                ..OLD_CLUSTER
             },
             false,
             false,
@@ -278,7 +290,7 @@ fn a_restarted_node_takes_events_from_its_likely_cluster_and_offers_its_own_only
     ] {
         let mut serf = before.restart();
         assert_eq!(
-            (peer.with(&mut serf), offers(&serf)),
+            (peer.deliver_to(&mut serf), shares_restored_events(&serf)),
             (takes, is_offering),
             "{before:?} {peer:?}"
         );
@@ -286,127 +298,152 @@ fn a_restarted_node_takes_events_from_its_likely_cluster_and_offers_its_own_only
 }
 
 #[test]
-fn a_node_that_is_new_or_has_left_for_good_skips_earlier_events_unless_it_replays() {
+fn a_new_or_permanently_left_node_skips_earlier_events_unless_it_replays() {
     for (before, peer, takes) in [
-        (NEW, CALLER, false),
-        (Before { replays: true, ..NEW }, CALLER, true),
-        (LEFT, CALLER, false),
+        (NEW_NODE, INBOUND_FROM_OTHER_CLUSTER, false),
         (
-            Before {
+            PreviousRun {
                 replays: true,
-                ..LEFT
+                ..NEW_NODE
             },
-            HOME,
+            INBOUND_FROM_OTHER_CLUSTER,
+            true,
+        ),
+        (HAD_LEFT, INBOUND_FROM_OTHER_CLUSTER, false),
+        (
+            PreviousRun {
+                replays: true,
+                ..HAD_LEFT
+            },
+            OLD_CLUSTER,
             false,
         ),
         (
-            Before {
+            PreviousRun {
                 rejoins: true,
-                ..LEFT
+                ..HAD_LEFT
             },
-            HOME,
+            OLD_CLUSTER,
             true,
         ),
     ] {
-        assert_eq!(peer.with(&mut before.restart()), takes, "{before:?} {peer:?}");
+        assert_eq!(
+            peer.deliver_to(&mut before.restart()),
+            takes,
+            "{before:?} {peer:?}"
+        );
     }
 }
 
 #[test]
-fn new_events_wait_for_the_end_of_a_join_only_if_another_seed_may_bring_missed_ones() {
-    for (before, delivered) in [(MEMBER, &[][..]), (LEFT, &[5]), (SURVIVOR, &[5])] {
-        let mut serf = Before {
+fn new_events_are_held_during_a_join_only_if_the_old_cluster_may_be_found() {
+    for (before, delivered) in [(WAS_MEMBER, &[][..]), (HAD_LEFT, &[5]), (HAD_NO_PEERS, &[5])] {
+        let mut serf = PreviousRun {
             replays: true,
             ..before
         }
         .restart();
-        STRANGER.with(&mut serf);
+        OTHER_CLUSTER.deliver_to(&mut serf);
         gossip(&mut serf, event(5));
         assert_eq!(handled(&mut serf), delivered, "{before:?}");
     }
 }
 
 #[test]
-fn a_node_that_has_outlived_its_members_offers_its_events_to_callers_with_the_same_history() {
-    let proof = Meeting {
-        history: SAME,
-        ..CALLER
+fn a_node_without_stored_members_shares_events_with_inbound_peers_of_equal_history() {
+    let proof = PushPull {
+        history: SAME_HISTORY,
+        ..INBOUND_FROM_OTHER_CLUSTER
     };
-    let reply = Meeting {
-        is_caller: false,
+    let reply = PushPull {
+        is_inbound: false,
         ..proof
     };
     for (before, meetings, is_offering) in [
-        (SURVIVOR, &[proof][..], true),
+        (HAD_NO_PEERS, &[proof][..], true),
         (
-            Before {
+            PreviousRun {
                 has_same_key: None,
-                ..SURVIVOR
+                ..HAD_NO_PEERS
             },
             &[proof],
             false,
         ),
-        (SURVIVOR, &[reply], false),
-        (SURVIVOR, &[CALLER, reply], true),
-        (SURVIVOR, &[NEW_PEER, proof], true),
-        (SURVIVOR, &[NEW_PEER, CALLER, reply], false),
+        (HAD_NO_PEERS, &[reply], false),
+        (HAD_NO_PEERS, &[INBOUND_FROM_OTHER_CLUSTER, reply], true),
+        (HAD_NO_PEERS, &[NEW_PEER, proof], true),
+        (
+            HAD_NO_PEERS,
+            &[NEW_PEER, INBOUND_FROM_OTHER_CLUSTER, reply],
+            false,
+        ),
     ] {
         let mut serf = before.restart();
         for meeting in meetings {
-            meeting.with(&mut serf);
+            meeting.deliver_to(&mut serf);
         }
-        assert_eq!(offers(&serf), is_offering, "{before:?} {meetings:?}");
+        assert_eq!(
+            shares_restored_events(&serf),
+            is_offering,
+            "{before:?} {meetings:?}"
+        );
     }
 }
 
 #[test]
-fn a_node_that_has_outlived_its_members_calls_back_only_if_it_has_events_to_offer() {
+fn a_node_without_stored_members_requests_a_push_pull_only_if_it_has_events() {
     for has_events in [true, false] {
-        let mut serf = Before {
+        let mut serf = PreviousRun {
             has_events,
-            ..SURVIVOR
+            ..HAD_NO_PEERS
         }
         .restart();
-        CALLER.with(&mut serf);
+        INBOUND_FROM_OTHER_CLUSTER.deliver_to(&mut serf);
         assert_eq!(serf.is_exchange_due(), has_events);
     }
 }
 
 #[test]
-fn a_join_skips_no_event_of_a_cluster_that_the_node_is_in_already() {
+fn a_join_skips_no_events_if_the_node_is_already_a_member() {
     let (replaying, lists_me) = (
-        Before { replays: true, ..NEW },
-        Meeting {
-            others: &["me"],
-            ..STRANGER
+        PreviousRun {
+            replays: true,
+            ..NEW_NODE
+        },
+        PushPull {
+            not_live: &["me"],
+            ..OTHER_CLUSTER
         },
     );
-    let recent = Meeting {
+    let recent = PushPull {
         millis: 1000,
         events_age: 500,
         ..lists_me
     };
-    let next = Meeting { clock: 6, ..STRANGER };
+    let next = PushPull {
+        clock: 6,
+        ..OTHER_CLUSTER
+    };
     for (before, first, peer, takes) in [
-        (NEW, Some(NEW_PEER), recent, true),
+        (NEW_NODE, Some(NEW_PEER), recent, true),
         (
-            NEW,
+            NEW_NODE,
             Some(NEW_PEER),
-            Meeting {
-                others: &[],
+            PushPull {
+                not_live: &[],
                 ..recent
             },
             false,
         ),
-        // Serf tells no age, so its events may be older than this node.
-        (NEW, Some(NEW_PEER), lists_me, false),
+        // Serf sends no event age, so its events may predate this node's membership.
+        (NEW_NODE, Some(NEW_PEER), lists_me, false),
         (replaying, Some(NEW_PEER), lists_me, true),
         (replaying, None, lists_me, false),
-        (MEMBER, Some(HOME), next, true),
+        (WAS_MEMBER, Some(OLD_CLUSTER), next, true),
         (
-            MEMBER,
-            Some(HOME),
-            Meeting {
+            WAS_MEMBER,
+            Some(OLD_CLUSTER),
+            PushPull {
                 millis: 60_000,
                 ..next
             },
@@ -415,70 +452,70 @@ fn a_join_skips_no_event_of_a_cluster_that_the_node_is_in_already() {
     ] {
         let mut serf = before.restart();
         if let Some(first) = first {
-            first.with(&mut serf);
+            first.deliver_to(&mut serf);
         }
-        assert_eq!(peer.with(&mut serf), takes, "{before:?} {first:?} {peer:?}");
+        assert_eq!(peer.deliver_to(&mut serf), takes, "{before:?} {first:?} {peer:?}");
     }
 }
 
 #[test]
-fn events_count_as_fetched_in_the_first_join_and_just_after_a_return() {
-    let home = Meeting {
+fn fetched_before_rises_only_in_the_first_join_and_just_after_a_rejoin() {
+    let home = PushPull {
         ignore_old: false,
-        ..HOME
+        ..OLD_CLUSTER
     };
-    for (before, millis, fetched_before) in [(MEMBER, 0, 9), (MEMBER, 60_000, 5), (NEW, 0, 5)] {
+    for (before, millis, fetched_before) in [(WAS_MEMBER, 0, 9), (WAS_MEMBER, 60_000, 5), (NEW_NODE, 0, 5)] {
         let mut serf = before.restart();
-        home.with(&mut serf);
-        Meeting {
+        home.deliver_to(&mut serf);
+        PushPull {
             millis,
             clock: 9,
             ..home
         }
-        .with(&mut serf);
+        .deliver_to(&mut serf);
         assert_eq!(serf.fetched_before(), fetched_before, "{before:?} {millis}");
     }
 }
 
 #[test]
-fn a_node_among_new_ones_skips_the_events_of_an_older_cluster_unless_it_has_had_events() {
-    let older = Meeting {
+fn a_new_cluster_without_events_skips_the_events_of_an_older_cluster() {
+    let older = PushPull {
         events_age: 60_000,
-        ..CALLER
+        ..INBOUND_FROM_OTHER_CLUSTER
     };
-    // Only the clock shows that this last run has had events.
+    // The snapshot has no events, but its clock shows that there were some.
     let mut memory = Memory::default();
     memory.marks.event = 3;
     for (mut serf, sends, takes) in [
-        (fresh(), false, false),
-        (fresh(), true, true),
+        (fresh_node(), false, false),
+        (fresh_node(), true, true),
         (with_window(&memory, 8192), false, true),
     ] {
-        NEW_PEER.with(&mut serf);
+        NEW_PEER.deliver_to(&mut serf);
         if sends {
             serf.user_event("first", b"", false).unwrap();
         }
-        assert_eq!(older.with(&mut serf), takes, "{sends}");
+        assert_eq!(older.deliver_to(&mut serf), takes, "{sends}");
     }
 }
 
 #[test]
-fn the_store_keeps_the_last_key_until_the_node_has_used_the_new_one() {
-    type Use = fn(&mut Serf);
-    let table: [(Before, Use, bool); 5] = [
-        (OTHER_KEY, |_| {}, true),
-        (MEMBER, |_| {}, false),
+fn the_snapshot_keeps_the_old_key_until_the_new_key_is_used() {
+    type Action = fn(&mut Serf);
+    let table: [(PreviousRun, Action, bool); 5] = [
+        (HAD_OTHER_KEY, |_| {}, true),
+        (WAS_MEMBER, |_| {}, false),
         (
-            Before {
+            PreviousRun {
                 members: &[],
-                ..OTHER_KEY
+                ..HAD_OTHER_KEY
             },
             |_| {},
             false,
         ),
-        (OTHER_KEY, |serf| assert!(!NEW_PEER.with(serf)), false),
+        (HAD_OTHER_KEY, |serf| assert!(!NEW_PEER.deliver_to(serf)), false),
         (
-            OTHER_KEY,
+            HAD_OTHER_KEY,
             |serf| serf.user_event("own", b"", false).unwrap(),
             false,
         ),
@@ -491,11 +528,15 @@ fn the_store_keeps_the_last_key_until_the_node_has_used_the_new_one() {
 }
 
 #[test]
-fn a_new_node_asks_for_events_from_before_the_ring_only_until_its_replay() {
+fn a_replaying_node_requests_older_events_only_until_its_first_push_pull() {
     let asks = |serf: &Serf| EventFlags::of(&serf.local_state(false)).older_events;
-    assert!(!asks(&NEW.restart()));
-    let mut serf = Before { replays: true, ..NEW }.restart();
+    assert!(!asks(&NEW_NODE.restart()));
+    let mut serf = PreviousRun {
+        replays: true,
+        ..NEW_NODE
+    }
+    .restart();
     assert!(asks(&serf));
-    CALLER.with(&mut serf);
+    INBOUND_FROM_OTHER_CLUSTER.deliver_to(&mut serf);
     assert!(!asks(&serf));
 }

@@ -1,6 +1,6 @@
-//! The events of peers: their order, their repetitions, their repair, and the limits on memory.
+//! Tests of received events: ordering, duplicate detection, repair, and memory limits.
 
-use super::sending::gossiped;
+use super::sending::gossiped_events;
 use super::*;
 use crate::serf::USER_EVENT_HARD_LIMIT;
 use crate::serf::broadcasts::user_message;
@@ -9,39 +9,42 @@ use crate::serf::tests::{WINDOW, push_pull, records, returned};
 use crate::wire::EventFlags;
 use crate::wire::previous::Predecessors;
 
-const LARGE: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
+const LARGE_PAYLOAD: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
 
-/// The number of [`LARGE`] events that exceeds the limits for held and for remembered events.
-const TOO_MANY: u64 = (HELD_EVENT_BYTES_MAX / LARGE.len()) as u64;
+/// The number of events with a [`LARGE_PAYLOAD`] that exceeds the byte limits of the reorder buffer and the cache.
+const EVENTS_OVER_LIMIT: u64 = (HELD_EVENT_BYTES_MAX / LARGE_PAYLOAD.len()) as u64;
 
 /// A node that has joined a cluster without events.
-fn joined() -> Serf {
-    let mut serf = fresh();
+fn joined_node() -> Serf {
+    let mut serf = fresh_node();
     serf.events.admission.raise_floor(1);
     serf
 }
 
-/// An event arrives that follows its sender's event "own" at Lamport time 1.
-fn gossip_second(serf: &mut Serf) {
+/// Gossips event 2, whose predecessor is the event "own" at Lamport time 1.
+fn gossip_event_with_predecessor(serf: &mut Serf) {
     let mut message = user_message(&event(2));
     Previous::naming(1, "own", b"").add_to(&mut message, 2, usize::MAX);
     serf.user_message(NOW, &message[1..]);
 }
 
 #[test]
-fn an_event_waits_for_its_predecessor_as_for_any_gap_while_that_can_arrive() {
+fn an_event_is_held_until_its_predecessor_arrives_times_out_or_is_skipped() {
     type Release = fn(&mut Serf);
     let table: [(Release, &[u64]); 5] = [
-        (|serf| serf.handle_tick(after(12_999)), &[]),
-        (|serf| serf.handle_tick(after(13_000)), &[2]),
+        (|serf| serf.handle_tick(at_millis(12_999)), &[]),
+        (|serf| serf.handle_tick(at_millis(13_000)), &[2]),
         (
             |serf| {
-                serf.events.order.skip_history(2);
+                serf.events.ordering.skip_history(2);
                 gossip(serf, event(3));
             },
             &[2, 3],
         ),
-        (|serf| assert!(gossip(serf, named(1, "own", b"", false))), &[1, 2]),
+        (
+            |serf| assert!(gossip(serf, user_event(1, "own", b"", false))),
+            &[1, 2],
+        ),
         (
             |serf| {
                 serf.events.admission.raise_floor(2);
@@ -51,10 +54,10 @@ fn an_event_waits_for_its_predecessor_as_for_any_gap_while_that_can_arrive() {
         ),
     ];
     for (row, (release, delivered)) in table.into_iter().enumerate() {
-        let mut serf = joined();
-        // The event of another sender hides the gap.
+        let mut serf = joined_node();
+        // Another sender's event with Lamport time 1 hides the gap.
         gossip(&mut serf, event(1));
-        gossip_second(&mut serf);
+        gossip_event_with_predecessor(&mut serf);
         assert_eq!(handled(&mut serf), [1]);
         assert_eq!(serf.gap(), Some(1));
         release(&mut serf);
@@ -64,11 +67,11 @@ fn an_event_waits_for_its_predecessor_as_for_any_gap_while_that_can_arrive() {
 }
 
 #[test]
-fn no_event_waits_for_a_predecessor_from_before_the_ring() {
+fn a_predecessor_older_than_the_ring_is_not_awaited() {
     for (last, delivered) in [(512, 1), (513, 513)] {
-        let mut serf = fresh();
+        let mut serf = fresh_node();
         gossip(&mut serf, event(1));
-        gossip_second(&mut serf);
+        gossip_event_with_predecessor(&mut serf);
         for ltime in 3..=last {
             gossip(&mut serf, event(ltime));
         }
@@ -78,68 +81,68 @@ fn no_event_waits_for_a_predecessor_from_before_the_ring() {
 
 #[test]
 fn the_wait_for_a_predecessor_has_its_own_timeout() {
-    let mut serf = joined();
+    let mut serf = joined_node();
     gossip(&mut serf, event(1));
     gossip(&mut serf, event(3));
     assert_eq!(handled(&mut serf), [1]);
     let mut message = user_message(&event(2));
     Previous::naming(1, "own", b"").add_to(&mut message, 2, usize::MAX);
-    serf.user_message(after(5000), &message[1..]);
+    serf.user_message(at_millis(5000), &message[1..]);
     for (millis, delivered) in [(13_000, &[][..]), (18_000, &[2, 3])] {
-        serf.handle_tick(after(millis));
+        serf.handle_tick(at_millis(millis));
         assert_eq!(handled(&mut serf), delivered);
     }
     assert_eq!(serf.missed_events(), 1);
 }
 
 #[test]
-fn a_predecessor_that_also_leaves_a_gap_is_missed_once() {
-    let mut serf = joined();
-    gossip_second(&mut serf);
+fn a_missing_predecessor_that_also_leaves_a_gap_is_counted_once() {
+    let mut serf = joined_node();
+    gossip_event_with_predecessor(&mut serf);
     assert_eq!(handled(&mut serf), [0; 0]);
-    serf.handle_tick(after(13_000));
+    serf.handle_tick(at_millis(13_000));
     assert_eq!((handled(&mut serf), serf.missed_events()), (vec![2], 1));
 }
 
 #[test]
-fn a_fetched_event_keeps_the_name_of_its_predecessor_in_push_pulls_and_in_gossip() {
-    let [mut first, mut second, mut third] = [(); 3].map(|()| fresh());
+fn a_fetched_event_keeps_its_predecessor_in_push_pulls_and_gossip() {
+    let [mut first, mut second, mut third] = [(); 3].map(|()| fresh_node());
     gossip(&mut first, event(1));
-    gossip_second(&mut first);
+    gossip_event_with_predecessor(&mut first);
     second.merge_state(NOW, &first.local_state(false), false);
     assert_eq!(handled(&mut second), [1]);
     gossip(&mut third, event(3));
     third.merge_state(NOW, &second.local_state(false), false);
     assert_eq!(handled(&mut third), [1]);
-    assert_eq!(gossiped(&mut third), [(3, None), (2, Some(1)), (1, None)]);
+    assert_eq!(gossiped_events(&mut third), [(3, None), (2, Some(1)), (1, None)]);
 }
 
 #[test]
-fn too_many_events_end_the_wait_for_a_previous_one() {
-    let mut serf = fresh();
+fn a_full_reorder_buffer_ends_the_wait_for_a_predecessor() {
+    let mut serf = fresh_node();
     gossip(&mut serf, event(1));
-    gossip_second(&mut serf);
-    for ltime in 3..3 + TOO_MANY {
-        gossip(&mut serf, named(ltime, "deploy", LARGE, false));
+    gossip_event_with_predecessor(&mut serf);
+    for ltime in 3..3 + EVENTS_OVER_LIMIT {
+        gossip(&mut serf, user_event(ltime, "deploy", LARGE_PAYLOAD, false));
     }
-    assert!(handled(&mut serf).into_iter().eq(1..3 + TOO_MANY));
+    assert!(handled(&mut serf).into_iter().eq(1..3 + EVENTS_OVER_LIMIT));
 }
 
 #[test]
-fn a_held_event_that_is_forgotten_for_lack_of_room_does_not_return_to_the_store() {
-    let mut serf = fresh();
+fn a_held_event_evicted_from_the_cache_is_not_written_to_the_snapshot() {
+    let mut serf = fresh_node();
     gossip(&mut serf, event(1));
-    gossip_second(&mut serf);
+    gossip_event_with_predecessor(&mut serf);
     records(&mut serf);
-    // Several share each Lamport time, so the held event stays within the ring.
-    for number in 0..TOO_MANY {
+    // Eight events share each Lamport time, so the held event stays within the ring.
+    for number in 0..EVENTS_OVER_LIMIT {
         gossip(
             &mut serf,
-            named(3 + number / 8, &number.to_string(), LARGE, false),
+            user_event(3 + number / 8, &number.to_string(), LARGE_PAYLOAD, false),
         );
     }
     let records = records(&mut serf);
-    assert_eq!(serf.events.order.bytes, 0);
+    assert_eq!(serf.events.ordering.held_bytes, 0);
     assert!(records.contains(&Record::ForgetEvents(2)));
     assert!(
         !records
@@ -149,7 +152,7 @@ fn a_held_event_that_is_forgotten_for_lack_of_room_does_not_return_to_the_store(
 }
 
 #[test]
-fn too_many_events_end_the_wait_for_a_peer_that_is_up_to_date() {
+fn a_full_reorder_buffer_ends_the_wait_for_an_up_to_date_peer() {
     let mut serf = returned();
     serf.cx.config.left = true;
     serf.events.absence = Absence::new(&serf.cx.config, 5);
@@ -168,31 +171,31 @@ fn too_many_events_end_the_wait_for_a_peer_that_is_up_to_date() {
     serf.merge_state(NOW, &state, false);
     gossip(&mut serf, event(5));
     assert_eq!(handled(&mut serf), [0; 0]);
-    for ltime in 6..6 + TOO_MANY {
-        gossip(&mut serf, named(ltime, "deploy", LARGE, false));
+    for ltime in 6..6 + EVENTS_OVER_LIMIT {
+        gossip(&mut serf, user_event(ltime, "deploy", LARGE_PAYLOAD, false));
     }
     assert_eq!(handled(&mut serf).first(), Some(&5));
 }
 
 #[test]
-fn events_of_one_lamport_time_differ_by_name_or_payload() {
-    let mut serf = fresh();
+fn events_with_one_lamport_time_are_distinguished_by_name_and_payload() {
+    let mut serf = fresh_node();
     for (name, payload, is_new) in [
         ("a", b"1", true),
         ("b", b"1", true),
         ("a", b"2", true),
         ("b", b"1", false),
     ] {
-        assert_eq!(gossip(&mut serf, named(1, name, payload, false)), is_new);
+        assert_eq!(gossip(&mut serf, user_event(1, name, payload, false)), is_new);
     }
 }
 
 #[test]
 fn the_events_of_one_lamport_time_are_limited_in_number_and_size() {
-    for (payload, sent) in [(&[][..], 4097), (LARGE, TOO_MANY)] {
-        let mut serf = fresh();
+    for (payload, sent) in [(&[][..], 4097), (LARGE_PAYLOAD, EVENTS_OVER_LIMIT)] {
+        let mut serf = fresh_node();
         for number in 0..sent {
-            gossip(&mut serf, named(1, &number.to_string(), payload, false));
+            gossip(&mut serf, user_event(1, &number.to_string(), payload, false));
         }
         let refused = serf.cx.refused;
         assert!((1..10).contains(&refused), "{refused}");
@@ -201,23 +204,23 @@ fn the_events_of_one_lamport_time_are_limited_in_number_and_size() {
 }
 
 #[test]
-fn old_contents_are_forgotten_while_events_keep_arriving_and_a_missed_event_still_counts() {
-    let mut serf = fresh();
+fn compaction_under_steady_traffic_still_tells_duplicates_from_missed_events() {
+    let mut serf = fresh_node();
     for ltime in (1..600).filter(|ltime| *ltime != 5) {
         gossip(&mut serf, event(ltime));
     }
     for step in 1..=5 {
-        let now = after(step * 30_000);
+        let now = at_millis(step * 30_000);
         serf.handle_tick(now);
         serf.user_message(now, &encoded(event(599 + step)));
     }
-    let oldest = serf.events.known.since(0).next().map(|event| event.ltime);
+    let oldest = serf.events.cache.since(0).next().map(|event| event.ltime);
     assert!(oldest > Some(6), "{oldest:?}");
     assert_eq!([6, 5].map(|ltime| gossip(&mut serf, event(ltime))), [false, true]);
 }
 
 #[test]
-fn the_hashes_of_old_events_are_limited_and_no_event_is_handled_twice_for_that() {
+fn dropping_hashes_over_the_limit_does_not_redeliver_their_events() {
     let mut serf = with_window(&Memory::default(), 1 << 20);
     serf.cx.config.records = false;
     let (events, cx) = (&mut serf.events, &mut serf.cx);
@@ -231,21 +234,22 @@ fn the_hashes_of_old_events_are_limited_and_no_event_is_handled_twice_for_that()
             Source::Gossip,
         );
     }
-    (0..2).for_each(|_| events.fade_settled(cx));
+    (0..2).for_each(|_| events.compact_old_events(cx));
     assert!(
         events
-            .known
+            .cache
             .lengths()
             .contains(&("hashes of events", EVENT_HASHES_MAX))
     );
-    assert!(!gossip(&mut serf, named(1, "", b"", false)));
+    assert!(!gossip(&mut serf, user_event(1, "", b"", false)));
 }
 
 #[test]
 fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
-    // The event clock of a first peer, and the event that gossip brings before a push/pull with the clock 10.
+    // The first peer's event clock, an event that is gossiped before a push/pull with clock 10, and the
+    // missed count.
     for (first_peer, gossiped, missed) in [(None, Some(9), 0), (Some(1), None, 0), (Some(1), Some(9), 8)] {
-        let mut serf = fresh();
+        let mut serf = fresh_node();
         let meet = |serf: &mut Serf, event_ltime| {
             let state = PushPullState {
                 event_ltime,
@@ -260,7 +264,7 @@ fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
         meet(&mut serf, 10);
         gossip(&mut serf, event(10));
         assert_eq!(handled(&mut serf), [0; 0]);
-        serf.handle_tick(after(30_000));
+        serf.handle_tick(at_millis(30_000));
         assert_eq!(serf.missed_events(), missed, "{first_peer:?} {gossiped:?}");
     }
 }
@@ -273,7 +277,7 @@ fn a_restarted_node_asks_for_missed_events_even_if_it_sees_no_gap() {
 }
 
 #[test]
-fn a_node_that_behaves_as_serf_waits_for_no_second_peer() {
+fn in_serf_mode_the_first_push_pull_ends_the_catch_up() {
     let mut serf = returned();
     behave_as_serf(&mut serf);
     push_pull(&mut serf, &[]);
@@ -283,8 +287,8 @@ fn a_node_that_behaves_as_serf_waits_for_no_second_peer() {
 
 #[test]
 fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
-    for (payload, queued) in [(&b"v2"[..], 2), (LARGE, 1)] {
-        let mut serf = fresh();
+    for (payload, queued) in [(&b"v2"[..], 2), (LARGE_PAYLOAD, 1)] {
+        let mut serf = fresh_node();
         gossip(&mut serf, event(2));
         let events = vec![RingEvent {
             name: "deploy",
@@ -322,18 +326,18 @@ fn only_a_node_whose_window_is_longer_than_the_ring_asks_for_older_events() {
 }
 
 #[test]
-fn digests_differ_if_a_peer_has_events_that_this_node_wants() {
-    // The events of the peer, the floor of this node, which has events 1 and 3, and its clock.
+fn event_digests_differ_only_if_the_difference_is_above_the_floor() {
+    // The peer's events, then this node's floor and clock. This node has events 1 and 3.
     for (theirs, floor, clock, agrees) in [
         (&[1, 3][..], 0, 4, true),
         (&[1, 2, 3], 0, 4, false),
         (&[1, 3], 0, 9, false),
         (&[1, 2, 3], 3, 4, true),
     ] {
-        let (mut serf, mut peer, mut digest) = (fresh(), fresh(), Vec::new());
+        let (mut serf, mut peer, mut digest) = (fresh_node(), fresh_node(), Vec::new());
         push_pull(&mut serf, &[1, 3]);
         serf.events.admission.raise_floor(floor);
-        serf.events.known.clock.witness(clock - 1);
+        serf.events.cache.clock.witness(clock - 1);
         push_pull(&mut peer, theirs);
         peer.write_digest(&mut digest);
         assert_eq!(serf.agrees(&digest), agrees, "{theirs:?} {floor} {clock}");
@@ -341,13 +345,13 @@ fn digests_differ_if_a_peer_has_events_that_this_node_wants() {
 }
 
 #[test]
-fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
+fn late_events_of_a_burst_are_delivered_once_and_shared_until_compaction() {
     let late: Vec<u64> = (1..8).map(|thousand| thousand * 1000).collect();
     let mut serf = with_window(&Memory::default(), 8192);
     for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
         gossip(&mut serf, event(ltime));
     }
-    serf.events.order.expire(NOW);
+    serf.events.ordering.expire_gaps(NOW);
     handled(&mut serf);
     for &ltime in late.iter().chain(&late) {
         gossip(&mut serf, event(ltime));
@@ -355,12 +359,12 @@ fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
     assert_eq!(handled(&mut serf), late);
     assert!(serf.wants_older_events(&serf.local_state(false)));
     let slots = |serf: &Serf, with_older| {
-        let (ring, _) = serf.events.known.wire_ring(&serf.events.admission, with_older);
+        let (ring, _) = serf.events.cache.wire_ring(&serf.events.admission, with_older);
         (ring.len(), ring.iter().flatten().count())
     };
     assert_eq!(slots(&serf, false), (512, 512));
     assert_eq!(slots(&serf, true), (8000, 8000));
-    // Two minutes later only hashes of them are left.
+    // Two minutes later, the events before the ring have been compacted to hashes.
     for minute in 1..=2 {
         serf.handle_tick(NOW + Duration::from_secs(60) * minute);
     }
@@ -372,7 +376,7 @@ fn late_events_of_a_burst_are_handled_once_and_reach_peers_that_want_them() {
 }
 
 #[test]
-fn the_memory_for_settled_events_does_not_outgrow_their_window() {
+fn compacted_events_are_dropped_when_they_leave_the_window() {
     let mut serf = with_window(&Memory::default(), 600);
     for ltime in 1..=1000 {
         gossip(&mut serf, event(ltime));
@@ -381,12 +385,12 @@ fn the_memory_for_settled_events_does_not_outgrow_their_window() {
     for minute in 1..=5 {
         serf.handle_tick(NOW + Duration::from_secs(60 * minute));
     }
-    assert_eq!(serf.events.known.ltimes(0..u64::MAX).count(), 600);
+    assert_eq!(serf.events.cache.ltimes(0..u64::MAX).count(), 600);
     assert!((1..=1000).all(|ltime| !gossip(&mut serf, event(ltime))));
 }
 
 /// A gossiped event whose name is not UTF-8.
-fn latin1(ltime: u64) -> Vec<u8> {
+fn non_utf8_event(ltime: u64) -> Vec<u8> {
     let mut message = encoded(event(ltime));
     let name = message.windows(6).position(|bytes| bytes == b"deploy").unwrap();
     message[name + 1] = 0xe9;
@@ -394,7 +398,7 @@ fn latin1(ltime: u64) -> Vec<u8> {
 }
 
 #[test]
-fn an_unreadable_event_is_passed_on_once_and_leaves_no_gap_here_or_at_peers() {
+fn a_non_utf8_event_is_rebroadcast_once_and_leaves_no_gap() {
     let [mut serf, mut peer] = [(); 2].map(|()| with_window(&Memory::default(), 8192));
     for node in [&mut serf, &mut peer] {
         gossip(node, event(1));
@@ -402,44 +406,48 @@ fn an_unreadable_event_is_passed_on_once_and_leaves_no_gap_here_or_at_peers() {
         assert_eq!(handled(node), [1]);
     }
     for _ in 0..2 {
-        serf.user_message(NOW, &latin1(2));
+        serf.user_message(NOW, &non_utf8_event(2));
         assert_eq!((serf.cx.broadcasts.events.len(), serf.cx.refused), (3, 1));
     }
     peer.merge_state(NOW, &serf.local_state(false), false);
     for node in [&mut serf, &mut peer] {
         assert_eq!((handled(node), node.gap()), (vec![3], None));
-        node.events.order.count_missed(&node.events.known, 1, 4);
-        assert_eq!(node.events.order.missed, 0);
+        node.events.ordering.count_missed(&node.events.cache, 1, 4);
+        assert_eq!(node.events.ordering.missed_count, 0);
     }
 }
 
 #[test]
-fn unreadable_events_count_only_within_the_window() {
+fn non_utf8_events_are_tracked_only_within_the_window() {
     let mut serf = with_window(&Memory::default(), WINDOW);
     for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
-        serf.user_message(NOW, &latin1(ltime));
+        serf.user_message(NOW, &non_utf8_event(ltime));
     }
-    // Its name is sound, and its payload is cut off.
+    // This event has a valid name, but a truncated payload.
     let mut broken = encoded(event(2 * WINDOW + 1));
     broken.pop();
     serf.user_message(NOW, &broken);
-    assert!(serf.events.known.ltimes(0..u64::MAX).eq([2 * WINDOW]));
-    assert_eq!(serf.events.known.clock.time(), 2 * WINDOW + 1);
+    assert!(serf.events.cache.ltimes(0..u64::MAX).eq([2 * WINDOW]));
+    assert_eq!(serf.events.cache.clock.time(), 2 * WINDOW + 1);
 }
 
 #[test]
-fn an_event_that_was_held_for_long_stays_coalescable_only_inside_a_burst() {
-    // The name and arrival of the event after a held "deploy", the end of the gap, and whether "deploy" keeps its flag.
+fn a_long_held_event_stays_coalescable_only_as_part_of_a_burst() {
+    // Event 2, "deploy", is held. Each row has the name and arrival time of event 3, the time at which the
+    // gap closes, and whether event 2 keeps its coalescing flag.
     for (name, arrives, gap_closes, is_coalescable) in [
         ("other", 0, 1000, true),
         ("other", 0, 1001, false),
         ("deploy", 999, 9000, true),
         ("deploy", 1000, 9000, false),
     ] {
-        let mut serf = fresh();
-        serf.user_message(NOW, &encoded(named(2, "deploy", b"", true)));
-        serf.user_message(after(arrives), &encoded(named(3, name, b"", true)));
-        serf.user_message(after(gap_closes), &encoded(named(1, "first", b"", false)));
+        let mut serf = fresh_node();
+        serf.user_message(NOW, &encoded(user_event(2, "deploy", b"", true)));
+        serf.user_message(at_millis(arrives), &encoded(user_event(3, name, b"", true)));
+        serf.user_message(
+            at_millis(gap_closes),
+            &encoded(user_event(1, "first", b"", false)),
+        );
         let flags = coalescing_flags(&mut serf);
         assert_eq!(
             flags[..2],

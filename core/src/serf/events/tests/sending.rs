@@ -1,113 +1,120 @@
-//! The events of this node.
+//! Tests of the events that this node sends.
 
 use super::*;
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::{Pace, Token};
 use crate::wire::{Message, Scratch, decode_datagram};
 
-/// A peer's event "deploy" arrives at Lamport time 1, and this node then sends one.
+/// A test case: a peer's event "deploy" arrives at Lamport time 1, and this node then sends an event.
 #[derive(Clone, Copy, Debug)]
-struct Tie {
-    before: fn(&mut Serf),
+struct TieCase {
+    before_peer_event: fn(&mut Serf),
     peer_coalesces: bool,
-    between: fn(&mut Serf),
+    after_peer_event: fn(&mut Serf),
     name: &'static str,
     payload: &'static [u8],
     coalesce: bool,
 }
 
-const TIE: Tie = Tie {
-    before: |_| {},
+const TYING_CASE: TieCase = TieCase {
+    before_peer_event: |_| {},
     peer_coalesces: true,
-    between: |_| {},
+    after_peer_event: |_| {},
     name: "deploy",
     payload: b"own",
     coalesce: true,
 };
 
 #[test]
-fn only_a_new_coalescable_event_of_the_same_name_shares_the_lamport_time_of_a_recent_one() {
-    let other = |serf: &mut Serf| assert!(gossip(serf, named(1, "other", b"peer", false)));
+fn only_a_distinct_coalescable_event_of_the_same_name_reuses_a_lamport_time() {
+    let other = |serf: &mut Serf| assert!(gossip(serf, user_event(1, "other", b"peer", false)));
     let table = [
-        (TIE, 1),
+        (TYING_CASE, 1),
         (
-            Tie {
+            TieCase {
                 coalesce: false,
-                ..TIE
+                ..TYING_CASE
             },
             2,
         ),
         (
-            Tie {
+            TieCase {
                 peer_coalesces: false,
-                ..TIE
+                ..TYING_CASE
             },
             2,
         ),
         (
-            Tie {
+            TieCase {
                 name: "restart",
-                ..TIE
+                ..TYING_CASE
             },
             2,
         ),
         (
-            Tie {
+            TieCase {
                 payload: b"peer",
-                ..TIE
+                ..TYING_CASE
             },
             2,
         ),
         (
-            Tie {
+            TieCase {
                 payload: b"peer",
-                between: other,
-                ..TIE
+                after_peer_event: other,
+                ..TYING_CASE
             },
             1,
         ),
-        (Tie { before: other, ..TIE }, 2),
         (
-            Tie {
-                before: behave_as_serf,
-                ..TIE
+            TieCase {
+                before_peer_event: other,
+                ..TYING_CASE
             },
             2,
         ),
         (
-            Tie {
-                between: |serf| serf.cx.now = after(500),
-                ..TIE
+            TieCase {
+                before_peer_event: behave_as_serf,
+                ..TYING_CASE
             },
             2,
         ),
         (
-            Tie {
-                between: |serf| assert!(gossip(serf, event(2))),
-                ..TIE
+            TieCase {
+                after_peer_event: |serf| serf.cx.now = at_millis(500),
+                ..TYING_CASE
+            },
+            2,
+        ),
+        (
+            TieCase {
+                after_peer_event: |serf| assert!(gossip(serf, event(2))),
+                ..TYING_CASE
             },
             3,
         ),
         (
-            Tie {
-                between: |serf| serf.events.admission.raise_floor(2),
-                ..TIE
+            TieCase {
+                after_peer_event: |serf| serf.events.admission.raise_floor(2),
+                ..TYING_CASE
             },
             2,
         ),
     ];
     for (row, (case, ltime)) in table.into_iter().enumerate() {
-        let mut serf = fresh();
-        (case.before)(&mut serf);
-        gossip(&mut serf, named(1, "deploy", b"peer", case.peer_coalesces));
-        (case.between)(&mut serf);
+        let mut serf = fresh_node();
+        (case.before_peer_event)(&mut serf);
+        gossip(&mut serf, user_event(1, "deploy", b"peer", case.peer_coalesces));
+        (case.after_peer_event)(&mut serf);
         serf.user_event(case.name, case.payload, case.coalesce).unwrap();
-        assert_eq!(gossiped(&mut serf)[0].0, ltime, "row {row}");
+        assert_eq!(gossiped_events(&mut serf)[0].0, ltime, "row {row}");
     }
 }
 
-/// The Lamport times of the events in the next packet, newest first, each with the previous event that it names.
-pub(super) fn gossiped(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
+/// The Lamport times of the events in the next gossip packet, newest first, each with that of its
+/// predecessor.
+pub(super) fn gossiped_events(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
     let mut packet = PacketBuilder::new(1400, 0);
     serf.fill(&mut packet, Pace::ALL);
     let (plain, mut scratch) = (packet.finish(), Scratch::default());
@@ -124,42 +131,42 @@ pub(super) fn gossiped(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
 }
 
 #[test]
-fn an_event_names_its_predecessor_after_any_pause_while_that_is_in_the_ring() {
+fn an_event_refers_to_its_predecessor_while_that_is_in_the_ring() {
     for (ltime, is_as_serf, previous) in [(512, false, Some(1)), (513, false, None), (2, true, None)] {
-        let mut serf = fresh();
+        let mut serf = fresh_node();
         if is_as_serf {
             behave_as_serf(&mut serf);
         }
         serf.user_event("first", b"", false).unwrap();
-        serf.cx.now = after(86_400_000);
-        serf.events.known.clock.witness(ltime - 1);
+        serf.cx.now = at_millis(86_400_000);
+        serf.events.cache.clock.witness(ltime - 1);
         serf.user_event("second", b"", false).unwrap();
-        assert_eq!(gossiped(&mut serf), [(ltime, previous), (1, None)]);
+        assert_eq!(gossiped_events(&mut serf), [(ltime, previous), (1, None)]);
     }
 }
 
 #[test]
-fn only_the_last_events_since_the_last_contact_are_gossiped_again() {
+fn after_an_outage_at_most_32_events_since_the_last_contact_are_regossiped() {
     for (last_contact, payload, repeated) in [(41, 0, 0), (39, 0, 2), (0, 0, 32), (39, 2000, 0)] {
-        let mut serf = fresh();
+        let mut serf = fresh_node();
         serf.cx.config.user_event_size_limit = 4096;
         for millis in 1..=40 {
-            serf.cx.now = after(millis);
+            serf.cx.now = at_millis(millis);
             serf.user_event("deploy", &vec![0; payload], false).unwrap();
         }
-        serf.contact_regained(after(41), after(last_contact));
+        serf.contact_regained(at_millis(41), at_millis(last_contact));
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated.min(1));
-        // A second outage neither skips nor hurries the pending repeats.
-        serf.contact_regained(after(42), after(42));
+        // A second outage neither drops nor speeds up the pending events.
+        serf.contact_regained(at_millis(42), at_millis(42));
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated.min(1));
-        serf.flush_early_events(after(42));
+        serf.flush_early_events(at_millis(42));
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated);
     }
 }
 
 #[test]
-fn a_leaving_node_repeats_all_events_at_once() {
-    let mut serf = fresh();
+fn a_leaving_node_regossips_its_events_without_pacing() {
+    let mut serf = fresh_node();
     for _ in 0..3 {
         serf.user_event("deploy", b"", true).unwrap();
     }
@@ -173,7 +180,8 @@ fn events_that_waited_long_for_the_join_stay_coalescable_only_as_a_burst() {
     /// The time of the command in milliseconds, the name, and the coalescing flag.
     type Command = (u64, &'static str, bool);
     let many: Vec<Command> = (0..40).map(|number| (number * 100, "a", true)).collect();
-    // The commands before a join at 10 s, and the number of events that stay coalescable, and that leave at once.
+    // The commands before a join at 10 s, then how many events stay coalescable, and how many are gossiped at
+    // once.
     let table: [(&[Command], usize, usize); 10] = [
         (&[(8000, "a", true)], 1, 1),
         (&[(7999, "a", true)], 0, 1),
@@ -187,14 +195,14 @@ fn events_that_waited_long_for_the_join_stay_coalescable_only_as_a_burst() {
         (&many, 0, 8),
     ];
     for (commands, coalescable, at_once) in table {
-        let mut serf = fresh();
+        let mut serf = fresh_node();
         serf.queue_early_events(true);
         for &(millis, name, coalesce) in commands {
-            serf.send_early_events(after(millis));
+            serf.send_early_events(at_millis(millis));
             serf.user_event(name, b"", coalesce).unwrap();
         }
-        serf.events.give_up_join();
-        serf.send_early_events(after(10_000));
+        serf.events.stop_waiting_for_join();
+        serf.send_early_events(at_millis(10_000));
         assert_eq!(serf.cx.broadcasts.events.len(), at_once, "{commands:?}");
         let flags = coalescing_flags(&mut serf);
         assert_eq!(
@@ -206,7 +214,7 @@ fn events_that_waited_long_for_the_join_stay_coalescable_only_as_a_burst() {
 }
 
 #[test]
-fn a_sender_waits_for_room_until_gossip_has_caught_up_or_the_node_has_left() {
+fn a_full_gossip_queue_blocks_events_until_it_drains_or_the_node_leaves() {
     let full = || {
         let mut serf = with_window(&Memory::default(), 64);
         for _ in 0..32 {
@@ -218,15 +226,15 @@ fn a_sender_waits_for_room_until_gossip_has_caught_up_or_the_node_has_left() {
         serf
     };
     let mut serf = full();
-    assert_eq!(gossiped(&mut serf).len(), serf.cx.broadcasts.events.len());
+    assert_eq!(gossiped_events(&mut serf).len(), serf.cx.broadcasts.events.len());
     assert!(serf.has_room_for_event(), "each event needs one send less");
     let mut serf = full();
-    serf.events.end();
+    serf.events.stop();
     assert!(serf.has_room_for_event(), "the sender gets its error at once");
 }
 
 #[test]
-fn early_events_wait_for_the_join_within_limits_of_time_and_number() {
+fn events_are_queued_until_the_join_a_timeout_or_the_queue_limit() {
     // The number of events, whether a peer has answered and the join has ended, the time, and the events that are sent.
     for (events, has_peer, has_joined, millis, sent) in [
         (1, false, false, 59_999, 0),
@@ -236,13 +244,13 @@ fn early_events_wait_for_the_join_within_limits_of_time_and_number() {
         (1, true, true, 0, 1),
         (257, false, false, 0, 1),
     ] {
-        let mut serf = fresh();
+        let mut serf = fresh_node();
         serf.queue_early_events(true);
         (0..events).for_each(|_| serf.user_event("deploy", b"", false).unwrap());
-        for now in [NOW, after(millis)] {
+        for now in [NOW, at_millis(millis)] {
             serf.cx.now = now;
-            serf.events.early.note_progress(now, has_peer, has_joined);
-            serf.events.send_early(&mut serf.cx);
+            serf.events.early.update_join_progress(now, has_peer, has_joined);
+            serf.events.send_early_events(&mut serf.cx);
         }
         assert_eq!(
             events - serf.early_events(),
