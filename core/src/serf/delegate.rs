@@ -101,9 +101,9 @@ impl Delegate for Serf {
         self.events.handle_member_joined();
         let is_doubtful = self.members.joined(&mut self.cx, facts, is_news);
         if self.members.is_first_to_return(&facts.name) {
-            self.dialer.note_healed(&mut self.cx, facts);
+            self.dialer.sync_after_partition(&mut self.cx, facts);
         }
-        self.dialer.note_company(&mut self.cx, &self.members);
+        self.dialer.handle_membership_change(&mut self.cx, &self.members);
         if let Some(exchange) = &mut self.keys.exchange {
             exchange.note_joined(&mut self.cx, &self.members, &facts.name);
         }
@@ -117,7 +117,7 @@ impl Delegate for Serf {
     fn member_gone(&mut self, now: Time, facts: &Arc<Facts>, gone: State) {
         self.cx.now = now;
         self.members.gone(&mut self.cx, facts, gone);
-        self.dialer.note_company(&mut self.cx, &self.members);
+        self.dialer.handle_membership_change(&mut self.cx, &self.members);
     }
 
     fn member_updated(&mut self, _now: Time, facts: &Arc<Facts>) {
@@ -210,7 +210,7 @@ impl Delegate for Serf {
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr) {
         self.cx.now = now;
         self.events.reassigned.record_contact(now);
-        self.dialer.note_pinger(&mut self.cx, &self.members, by, at);
+        self.dialer.handle_ping(&mut self.cx, &self.members, by, at);
     }
 
     fn probed(&mut self, now: Time, facts: &Facts) {
@@ -450,7 +450,7 @@ impl Serf {
         self.queries.level_clocks(&mut self.cx);
         let is_first = !self.members.has_merged();
         self.members.note_merge(&mut self.cx);
-        self.dialer.note_company(&mut self.cx, &self.members);
+        self.dialer.handle_membership_change(&mut self.cx, &self.members);
         self.members.merge_intents(&mut self.cx, &remote);
         let failures = if self.cx.repairs() {
             failures_in(state)
@@ -494,7 +494,7 @@ impl Serf {
         if peer.is_return_from_failure() {
             self.members.came_back(&self.cx);
         }
-        self.dialer.hurries_until = self.events.up_to_date_peer_deadline(now);
+        self.dialer.fast_dial_until = self.events.up_to_date_peer_deadline(now);
     }
 
     /// Returns true if a peer lists this node as failed, or has forgotten it. One that has just restarted has not met it

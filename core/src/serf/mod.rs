@@ -185,7 +185,7 @@ impl Serf {
 
     /// See [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
     pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
-        if (has_seeds || self.dialer.rejoins) && self.cx.repairs() {
+        if (has_seeds || self.dialer.is_rejoining) && self.cx.repairs() {
             self.events.start_queueing(self.cx.now);
         }
     }
@@ -196,8 +196,8 @@ impl Serf {
         let progress = JoinProgress {
             has_peer: self.members.has_company(),
             // A node that has merged a state and is still alone has joined itself.
-            is_founder: !self.dialer.rejoins && (self.is_seed() || self.members.has_merged()),
-            has_attempt_ended: self.dialer.has_tried(),
+            is_founder: !self.dialer.is_rejoining && (self.is_seed() || self.members.has_merged()),
+            has_attempt_ended: self.dialer.has_attempt_ended(),
         };
         self.events.update_join_progress(now, progress);
         if self.early_events() > 0 {
@@ -258,7 +258,7 @@ impl Serf {
                 Timer::EarlyEvents => self.send_early_events(now),
                 Timer::DelayedEvents => self.events.sent.gossip_due(cx),
                 Timer::Settled => self.events.compact_old_events(cx),
-                Timer::Dial => self.dialer.dial(cx, members),
+                Timer::Dial => self.dialer.start_due_dials(cx, members),
                 Timer::Absent => members.list_absent(cx),
                 Timer::OwnQuery(key) => self.queries.end(cx, key),
                 Timer::Retry(key) => self.queries.retry(cx, members, key),
@@ -430,7 +430,7 @@ impl Serf {
     /// Tries the seeds at once, because the host's addresses have changed.
     pub(crate) fn hurry_seeds(&mut self, now: Time) {
         self.cx.now = now;
-        self.dialer.hurry_seeds(&mut self.cx, &self.members);
+        self.dialer.retry_seeds_now(&mut self.cx, &self.members);
     }
 
     /// Takes the result of an [`Effect::LookUp`].

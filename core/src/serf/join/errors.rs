@@ -1,4 +1,4 @@
-//! The errors of a join, in the form that users read.
+//! Formats the errors of a join for users.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ pub fn join_errors<E: Display>(looked_up: &[LookedUp], failures: &[(SocketAddr, 
     errors
 }
 
-/// Joins several errors into one text, in Serf's layout.
+/// Formats several errors as one message, in Serf's layout.
 pub fn list_errors(errors: &[String]) -> String {
     let noun = if errors.len() == 1 { "error" } else { "errors" };
     let lines: Vec<String> = errors.iter().map(|error| format!("\t* {error}\n")).collect();
@@ -39,7 +39,7 @@ mod tests {
     use crate::serf::JoinTarget;
 
     #[test]
-    fn errors_come_in_the_users_order_and_layout() {
+    fn join_errors_are_listed_in_target_order_and_serf_format() {
         let found = |name: &str, texts: &[&str]| LookedUp {
             name: name.into(),
             found: Ok(texts

@@ -1,18 +1,20 @@
-//! The dialer joins nodes without a user's command.
+//! The dialer, which decides when to join which node, and tracks the joins that users request
+//! (docs/internals/membership.md#dialling). To *dial* a node is to start a push/pull with it. The node is
+//! *alone* while it lists no other live member.
 //!
-//! | target | when |
+//! | target | is dialled |
 //! | --- | --- |
-//! | members of the last run | after a restart, until one has answered and a few more have been asked |
-//! | failed members | until they are forgotten |
+//! | peers: members of the last run | after a restart, until one has answered and a few more were asked |
+//! | failed members | until they are reaped |
 //! | a few reaped members | while this node has lost at least half of its cluster |
-//! | seeds: nodes that the user named to join through | until the user removes them |
-//! | nodes that discovery finds | when it finds them |
+//! | seeds: the addresses of `-join` and `-retry-join` | whenever they are not members |
+//! | nodes that mDNS discovery finds | when it finds them |
 //! | the first member to return from a long partition | once |
-//! | a node that pings this one | while this node sees no other |
+//! | a node that pings this one | while this node is alone |
 //!
-//! After a crash of the whole cluster, members can find each other in separate groups that know nothing of
-//! each other. That is why a node joins a few more members of the last run even after the first has answered.
-//! [`targets`] and [`seeds`] hold the rules. The driver resolves names and runs discovery.
+//! After a crash of the whole cluster, members can form separate groups that know nothing of each other. That
+//! is why a node joins a few more members of the last run even after the first has answered. [`targets`] and
+//! [`seeds`] hold the rules. The driver resolves names and runs discovery.
 
 mod errors;
 mod refusals;
@@ -39,49 +41,51 @@ use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::Facts;
 use crate::time::Time;
 use refusals::Refusals;
-use seeds::{SeedStep, SeedWatch};
-use targets::{Dial, DialStep, ENOUGH, KnownNode, TargetId, Targets};
+use seeds::{SeedSchedule, SeedStep};
+use targets::{Dial, DialStep, KnownNode, MIN_PEERS_TO_SYNC, TargetId, Targets};
 
 /// The shortest time between two warnings that no member of the last run answers.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const REJOIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of peers that a node asks in quick succession for one that is up to date.
-const HURRIED_DIALS: usize = 8;
+/// The maximum number of peers that a restarted node dials in quick succession, to find one that has all
+/// recent events.
+const MAX_FAST_DIALS: usize = 8;
 
 /// The reason for a join.
 #[derive(Debug)]
-enum Purpose {
+enum JoinPurpose {
     /// A user has given the command.
     Command(CommandId),
-    /// The rules of [`Targets`] have chosen the node.
+    /// An automatic join that [`Targets`] has scheduled.
     Dial(Dial),
-    /// `-retry-join`, which repeats the join until a seed answers. The value has the addresses of the seeds.
+    /// An attempt of `-retry-join`, with the resolved addresses of its seeds.
     RetryJoin(Vec<LookedUp>),
     /// A partition has healed.
-    Healed,
+    PartitionHealed,
 }
 
 /// Joins nodes without a user's command. Decides when to dial which node, and handles the results.
 #[derive(Debug)]
 pub(super) struct Dialer {
     targets: Targets,
-    seeds: SeedWatch,
+    seeds: SeedSchedule,
     refusals: Refusals,
-    /// The joins that the SWIM layer is carrying out.
-    joins: BTreeMap<JoinId, Purpose>,
-    last_join: u64,
+    /// The joins in progress.
+    joins: BTreeMap<JoinId, JoinPurpose>,
+    last_join_id: u64,
     /// The time of the last warning that no member of the last run answers.
-    reported: Option<Time>,
+    last_rejoin_warning: Option<Time>,
     /// True if this node is one of its own seeds, as the first node of a cluster is.
     is_seed: bool,
-    /// True if this node has started with members to rejoin.
-    pub rejoins: bool,
-    /// Until this time, events wait for a peer that is up to date.
-    pub hurries_until: Option<Time>,
+    /// True if this node has started with members of its last run to rejoin.
+    pub is_rejoining: bool,
+    /// Until this time, peers are dialled in quick succession, because user events are held for one that is
+    /// up to date.
+    pub fast_dial_until: Option<Time>,
 }
 
-/// A contact that accepts any node at this address.
-fn contact(addr: SocketAddr) -> Contact {
+/// A join target that accepts a node of any name at this address.
+fn unnamed_contact(addr: SocketAddr) -> Contact {
     Contact { addr, name: None }
 }
 
@@ -90,14 +94,14 @@ impl Dialer {
     pub fn new(reconnect_interval: Duration, seed: u64) -> Dialer {
         Dialer {
             targets: Targets::new(reconnect_interval, seed),
-            seeds: SeedWatch::new(reconnect_interval, seed),
+            seeds: SeedSchedule::new(reconnect_interval, seed),
             refusals: Refusals::default(),
             joins: BTreeMap::new(),
-            last_join: 0,
-            reported: None,
+            last_join_id: 0,
+            last_rejoin_warning: None,
             is_seed: false,
-            rejoins: false,
-            hurries_until: None,
+            is_rejoining: false,
+            fast_dial_until: None,
         }
     }
 
@@ -111,12 +115,13 @@ impl Dialer {
         self.targets.contains(&TargetId::Seed(addr))
     }
 
-    /// Returns true if an attempt to join has ended, and no other is under way.
-    pub fn has_tried(&self) -> bool {
-        (self.last_join > 0 || self.is_seed) && self.joins.is_empty()
+    /// Returns true if a join has ended or this node is its own seed, and no join is in progress.
+    pub fn has_attempt_ended(&self) -> bool {
+        (self.last_join_id > 0 || self.is_seed) && self.joins.is_empty()
     }
 
-    /// The first node that refuses this one, if all that it reaches do.
+    /// A node whose encryption differs from this node's, if no automatic join has succeeded since it was
+    /// dialled.
     pub fn refusal(&self) -> Option<&Refusal> {
         self.refusals.first()
     }
@@ -128,14 +133,23 @@ impl Dialer {
             cx.answer(id, Answer::Failed(reason));
             return;
         }
-        let targets = targets.into_iter().map(|target| contact(target.addr)).collect();
-        self.start_join(cx, Purpose::Command(id), targets, ignore_old);
+        let targets = targets
+            .into_iter()
+            .map(|target| unnamed_contact(target.addr))
+            .collect();
+        self.start_join(cx, JoinPurpose::Command(id), targets, ignore_old);
     }
 
     /// Starts a join. With `ignore_old`, user events from before the join are ignored.
-    fn start_join(&mut self, cx: &mut Context, purpose: Purpose, targets: Vec<Contact>, ignore_old: bool) {
-        self.last_join += 1;
-        let id = JoinId(self.last_join);
+    fn start_join(
+        &mut self,
+        cx: &mut Context,
+        purpose: JoinPurpose,
+        targets: Vec<Contact>,
+        ignore_old: bool,
+    ) {
+        self.last_join_id += 1;
+        let id = JoinId(self.last_join_id);
         self.joins.insert(id, purpose);
         cx.asks.push_back(Ask::Join {
             id,
@@ -144,9 +158,8 @@ impl Dialer {
         });
     }
 
-    /// Ends a join. Returns true if this node has to announce its join. That is so if a user's command,
-    /// `-retry-join` or discovery has reached a node. A node that only comes back to its members announces
-    /// nothing.
+    /// Handles the result of a join. Returns true if this node has to broadcast a join intent: a user's
+    /// command, `-retry-join` or discovery has reached a node. A reconnect to known members needs no intent.
     pub fn end_join(
         &mut self,
         cx: &mut Context,
@@ -158,53 +171,56 @@ impl Dialer {
         let purpose = self.joins.remove(&id);
         // A user may join a wrong cluster by mistake. The errors of such a join say nothing about this node's
         // own cluster.
-        if !matches!(purpose, Some(Purpose::Command(_))) {
-            self.refusals.note(cx.now, members, contacted, &errors);
+        if !matches!(purpose, Some(JoinPurpose::Command(_))) {
+            self.refusals
+                .record_join_result(cx.now, members, contacted, &errors);
         }
         let by_user = match purpose {
-            Some(Purpose::Command(id)) => {
+            Some(JoinPurpose::Command(id)) => {
                 let errors = errors.into_iter();
                 let errors = errors.map(|(addr, failure)| (addr, failure.text)).collect();
                 cx.answer(id, Answer::Joined { contacted, errors });
                 true
             }
             _ if cx.is_leaving => false,
-            Some(Purpose::Dial(dial)) => {
+            Some(JoinPurpose::Dial(dial)) => {
                 self.end_dial(cx, members, &dial, contacted, &errors);
                 matches!(dial, Dial::Discovered(_))
             }
-            Some(Purpose::RetryJoin(looked_up)) => {
-                self.end_retry(cx, members, &looked_up, contacted, &errors);
+            Some(JoinPurpose::RetryJoin(looked_up)) => {
+                self.end_retry_join(cx, members, &looked_up, contacted, &errors);
                 true
             }
-            Some(Purpose::Healed) | None => false,
+            Some(JoinPurpose::PartitionHealed) | None => false,
         };
         by_user && contacted > 0
     }
 
-    /// Takes the seeds that the user has named.
+    /// Replaces the configured seeds.
     pub fn handle_seeds(&mut self, cx: &mut Context, members: &MemberList, seeds: Seeds) {
-        self.seeds.begin(cx.now, seeds);
-        // The next look-up drops the addresses of removed seeds, but without names there is none.
+        self.seeds.set_seeds(cx.now, seeds);
+        // The next look-up drops the addresses of removed seeds. Without any seed there is no look-up, so
+        // drop them now.
         if self.seeds.names().is_empty() {
-            self.targets.keep_seeds(&[]);
+            self.targets.retain_seeds(&[]);
         }
-        self.dial(cx, members);
+        self.start_due_dials(cx, members);
     }
 
     /// Looks up the seeds and dials failed members at once, if this node is alone.
-    pub fn hurry_seeds(&mut self, cx: &mut Context, members: &MemberList) {
+    pub fn retry_seeds_now(&mut self, cx: &mut Context, members: &MemberList) {
         if !members.has_company() {
-            self.seeds.hurry(cx.now);
+            self.seeds.look_up_now(cx.now);
             self.reconnect(cx, members);
-            self.dial(cx, members);
+            self.start_due_dials(cx, members);
         }
     }
 
-    /// Takes the addresses to which the driver has resolved the names of the seeds.
+    /// Handles the resolved addresses of the seeds: attempts `-retry-join`, or dials the seeds that are not
+    /// members.
     pub fn handle_looked_up(&mut self, cx: &mut Context, members: &MemberList, mut looked_up: Vec<LookedUp>) {
         let me = cx.facts.socket();
-        // A seed of this node's site may be named by its address there.
+        // A seed in this node's site, or this node itself, may be configured by its site-local address.
         let near = members.near(cx);
         let found = looked_up.iter_mut().filter_map(|seed| seed.found.as_mut().ok());
         for target in found.flatten() {
@@ -217,7 +233,7 @@ impl Dialer {
             .filter_map(|seed| seed.found.as_ref().ok())
             .flatten();
         self.is_seed |= found.any(|target| target.addr == me);
-        if self.seeds.retrying().is_some() {
+        if self.seeds.pending_retry_join().is_some() {
             self.retry_join(cx, members, looked_up);
         } else {
             // The user may have removed a seed while the driver was resolving it.
@@ -226,50 +242,54 @@ impl Dialer {
             let addrs: Vec<SocketAddr> = found.flatten().map(|target| target.addr).collect();
             // While a name cannot be resolved, its old addresses stay seeds.
             if looked_up.iter().all(|seed| seed.found.is_ok()) {
-                self.targets.keep_seeds(&addrs);
+                self.targets.retain_seeds(&addrs);
             }
             let mut is_missing = false;
             for seed in looked_up {
-                is_missing |= self.look_at_seed(cx, members, &near, seed);
+                is_missing |= self.update_seed(cx, members, &near, seed);
             }
-            self.seeds.look_again(cx.now, is_missing);
+            self.seeds.schedule_next_lookup(cx.now, is_missing);
         }
-        self.dial(cx, members);
+        self.start_due_dials(cx, members);
     }
 
-    /// Takes the addresses at which discovery has found agents.
+    /// Schedules joins to the addresses at which mDNS discovery has found agents.
     pub fn handle_discovered(&mut self, cx: &mut Context, members: &MemberList, addrs: &[SocketAddr]) {
         let me = cx.facts.socket();
         for &addr in addrs.iter().filter(|addr| **addr != me) {
-            self.targets.discover(cx.now, addr, members.at(addr).is_some());
+            self.targets
+                .add_discovered(cx.now, addr, members.at(addr).is_some());
         }
-        self.dial(cx, members);
+        self.start_due_dials(cx, members);
     }
 
-    /// Call this for each ping that names this node.
+    /// Joins the sender of a ping that is addressed to this node's name, if this node is alone.
     ///
-    /// If this node sees no other member, the sender's cluster still lists this node from before a restart or a network
-    /// partition. So this node joins the sender, and becomes a member again.
-    pub fn note_pinger(&mut self, cx: &mut Context, members: &MemberList, name: &str, addr: SocketAddr) {
+    /// The sender's cluster then still lists this node from before a restart or a network partition.
+    pub fn handle_ping(&mut self, cx: &mut Context, members: &MemberList, name: &str, addr: SocketAddr) {
         if members.here() > 1 || cx.is_leaving {
             return;
         }
         let name = Arc::from(name);
         let heard = cx.now;
-        self.targets.knock(KnownNode { name, addr, heard });
-        self.dial(cx, members);
+        self.targets.dial_pinger(KnownNode {
+            name,
+            addr,
+            last_seen: heard,
+        });
+        self.start_due_dials(cx, members);
     }
 
-    /// Fetches the list of the first member that returns after a partition. Gossip brings back the others only one by one,
-    /// and a load balancer would meanwhile send all traffic to the first.
-    pub fn note_healed(&mut self, cx: &mut Context, member: &Facts) {
+    /// Starts a push/pull with the first member that returns after a partition. Gossip would bring back the
+    /// others only one by one, and a load balancer would meanwhile send all traffic to the first.
+    pub fn sync_after_partition(&mut self, cx: &mut Context, member: &Facts) {
         if !cx.is_leaving {
             let contact = KnownNode::new(member, cx.now).contact();
-            self.start_join(cx, Purpose::Healed, vec![contact], false);
+            self.start_join(cx, JoinPurpose::PartitionHealed, vec![contact], false);
         }
     }
 
-    /// Selects some failed members to be joined next. Called once in each reconnect interval.
+    /// Dials a random selection of the failed members. Called once in each reconnect interval.
     pub fn reconnect(&mut self, cx: &mut Context, members: &MemberList) {
         self.refusals
             .forget_old(cx.now, cx.config.profile.serf.reconnect_interval);
@@ -277,26 +297,26 @@ impl Dialer {
             .failed()
             .map(|(facts, since)| KnownNode::new(facts, since));
         let failed: Vec<KnownNode> = failed.collect();
-        // The living members together dial one lost member in each interval.
+        // The live members together dial one reaped member in each interval.
         let lost = members.lost().choose(&mut cx.rng);
         let lost = lost.map(|record| KnownNode::new(&record.facts, record.since));
         for nodes in [&failed, lost.as_slice()] {
             if !nodes.is_empty() {
-                self.targets.draw_failed(cx.now, nodes, members.here());
-                self.dial(cx, members);
+                self.targets.queue_failed_sample(cx.now, nodes, members.here());
+                self.start_due_dials(cx, members);
             }
         }
     }
 
-    /// Call this when members have joined, left or failed.
-    pub fn note_company(&mut self, cx: &mut Context, members: &MemberList) {
-        if self.targets.company(cx.now, members.has_company()) {
+    /// Reschedules the dials if this node has become alone, or is no longer alone.
+    pub fn handle_membership_change(&mut self, cx: &mut Context, members: &MemberList) {
+        if self.targets.set_in_cluster(cx.now, members.has_company()) {
             cx.timers.set_earliest(cx.now, Timer::Dial);
         }
     }
 
-    /// Begins to look for the members of the last run. Nothing happens if the last run ended with a graceful
-    /// leave, unless the configuration says to rejoin.
+    /// Starts to dial the members of the last run. Does nothing if that run ended with a graceful leave,
+    /// unless `rejoin_after_leave` is set.
     pub fn rejoin(&mut self, cx: &mut Context, members: &MemberList) {
         let me = cx.facts.socket();
         let there = members
@@ -312,13 +332,13 @@ impl Dialer {
         if cx.config.left {
             info!(target: "serf", "Ignoring previous leave in snapshot");
         }
-        self.rejoins = true;
-        self.targets.look_for(cx.now, peers);
-        self.dial(cx, members);
+        self.is_rejoining = true;
+        self.targets.add_peers(cx.now, peers);
+        self.start_due_dials(cx, members);
     }
 
     /// Starts all joins that are due, and sets the timer for the next step.
-    pub fn dial(&mut self, cx: &mut Context, members: &MemberList) {
+    pub fn start_due_dials(&mut self, cx: &mut Context, members: &MemberList) {
         if cx.is_leaving {
             self.targets.clear();
             self.seeds.clear();
@@ -326,12 +346,12 @@ impl Dialer {
         }
         let next_look = self.look_up_seeds(cx);
         let next_dial = loop {
-            let reached = self.targets.reached();
-            self.targets.hurries = reached < HURRIED_DIALS && self.hurries_until > Some(cx.now);
-            let has_enough = reached >= ENOUGH && !self.targets.hurries;
+            let reached = self.targets.reached_peers();
+            self.targets.dials_fast = reached < MAX_FAST_DIALS && self.fast_dial_until > Some(cx.now);
+            let has_enough = reached >= MIN_PEERS_TO_SYNC && !self.targets.dials_fast;
             let step = self.targets.poll(cx.now, |who, dialled| match who {
-                // The first node that answers may have been away as well. So a few members of the last run
-                // are asked for the missed events.
+                // The first peer that answers may have been offline as well. So a few members of the last run
+                // are asked for the missed events, even if they are already listed.
                 TargetId::Peer(name) => {
                     members.has_merged()
                         && (has_enough || dialled)
@@ -356,7 +376,7 @@ impl Dialer {
     fn look_up_seeds(&mut self, cx: &mut Context) -> Option<Time> {
         match self.seeds.poll(cx.now) {
             SeedStep::Wait(next) => return next,
-            SeedStep::LookUp | SeedStep::LookBeyondItself => {}
+            SeedStep::LookUp | SeedStep::RetryJoinQuietly => {}
             SeedStep::RetryJoin => {
                 let replay = cx.config.replay;
                 info!(target: "agent", "Joining cluster...(replay: {replay})");
@@ -374,12 +394,12 @@ impl Dialer {
         let (itself, others): (Vec<SocketAddr>, Vec<SocketAddr>) = addrs.partition(|addr| *addr == me);
         let all_found = looked_up.iter().all(|seed| seed.found.is_ok());
         if !others.is_empty() {
-            let others = others.into_iter().map(contact).collect();
-            self.start_join(cx, Purpose::RetryJoin(looked_up), others, !cx.config.replay);
+            let others = others.into_iter().map(unnamed_contact).collect();
+            self.start_join(cx, JoinPurpose::RetryJoin(looked_up), others, !cx.config.replay);
         } else if !all_found || itself.is_empty() {
             let itself = [(me, Failure::new(Cause::Local, "that address is this node itself"))];
-            self.end_retry(cx, members, &looked_up, 0, &itself);
-        } else if self.seeds.found_itself(cx.now) {
+            self.end_retry_join(cx, members, &looked_up, 0, &itself);
+        } else if self.seeds.handle_resolved_to_self(cx.now) {
             info!(
                 target: "agent",
                 "The retry-join seeds resolve only to this node; checking for others periodically"
@@ -387,8 +407,8 @@ impl Dialer {
         }
     }
 
-    /// Handles the end of a try of `-retry-join`.
-    fn end_retry(
+    /// Handles the result of an attempt of `-retry-join`.
+    fn end_retry_join(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
@@ -402,8 +422,8 @@ impl Dialer {
         if contacted > 0 {
             info!(target: "agent", "joined: {contacted} nodes");
             info!(target: "agent", "Join completed. Synced with {contacted} initial agents");
-            self.seeds.look_again(cx.now, true);
-            self.dial(cx, members);
+            self.seeds.schedule_next_lookup(cx.now, true);
+            self.start_due_dials(cx, members);
             return;
         }
         let reason = list_errors(&join_errors(looked_up, errors));
@@ -415,18 +435,18 @@ impl Dialer {
                 "No retry-join seed answers, but this node has found other members ({others}); retrying the seeds \
                  periodically"
             );
-            self.seeds.look_again(cx.now, true);
+            self.seeds.schedule_next_lookup(cx.now, true);
         } else {
             let again = self.seeds.retry_failed(cx.now);
             cx.emit(Effect::JoinFailed { reason, again });
         }
-        self.dial(cx, members);
+        self.start_due_dials(cx, members);
     }
 
-    /// Handles one seed after a look-up. Each address of its name is a target of its own, because some
-    /// addresses may be on the other side of a partition. Returns true if the seed is missing: its name
-    /// cannot be resolved, or no member has one of the addresses. `near` is [`MemberList::near`].
-    fn look_at_seed(
+    /// Updates the dial targets of one resolved seed. Each of its addresses is a separate target, because
+    /// some may be on the other side of a partition. Returns true if the seed is missing: its name cannot be
+    /// resolved, or one of its addresses is not a member's. `near` maps site-local addresses to member names.
+    fn update_seed(
         &mut self,
         cx: &Context,
         members: &MemberList,
@@ -441,8 +461,8 @@ impl Dialer {
                 return true;
             }
         };
-        // A name stands for the node to which it leads at present. An address stands for the member that was
-        // there.
+        // A seed given as a host name accepts any node. One given as an address accepts only the member last
+        // seen there.
         let is_address = name.parse::<SocketAddr>().is_ok() || name.parse::<IpAddr>().is_ok();
         let me = cx.facts.socket();
         let mut is_missing = false;
@@ -453,7 +473,7 @@ impl Dialer {
         {
             let member = members.at(addr).or(near.get(&addr)).cloned();
             is_missing |= member.is_none();
-            self.targets.look_at_seed(cx.now, &name, addr, member, is_address);
+            self.targets.update_seed(cx.now, &name, addr, member, is_address);
         }
         is_missing
     }
@@ -466,11 +486,14 @@ impl Dialer {
             name: members.living_at(peer.addr).cloned().or(peer.contact().name),
         };
         let contacts = match &dial {
-            Dial::Peer { peer, again: true } => {
+            Dial::Peer { peer, is_retry: true } => {
                 debug!(target: "serf", "Attempting re-join to previously known node: {peer}");
                 vec![at_address_of(peer)]
             }
-            Dial::Peer { peer, again: false } => {
+            Dial::Peer {
+                peer,
+                is_retry: false,
+            } => {
                 info!(target: "serf", "Attempting re-join to previously known node: {peer}");
                 vec![at_address_of(peer)]
             }
@@ -487,7 +510,11 @@ impl Dialer {
                 info!(target: "serf", "No other member is known, but {member} pinged this node; joining it");
                 vec![member.contact()]
             }
-            Dial::Seed { name, addr, met } => {
+            Dial::Seed {
+                name,
+                addr,
+                expected_name: met,
+            } => {
                 debug!(target: "agent", "Seed {name} is not a member; connecting to it");
                 let addr = *addr;
                 let name = met.clone();
@@ -496,14 +523,15 @@ impl Dialer {
             Dial::Discovered(addrs) => {
                 let shown: Vec<String> = addrs.iter().map(SocketAddr::to_string).collect();
                 info!(target: "agent", "joining: [{}] replay: {replay}", shown.join(" "));
-                addrs.iter().copied().map(contact).collect()
+                addrs.iter().copied().map(unnamed_contact).collect()
             }
         };
-        // If a seed leads to other nodes for the first time, this is the first join of this node.
+        // A discovered node, or a seed while no other member is known, is this node's first contact with a
+        // cluster.
         let is_first =
             matches!(dial, Dial::Discovered(_)) || matches!(dial, Dial::Seed { .. }) && members.len() <= 1;
         let ignore_old = is_first && !replay;
-        self.start_join(cx, Purpose::Dial(dial), contacts, ignore_old);
+        self.start_join(cx, JoinPurpose::Dial(dial), contacts, ignore_old);
     }
 
     fn end_dial(
@@ -551,22 +579,24 @@ impl Dialer {
                 }
             }
         }
-        // A node that answers but belongs to another cluster is dialled less and less often. A silent node is
-        // dialled after each look-up.
+        // Only an unreachable seed counts as failed, and is dialled again after each look-up. A seed that
+        // answers but belongs to another cluster gets a backoff instead.
         let counts = |failure: &Failure| !matches!(dial, Dial::Seed { .. }) || failure.reached_nobody();
         let failed = errors.iter().filter(|(_, failure)| counts(failure));
         let failed: Vec<SocketAddr> = failed.map(|(addr, _)| *addr).collect();
-        self.targets.ended(cx.now, dial, &failed);
+        self.targets.handle_dial_result(cx.now, dial, &failed);
         if matches!(dial, Dial::Peer { .. }) && contacted == 0 {
-            self.report_missing_peers(cx.now);
+            self.warn_if_rejoin_failed(cx.now);
         }
-        self.dial(cx, members);
+        self.start_due_dials(cx, members);
     }
 
-    fn report_missing_peers(&mut self, now: Time) {
-        let is_due = self.reported.is_none_or(|at| now.since(at) >= REPORT_INTERVAL);
-        if self.targets.has_failed() && is_due {
-            self.reported = Some(now);
+    fn warn_if_rejoin_failed(&mut self, now: Time) {
+        let is_due = self
+            .last_rejoin_warning
+            .is_none_or(|at| now.since(at) >= REJOIN_WARNING_INTERVAL);
+        if self.targets.has_rejoin_failed() && is_due {
+            self.last_rejoin_warning = Some(now);
             warn!(target: "serf", "Failed to re-join any previously known node");
         }
     }

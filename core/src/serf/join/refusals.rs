@@ -18,12 +18,11 @@ use crate::serf::members::MemberList;
 use crate::swim::failure::{Cause, Failure};
 use crate::time::Time;
 
-/// The time for which a refusal is remembered, in reconnect intervals. This is the longest time between two
+/// The number of reconnect intervals for which a refusal is remembered. This is the longest time between two
 /// dials of the same address.
-const LASTS: u32 = 24;
+const REFUSAL_LIFETIME_INTERVALS: u32 = 24;
 
-/// The number of refusals that are remembered. A single refusal is enough to tell why no member lets this
-/// node in.
+/// The maximum number of remembered refusals. A single one is enough to explain why this node cannot join.
 const MAX_REFUSALS: usize = 64;
 
 /// A node that answered this node but cannot be joined.
@@ -51,13 +50,13 @@ impl fmt::Display for Refusal {
 pub(super) struct Refusals(BTreeMap<SocketAddr, (Time, Refusal)>);
 
 impl Refusals {
-    /// The first refusal by address, if there is any.
+    /// The refusal with the lowest address, if there is any.
     pub fn first(&self) -> Option<&Refusal> {
         self.0.values().next().map(|(_, refusal)| refusal)
     }
 
-    /// Call this when a join that this node began by itself has ended.
-    pub fn note(
+    /// Updates the refusals from the result of an automatic join. A successful join clears the earlier ones.
+    pub fn record_join_result(
         &mut self,
         now: Time,
         members: &MemberList,
@@ -84,10 +83,10 @@ impl Refusals {
         }
     }
 
-    /// Forgets the refusals of addresses that were not dialled for long.
+    /// Removes the refusals of addresses that have not been dialled for a long time.
     pub fn forget_old(&mut self, now: Time, reconnect_interval: Duration) {
         self.0
-            .retain(|_, (at, _)| now.since(*at) < reconnect_interval * LASTS);
+            .retain(|_, (at, _)| now.since(*at) < reconnect_interval * REFUSAL_LIFETIME_INTERVALS);
     }
 }
 
@@ -96,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_how_the_two_differ() {
+    fn a_refusal_message_names_the_encryption_mismatch() {
         let text = |mismatch| {
             let name = "h1".into();
             Refusal { name, mismatch }.to_string()

@@ -1,8 +1,8 @@
 //! Decides when to resolve the names of the seeds, and when to repeat a failed join.
 //!
 //! The SWIM and Serf layers forget failed members after a while. After a longer partition, the two sides know
-//! nothing of each other, and only the seeds can join them again. That is why the names are resolved for as
-//! long as the node lives, even while it sees other members.
+//! nothing of each other, and only the seeds can reconnect them. That is why the names are resolved for as
+//! long as the node runs, even while it has other members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,60 +13,61 @@ use rand::{RngExt, SeedableRng};
 use crate::serf::types::{RetryJoin, Seeds};
 use crate::time::Time;
 
-/// The number of look-ups in each reconnect interval while a seed is missing.
-const MISSING_LOOKS: u32 = 3;
+/// The number of look-ups in each reconnect interval while a seed is not a member.
+const LOOKUPS_PER_INTERVAL_IF_MISSING: u32 = 3;
 
 /// The next step of the dialer for the seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeedStep {
-    /// Resolve [`SeedWatch::names`].
+    /// Resolve [`SeedSchedule::names`], to check that all seeds are members.
     LookUp,
-    /// Resolve [`SeedWatch::names`], to try `-retry-join` again.
+    /// Resolve [`SeedSchedule::names`], for another attempt of `-retry-join`.
     RetryJoin,
-    /// Resolve [`SeedWatch::names`]. At the last look-up they led only to this node itself.
-    LookBeyondItself,
+    /// Like `RetryJoin`, but without logging: at the last look-up, the names resolved only to this node.
+    RetryJoinQuietly,
     /// Do nothing before this time; `None` means that there is nothing to do.
     Wait(Option<Time>),
 }
 
 /// The seeds, and the time of the next look-up.
 #[derive(Debug)]
-pub struct SeedWatch {
+pub struct SeedSchedule {
     names: Vec<Arc<str>>,
-    retry: Option<Retry>,
+    retry: Option<RetryJoinState>,
     /// The time of the next look-up; `None` while a look-up or a join is under way.
-    next: Option<Time>,
-    interval: Duration,
+    next_lookup: Option<Time>,
+    reconnect_interval: Duration,
     rng: Xoshiro256PlusPlus,
 }
 
 /// The join that `-retry-join` repeats until a seed answers.
 #[derive(Debug)]
-struct Retry {
+struct RetryJoinState {
     names: Vec<Arc<str>>,
     join: RetryJoin,
-    /// The number of failed tries.
+    /// The number of failed attempts.
     failures: u64,
-    /// True if the last look-up led only to this node itself.
-    found_itself: bool,
-    /// True if the host's addresses have changed during the present try.
-    is_hurried: bool,
+    /// True if the last look-up returned only this node's own address.
+    resolved_to_self: bool,
+    /// True if the host's addresses have changed during the current attempt, so that a failure is retried at
+    /// once.
+    skips_next_pause: bool,
 }
 
-impl SeedWatch {
+impl SeedSchedule {
     /// Starts without seeds. `interval` is the profile's reconnect interval.
-    pub fn new(interval: Duration, seed: u64) -> SeedWatch {
-        SeedWatch {
+    pub fn new(interval: Duration, seed: u64) -> SeedSchedule {
+        SeedSchedule {
             names: Vec::new(),
             retry: None,
-            next: None,
-            interval,
+            next_lookup: None,
+            reconnect_interval: interval,
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         }
     }
 
-    /// Takes the seeds of this node, and plans the first look-up.
-    pub fn begin(&mut self, now: Time, seeds: Seeds) {
+    /// Replaces the seeds, and schedules the first look-up.
+    pub fn set_seeds(&mut self, now: Time, seeds: Seeds) {
         let shared = |names: &[String]| -> Vec<Arc<str>> {
             names.iter().map(|name| Arc::from(name.as_str())).collect()
         };
@@ -74,35 +75,35 @@ impl SeedWatch {
         self.retry = seeds
             .retry
             .filter(|join| !join.names.is_empty())
-            .map(|join| Retry {
+            .map(|join| RetryJoinState {
                 names: shared(&join.names),
                 join,
                 failures: 0,
-                found_itself: false,
-                is_hurried: false,
+                resolved_to_self: false,
+                skips_next_pause: false,
             });
         match &self.retry {
             Some(retry) => {
                 self.names.extend(retry.names.iter().cloned());
-                self.next = Some(now);
+                self.next_lookup = Some(now);
             }
-            None => self.look_again(now, true),
+            None => self.schedule_next_lookup(now, true),
         }
     }
 
-    /// Makes the next look-up due. A try that is under way is repeated at once if it fails.
-    pub fn hurry(&mut self, now: Time) {
+    /// Makes the next look-up due now. If an attempt is in progress and fails, it is repeated at once.
+    pub fn look_up_now(&mut self, now: Time) {
         if let Some(retry) = &mut self.retry {
-            retry.is_hurried = self.next.is_none();
+            retry.skips_next_pause = self.next_lookup.is_none();
         }
-        self.next = self.next.map(|next| next.min(now));
+        self.next_lookup = self.next_lookup.map(|next| next.min(now));
     }
 
     /// Drops all seeds. Call this when the node leaves.
     pub fn clear(&mut self) {
         self.names.clear();
         self.retry = None;
-        self.next = None;
+        self.next_lookup = None;
     }
 
     /// The names to resolve next.
@@ -110,18 +111,18 @@ impl SeedWatch {
         self.retry.as_ref().map_or(&self.names, |retry| &retry.names)
     }
 
-    /// The join that is being repeated, if no seed has answered yet.
-    pub fn retrying(&self) -> Option<&RetryJoin> {
+    /// The settings of `-retry-join`, while none of its seeds has answered.
+    pub fn pending_retry_join(&self) -> Option<&RetryJoin> {
         self.retry.as_ref().map(|retry| &retry.join)
     }
 
     /// The step that is due at `now`.
     pub fn poll(&mut self, now: Time) -> SeedStep {
-        match self.next {
+        match self.next_lookup {
             Some(next) if next <= now => {
-                self.next = None;
+                self.next_lookup = None;
                 match &self.retry {
-                    Some(retry) if retry.found_itself => SeedStep::LookBeyondItself,
+                    Some(retry) if retry.resolved_to_self => SeedStep::RetryJoinQuietly,
                     Some(_) => SeedStep::RetryJoin,
                     None => SeedStep::LookUp,
                 }
@@ -130,49 +131,50 @@ impl SeedWatch {
         }
     }
 
-    /// Plans the next look-up after a look-up or a successful join. It comes sooner while a seed is missing,
-    /// because a partition may have ended.
-    pub fn look_again(&mut self, now: Time, missing: bool) {
+    /// Ends `-retry-join`, and schedules the next periodic look-up. That comes sooner while a seed is
+    /// `missing` from the member list, because a partition may end at any time.
+    pub fn schedule_next_lookup(&mut self, now: Time, missing: bool) {
         self.retry = None;
         let pause = if missing {
-            self.interval / MISSING_LOOKS
+            self.reconnect_interval / LOOKUPS_PER_INTERVAL_IF_MISSING
         } else {
-            self.interval
+            self.reconnect_interval
         };
-        // The pause is random, so that hosts that were cut off together do not dial together.
+        // Add jitter, so that hosts that were partitioned together do not dial together.
         let pause = pause.mul_f64(self.rng.random_range(0.5..1.5));
-        self.next = (!self.names.is_empty()).then_some(now + pause);
+        self.next_lookup = (!self.names.is_empty()).then_some(now + pause);
     }
 
-    /// Call this if all names lead to this node itself. That is no failure, because this node may be the
-    /// first of several nodes behind one name. Returns true if the last look-up had another result.
-    pub fn found_itself(&mut self, now: Time) -> bool {
+    /// Schedules the next attempt after all names have resolved to this node. That is no failure, because
+    /// this node may be the first of several behind one name. Returns true if the previous look-up had
+    /// another result.
+    pub fn handle_resolved_to_self(&mut self, now: Time) -> bool {
         let Some(retry) = &mut self.retry else {
             return false;
         };
-        self.next = Some(now + retry.join.every);
-        !std::mem::replace(&mut retry.found_itself, true)
+        self.next_lookup = Some(now + retry.join.every);
+        !std::mem::replace(&mut retry.resolved_to_self, true)
     }
 
-    /// Call this after a failed try to join. Returns the pause before the next try, or `None` if no more
-    /// tries are allowed.
+    /// Counts a failed attempt of `-retry-join`. Returns the pause before the next one, or `None` if the
+    /// limit is reached.
     pub fn retry_failed(&mut self, now: Time) -> Option<Duration> {
-        // A try can outlast its seeds, if they are replaced meanwhile. Its failure must not end the node.
+        // The seeds may have been replaced during the attempt. Its failure must then not stop the agent.
         let Some(retry) = &mut self.retry else {
-            return Some(self.interval);
+            return Some(self.reconnect_interval);
         };
         retry.failures += 1;
-        retry.found_itself = false;
+        retry.resolved_to_self = false;
         if retry.join.max.is_some_and(|max| retry.failures > max) {
             self.clear();
             return None;
         }
-        let every = if std::mem::take(&mut retry.is_hurried) {
+        let every = if std::mem::take(&mut retry.skips_next_pause) {
             Duration::ZERO
         } else {
             retry.join.every
         };
-        self.next = Some(now + every);
+        self.next_lookup = Some(now + every);
         Some(every)
     }
 }
@@ -187,7 +189,7 @@ mod tests {
         Duration::from_secs(secs)
     }
 
-    fn retry(max: Option<u64>) -> Seeds {
+    fn seeds_with_retry_join(max: Option<u64>) -> Seeds {
         Seeds {
             joined: vec!["a".to_owned()],
             retry: Some(RetryJoin {
@@ -199,11 +201,11 @@ mod tests {
     }
 
     #[test]
-    fn a_join_is_retried_at_its_interval_until_it_works_or_was_tried_often_enough() {
+    fn retry_join_repeats_at_its_interval_until_success_or_the_attempt_limit() {
         let mut now = Time::ZERO;
         for (max, works_at) in [(None, Some(50)), (Some(2), None), (Some(2), Some(3))] {
-            let mut watch = SeedWatch::new(INTERVAL, 1);
-            watch.begin(now, retry(max));
+            let mut watch = SeedSchedule::new(INTERVAL, 1);
+            watch.set_seeds(now, seeds_with_retry_join(max));
             let mut tries = 0;
             let given_up = loop {
                 assert_eq!(watch.poll(now), SeedStep::RetryJoin);
@@ -211,7 +213,7 @@ mod tests {
                 assert_eq!(watch.poll(now), SeedStep::Wait(None), "while it is under way");
                 tries += 1;
                 if works_at == Some(tries) {
-                    watch.look_again(now, false);
+                    watch.schedule_next_lookup(now, false);
                     break false;
                 }
                 match watch.retry_failed(now) {
@@ -237,32 +239,32 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_its_own_seed_looks_on_without_a_failure() {
-        let mut watch = SeedWatch::new(INTERVAL, 1);
+    fn seeds_that_resolve_to_the_node_itself_do_not_count_as_a_failed_attempt() {
+        let mut watch = SeedSchedule::new(INTERVAL, 1);
         let mut now = Time::ZERO;
-        watch.begin(now, retry(Some(0)));
+        watch.set_seeds(now, seeds_with_retry_join(Some(0)));
         assert_eq!(watch.poll(now), SeedStep::RetryJoin);
         for look in 0..10 {
-            assert_eq!(watch.found_itself(now), look == 0, "it is news once");
+            assert_eq!(watch.handle_resolved_to_self(now), look == 0, "it is news once");
             now += secs(7);
-            assert_eq!(watch.poll(now), SeedStep::LookBeyondItself);
+            assert_eq!(watch.poll(now), SeedStep::RetryJoinQuietly);
         }
         assert_eq!(watch.retry_failed(now), None, "a failure counts as ever");
     }
 
     #[test]
-    fn seeds_are_looked_up_for_ever_but_not_by_all_hosts_together() {
+    fn seeds_are_resolved_periodically_with_jitter() {
         let looks = |seed| {
-            let mut watch = SeedWatch::new(INTERVAL, seed);
+            let mut watch = SeedSchedule::new(INTERVAL, seed);
             let joined = vec!["a".to_owned()];
-            watch.begin(Time::ZERO, Seeds { joined, retry: None });
+            watch.set_seeds(Time::ZERO, Seeds { joined, retry: None });
             let mut looks = vec![Time::ZERO];
             while looks.len() < 100 {
                 let SeedStep::Wait(Some(next)) = watch.poll(looks[looks.len() - 1]) else {
                     panic!("a look too early")
                 };
                 assert_eq!(watch.poll(next), SeedStep::LookUp);
-                watch.look_again(next, false);
+                watch.schedule_next_lookup(next, false);
                 looks.push(next);
             }
             looks
@@ -270,26 +272,26 @@ mod tests {
         let (one, other) = (looks(1), looks(2));
         for (place, pair) in one.windows(2).enumerate() {
             let pause = pair[1].since(pair[0]);
-            // At first, and while a seed is missing, there are more looks.
+            // The first look-up comes sooner, as it does while a seed is missing.
             let interval = if place == 0 {
-                INTERVAL / MISSING_LOOKS
+                INTERVAL / LOOKUPS_PER_INTERVAL_IF_MISSING
             } else {
                 INTERVAL
             };
             assert!(pause >= interval / 2 && pause <= interval * 3 / 2, "{pause:?}");
         }
         assert_ne!(one, other);
-        let mut none = SeedWatch::new(INTERVAL, 1);
-        none.begin(Time::ZERO, Seeds::default());
+        let mut none = SeedSchedule::new(INTERVAL, 1);
+        none.set_seeds(Time::ZERO, Seeds::default());
         assert_eq!(none.poll(Time::ZERO + INTERVAL * 2), SeedStep::Wait(None));
     }
 
     #[test]
-    fn a_try_that_outlasts_its_seeds_is_not_the_last_one() {
-        let mut watch = SeedWatch::new(Duration::from_secs(30), 1);
-        watch.begin(Time::ZERO, retry(Some(0)));
+    fn a_failed_attempt_for_replaced_seeds_does_not_stop_the_agent() {
+        let mut watch = SeedSchedule::new(Duration::from_secs(30), 1);
+        watch.set_seeds(Time::ZERO, seeds_with_retry_join(Some(0)));
         assert_eq!(watch.poll(Time::ZERO), SeedStep::RetryJoin);
-        watch.begin(Time::ZERO, Seeds::default());
+        watch.set_seeds(Time::ZERO, Seeds::default());
         assert!(watch.retry_failed(Time::ZERO).is_some());
         assert_eq!(watch.poll(Time::ZERO), SeedStep::Wait(None));
     }

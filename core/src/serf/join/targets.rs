@@ -1,9 +1,9 @@
-//! The rules of the dialer: which nodes to join, in which order, and with which pauses. There is no I/O here.
+//! The dialer's schedule: which nodes to join, in which order, and with which backoff. There is no I/O here.
 //!
-//! Members of the last run and failed members take turns, the most recently seen first. A few turns run at a
-//! time. The space between two turns is short while this node is alone, and long while it sees other members.
-//! Seeds and discovered addresses are few, and are dialled without a turn. The pauses grow for a target that
-//! does not answer.
+//! Members of the last run (*peers*) and failed members wait in one queue, the most recently seen first. A
+//! *turn* is a dial from that queue, and only a few run at a time. The delay between two turns is short while
+//! this node is alone, and long while it has other members. Seeds and discovered addresses are few, and
+//! bypass the queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,56 +21,53 @@ use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::timers::Backoff;
 
-/// The number of failed members that wait for a turn or are being dialled. Each dial may last until the
-/// deadline of its stream.
+/// The maximum number of failed members that are queued or being dialled. Each dial may last until the TCP
+/// timeout.
 const MAX_RECONNECTS: usize = 8;
 
-/// The number of discovered addresses that are joined together. Any host on the network can announce invented
+/// The maximum number of discovered addresses in one join. Any host on the network can announce forged
 /// addresses.
-const DISCOVERED_AT_ONCE: usize = 128;
+const MAX_DISCOVERED_PER_JOIN: usize = 128;
 
-/// The number of discovered addresses that are remembered because they were joined or have failed.
+/// The maximum number of discovered addresses whose backoff is tracked.
 const MAX_DISCOVERED: usize = 4096;
 
-/// The number of turns that run at the same time.
-const AT_ONCE: usize = 3;
+/// The maximum number of concurrent dials to members of the last run and failed members.
+const MAX_PARALLEL_DIALS: usize = 3;
 
-/// The number of peers of the last run that are asked for their whole state, even if all peers are members by then. The
-/// first peers may have been offline as well.
-pub const ENOUGH: usize = 3;
+/// The number of members of the last run with which a restarted node does a push/pull, even if all are listed
+/// by then. The first ones may have been offline as well.
+pub const MIN_PEERS_TO_SYNC: usize = 3;
 
-/// The longest wait before the first turn. It is random, so that hosts that start together do not dial
-/// together.
+/// The maximum random delay before the first dial, so that hosts that start together do not dial together.
 const START_JITTER: Duration = Duration::from_millis(200);
 
-/// The longest space between two turns while this node is alone. The average is half of it.
-const ALONE_SPACING: Duration = Duration::from_millis(50);
+/// The maximum random delay between two queued dials while this node is alone.
+const DIAL_SPACING_ALONE: Duration = Duration::from_millis(50);
 
-/// The longest space between two turns while this node sees other members, when there is no hurry.
-const COMPANY_SPACING: Duration = Duration::from_secs(1);
+/// The maximum random delay between two queued dials while this node has other members.
+const DIAL_SPACING_IN_CLUSTER: Duration = Duration::from_secs(1);
 
-/// The pauses before a peer of the last run is dialled again. With the limit of half a minute, the first peer
-/// that comes back is found soon.
+/// The backoff for dialling a member of the last run. Its low limit ensures that the first one to return is
+/// found soon.
 const PEER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The pauses between dials of nodes that ping this node. These nodes go on pinging, so a node that is alone
-/// joins one of them soon.
+/// The backoff for dialling nodes that ping this node while it is alone. They keep pinging, so one is joined
+/// soon.
 const PINGER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 
-/// The pauses before a discovered address that no member has is joined again. Discovery finds the address
-/// each minute, and only then is it dialled. With any jitter, the first pause ends before the next minute
-/// does.
+/// The backoff for a discovered address that is not a member's. It is dialled only when discovery finds it
+/// again, which happens each minute. The first pause is shorter than that, even with jitter.
 const DISCOVERED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(45), Duration::from_secs(64 * 60));
 
 /// The first and the longest pause before a seed is dialled again, in reconnect intervals.
-const SEED_PAUSES: (u32, u32) = (2, 16);
+const SEED_BACKOFF_INTERVALS: (u32, u32) = (2, 16);
 
-/// The pause that starts the join of discovered addresses. They are gathered until no new address has arrived
-/// for this time.
-const QUIET_TIME: Duration = Duration::from_millis(100);
+/// Discovered addresses are joined as a batch once no new one has arrived for this time.
+const DISCOVERY_QUIET_PERIOD: Duration = Duration::from_millis(100);
 
-/// The longest time for which discovered addresses are gathered, counted from the first address.
-const GATHER_TIME: Duration = Duration::from_secs(1);
+/// The longest time for which a batch of discovered addresses is collected, from its first address.
+const DISCOVERY_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member of the last run, or a failed member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,8 +76,9 @@ pub struct KnownNode {
     pub name: Arc<str>,
     /// The node's last known address.
     pub addr: SocketAddr,
-    /// The time of the last sign of life from the node. Only the order of these times matters.
-    pub heard: Time,
+    /// The time at which the node last joined, failed or pinged this node. More recent nodes are dialled
+    /// first.
+    pub last_seen: Time,
 }
 
 impl KnownNode {
@@ -88,7 +86,7 @@ impl KnownNode {
         KnownNode {
             name: Arc::clone(&facts.name),
             addr: facts.socket(),
-            heard,
+            last_seen: heard,
         }
     }
 
@@ -108,10 +106,10 @@ impl fmt::Display for KnownNode {
     }
 }
 
-/// Identifies a target that waits for a turn or for the end of a pause.
+/// Identifies a dial target.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TargetId {
-    /// A member of the last run that has not been met in this run.
+    /// A member of the last run.
     Peer(Arc<str>),
     /// A failed member.
     Failed(Arc<str>),
@@ -129,7 +127,7 @@ pub enum Dial {
         /// The member.
         peer: KnownNode,
         /// True if the member was dialled before.
-        again: bool,
+        is_retry: bool,
     },
     /// A failed member.
     Failed(KnownNode),
@@ -141,8 +139,9 @@ pub enum Dial {
         name: Arc<str>,
         /// An address of the seed.
         addr: SocketAddr,
-        /// The name of the member that was at this address, if no other node is to be joined there.
-        met: Option<Arc<str>>,
+        /// The name that the node must have: that of the member last seen at this address. `None` accepts any
+        /// node.
+        expected_name: Option<Arc<str>>,
     },
     /// The addresses that discovery has found.
     Discovered(Vec<SocketAddr>),
@@ -151,7 +150,7 @@ pub enum Dial {
 /// The next step of the dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DialStep {
-    /// Start this join, and report its end to [`Targets::ended`].
+    /// Start this join, and report its end to [`Targets::handle_dial_result`].
     Dial(Dial),
     /// Do nothing before this time, unless a join ends earlier. `None` means that nothing is planned.
     Wait(Option<Time>),
@@ -161,110 +160,114 @@ pub enum DialStep {
 #[derive(Debug)]
 pub struct Targets {
     targets: BTreeMap<TargetId, Target>,
-    /// The targets that wait for a turn, in the order of their turns.
-    turns: BTreeSet<Turn>,
-    /// The number of turns that are running.
-    turns_taken: usize,
-    /// The earliest time of the next turn.
-    next_turn: Time,
-    /// Joins that need no turn.
-    ready: VecDeque<Dial>,
-    gathered: Gathered,
-    pinger: Pinger,
+    /// The queue of members of the last run and failed members, in the order in which they are dialled.
+    dial_queue: BTreeSet<QueueKey>,
+    /// The number of dials from the queue that are in progress.
+    active_dials: usize,
+    /// The earliest time of the next dial from the queue.
+    next_dial_at: Time,
+    /// The dials to seeds and pinging nodes, which bypass the queue.
+    immediate_dials: VecDeque<Dial>,
+    discovery_batch: DiscoveryBatch,
+    pinger: PingerState,
     /// True if this node sees no other member.
-    alone: bool,
-    /// True if the turns follow each other as quickly as if this node were alone.
-    pub hurries: bool,
+    is_alone: bool,
+    /// True if the queue is dialled as quickly as if this node were alone.
+    pub dials_fast: bool,
     /// The number of peers of the last run whose first dial has not ended.
-    untried: usize,
+    untried_peers: usize,
     /// The number of peers of the last run that have answered.
-    reached: usize,
+    reached_peers: usize,
     seed_backoff: Backoff,
     rng: Xoshiro256PlusPlus,
 }
 
-/// A node or address that is joined again after a failure.
+/// The retry state of one dial target.
 #[derive(Debug)]
 struct Target {
     addr: Option<SocketAddr>,
-    heard: Time,
+    last_seen: Time,
     /// True if the target was dialled before.
-    dialled: bool,
-    /// The number of failures in a row. It decides the next pause.
+    was_dialled: bool,
+    /// The number of consecutive failures, which determines the backoff.
     failures: u32,
-    /// The name of the member that was at this address, if no other node is to be joined there.
-    met: Option<Arc<str>>,
+    /// The name that a seed must have: that of the member last seen at its address. `None` accepts any node.
+    expected_name: Option<Arc<str>>,
     state: TargetState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TargetState {
-    /// The target waits for its turn, which comes no earlier than this time.
-    Waiting(Time),
+    /// The target is in the dial queue, and is due at this time.
+    Queued(Time),
     Dialling,
     /// The seed or discovered address is ignored until this time. After that, it is dialled when a look-up or
     /// discovery finds it again.
-    Resting(Time),
+    BackingOff(Time),
 }
 
-/// The place of a target in the order of turns. An earlier due time comes first, then a more recently seen
-/// node.
-type Turn = (Time, Reverse<Time>, TargetId);
+/// The sort key of the dial queue: the earlier due time comes first, then the more recently seen node.
+type QueueKey = (Time, Reverse<Time>, TargetId);
 
 /// Discovered addresses that wait to be joined together.
 #[derive(Debug, Default)]
-struct Gathered {
+struct DiscoveryBatch {
     addrs: BTreeSet<SocketAddr>,
-    first: Time,
-    last: Time,
-    /// True if other discovered addresses are being joined.
-    joining: bool,
+    first_added_at: Time,
+    last_added_at: Time,
+    /// True while the previous batch is being joined.
+    is_join_running: bool,
 }
 
 /// The state of the dials to nodes that ping this node while it sees no other member. One such node is
 /// dialled at a time. After a pause, the next node that pings is dialled.
 #[derive(Debug, Default)]
-struct Pinger {
+struct PingerState {
     dialling: bool,
-    /// The number of dials in a row that have left this node alone.
+    /// The number of consecutive dials after which this node was still alone.
     failures: u32,
     /// The earliest time of the next dial.
-    next: Time,
+    next_dial_at: Time,
 }
 
 impl Targets {
     /// Starts without targets, for a node that is alone. `reconnect_interval` comes from the profile.
     pub fn new(reconnect_interval: Duration, seed: u64) -> Targets {
-        let (first, longest) = SEED_PAUSES;
+        let (first, longest) = SEED_BACKOFF_INTERVALS;
         Targets {
             targets: BTreeMap::new(),
-            turns: BTreeSet::new(),
-            turns_taken: 0,
-            next_turn: Time::ZERO,
-            ready: VecDeque::new(),
-            gathered: Gathered::default(),
-            pinger: Pinger::default(),
-            alone: true,
-            hurries: false,
-            untried: 0,
-            reached: 0,
+            dial_queue: BTreeSet::new(),
+            active_dials: 0,
+            next_dial_at: Time::ZERO,
+            immediate_dials: VecDeque::new(),
+            discovery_batch: DiscoveryBatch::default(),
+            pinger: PingerState::default(),
+            is_alone: true,
+            dials_fast: false,
+            untried_peers: 0,
+            reached_peers: 0,
             seed_backoff: Backoff::new(reconnect_interval * first, reconnect_interval * longest),
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         }
     }
 
-    /// Adds the peers of the last run as targets. Call this when the node starts.
-    pub fn look_for(&mut self, now: Time, peers: Vec<KnownNode>) {
+    /// Queues the members of the last run. Call this when the node starts.
+    pub fn add_peers(&mut self, now: Time, peers: Vec<KnownNode>) {
         let due = now + START_JITTER.mul_f64(self.rng.random());
-        for KnownNode { name, addr, heard } in peers {
+        for KnownNode {
+            name,
+            addr,
+            last_seen: heard,
+        } in peers
+        {
             self.insert(TargetId::Peer(name), addr, heard, due);
         }
-        self.untried = self.targets.len();
+        self.untried_peers = self.targets.len();
     }
 
     /// The number of targets.
     pub fn len(&self) -> usize {
-        self.targets.len() + self.ready.len() + self.gathered.addrs.len()
+        self.targets.len() + self.immediate_dials.len() + self.discovery_batch.addrs.len()
     }
 
     pub fn contains(&self, who: &TargetId) -> bool {
@@ -272,44 +275,44 @@ impl Targets {
     }
 
     /// The number of peers of the last run that have answered.
-    pub fn reached(&self) -> usize {
-        self.reached
+    pub fn reached_peers(&self) -> usize {
+        self.reached_peers
     }
 
-    /// Returns true if the node is alone, and every peer of the last run has been dialled in vain.
-    pub fn has_failed(&self) -> bool {
-        self.alone && self.untried == 0
+    /// Returns true if the node is still alone after it has dialled every member of the last run.
+    pub fn has_rejoin_failed(&self) -> bool {
+        self.is_alone && self.untried_peers == 0
     }
 
-    /// Call this when members have joined or gone. `company` is true if this node sees other members.
+    /// Sets whether this node has other live members.
     ///
-    /// Returns true if that has changed. Then the pauses start again, and the next turns come soon.
-    pub fn company(&mut self, now: Time, company: bool) -> bool {
-        if self.alone != company {
+    /// Returns true if that has changed. The backoffs are then reset, and all queued targets become due soon.
+    pub fn set_in_cluster(&mut self, now: Time, is_in_cluster: bool) -> bool {
+        if self.is_alone != is_in_cluster {
             return false;
         }
-        self.alone = !company;
+        self.is_alone = !is_in_cluster;
         self.pinger.failures = 0;
         let soon = now + self.jittered(PEER_BACKOFF.first);
-        self.turns.clear();
+        self.dial_queue.clear();
         for (who, target) in &mut self.targets {
-            if let TargetState::Waiting(due) = target.state {
+            if let TargetState::Queued(due) = target.state {
                 target.failures = 0;
-                target.state = TargetState::Waiting(due.min(soon));
-                self.turns
-                    .insert((due.min(soon), Reverse(target.heard), who.clone()));
+                target.state = TargetState::Queued(due.min(soon));
+                self.dial_queue
+                    .insert((due.min(soon), Reverse(target.last_seen), who.clone()));
             }
         }
         true
     }
 
-    /// Gives turns to a random part of the failed members. Call this once in each reconnect interval.
+    /// Queues a random sample of the failed members. Call this once in each reconnect interval.
     ///
-    /// `here` is the number of live members. Together they dial each failed member once an interval, on average. So a
-    /// few live members do not spend their time on failed members. If many members come back at once after a long
-    /// partition, all of them are found soon.
-    pub fn draw_failed(&mut self, now: Time, failed: &[KnownNode], here: usize) {
-        let share = failed.len() as f64 / here.max(1) as f64;
+    /// The sample is sized so that all live members together dial each failed member once per interval, on
+    /// average. That bounds the cost for each, and still finds many members soon if they return at once after
+    /// a long partition.
+    pub fn queue_failed_sample(&mut self, now: Time, failed: &[KnownNode], live_count: usize) {
+        let share = failed.len() as f64 / live_count.max(1) as f64;
         let one_more = self.rng.random::<f64>() < share.fract();
         let waiting = self
             .targets
@@ -318,7 +321,12 @@ impl Targets {
             .count();
         let tries = (share as usize + usize::from(one_more)).min(MAX_RECONNECTS.saturating_sub(waiting));
         let drawn: Vec<KnownNode> = failed.sample(&mut self.rng, tries).cloned().collect();
-        for KnownNode { name, addr, heard } in drawn {
+        for KnownNode {
+            name,
+            addr,
+            last_seen: heard,
+        } in drawn
+        {
             let who = TargetId::Failed(name);
             if !self.targets.contains_key(&who) {
                 self.insert(who, addr, heard, now);
@@ -326,9 +334,9 @@ impl Targets {
         }
     }
 
-    /// Call this for each address of a seed after a look-up. `member` is the name of the member at this
-    /// address. `by_address` is true if the user gave the address itself and not a name.
-    pub fn look_at_seed(
+    /// Dials a resolved seed address, unless it is a member's or is backing off. `member` is the name of the
+    /// member at this address. `by_address` is true if the user gave the address itself and not a host name.
+    pub fn update_seed(
         &mut self,
         now: Time,
         name: &Arc<str>,
@@ -339,133 +347,144 @@ impl Targets {
         let who = TargetId::Seed(addr);
         let target = self.targets.entry(who).or_insert_with(|| Target::new(now, now));
         if let Some(member) = member {
-            // If the seed is missing later, its pauses start from the beginning.
+            // Reset the backoff, in case the seed drops out of the member list later.
             target.failures = 0;
-            target.state = TargetState::Resting(now);
-            target.met = by_address.then_some(member);
-        } else if matches!(target.state, TargetState::Resting(until) if until <= now) {
+            target.state = TargetState::BackingOff(now);
+            target.expected_name = by_address.then_some(member);
+        } else if matches!(target.state, TargetState::BackingOff(until) if until <= now) {
             target.state = TargetState::Dialling;
             let name = Arc::clone(name);
-            let met = target.met.clone();
-            self.ready.push_back(Dial::Seed { name, addr, met });
+            let met = target.expected_name.clone();
+            self.immediate_dials.push_back(Dial::Seed {
+                name,
+                addr,
+                expected_name: met,
+            });
         }
     }
 
-    /// Call this when a node pings this node while this node sees no other member.
-    pub fn knock(&mut self, by: KnownNode) {
-        if !self.pinger.dialling && self.pinger.next <= by.heard {
+    /// Dials a node that has pinged this node while it is alone, unless such a dial is running or backing
+    /// off.
+    pub fn dial_pinger(&mut self, by: KnownNode) {
+        if !self.pinger.dialling && self.pinger.next_dial_at <= by.last_seen {
             self.pinger.dialling = true;
-            self.ready.push_back(Dial::Pinger(by));
+            self.immediate_dials.push_back(Dial::Pinger(by));
         }
     }
 
-    /// Keeps only these addresses of seeds. A name can lead to other addresses over time.
-    pub fn keep_seeds(&mut self, addrs: &[SocketAddr]) {
+    /// Drops all seed addresses but these. A name can resolve to other addresses over time.
+    pub fn retain_seeds(&mut self, addrs: &[SocketAddr]) {
         self.targets
             .retain(|who, _| !matches!(who, TargetId::Seed(addr) if !addrs.contains(addr)));
     }
 
-    /// Call this when discovery has found an agent at this address. `is_member` is true if a member has the
-    /// address.
-    pub fn discover(&mut self, now: Time, addr: SocketAddr, is_member: bool) {
+    /// Adds an address that discovery has found to the next batch, unless it is backing off. `is_member` is
+    /// true if a member has the address, which is then dialled only the first time.
+    pub fn add_discovered(&mut self, now: Time, addr: SocketAddr, is_member: bool) {
         if is_member && let Some(target) = self.targets.get_mut(&TargetId::Discovered(addr)) {
-            if let TargetState::Resting(_) = target.state {
-                // If the member is missing later, its pauses start from the beginning.
+            if let TargetState::BackingOff(_) = target.state {
+                // Reset the backoff, in case the member drops out of the list later.
                 target.failures = 0;
-                target.state = TargetState::Resting(now);
+                target.state = TargetState::BackingOff(now);
             }
             return;
         }
-        if !self.is_wanted(now, addr) || self.gathered.addrs.len() >= DISCOVERED_AT_ONCE {
+        if !self.may_dial_discovered(now, addr) || self.discovery_batch.addrs.len() >= MAX_DISCOVERED_PER_JOIN
+        {
             return;
         }
-        let gathered = &mut self.gathered;
+        let gathered = &mut self.discovery_batch;
         if gathered.addrs.is_empty() {
-            gathered.first = now;
+            gathered.first_added_at = now;
         }
         if gathered.addrs.insert(addr) {
-            gathered.last = now;
+            gathered.last_added_at = now;
         }
     }
 
-    /// The next step. `is_done` returns true if a target need not be joined any more. Its second argument is
-    /// true if the target was dialled before.
+    /// Returns the next dial, or the time to wait. `is_done` returns true if a queued target need not be
+    /// joined any more. Its second argument is true if the target was dialled before.
     pub fn poll(&mut self, now: Time, is_done: impl Fn(&TargetId, bool) -> bool) -> DialStep {
-        if let Some(dial) = self.ready.pop_front() {
+        if let Some(dial) = self.immediate_dials.pop_front() {
             return DialStep::Dial(dial);
         }
-        if self.gathered.due().is_some_and(|due| due <= now) {
-            let mut addrs: Vec<SocketAddr> = std::mem::take(&mut self.gathered.addrs).into_iter().collect();
+        if self.discovery_batch.due().is_some_and(|due| due <= now) {
+            let mut addrs: Vec<SocketAddr> = std::mem::take(&mut self.discovery_batch.addrs)
+                .into_iter()
+                .collect();
             // Some addresses may have been joined while they were waiting.
-            addrs.retain(|addr| self.is_wanted(now, *addr));
+            addrs.retain(|addr| self.may_dial_discovered(now, *addr));
             if !addrs.is_empty() {
-                self.gathered.joining = true;
+                self.discovery_batch.is_join_running = true;
                 return DialStep::Dial(Dial::Discovered(addrs));
             }
         }
-        while let Some(due) = self.next_turn()
+        while let Some(due) = self.next_queued_dial()
             && due <= now
-            && let Some((_, _, who)) = self.turns.pop_first()
+            && let Some((_, _, who)) = self.dial_queue.pop_first()
         {
-            let dialled = self.targets.get(&who).is_some_and(|target| target.dialled);
+            let dialled = self.targets.get(&who).is_some_and(|target| target.was_dialled);
             if is_done(&who, dialled) {
                 self.forget(&who);
-            } else if let Some(dial) = self.take_turn(now, who) {
+            } else if let Some(dial) = self.begin_queued_dial(now, who) {
                 return DialStep::Dial(dial);
             }
         }
-        let times = [self.next_turn(), self.gathered.due()];
+        let times = [self.next_queued_dial(), self.discovery_batch.due()];
         DialStep::Wait(times.into_iter().flatten().min())
     }
 
-    /// Call this when a join has ended. `failed` has the addresses that did not answer.
-    pub fn ended(&mut self, now: Time, dial: &Dial, failed: &[SocketAddr]) {
+    /// Applies the result of a dial, and schedules any retry. `failed` has the addresses that did not answer.
+    pub fn handle_dial_result(&mut self, now: Time, dial: &Dial, failed: &[SocketAddr]) {
         match dial {
             Dial::Peer { peer, .. } => {
                 let who = TargetId::Peer(Arc::clone(&peer.name));
-                self.turns_taken -= 1;
+                self.active_dials -= 1;
                 if failed.is_empty() {
-                    // Another node may have answered. Then the peer is no longer there.
-                    self.reached += 1;
+                    // Drop the peer even if another node has answered, because the peer is then no longer
+                    // there.
+                    self.reached_peers += 1;
                     self.forget(&who);
                     return;
                 }
-                // All other targets get a turn between two dials of the same peer.
-                let round = ALONE_SPACING.mul_f64(0.5) * u32::try_from(self.turns.len()).unwrap_or(u32::MAX);
+                // Add the time for one pass through the queue, so that all other targets are dialled before
+                // the retry.
+                let round = DIAL_SPACING_ALONE.mul_f64(0.5)
+                    * u32::try_from(self.dial_queue.len()).unwrap_or(u32::MAX);
                 let Some(target) = self.targets.get_mut(&who) else {
                     return;
                 };
-                self.untried -= usize::from(!std::mem::replace(&mut target.dialled, true));
+                self.untried_peers -= usize::from(!std::mem::replace(&mut target.was_dialled, true));
                 target.failures += 1;
                 let pause = PEER_BACKOFF.pause(target.failures.saturating_sub(1));
                 let due = now + round + self.jittered(pause);
-                self.wait(who, due);
+                self.enqueue(who, due);
             }
             Dial::Failed(member) => {
-                self.turns_taken -= 1;
+                self.active_dials -= 1;
                 self.targets.remove(&TargetId::Failed(Arc::clone(&member.name)));
             }
             Dial::Pinger(_) => {
                 let pause = PINGER_BACKOFF.pause(self.pinger.failures);
-                self.pinger = Pinger {
+                self.pinger = PingerState {
                     dialling: false,
                     failures: self.pinger.failures + 1,
-                    next: now + self.jittered(pause),
+                    next_dial_at: now + self.jittered(pause),
                 };
             }
-            // A dial without an answer costs little, so a silent seed is dialled after each look-up. If the
-            // member behind a seed announces another address, the seed answers each time, and each answer
-            // costs a push/pull. So pauses follow an answer.
+            // Back off from a seed that answers. If its member advertises another address, the seed never
+            // counts as a member, and each dial costs a push/pull. An unanswered dial is cheap, and follows
+            // each look-up.
             Dial::Seed { addr, .. } if failed.is_empty() => {
-                self.rest(now, &TargetId::Seed(*addr), self.seed_backoff)
+                self.back_off(now, &TargetId::Seed(*addr), self.seed_backoff)
             }
             Dial::Seed { addr, .. } => {
                 if let Some(target) = self.targets.get_mut(&TargetId::Seed(*addr)) {
-                    target.state = TargetState::Resting(now);
+                    target.state = TargetState::BackingOff(now);
                 }
             }
             Dial::Discovered(addrs) => {
-                self.gathered.joining = false;
+                self.discovery_batch.is_join_running = false;
                 for addr in addrs {
                     self.end_discovered(now, *addr);
                 }
@@ -476,16 +495,16 @@ impl Targets {
     /// Drops all targets. Call this when the node leaves.
     pub fn clear(&mut self) {
         self.targets.clear();
-        self.turns.clear();
-        self.ready.clear();
-        self.gathered.addrs.clear();
+        self.dial_queue.clear();
+        self.immediate_dials.clear();
+        self.discovery_batch.addrs.clear();
     }
 
-    /// Returns true if a discovered address is to be joined.
-    fn is_wanted(&self, now: Time, addr: SocketAddr) -> bool {
+    /// Returns true if a discovered address is new, or its backoff has expired.
+    fn may_dial_discovered(&self, now: Time, addr: SocketAddr) -> bool {
         match self.targets.get(&TargetId::Discovered(addr)) {
             None => true,
-            Some(target) => matches!(target.state, TargetState::Resting(until) if until <= now),
+            Some(target) => matches!(target.state, TargetState::BackingOff(until) if until <= now),
         }
     }
 
@@ -495,66 +514,68 @@ impl Targets {
             ..Target::new(heard, due)
         };
         self.targets.insert(who.clone(), target);
-        self.wait(who, due);
+        self.enqueue(who, due);
     }
 
-    fn wait(&mut self, who: TargetId, due: Time) {
+    fn enqueue(&mut self, who: TargetId, due: Time) {
         if let Some(target) = self.targets.get_mut(&who) {
-            target.state = TargetState::Waiting(due);
-            self.turns.insert((due, Reverse(target.heard), who));
+            target.state = TargetState::Queued(due);
+            self.dial_queue.insert((due, Reverse(target.last_seen), who));
         }
     }
 
     fn forget(&mut self, who: &TargetId) {
         if let (TargetId::Peer(_), Some(target)) = (who, self.targets.remove(who)) {
-            self.untried -= usize::from(!target.dialled);
+            self.untried_peers -= usize::from(!target.was_dialled);
         }
     }
 
-    /// The time of the next turn. `None` if no target waits, or if a running turn has to end first.
-    fn next_turn(&self) -> Option<Time> {
-        if self.turns_taken >= AT_ONCE {
+    /// The time of the next dial from the queue. `None` if the queue is empty, or too many dials are in
+    /// progress.
+    fn next_queued_dial(&self) -> Option<Time> {
+        if self.active_dials >= MAX_PARALLEL_DIALS {
             return None;
         }
-        let (due, ..) = self.turns.first()?;
-        Some(self.next_turn.max(*due))
+        let (due, ..) = self.dial_queue.first()?;
+        Some(self.next_dial_at.max(*due))
     }
 
-    fn take_turn(&mut self, now: Time, who: TargetId) -> Option<Dial> {
+    fn begin_queued_dial(&mut self, now: Time, who: TargetId) -> Option<Dial> {
         let target = self.targets.get_mut(&who)?;
         target.state = TargetState::Dialling;
         let known = |name| {
             Some(KnownNode {
                 name,
                 addr: target.addr?,
-                heard: target.heard,
+                last_seen: target.last_seen,
             })
         };
         let dial = match who {
             TargetId::Peer(name) => Dial::Peer {
                 peer: known(name)?,
-                again: target.dialled,
+                is_retry: target.was_dialled,
             },
             TargetId::Failed(name) => Dial::Failed(known(name)?),
             TargetId::Seed(_) | TargetId::Discovered(_) => return None,
         };
-        self.turns_taken += 1;
-        let spacing = if self.alone || self.hurries {
-            ALONE_SPACING
+        self.active_dials += 1;
+        let spacing = if self.is_alone || self.dials_fast {
+            DIAL_SPACING_ALONE
         } else {
-            COMPANY_SPACING
+            DIAL_SPACING_IN_CLUSTER
         };
-        self.next_turn = now + spacing.mul_f64(self.rng.random());
+        self.next_dial_at = now + spacing.mul_f64(self.rng.random());
         Some(dial)
     }
 
-    /// Counts a failure, and lets the target rest for a pause.
-    fn rest(&mut self, now: Time, who: &TargetId, backoff: Backoff) {
+    /// Counts a failure, and ignores the target until its backoff has expired.
+    fn back_off(&mut self, now: Time, who: &TargetId, backoff: Backoff) {
         let jitter = self.jitter();
         if let Some(target) = self.targets.get_mut(who) {
             target.failures += 1;
-            target.state =
-                TargetState::Resting(now + backoff.pause(target.failures.saturating_sub(1)).mul_f64(jitter));
+            target.state = TargetState::BackingOff(
+                now + backoff.pause(target.failures.saturating_sub(1)).mul_f64(jitter),
+            );
         }
     }
 
@@ -567,9 +588,9 @@ impl Targets {
             }
             self.targets.insert(who.clone(), Target::new(now, now));
         }
-        // After a successful join, gossip takes care of members. A node that answers but is not a member
-        // costs a push/pull each time. So both rest.
-        self.rest(now, &who, DISCOVERED_BACKOFF);
+        // Back off even after a success. If the node has become a member, gossip keeps track of it. Otherwise
+        // each further dial would cost a push/pull.
+        self.back_off(now, &who, DISCOVERED_BACKOFF);
     }
 
     /// Makes a pause up to a quarter longer or shorter.
@@ -586,20 +607,21 @@ impl Target {
     fn new(heard: Time, due: Time) -> Target {
         Target {
             addr: None,
-            heard,
-            dialled: false,
+            last_seen: heard,
+            was_dialled: false,
             failures: 0,
-            met: None,
-            state: TargetState::Resting(due),
+            expected_name: None,
+            state: TargetState::BackingOff(due),
         }
     }
 }
 
-impl Gathered {
-    /// The time at which to join the gathered addresses.
+impl DiscoveryBatch {
+    /// The time at which to join the batch; `None` if it is empty, or the previous join is still running.
     fn due(&self) -> Option<Time> {
-        let due = (self.first + GATHER_TIME).min(self.last + QUIET_TIME);
-        (!self.addrs.is_empty() && !self.joining).then_some(due)
+        let due =
+            (self.first_added_at + DISCOVERY_BATCH_TIMEOUT).min(self.last_added_at + DISCOVERY_QUIET_PERIOD);
+        (!self.addrs.is_empty() && !self.is_join_running).then_some(due)
     }
 }
 
