@@ -137,7 +137,7 @@ impl Node {
             Input::StreamToGuest {
                 message: StreamMessage::User(message),
                 ..
-            } if serf.holding().blocks(message) => {}
+            } if serf.key_restriction().blocks(message) => {}
             Input::StreamToGuest {
                 port,
                 from,

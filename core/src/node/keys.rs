@@ -12,7 +12,7 @@ use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_da
 
 impl Node {
     pub(crate) fn set_holding(&mut self, now: Time, holding: Holding) {
-        self.serf.set_holding(holding);
+        self.serf.set_key_restriction(holding);
         self.serf.pause_host_keys(now, self.is_unencrypted());
     }
 
@@ -23,7 +23,7 @@ impl Node {
 
     /// Returns true if the node has a keyring, but has not finished turning encryption on.
     pub(crate) fn is_unencrypted(&self) -> bool {
-        self.serf.holding() == Holding::Unencrypted
+        self.serf.key_restriction() == Holding::Unencrypted
     }
 
     /// Drops the key messages that are queued anywhere. Call this when stolen keys are being replaced: such a message
@@ -41,11 +41,11 @@ impl Node {
     /// Stops the retries of this node's key changes, because the keyring has changed since they began. `cause` is the
     /// query that has changed it.
     pub(crate) fn stop_repeating_key_changes(&mut self, cause: Option<KeyringId>) {
-        self.serf.stop_repeating_key_changes(cause);
+        self.serf.stop_key_change_retries(cause);
     }
 
     pub(crate) fn key_claim(&self, id: KeyringId) -> Option<Claim> {
-        self.serf.key_claim(id)
+        self.serf.rotation_claim(id)
     }
 
     pub(crate) fn answer_key_query(

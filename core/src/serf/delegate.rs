@@ -104,8 +104,8 @@ impl Delegate for Serf {
             self.dialer.sync_after_partition(&mut self.cx, facts);
         }
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
-        if let Some(exchange) = &mut self.keys.exchange {
-            exchange.note_joined(&mut self.cx, &self.members, &facts.name);
+        if let Some(exchange) = &mut self.keys.host_key_exchange {
+            exchange.handle_member_joined(&mut self.cx, &self.members, &facts.name);
         }
         is_doubtful
     }
@@ -214,9 +214,9 @@ impl Delegate for Serf {
     }
 
     fn probed(&mut self, now: Time, facts: &Facts) {
-        if let Some(exchange) = &mut self.keys.exchange {
+        if let Some(exchange) = &mut self.keys.host_key_exchange {
             self.cx.now = now;
-            exchange.note_probe(&mut self.cx, facts, self.queries.clock.time());
+            exchange.piggyback_on_probe(&mut self.cx, facts, self.queries.clock.time());
         }
     }
 
@@ -286,7 +286,7 @@ impl Delegate for Serf {
             SerfMessage::UserEvent(event) => self.events.receive(cx, event, bytes),
             SerfMessage::Query(query) => self.handle_query(&query, bytes),
             SerfMessage::QueryResponse(response) => {
-                let exchange = self.keys.exchange.as_mut();
+                let exchange = self.keys.host_key_exchange.as_mut();
                 if !exchange.is_some_and(|exchange| exchange.handle_response(cx, members, &response)) {
                     self.queries.handle_response(cx, members, &response);
                 } else if response.flags & FLAG_ACK != 0 {

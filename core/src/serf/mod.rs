@@ -233,7 +233,7 @@ impl Serf {
     /// Handles the timers that are due. Call this at [`Serf::next_deadline`].
     pub fn handle_tick(&mut self, now: Time) {
         self.cx.now = now;
-        if let Some(exchange) = &mut self.keys.exchange {
+        if let Some(exchange) = &mut self.keys.host_key_exchange {
             exchange.handle_tick(&mut self.cx, &self.members, self.queries.clock.time());
         }
         while let Some(timer) = self.cx.timers.pop_due(now) {
@@ -383,16 +383,19 @@ impl Serf {
             self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
             return;
         }
-        if let Err(reason) =
-            self.start_query(now, &Keys::query(op, key), Asker::Keys { command, report }, None)
-        {
+        if let Err(reason) = self.start_query(
+            now,
+            &Keys::query_params(op, key),
+            Asker::Keys { command, report },
+            None,
+        ) {
             self.answer(command, Answer::Failed(reason));
         }
     }
 
     /// Sets whether the keyring has a key that no other member may learn.
     pub fn hold_key_back(&mut self, is_held: bool) {
-        self.set_holding(if is_held {
+        self.set_key_restriction(if is_held {
             Holding::Primary
         } else {
             Holding::Nothing
@@ -627,7 +630,7 @@ impl Serf {
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let broadcasts = &self.cx.broadcasts;
         let own = [
-            ("open key queries", self.keys.open_queries()),
+            ("open key queries", self.keys.pending_query_count()),
             ("intent broadcasts", broadcasts.intents.len()),
             ("query broadcasts", broadcasts.queries.len()),
             ("event broadcasts", broadcasts.events.len()),

@@ -1,7 +1,7 @@
 //! Changes the keys of the whole cluster by internal queries (docs/internals/protocol.md#b10-internal-queries).
 //!
-//! The keyring belongs to the driver. This layer asks the driver for each change ([`Effect::Keyring`]), and
-//! sends the result to the member that asked.
+//! The driver owns the keyring. This layer asks it to apply each operation ([`Effect::Keyring`]), and sends
+//! the result to the member that sent the query.
 
 use tracing::{error, info, warn};
 use zeroize::Zeroizing;
@@ -18,13 +18,13 @@ use crate::wire::{KeyRequest, KeyResponse, SerfMessage};
 /// The number of queries of other nodes that may wait for an answer at the same time.
 pub const MAX_OPEN_QUERIES: usize = 4096;
 
-/// The least number of bytes that a key takes in a list. With this length, the first estimate of how many
-/// keys fit is never too low.
-const MIN_LISTED_KEY: usize = 25;
+/// The minimum encoded size of a key in a listing, so that the first estimate of how many keys fit is never
+/// too low.
+const MIN_LISTED_KEY_BYTES: usize = 25;
 
 impl Keys {
-    /// The query that asks every member for a change of its keyring.
-    pub fn query(op: KeyOp, key: &KeyBytes) -> QueryParams {
+    /// Builds the query that asks every member to apply a keyring operation.
+    pub fn query_params(op: KeyOp, key: &KeyBytes) -> QueryParams {
         let mut payload = Zeroizing::new(Vec::with_capacity(96));
         SerfMessage::KeyRequest(KeyRequest { key: &key.0 }).encode(&mut payload);
         QueryParams {
@@ -34,7 +34,7 @@ impl Keys {
         }
     }
 
-    /// Answers a key command with an error, so that `keys list` names the hosts that have not finished turning encryption on.
+    /// Answers a key command with an error, so that `keys list` shows which hosts still accept plaintext.
     pub fn refuse_unencrypted(cx: &mut Context, members: &MemberList, open: &OpenQuery) {
         let refusal = KeyResponse {
             message: keyring::UNENCRYPTED,
@@ -43,13 +43,13 @@ impl Keys {
         cx.refuse(format_args!(
             "a key command, because encrypt_verify_incoming is false"
         ));
-        // This fails only if the asker is no member.
+        // This fails only if the query's sender is not a member.
         let _ = open.respond(cx, members, &keyring::encode(refusal));
     }
 
-    /// Handles a key query. A peer or this node itself wants this node's keyring changed.
-    pub fn handle(&mut self, cx: &mut Context, op: KeyOp, payload: &[u8], open: OpenQuery) {
-        if self.open.len() >= MAX_OPEN_QUERIES {
+    /// Asks the driver to apply the operation of a key query, which a peer or this node itself has sent.
+    pub fn handle_query(&mut self, cx: &mut Context, op: KeyOp, payload: &[u8], open: OpenQuery) {
+        if self.pending_queries.len() >= MAX_OPEN_QUERIES {
             cx.refuse(format_args!("a key query: {MAX_OPEN_QUERIES} are already open"));
             return;
         }
@@ -57,14 +57,14 @@ impl Keys {
             Ok(request) => {
                 let key = KeyBytes(Zeroizing::new(request.key.to_vec()));
                 let id = KeyringId(open.key);
-                self.open.insert(open.key, (op, open, request.claim()));
+                self.pending_queries.insert(open.key, (op, open, request.claim()));
                 cx.emit(Outgoing::Keys(Effect::Keyring { id, op, key }));
             }
             Err(error) => cx.refuse(format_args!("a key query: {error}")),
         }
     }
 
-    /// Answers a key query with the result of the change. Returns the answer that was sent.
+    /// Answers a key query with the result of its operation. Returns the encoded response if it was sent.
     pub fn respond(
         &mut self,
         cx: &mut Context,
@@ -73,8 +73,9 @@ impl Keys {
         result: &KeyringResult,
         remark: &str,
     ) -> Option<Zeroizing<Vec<u8>>> {
-        let (op, open, claim) = self.open.remove(&id.0)?;
-        // A rotation that waits for another member repeats its listing every few seconds.
+        let (op, open, claim) = self.pending_queries.remove(&id.0)?;
+        // A rotation that waits for another member repeats its listing every few seconds, so that is not
+        // logged.
         if claim.is_none() || op != KeyOp::List {
             info!(target: "serf", "Received {} query", op.query_name());
             if let Err(reason) = result {
@@ -82,7 +83,7 @@ impl Keys {
             }
         }
         let keys: &[Zeroizing<String>] = result.as_ref().map_or(&[], |list| &list.0);
-        let room = cx.config.query_response_size_limit / MIN_LISTED_KEY;
+        let room = cx.config.query_response_size_limit / MIN_LISTED_KEY_BYTES;
         let mut shown = if open.takes_streams {
             keys.len()
         } else {
@@ -101,7 +102,7 @@ impl Keys {
                     Ok(_) => remark,
                 },
                 keys: keys.iter().take(shown).map(|key| key.as_str()).collect(),
-                // If the primary is held back, the first key of the list is not the primary.
+                // A listing omits held-back keys, so its first key may not be the primary.
                 primary_key: match keys.first() {
                     Some(key) if cx.holding == Holding::Nothing => key,
                     _ => "",
@@ -120,7 +121,7 @@ impl Keys {
         }
     }
 
-    pub fn open_queries(&self) -> usize {
-        self.open.len()
+    pub fn pending_query_count(&self) -> usize {
+        self.pending_queries.len()
     }
 }

@@ -1,11 +1,13 @@
-//! The exchange of host keys (docs/internals/protocol.md#the-exchange-of-host-keys).
+//! The exchange of host keys, in which members learn each other's public keys
+//! (docs/internals/protocol.md#the-exchange-of-host-keys).
 //!
-//! A node asks each live member whose public key it lacks, and accepts a key only in the answer to its own request. An
-//! answer also names the key that the member has stored for the asker. So a host whose key has changed finds out who
-//! must ask again, and a restart needs only a few spot checks.
+//! A node asks each live member whose public key it lacks, and accepts a key only in the answer to its own
+//! request. An answer also has the key that the member has stored for the requester. So a host whose key has
+//! changed finds out who must fetch it again, and a restart needs only a few spot checks.
 //!
-//! The caller stores the keys, and decides which of them to trust. It may also have numbered statements for all hosts,
-//! such as revocations. This module schedules their delivery, and carries their bytes without reading them.
+//! The caller stores the keys, and decides which of them to trust. It may also have *statements*: numbered
+//! messages for all hosts, such as revocations. This module schedules their delivery, and treats their bytes
+//! as opaque.
 
 mod answer;
 mod schedule;
@@ -29,7 +31,7 @@ use crate::time::Time;
 use crate::wire::ext::{FLAG_HOST_KEYS, Request};
 use crate::wire::retry::FLAG_STATUS;
 use crate::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Filter, Query, QueryResponse, SerfMessage};
-use answer::Answer;
+use answer::HostKeyAnswer;
 use schedule::Schedule;
 
 pub use crate::serf::types::host_key_events::Event;
@@ -37,16 +39,17 @@ pub use crate::serf::types::host_key_events::Event;
 /// The number of known members that a node asks after its start, to learn whether they have its current key.
 const SPOT_CHECKS: u8 = 3;
 
-/// A member that acknowledges this many requests without an answer has no key. A single answer may be lost.
+/// A member that acknowledges this many requests without answering has no host key. Fewer could be packet
+/// loss.
 const ACKS_WITHOUT_KEY: u32 = 4;
 
-/// What the caller has stored.
+/// The host keys and delivery progress that the caller has stored on disk.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Directory {
     /// The public key of this host.
     pub own: HostId,
-    /// The number of this host's last statement.
+    /// The serial number of this host's last statement, such as a revocation.
     pub serial: u64,
     /// The other hosts. A member that is missing here is asked after each start, and whenever it joins.
     pub peers: Arc<BTreeMap<Arc<str>, Peer>>,
@@ -59,13 +62,13 @@ impl Directory {
     }
 }
 
-/// The state of the exchange with one host.
+/// What this node knows about another host: its public key, and which statements it has received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Peer {
     /// The key in the host's last answer; `None` if it has none.
     pub key: Option<HostId>,
-    /// The number of the last statement of this host that the peer has stored.
+    /// The serial number of the last of this host's statements that the peer has stored.
     pub delivered: u64,
 }
 
@@ -84,55 +87,56 @@ pub enum Input {
     Stored(Directory),
     /// Sends statements after an [`Event::Due`], or the reply to an [`Event::Message`].
     Send {
-        /// The member.
+        /// The name of the recipient.
         to: Arc<str>,
         /// The message. It must not be empty, and must fit into a datagram.
         body: Vec<u8>,
     },
-    /// A member has stored all statements up to a number, or needs none of them.
+    /// Records that a member has stored all statements up to a serial number, or needs none of them.
     Delivered {
-        /// The member.
+        /// The name of the member.
         to: Arc<str>,
-        /// The number of the statement.
+        /// The serial number of the last statement that the member has stored.
         serial: u64,
     },
-    /// The [tickets](ticket) with which hosts may ask for a recovery token from now on.
+    /// Sets the [tickets](ticket) that authorise a request for a recovery token.
     Tickets(Vec<Key>),
     /// Answers an [`Event::TokenWanted`].
     Token {
         /// The stream of the request.
         stream: StreamId,
-        /// The token; `None` refuses it.
+        /// The recovery token; `None` refuses the request.
         token: Option<String>,
     },
 }
 
-/// The key with which a host that still has this cluster key asks for its recovery token.
+/// Derives the credential with which a host that has only this retired cluster key requests its recovery
+/// token.
 pub fn ticket(retired: &Key) -> Key {
     retired.derive(b"fyrd recovery ticket")
 }
 
-/// The state of the exchange.
+/// The state machine that fetches the members' host keys, and schedules the delivery of statements.
 #[derive(Debug)]
 pub struct Exchange {
     stored: Directory,
-    /// What has been learned and is not in `stored`.
+    /// The changes to peers that the caller has not stored yet.
     unsaved: BTreeMap<Arc<str>, Peer>,
     schedule: Schedule,
-    spot_checks: u8,
-    /// True once a member has named another key for this host. Then all members are checked.
-    is_announcing: bool,
-    /// The members that are known not to have another key for this host.
-    checked: BTreeSet<Arc<str>>,
+    spot_checks_left: u8,
+    /// True once a member has reported an outdated key for this host. All members are then checked.
+    must_check_all: bool,
+    /// The members that are known not to have an outdated key for this host.
+    checked_members: BTreeSet<Arc<str>>,
 }
 
 impl Exchange {
-    /// What the caller has to add to its [`Directory`].
+    /// The changes to peers that the caller has to add to its [`Directory`].
     pub fn unsaved(&self) -> &BTreeMap<Arc<str>, Peer> {
         &self.unsaved
     }
 
-    /// The state of the exchange with a host, stored or not.
+    /// What is known about a host, including changes that are not stored yet.
     pub fn peer(&self, name: &str) -> Option<Peer> {
         let stored = || self.stored.peers.get(name);
         self.unsaved.get(name).or_else(stored).copied()
@@ -148,9 +152,9 @@ impl Exchange {
             stored,
             unsaved: BTreeMap::new(),
             schedule: Schedule::new(now),
-            spot_checks: SPOT_CHECKS,
-            is_announcing: false,
-            checked: BTreeSet::new(),
+            spot_checks_left: SPOT_CHECKS,
+            must_check_all: false,
+            checked_members: BTreeSet::new(),
         }
     }
 
@@ -163,21 +167,23 @@ impl Exchange {
             let is_saved = |peer: &Peer| peer.key == new.key && peer.delivered >= new.delivered;
             is_listed(name) && new.delivered <= serial && !peers.get(name).is_some_and(is_saved)
         });
-        self.checked.retain(|name| is_listed(name));
+        self.checked_members.retain(|name| is_listed(name));
         self.schedule.retain(is_listed);
-        self.scan(cx, members, serial != old.serial);
+        self.schedule_requests(cx, members, serial != old.serial);
     }
 
-    /// Schedules all live members that need a request. With `is_urgent`, this ends their pauses.
-    fn scan(&mut self, cx: &mut Context, members: &MemberList, is_urgent: bool) {
+    /// Schedules all live members that need a request. `is_urgent` also resets the backoff of those already
+    /// scheduled.
+    fn schedule_requests(&mut self, cx: &mut Context, members: &MemberList, is_urgent: bool) {
         for entry in members.iter().filter(|entry| !entry.is_gone()) {
             let name = &entry.facts.name;
-            if !cx.is_me(name) && (is_urgent || !self.schedule.has(name)) && self.needs_request(name) {
+            if !cx.is_me(name) && (is_urgent || !self.schedule.contains(name)) && self.needs_request(name) {
                 self.schedule.add(cx, members, name);
             }
         }
     }
 
+    /// Returns true if this member has to be asked. This may use up a spot check.
     fn needs_request(&mut self, name: &str) -> bool {
         let Some(peer) = self.peer(name) else {
             return true;
@@ -185,28 +191,35 @@ impl Exchange {
         if peer.key.is_none() {
             return false;
         }
-        if peer.delivered < self.stored.serial || (self.is_announcing && !self.checked.contains(name)) {
+        if peer.delivered < self.stored.serial
+            || (self.must_check_all && !self.checked_members.contains(name))
+        {
             return true;
         }
-        let is_checked = self.spot_checks > 0 && !self.checked.contains(name);
-        self.spot_checks -= u8::from(is_checked);
+        let is_checked = self.spot_checks_left > 0 && !self.checked_members.contains(name);
+        self.spot_checks_left -= u8::from(is_checked);
         is_checked
     }
 
-    pub(in crate::serf) fn note_joined(&mut self, cx: &mut Context, members: &MemberList, name: &Arc<str>) {
-        let is_open = self.schedule.has(name) || !self.stored.peers.contains_key(name);
+    pub(in crate::serf) fn handle_member_joined(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        name: &Arc<str>,
+    ) {
+        let is_open = self.schedule.contains(name) || !self.stored.peers.contains_key(name);
         if !cx.is_me(name) && (is_open || self.needs_request(name)) {
             self.schedule.add(cx, members, name);
         }
     }
 
-    /// Adds the first request to a member to the probe that has just been sent to it.
-    pub(in crate::serf) fn note_probe(&mut self, cx: &mut Context, member: &Facts, clock: u64) {
+    /// Piggybacks the first request to a member on the probe that has just been sent to it.
+    pub(in crate::serf) fn piggyback_on_probe(&mut self, cx: &mut Context, member: &Facts, clock: u64) {
         if self.schedule.is_untried(&member.name) {
             let ltime = self.schedule.ltime_for(&member.name, clock);
-            let id = send(cx, member, ltime, Request::Report);
+            let id = send_request(cx, member, ltime, Request::Report);
             cx.share_datagram();
-            self.schedule.note_sent(cx.now, &member.name, (ltime, id));
+            self.schedule.record_sent(cx.now, &member.name, (ltime, id));
         }
     }
 
@@ -225,25 +238,27 @@ impl Exchange {
                 continue;
             };
             if acks >= ACKS_WITHOUT_KEY || (acks > 0 && self.peer(&name).is_none()) {
-                self.learn(cx, &name, None);
+                self.update_peer_key(cx, &name, None);
             }
             if acks >= ACKS_WITHOUT_KEY {
                 self.schedule.remove(&name);
                 continue;
             }
-            // Statements and spot checks must not wait.
+            // Only a request for an unknown key may wait for a probe, and only if there are no statements to
+            // deliver.
             let may_wait = self.stored.serial == 0 && self.peer(&name).is_none();
-            if may_wait && self.schedule.leave_to_probe(cx.now, &name) {
+            if may_wait && self.schedule.defer_to_probe(cx.now, &name) {
                 continue;
             }
             let ltime = self.schedule.ltime_for(&name, clock);
-            let id = send(cx, &member.facts, ltime, Request::Report);
-            self.schedule.pay(cx.now);
-            self.schedule.note_sent(cx.now, &name, (ltime, id));
+            let id = send_request(cx, &member.facts, ltime, Request::Report);
+            self.schedule.spend_credit(cx.now);
+            self.schedule.record_sent(cx.now, &name, (ltime, id));
         }
     }
 
-    /// Takes statements or their receipt. Without content, the sender asks this node to fetch its key again.
+    /// Passes statements or their receipt to the caller. An empty body asks this node to fetch the sender's
+    /// key again.
     pub(in crate::serf) fn handle_statements(
         &mut self,
         cx: &mut Context,
@@ -251,9 +266,9 @@ impl Exchange {
         query: &Query<'_>,
         body: &[u8],
     ) {
-        match asker(cx, members, query) {
+        match requesting_member(cx, members, query) {
             Some(name) if body.is_empty() => self.schedule.add(cx, members, name),
-            // While a key is held back, the sender may be the thief whom the rotation excludes.
+            // Drop the message while a key is held back, because its sender may be the stolen host.
             Some(name) if cx.holding == Holding::Nothing => {
                 let from = Arc::clone(name);
                 let body = body.to_vec();
@@ -263,40 +278,47 @@ impl Exchange {
         }
     }
 
-    /// Older versions do not announce a new key, but ask all members for their reports after each start.
-    pub(in crate::serf) fn note_report_request(
+    /// Fetches a member's key again if it runs an older version and requests a report. Those versions do not
+    /// announce a new key, but request reports from all members after each start.
+    pub(in crate::serf) fn handle_report_request(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
         query: &Query<'_>,
     ) {
         let is_older = !query.filters.is_empty() && query.flags & FLAG_STATUS == 0;
-        if is_older && let Some(name) = asker(cx, members, query) {
+        if is_older && let Some(name) = requesting_member(cx, members, query) {
             self.schedule.add(cx, members, name);
         }
     }
 
-    /// Answers a request for this host's key. An unknown asker repeats it, and will be a member by then.
-    pub(in crate::serf) fn answer(&mut self, cx: &mut Context, members: &MemberList, query: &Query<'_>) {
-        let Some(name) = asker(cx, members, query) else {
+    /// Answers a request for this host's key. An unknown requester is ignored; it retries, and will be a
+    /// member by then.
+    pub(in crate::serf) fn answer_key_request(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        query: &Query<'_>,
+    ) {
+        let Some(name) = requesting_member(cx, members, query) else {
             return;
         };
-        let answer = Answer {
+        let answer = HostKeyAnswer {
             key: Some(self.stored.own),
-            is_current: true,
+            accepts_statements: true,
             is_busy: self.schedule.is_busy(cx.now),
-            asker: self.peer(query.source_node).map(|peer| peer.key),
+            requester_key: self.peer(query.source_node).map(|peer| peer.key),
         };
-        // This fails only if the asker is listed at another address. It asks again.
+        // This fails only if the requester is listed at another address. It will retry.
         if let Some(open) = OpenQuery::new(cx, query, (query.ltime, query.id), None)
             && open.respond(cx, members, &answer.encode()).is_ok()
         {
             cx.share_datagram();
         }
-        self.schedule.end_long_pause(cx, members, name);
+        self.schedule.reset_long_backoff(cx, members, name);
     }
 
-    /// Returns true if the response belongs to a request of the exchange.
+    /// Handles a response to a host key request. Returns false if the response belongs to another query.
     pub(in crate::serf) fn handle_response(
         &mut self,
         cx: &mut Context,
@@ -304,48 +326,60 @@ impl Exchange {
         response: &QueryResponse<'_>,
     ) -> bool {
         let key = (response.ltime, response.id);
-        if !self.schedule.awaits(response.from, key) {
+        if !self.schedule.is_outstanding(response.from, key) {
             return false;
         }
         if response.flags & FLAG_ACK != 0 {
-            self.schedule.note_ack(response.from);
+            self.schedule.record_ack(response.from);
         } else if let Some((_, member)) = members.find(response.from) {
-            let answer = Answer::decode(response.payload);
-            self.schedule.note_answer(cx.now, response.from, &answer);
+            let answer = HostKeyAnswer::decode(response.payload);
+            self.schedule.record_answer(cx.now, response.from, &answer);
             self.handle_answer(cx, members, &member.facts, &answer);
         }
         true
     }
 
-    fn handle_answer(&mut self, cx: &mut Context, members: &MemberList, from: &Facts, answer: &Answer) {
+    fn handle_answer(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        from: &Facts,
+        answer: &HostKeyAnswer,
+    ) {
         let name = &from.name;
-        let Peer { key, delivered } = self.learn(cx, name, answer.key);
-        if answer.asker.is_some_and(|key| key != Some(self.stored.own)) {
-            send(cx, from, 0, Request::HostKeys(&[]));
-            self.checked.remove(name);
-            if !std::mem::replace(&mut self.is_announcing, true) {
-                self.scan(cx, members, false);
+        let Peer { key, delivered } = self.update_peer_key(cx, name, answer.key);
+        if answer
+            .requester_key
+            .is_some_and(|key| key != Some(self.stored.own))
+        {
+            send_request(cx, from, 0, Request::HostKeys(&[]));
+            self.checked_members.remove(name);
+            if !std::mem::replace(&mut self.must_check_all, true) {
+                self.schedule_requests(cx, members, false);
             }
             return;
         }
-        self.checked.insert(Arc::clone(name));
+        self.checked_members.insert(Arc::clone(name));
         let recipient = if delivered < self.stored.serial { key } else { None };
         let Some(key) = recipient else {
             self.schedule.remove(name);
             return;
         };
-        self.schedule.await_delivery(cx.now, name, answer.is_current);
+        self.schedule
+            .await_delivery(cx.now, name, answer.accepts_statements);
         if cx.holding == Holding::Nothing {
             cx.emit(Outgoing::HostKeys(Event::Due {
                 name: Arc::clone(name),
                 key,
                 delivered,
-                takes_statements: answer.is_current,
+                takes_statements: answer.accepts_statements,
             }));
         }
     }
 
-    fn learn(&mut self, cx: &mut Context, name: &Arc<str>, key: Option<HostId>) -> Peer {
+    /// Stores a member's key if it has changed, which restarts the delivery of statements. Returns the
+    /// member's state.
+    fn update_peer_key(&mut self, cx: &mut Context, name: &Arc<str>, key: Option<HostId>) -> Peer {
         self.peer(name).filter(|peer| peer.key == key).unwrap_or_else(|| {
             let peer = Peer { key, delivered: 0 };
             self.unsaved.insert(Arc::clone(name), peer);
@@ -371,55 +405,57 @@ impl Exchange {
 impl Serf {
     /// The exchange of host keys; `None` until the caller has started it.
     pub(crate) fn host_keys(&self) -> Option<&Exchange> {
-        self.keys.exchange.as_deref()
+        self.keys.host_key_exchange.as_deref()
     }
 
     pub(crate) fn handle_host_keys(&mut self, now: Time, input: Input) {
         self.cx.now = now;
         let cx = &mut self.cx;
         let members = &self.members;
-        match (input, &mut self.keys.exchange) {
+        match (input, &mut self.keys.host_key_exchange) {
             (Input::Stored(stored), _) if cx.holding == Holding::Unencrypted => {
-                self.keys.paused = Some(stored)
+                self.keys.paused_directory = Some(stored)
             }
             (Input::Stored(stored), Some(exchange)) => exchange.handle_stored(cx, members, stored),
             (Input::Stored(stored), slot) => {
                 let exchange = slot.insert(Box::new(Exchange::new(stored, now)));
-                exchange.scan(cx, members, false);
+                exchange.schedule_requests(cx, members, false);
             }
             (Input::Send { to, body }, Some(_)) => {
                 let member = members.find(&to).map(|(_, entry)| entry);
                 if let Some(member) = member.filter(|entry| entry.status == MemberStatus::Alive) {
-                    send(cx, &member.facts, 0, Request::HostKeys(&body));
+                    send_request(cx, &member.facts, 0, Request::HostKeys(&body));
                 }
             }
             (Input::Delivered { to, serial }, Some(exchange)) => {
                 exchange.handle_delivered(cx, members, to, serial);
             }
-            // The endpoint takes tickets and tokens.
+            // The endpoint handles tickets and tokens.
             (Input::Tickets(_) | Input::Token { .. }, _) | (_, None) => {}
         }
     }
 
-    /// A host key that is learned while plaintext is accepted could be forged, and would be trusted from then on.
+    /// Pauses or resumes the exchange. It is paused while plaintext is accepted, because a host key learned
+    /// then could be forged, and would be trusted from then on.
     pub(crate) fn pause_host_keys(&mut self, now: Time, is_paused: bool) {
-        if let Some(exchange) = self.keys.exchange.take_if(|_| is_paused) {
-            self.keys.paused = Some(exchange.stored);
-        } else if let Some(stored) = self.keys.paused.take_if(|_| !is_paused) {
+        if let Some(exchange) = self.keys.host_key_exchange.take_if(|_| is_paused) {
+            self.keys.paused_directory = Some(exchange.stored);
+        } else if let Some(stored) = self.keys.paused_directory.take_if(|_| !is_paused) {
             self.handle_host_keys(now, Input::Stored(stored));
         }
     }
 }
 
-/// The other member that has sent a request.
-fn asker<'a>(cx: &Context, members: &'a MemberList, query: &Query<'_>) -> Option<&'a Arc<str>> {
+/// The name of the member that has sent a request; `None` if it is unknown, or this node itself.
+fn requesting_member<'a>(cx: &Context, members: &'a MemberList, query: &Query<'_>) -> Option<&'a Arc<str>> {
     let (_, entry) = members.find(query.source_node)?;
     (!cx.is_me(query.source_node)).then_some(&entry.facts.name)
 }
 
-/// Sends a request to one member, and returns its ID. It has the form of a query, because Serf and older versions of
-/// Fyrd understand that. It is no query of this node: the schedule repeats it, and limits the rate for all members together.
-fn send(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) -> u32 {
+/// Sends a request to one member, and returns its ID. It is encoded as a query, which Serf and older versions
+/// of Fyrd understand. It bypasses the query machinery: [`Schedule`] retries it, under one rate limit for all
+/// members.
+fn send_request(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) -> u32 {
     let id = cx.rng.random_range(0..1 << 31);
     let mut filter = Vec::new();
     Filter::Nodes(vec![&to.name]).encode(&mut filter);
@@ -432,7 +468,7 @@ fn send(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) -> u32 {
         filters: vec![&filter],
         flags: FLAG_ACK | FLAG_NO_BROADCAST | FLAG_HOST_KEYS,
         relay_factor: 0,
-        timeout_ns: schedule::FIRST_PAUSE.as_nanos() as i64,
+        timeout_ns: schedule::INITIAL_BACKOFF.as_nanos() as i64,
         name: PING_QUERY,
         payload: &request.encode(),
     }));

@@ -1,5 +1,9 @@
-//! Keys: changes of the cluster's keyring, what [key management](crate::rotation) needs of this layer, and the exchange of
-//! host keys. The operations on a keyring are among the shared types, in [`keyring`](super::keyring).
+//! Key handling in the Serf layer: the queries that change the cluster's keyring, the methods that [key
+//! rotation](crate::rotation) uses, and the exchange of host keys. The keyring operations themselves are in
+//! [`keyring`](super::keyring).
+//!
+//! A *cluster key* is a shared symmetric key that encrypts gossip. A *host key* is one host's public key. A
+//! cluster key is *held back* while a rotation excludes a stolen host, which must not learn it.
 
 mod changes;
 pub mod host_keys;
@@ -18,15 +22,15 @@ use crate::wire::rotation::Claim;
 
 #[derive(Debug, Default)]
 pub(super) struct Keys {
-    /// Key queries whose change the driver has not carried out yet.
-    open: BTreeMap<QueryKey, (KeyOp, OpenQuery, Option<Claim>)>,
-    pub exchange: Option<Box<host_keys::Exchange>>,
-    /// What the exchange starts with once encryption is on.
-    paused: Option<host_keys::Directory>,
+    /// Received key queries that wait for the driver to apply their operation.
+    pending_queries: BTreeMap<QueryKey, (KeyOp, OpenQuery, Option<Claim>)>,
+    pub host_key_exchange: Option<Box<host_keys::Exchange>>,
+    /// The stored host keys, while their exchange is paused because this node accepts plaintext.
+    paused_directory: Option<host_keys::Directory>,
 }
 
 impl Serf {
-    pub(crate) fn set_holding(&mut self, holding: Holding) {
+    pub(crate) fn set_key_restriction(&mut self, holding: Holding) {
         self.cx.holding = holding;
     }
 
@@ -34,16 +38,19 @@ impl Serf {
         self.cx.is_encrypted = is_encrypted;
     }
 
+    /// Removes all key requests and responses from the gossip queue.
     pub(crate) fn drop_key_broadcasts(&mut self) {
         let queries = &mut self.cx.broadcasts.queries;
         queries.retain(|message| !Holding::Primary.blocks(&message[1..]));
     }
 
-    pub(crate) fn stop_repeating_key_changes(&mut self, cause: Option<KeyringId>) {
+    /// Stops the retries of this node's key changes, except for the query that is the `cause` of the keyring
+    /// change.
+    pub(crate) fn stop_key_change_retries(&mut self, cause: Option<KeyringId>) {
         self.queries.stop_repeating_key_changes(cause.map(|id| id.0));
     }
 
-    pub(crate) fn holding(&self) -> Holding {
+    pub(crate) fn key_restriction(&self) -> Holding {
         self.cx.holding
     }
 
@@ -59,11 +66,13 @@ impl Serf {
         self.members.recently_left(now)
     }
 
-    pub(crate) fn key_claim(&self, id: KeyringId) -> Option<Claim> {
-        self.keys.open.get(&id.0)?.2.clone()
+    /// The rotation that has sent a pending key query, if any.
+    pub(crate) fn rotation_claim(&self, id: KeyringId) -> Option<Claim> {
+        self.keys.pending_queries.get(&id.0)?.2.clone()
     }
 
-    /// Answers a key query with the result of the change. A success carries the remark.
+    /// Answers a key query with the result of its operation. `remark` is the message of a successful
+    /// response.
     pub(crate) fn answer_key_query(&mut self, id: KeyringId, result: &KeyringResult, remark: &str) {
         let cx = &mut self.cx;
         let members = &self.members;
@@ -74,8 +83,8 @@ impl Serf {
         }
     }
 
-    /// Makes the queries to single members use a new Lamport time. A member that has restarted from a snapshot of Serf
-    /// refuses all earlier ones.
+    /// Makes further queries to single members use a new Lamport time. A Serf member that has restarted from
+    /// its snapshot rejects all earlier times.
     pub(crate) fn advance_query_clock(&mut self) {
         self.queries.clock.stamp();
     }

@@ -242,11 +242,11 @@ fn a_keyring_change_stops_the_retries_of_all_other_key_changes() {
         ..QueryParams::default()
     };
     node.serf.query(node.now, &load).unwrap();
-    node.serf.stop_repeating_key_changes(Some(KeyringId(install)));
+    node.serf.stop_key_change_retries(Some(KeyringId(install)));
     assert_eq!(retried(&mut node), [INSTALL, LIST, "load"]);
-    node.serf.stop_repeating_key_changes(None);
+    node.serf.stop_key_change_retries(None);
     assert_eq!(retried(&mut node), [LIST, "load"]);
-    node.serf.set_holding(Holding::Unencrypted);
+    node.serf.set_key_restriction(Holding::Unencrypted);
     assert_eq!(retried(&mut node), ["load"]);
 }
 
@@ -260,7 +260,7 @@ fn a_node_that_holds_a_key_back_or_accepts_plaintext_starts_no_key_change() {
         (Holding::Unencrypted, KeyOp::List, Some(UNENCRYPTED)),
     ] {
         let mut node = cluster(&["a"]);
-        node.serf.set_holding(holding);
+        node.serf.set_key_restriction(holding);
         node.serf
             .key_query(node.now, CommandId(1), op, &KeyBytes::default());
         match error {
@@ -291,7 +291,7 @@ fn a_node_that_holds_a_key_back_forwards_no_key_message() {
 fn a_node_that_accepts_plaintext_answers_key_commands_only_with_an_error() {
     let refusal = format!("udp a: answer ok=false keys=0 primary= '{UNENCRYPTED}'");
     let mut node = cluster(&["a"]);
-    node.serf.set_holding(Holding::Unencrypted);
+    node.serf.set_key_restriction(Holding::Unencrypted);
     receive(&mut node, &key_query(INSTALL, 0));
     receive(&mut node, &key_query(INSTALL, 0));
     node.expect(&[&refusal]);

@@ -302,7 +302,7 @@ impl Queries {
             self.open.insert(cx, open.clone(), timeout);
         }
         if let Some(op) = key_op {
-            keys.handle(cx, op, query.payload, open);
+            keys.handle_query(cx, op, query.payload, open);
             return;
         }
         if let Some(name) = internal {

@@ -49,7 +49,7 @@ impl Serf {
         let request = (query.name == PING_QUERY).then(|| Request::decode(query.payload));
         let is_direct = query.flags & FLAG_NO_BROADCAST != 0;
         let exchange = if is_direct {
-            self.keys.exchange.as_mut()
+            self.keys.host_key_exchange.as_mut()
         } else {
             None
         };
@@ -60,11 +60,11 @@ impl Serf {
                 return;
             }
             (Some(Request::Report), Some(exchange)) if query.flags & FLAG_HOST_KEYS != 0 => {
-                exchange.answer(cx, members, query);
+                exchange.answer_key_request(cx, members, query);
                 return;
             }
             (Some(Request::Report), Some(exchange)) => {
-                exchange.note_report_request(cx, members, query);
+                exchange.handle_report_request(cx, members, query);
                 Outgoing::Effect
             }
             (Some(Request::Report | Request::HostKeys(_)) | None, _) => Outgoing::Effect,

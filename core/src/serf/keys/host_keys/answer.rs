@@ -1,38 +1,38 @@
-//! The answer to a request for a host key. It has the form of a member's report, which older versions send instead:
-//! space-separated fields of the form `NAME=VALUE`.
+//! The answer to a request for a host key: space-separated fields of the form `NAME=VALUE`. Older versions
+//! reply with their member report instead, which has the same format.
 
 use fyrd_keys::HostId;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct HostKeyAnswer {
     /// The key of the member that answers.
     pub key: Option<HostId>,
-    /// False for a report, whose sender takes no statements.
-    pub is_current: bool,
+    /// False for the report of an older version, which cannot receive statements such as revocations.
+    pub accepts_statements: bool,
     /// True if the member has many requests of its own to send.
     pub is_busy: bool,
-    /// What the member has stored for the asker, if anything: a key, or that it has none.
-    pub asker: Option<Option<HostId>>,
+    /// The key that the member has stored for the requester. `Some(None)` means that it has stored "no key".
+    pub requester_key: Option<Option<HostId>>,
 }
 
-impl Answer {
+impl HostKeyAnswer {
     pub fn encode(&self) -> Vec<u8> {
         let text = |key: Option<HostId>| key.map_or_else(|| "none".to_owned(), |key| key.to_string());
         let mut words = format!("host={} busy={}", text(self.key), u8::from(self.is_busy));
-        if let Some(asker) = self.asker {
+        if let Some(asker) = self.requester_key {
             words += &format!(" asker={}", text(asker));
         }
         words.into_bytes()
     }
 
-    pub fn decode(payload: &[u8]) -> Answer {
+    pub fn decode(payload: &[u8]) -> HostKeyAnswer {
         let text = String::from_utf8_lossy(payload);
         let value = |name: &str| text.split(' ').find_map(|word| word.strip_prefix(name));
-        Answer {
+        HostKeyAnswer {
             key: value("host=").and_then(|key| key.parse().ok()),
-            is_current: value("busy=").is_some(),
+            accepts_statements: value("busy=").is_some(),
             is_busy: value("busy=") == Some("1"),
-            asker: value("asker=").map(|key| key.parse().ok()),
+            requester_key: value("asker=").map(|key| key.parse().ok()),
         }
     }
 }
@@ -42,19 +42,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_round_trip_and_a_report_counts_as_one() {
+    fn answers_round_trip_and_an_older_report_decodes_as_an_answer() {
         let key: HostId = format!("x25519:{}=", "A".repeat(43)).parse().unwrap();
         for (is_busy, asker) in [(false, None), (true, Some(None)), (false, Some(Some(key)))] {
-            let answer = Answer {
+            let answer = HostKeyAnswer {
                 key: Some(key),
-                is_current: true,
+                accepts_statements: true,
                 is_busy,
-                asker,
+                requester_key: asker,
             };
-            assert_eq!(Answer::decode(&answer.encode()), answer);
+            assert_eq!(HostKeyAnswer::decode(&answer.encode()), answer);
         }
-        let report = Answer::decode(format!("version=0.1.0 health=0 host={key}").as_bytes());
-        assert_eq!((report.key, report.is_current), (Some(key), false));
-        assert_eq!(Answer::decode(b"host=\xff"), Answer::default());
+        let report = HostKeyAnswer::decode(format!("version=0.1.0 health=0 host={key}").as_bytes());
+        assert_eq!((report.key, report.accepts_statements), (Some(key), false));
+        assert_eq!(HostKeyAnswer::decode(b"host=\xff"), HostKeyAnswer::default());
     }
 }

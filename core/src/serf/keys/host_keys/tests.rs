@@ -25,12 +25,12 @@ fn known(delivered: u64) -> Peer {
 }
 
 /// The answer of an idle member with the key "B", which has stored nothing for this node.
-fn idle() -> Answer {
-    Answer {
+fn idle() -> HostKeyAnswer {
+    HostKeyAnswer {
         key: Some(key('B')),
-        is_current: true,
+        accepts_statements: true,
         is_busy: false,
-        asker: None,
+        requester_key: None,
     }
 }
 
@@ -72,7 +72,7 @@ fn next_request(node: &mut TestNode) -> (String, QueryKey, Duration) {
 
 /// Answers the next request. Returns its recipient, and the time until it.
 #[track_caller]
-fn answer_next(node: &mut TestNode, answer: Answer) -> (String, Duration) {
+fn answer_next(node: &mut TestNode, answer: HostKeyAnswer) -> (String, Duration) {
     let (name, request, waited) = next_request(node);
     node.response(request, &name, 0, &answer.encode());
     (name, waited)
@@ -91,11 +91,11 @@ fn request_from_a(node: &mut TestNode, flags: u32, payload: &[u8]) {
 }
 
 /// Requests this node's key as member "a", and returns the answer.
-fn ask_for_key(node: &mut TestNode) -> Answer {
+fn ask_for_key(node: &mut TestNode) -> HostKeyAnswer {
     request_from_a(node, FLAG_HOST_KEYS | FLAG_ACK, b"report");
     assert_eq!(node.take().len(), 1);
     match SerfMessage::decode(node.sent.last().unwrap()) {
-        Ok(SerfMessage::QueryResponse(response)) => Answer::decode(response.payload),
+        Ok(SerfMessage::QueryResponse(response)) => HostKeyAnswer::decode(response.payload),
         other => panic!("{other:?}"),
     }
 }
@@ -129,7 +129,7 @@ fn a_key_is_accepted_only_from_the_member_that_was_asked_under_the_request_id() 
     node.expect(&[]);
 
     node.response(request, "a", 0, &idle().encode());
-    node.response(request, "a", 0, &Answer::default().encode());
+    node.response(request, "a", 0, &HostKeyAnswer::default().encode());
     node.wait(secs(60));
     node.expect(&["Learned"]);
     assert_eq!(exchange(&node).peer("a"), Some(known(0)));
@@ -258,7 +258,7 @@ fn a_member_whose_key_is_not_stored_is_asked_at_each_join() {
     for (letter, expected) in [('B', &["Learned"][..]), ('B', &[]), ('C', &["Learned"])] {
         node.alive("a");
         let key = Some(key(letter));
-        answer_next(&mut node, Answer { key, ..idle() });
+        answer_next(&mut node, HostKeyAnswer { key, ..idle() });
         node.expect(expected);
         node.dead("a");
     }
@@ -267,8 +267,8 @@ fn a_member_whose_key_is_not_stored_is_asked_at_each_join() {
 #[test]
 fn after_a_restart_three_members_are_checked_unless_one_has_an_outdated_key() {
     let names = ["a", "b", "c", "d", "e"];
-    let current = Answer {
-        asker: Some(Some(key('A'))),
+    let current = HostKeyAnswer {
+        requester_key: Some(Some(key('A'))),
         ..idle()
     };
     let mut node = cluster(&names);
@@ -284,7 +284,13 @@ fn after_a_restart_three_members_are_checked_unless_one_has_an_outdated_key() {
         store(&mut node, 0, &names.map(|name| (name, known(0))));
         answer_next(&mut node, current);
         let asker = Some(outdated);
-        let (name, _) = answer_next(&mut node, Answer { asker, ..idle() });
+        let (name, _) = answer_next(
+            &mut node,
+            HostKeyAnswer {
+                requester_key: asker,
+                ..idle()
+            },
+        );
         node.expect(&[&format!("udp {name}: query 0 _serf_ping")]);
         assert_eq!(node.last_query().payload, b"hostkey");
 
@@ -340,7 +346,13 @@ fn a_delivery_does_not_cancel_an_open_check_of_the_key() {
     answer_next(&mut node, idle());
     node.take();
     let asker = Some(None);
-    answer_next(&mut node, Answer { asker, ..idle() });
+    answer_next(
+        &mut node,
+        HostKeyAnswer {
+            requester_key: asker,
+            ..idle()
+        },
+    );
     delivered(&mut node, 1);
     assert_eq!(exchange(&node).pending(), 1);
 }
@@ -389,7 +401,7 @@ fn a_request_of_a_silent_member_ends_only_a_long_backoff() {
 
 #[test]
 fn only_another_member_is_told_the_key_and_what_is_stored_for_it() {
-    let own = Answer {
+    let own = HostKeyAnswer {
         key: Some(key('A')),
         ..idle()
     };
@@ -408,7 +420,7 @@ fn only_another_member_is_told_the_key_and_what_is_stored_for_it() {
     assert_eq!(ask_for_key(&mut node), own);
     for key in [None, Some(key('B'))] {
         store(&mut node, 0, &[("a", Peer::new(key, 0))]);
-        assert_eq!(ask_for_key(&mut node).asker, Some(key));
+        assert_eq!(ask_for_key(&mut node).requester_key, Some(key));
     }
 }
 
@@ -489,11 +501,11 @@ fn the_exchange_pauses_while_plaintext_is_accepted() {
     node.serf.pause_host_keys(node.now, false);
     assert_eq!(exchange(&node).pending(), 1);
 
-    node.serf.set_holding(Holding::Unencrypted);
+    node.serf.set_key_restriction(Holding::Unencrypted);
     node.serf.pause_host_keys(node.now, true);
     store(&mut node, 0, &[("a", known(0))]);
     assert!(node.serf.host_keys().is_none());
-    node.serf.set_holding(Holding::Nothing);
+    node.serf.set_key_restriction(Holding::Nothing);
     node.serf.pause_host_keys(node.now, false);
     assert_eq!(exchange(&node).peer("a"), Some(known(0)));
 }
@@ -566,7 +578,7 @@ fn a_node_is_busy_while_more_than_sixteen_members_await_their_first_request() {
 
 #[test]
 fn a_mass_start_defers_no_retry() {
-    let busy = Answer {
+    let busy = HostKeyAnswer {
         is_busy: true,
         ..idle()
     };
@@ -582,7 +594,7 @@ fn a_mass_start_defers_no_retry() {
 
 #[test]
 fn after_four_busy_answers_first_requests_wait_for_a_probe() {
-    let busy = Answer {
+    let busy = HostKeyAnswer {
         is_busy: true,
         ..idle()
     };
@@ -632,7 +644,7 @@ fn after_four_busy_answers_first_requests_wait_for_a_probe() {
 fn a_second_mass_start_does_not_defer_a_first_request_again() {
     let mut node = large_cluster(4).ignoring(&["Learned"]);
     let answer_busy = |node: &mut TestNode| {
-        let busy = Answer {
+        let busy = HostKeyAnswer {
             is_busy: true,
             ..idle()
         };
