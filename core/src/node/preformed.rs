@@ -28,7 +28,7 @@ impl Company {
             if let Some(record) = node.swim.own_record()
                 && swim.find(&record.facts.name).is_none()
             {
-                serf.insert(serf::MemberEntry::met(&record.facts));
+                serf.insert(serf::MemberEntry::new_alive(&record.facts));
                 swim.insert(record.clone(), usize::MAX);
             }
         }

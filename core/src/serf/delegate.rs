@@ -31,7 +31,7 @@ use crate::wire::{
 impl Serf {
     /// The failed members that [`Serf::members`] does not list, each with the time of its failure.
     pub fn inherited_failures(&self) -> Vec<(Arc<Member>, Time)> {
-        self.members.inherited()
+        self.members.inherited_failures()
     }
 
     pub(crate) fn keeps_last_key(&self) -> bool {
@@ -85,7 +85,7 @@ impl Delegate for Serf {
     fn join_ended(&mut self, now: Time, id: JoinId, contacted: usize, errors: Vec<(SocketAddr, Failure)>) {
         self.cx.now = now;
         if contacted > 0 {
-            self.events.end_join(self.members.has_company());
+            self.events.end_join(self.members.is_in_cluster());
         }
         let has_joined = self
             .dialer
@@ -99,8 +99,8 @@ impl Delegate for Serf {
     fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_news: bool) -> bool {
         self.cx.now = now;
         self.events.handle_member_joined();
-        let is_doubtful = self.members.joined(&mut self.cx, facts, is_news);
-        if self.members.is_first_to_return(&facts.name) {
+        let is_doubtful = self.members.handle_joined(&mut self.cx, facts, is_news);
+        if self.members.detect_healed_partition(&facts.name) {
             self.dialer.sync_after_partition(&mut self.cx, facts);
         }
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
@@ -111,17 +111,17 @@ impl Delegate for Serf {
     }
 
     fn member_answered(&mut self, _now: Time, facts: &Arc<Facts>) {
-        self.members.answered(&mut self.cx, facts);
+        self.members.confirm_return(&mut self.cx, facts);
     }
 
     fn member_gone(&mut self, now: Time, facts: &Arc<Facts>, gone: State) {
         self.cx.now = now;
-        self.members.gone(&mut self.cx, facts, gone);
+        self.members.handle_gone(&mut self.cx, facts, gone);
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
     }
 
     fn member_updated(&mut self, _now: Time, facts: &Arc<Facts>) {
-        self.members.updated(&mut self.cx, facts);
+        self.members.handle_updated(&mut self.cx, facts);
     }
 
     fn incarnation_raised(&mut self, facts: &Facts) {
@@ -169,7 +169,7 @@ impl Delegate for Serf {
             );
         }
         self.events.reassigned.set_isolated(now, isolated);
-        self.members.note_isolation(isolated);
+        self.members.set_isolated(isolated);
         self.cx.tell(Event::Isolation { isolated });
     }
 
@@ -192,7 +192,7 @@ impl Delegate for Serf {
     }
 
     fn sought(&self) -> Vec<Arc<Facts>> {
-        self.members.sought().cloned().collect()
+        self.members.reconnect_candidates().cloned().collect()
     }
 
     fn is_encrypted_seed(&self, addr: SocketAddr) -> bool {
@@ -200,11 +200,11 @@ impl Delegate for Serf {
     }
 
     fn unmet(&self) -> Vec<(Record, u64)> {
-        self.members.unmet().collect()
+        self.members.expected_peer_records().collect()
     }
 
     fn remembers(&self, name: &str) -> bool {
-        self.members.was_alive(name)
+        self.members.was_alive_in_last_run(name)
     }
 
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr) {
@@ -352,7 +352,7 @@ impl Delegate for Serf {
     }
 
     fn needs_full_state(&self) -> bool {
-        !self.members.has_company() || self.events.is_catching_up()
+        !self.members.is_in_cluster() || self.events.is_catching_up()
     }
 
     fn local_state(&self, with_older_events: bool) -> Vec<u8> {
@@ -368,12 +368,12 @@ impl Delegate for Serf {
     }
 
     fn unknown_suspect(&mut self, facts: Facts) {
-        self.members.note_unknown_suspect(facts);
+        self.members.add_unknown_suspect(facts);
     }
 
     fn came_back(&mut self) {
         self.events.mark_peer_events_missed(self.cx.now);
-        self.members.came_back(&self.cx);
+        self.members.reset_own_join_time(&self.cx);
     }
 
     fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool) {
@@ -449,7 +449,7 @@ impl Serf {
         self.queries.clock.witness(seen(remote.query_ltime));
         self.queries.level_clocks(&mut self.cx);
         let is_first = !self.members.has_merged();
-        self.members.note_merge(&mut self.cx);
+        self.members.mark_merged(&mut self.cx);
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
         self.members.merge_intents(&mut self.cx, &remote);
         let failures = if self.cx.repairs() {
@@ -457,7 +457,7 @@ impl Serf {
         } else {
             None
         };
-        self.members.inherit(&mut self.cx, failures.as_deref());
+        self.members.merge_failures(&mut self.cx, failures.as_deref());
         let mut failed = failures.iter().flatten();
         let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));
         let EventFlags {
@@ -482,7 +482,7 @@ impl Serf {
             is_first,
             lists_me_as_failed: has_failed_there,
         };
-        if self.members.has_company() {
+        if self.members.is_in_cluster() {
             let failures = failures.as_deref().unwrap_or_default();
             self.events
                 .reassigned
@@ -492,7 +492,7 @@ impl Serf {
         self.events
             .merge(&mut self.cx, &self.members, &peer, is_listed_as_left);
         if peer.is_return_from_failure() {
-            self.members.came_back(&self.cx);
+            self.members.reset_own_join_time(&self.cx);
         }
         self.dialer.fast_dial_until = self.events.up_to_date_peer_deadline(now);
     }

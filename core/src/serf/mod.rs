@@ -194,7 +194,7 @@ impl Serf {
     pub(crate) fn send_early_events(&mut self, now: Time) {
         self.cx.now = now;
         let progress = JoinProgress {
-            has_peer: self.members.has_company(),
+            has_peer: self.members.is_in_cluster(),
             // A node that has merged a state and is still alone has joined itself.
             is_founder: !self.dialer.is_rejoining && (self.is_seed() || self.members.has_merged()),
             has_attempt_ended: self.dialer.has_attempt_ended(),
@@ -243,7 +243,7 @@ impl Serf {
                 Timer::Reap => {
                     cx.wait(cx.config.profile.serf.reap_interval, Timer::Reap);
                     members.reap(cx);
-                    members.remind_leaving(cx);
+                    members.rebroadcast_leave_intents(cx);
                 }
                 Timer::Reconnect => {
                     cx.wait(cx.config.profile.serf.reconnect_interval, Timer::Reconnect);
@@ -259,7 +259,7 @@ impl Serf {
                 Timer::DelayedEvents => self.events.sent.gossip_due(cx),
                 Timer::Settled => self.events.compact_old_events(cx),
                 Timer::Dial => self.dialer.start_due_dials(cx, members),
-                Timer::Absent => members.list_absent(cx),
+                Timer::Absent => members.expire_absent(cx),
                 Timer::OwnQuery(key) => self.queries.end(cx, key),
                 Timer::Retry(key) => self.queries.retry(cx, members, key),
                 Timer::OpenQuery(key) => self.queries.open.close(key),
@@ -451,7 +451,7 @@ impl Serf {
     /// All members by name, with the status that listeners know. A member that is back but has not answered
     /// yet is listed as failed.
     pub fn members(&self) -> Vec<Arc<Member>> {
-        self.members.snapshots()
+        self.members.sorted_members()
     }
 
     /// A counter that grows with each change of [`Serf::members`], and sometimes without one.
@@ -467,7 +467,7 @@ impl Serf {
     /// Replaces the list of members by those of a cluster that formed without messages. There are no events
     /// and no records.
     pub fn acquaint(&mut self, members: &Members) {
-        self.members.acquaint(members);
+        self.members.install_prebuilt(members);
         self.events.assume_joined();
     }
 
@@ -478,7 +478,7 @@ impl Serf {
 
     /// The number of members that have neither failed nor left.
     pub(crate) fn live(&self) -> usize {
-        self.members.here()
+        self.members.live_count()
     }
 
     /// The current status of a member. Listeners may not know it yet.
@@ -488,7 +488,7 @@ impl Serf {
 
     /// The time at which a live member joined, or since which a member is gone.
     pub fn since(&self, name: &str) -> Option<Time> {
-        self.members.since(name)
+        self.members.status_since(name)
     }
 
     /// The last known coordinate of a member or of this node.
@@ -503,7 +503,7 @@ impl Serf {
 
     /// The node that refuses this node, if this node is alone and all nodes that it reaches refuse it.
     pub fn refusal(&self) -> Option<&Refusal> {
-        if self.members.here() > 1 {
+        if self.members.live_count() > 1 {
             return None;
         }
         self.dialer.refusal()
@@ -531,13 +531,13 @@ impl Serf {
 
     /// Returns true if the last run had other members, and this run has met none of them.
     pub fn misses_all(&self) -> bool {
-        self.members.misses_all()
+        self.members.awaits_first_peer()
     }
 
     /// Returns true if one of the members of the last run was a gateway.
     pub fn remembers_gateway(&self) -> bool {
         let listed = self.members.iter().map(|entry| &entry.facts);
-        let absent = self.members.absent().map(|record| &record.facts);
+        let absent = self.members.alive_in_last_run().map(|record| &record.facts);
         listed
             .chain(absent)
             .any(|facts| crate::wire::has_tag(&facts.meta, tags::GATEWAY))

@@ -843,12 +843,15 @@ fn a_failure_is_stored_when_its_member_is_no_longer_kept_as_lost() {
     serf.member_joined(now, &facts("me"), true);
     serf.merge_state(now, &state, false);
     assert_eq!(
-        (serf.members.lost().count(), serf.inherited_failures().len()),
+        (
+            serf.members.lost_members().count(),
+            serf.inherited_failures().len()
+        ),
         (1, 1)
     );
 
     serf.members.reap(&mut serf.cx);
-    assert_eq!(serf.members.lost().count(), 0);
+    assert_eq!(serf.members.lost_members().count(), 0);
     let Some(Record::Member(stored)) = records(&mut serf).pop() else {
         panic!("the store has forgotten the failure");
     };

@@ -108,7 +108,7 @@ fn the_wait_of_a_prune_starts_at_the_command() {
 fn a_node_in_a_prebuilt_cluster_counts_as_joined_and_skips_no_events() {
     let mut members = crate::serf::Members::new(1);
     for name in ["me", "a"] {
-        members.insert(crate::serf::MemberEntry::met(&facts_of(name)));
+        members.insert(crate::serf::MemberEntry::new_alive(&facts_of(name)));
     }
     let mut node = TestNode::new();
     node.serf.acquaint(&members);

@@ -119,7 +119,7 @@ impl UserEvents {
         let admission = &mut self.admission;
         let order = &mut self.ordering;
         self.absence.peer_clock = peer.state.event_ltime;
-        if members.has_company() {
+        if members.is_in_cluster() {
             self.absence
                 .handle_push_pull(cx.now, peer.behind, order.first_held_ltime());
         }

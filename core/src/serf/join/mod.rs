@@ -209,7 +209,7 @@ impl Dialer {
 
     /// Looks up the seeds and dials failed members at once, if this node is alone.
     pub fn retry_seeds_now(&mut self, cx: &mut Context, members: &MemberList) {
-        if !members.has_company() {
+        if !members.is_in_cluster() {
             self.seeds.look_up_now(cx.now);
             self.reconnect(cx, members);
             self.start_due_dials(cx, members);
@@ -221,7 +221,7 @@ impl Dialer {
     pub fn handle_looked_up(&mut self, cx: &mut Context, members: &MemberList, mut looked_up: Vec<LookedUp>) {
         let me = cx.facts.socket();
         // A seed in this node's site, or this node itself, may be configured by its site-local address.
-        let near = members.near(cx);
+        let near = members.by_local_address(cx);
         let found = looked_up.iter_mut().filter_map(|seed| seed.found.as_mut().ok());
         for target in found.flatten() {
             if near.get(&target.addr).is_some_and(|name| cx.is_me(name)) {
@@ -258,7 +258,7 @@ impl Dialer {
         let me = cx.facts.socket();
         for &addr in addrs.iter().filter(|addr| **addr != me) {
             self.targets
-                .add_discovered(cx.now, addr, members.at(addr).is_some());
+                .add_discovered(cx.now, addr, members.live_or_failed_at(addr).is_some());
         }
         self.start_due_dials(cx, members);
     }
@@ -267,7 +267,7 @@ impl Dialer {
     ///
     /// The sender's cluster then still lists this node from before a restart or a network partition.
     pub fn handle_ping(&mut self, cx: &mut Context, members: &MemberList, name: &str, addr: SocketAddr) {
-        if members.here() > 1 || cx.is_leaving {
+        if members.live_count() > 1 || cx.is_leaving {
             return;
         }
         let name = Arc::from(name);
@@ -298,11 +298,12 @@ impl Dialer {
             .map(|(facts, since)| KnownNode::new(facts, since));
         let failed: Vec<KnownNode> = failed.collect();
         // The live members together dial one reaped member in each interval.
-        let lost = members.lost().choose(&mut cx.rng);
+        let lost = members.lost_members().choose(&mut cx.rng);
         let lost = lost.map(|record| KnownNode::new(&record.facts, record.since));
         for nodes in [&failed, lost.as_slice()] {
             if !nodes.is_empty() {
-                self.targets.queue_failed_sample(cx.now, nodes, members.here());
+                self.targets
+                    .queue_failed_sample(cx.now, nodes, members.live_count());
                 self.start_due_dials(cx, members);
             }
         }
@@ -310,7 +311,7 @@ impl Dialer {
 
     /// Reschedules the dials if this node has become alone, or is no longer alone.
     pub fn handle_membership_change(&mut self, cx: &mut Context, members: &MemberList) {
-        if self.targets.set_in_cluster(cx.now, members.has_company()) {
+        if self.targets.set_in_cluster(cx.now, members.is_in_cluster()) {
             cx.timers.set_earliest(cx.now, Timer::Dial);
         }
     }
@@ -320,7 +321,7 @@ impl Dialer {
     pub fn rejoin(&mut self, cx: &mut Context, members: &MemberList) {
         let me = cx.facts.socket();
         let there = members
-            .absent()
+            .alive_in_last_run()
             .filter(|record| record.status == MemberStatus::Alive);
         let others = there.filter(|record| record.facts.socket() != me);
         let peers: Vec<KnownNode> = others
@@ -356,7 +357,7 @@ impl Dialer {
                     members.has_merged()
                         && (has_enough || dialled)
                         && members.find(name).is_some()
-                        && (dialled || !members.may_have_swapped(name))
+                        && (dialled || !members.may_have_swapped_address(name))
                 }
                 TargetId::Failed(name) => !members.is_failed_or_lost(name),
                 TargetId::Seed(_) | TargetId::Discovered(_) => false,
@@ -428,8 +429,8 @@ impl Dialer {
         }
         let reason = list_errors(&join_errors(looked_up, errors));
         warn!(target: "agent", "error joining: {reason}");
-        if members.has_company() {
-            let others = members.here() - 1;
+        if members.is_in_cluster() {
+            let others = members.live_count() - 1;
             info!(
                 target: "agent",
                 "No retry-join seed answers, but this node has found other members ({others}); retrying the seeds \
@@ -471,7 +472,7 @@ impl Dialer {
             .map(|target| target.addr)
             .filter(|addr| *addr != me)
         {
-            let member = members.at(addr).or(near.get(&addr)).cloned();
+            let member = members.live_or_failed_at(addr).or(near.get(&addr)).cloned();
             is_missing |= member.is_none();
             self.targets.update_seed(cx.now, &name, addr, member, is_address);
         }
@@ -483,7 +484,7 @@ impl Dialer {
         // Another member may have the peer's address by now. It can send the missed events just as well.
         let at_address_of = |peer: &KnownNode| Contact {
             addr: peer.addr,
-            name: members.living_at(peer.addr).cloned().or(peer.contact().name),
+            name: members.live_member_at(peer.addr).cloned().or(peer.contact().name),
         };
         let contacts = match &dial {
             Dial::Peer { peer, is_retry: true } => {

@@ -16,14 +16,16 @@ use crate::wire::WireCoordinate;
 
 const DIMENSIONS: usize = 8;
 const ERROR_MAX: f64 = 1.5;
-const CE: f64 = 0.25;
-const CC: f64 = 0.25;
+/// Vivaldi's `c_e`, which limits how much one sample changes the error estimate.
+const ERROR_GAIN: f64 = 0.25;
+/// Vivaldi's `c_c`, which limits how far one sample moves the coordinate.
+const COORDINATE_GAIN: f64 = 0.25;
 const ADJUSTMENT_WINDOW: usize = 20;
 const HEIGHT_MIN: f64 = 1e-5;
-const LATENCY_FILTER: usize = 3;
+const LATENCY_FILTER_LEN: usize = 3;
 const GRAVITY_RHO: f64 = 150.0;
 const ZERO_THRESHOLD: f64 = 1e-6;
-/// The longest round trip that counts. No honest round trip takes longer.
+/// Longer round-trip times are rejected as implausible.
 const RTT_MAX: Duration = Duration::from_secs(10);
 
 /// The coordinate with which every node starts.
@@ -64,7 +66,7 @@ fn is_finite(coordinate: &WireCoordinate) -> bool {
 #[derive(Debug)]
 pub struct Coordinates {
     own: WireCoordinate,
-    samples: [f64; ADJUSTMENT_WINDOW],
+    adjustment_samples: [f64; ADJUSTMENT_WINDOW],
     next_sample: usize,
     peers: BTreeMap<Arc<str>, Peer>,
     resets: u64,
@@ -74,7 +76,7 @@ pub struct Coordinates {
 #[derive(Debug)]
 struct Peer {
     coordinate: WireCoordinate,
-    /// The last round trips to this node. Only their median counts, so that a single outlier changes nothing.
+    /// The last round-trip times to this peer. Their median is used, so that a single outlier has no effect.
     rtts: Vec<f64>,
 }
 
@@ -83,7 +85,7 @@ impl Coordinates {
     pub fn new(rng: Xoshiro256PlusPlus) -> Self {
         Coordinates {
             own: ORIGIN,
-            samples: [0.0; ADJUSTMENT_WINDOW],
+            adjustment_samples: [0.0; ADJUSTMENT_WINDOW],
             next_sample: 0,
             peers: BTreeMap::new(),
             resets: 0,
@@ -121,35 +123,35 @@ impl Coordinates {
         self.peers.remove(name);
     }
 
-    /// Learns from one round trip to a node with the coordinate `other`. Returns the distance by which this
-    /// node's coordinate has moved, in seconds. Returns `None` if the coordinate or the round trip is
-    /// impossible.
+    /// Updates this node's coordinate from one round trip to a node with the coordinate `other`. Returns the
+    /// distance by which it has moved, in seconds, or `None` if the coordinate or the round-trip time is
+    /// invalid.
     pub fn observe(&mut self, name: &Arc<str>, other: &WireCoordinate, rtt: Duration) -> Option<f64> {
         if !is_finite(other) || rtt > RTT_MAX {
             return None;
         }
         let before = self.own;
-        let rtt = self.filter(name, other, rtt.as_secs_f64());
+        let rtt = self.median_rtt(name, other, rtt.as_secs_f64());
         self.update_vivaldi(other, rtt);
         self.update_adjustment(other, rtt);
         self.update_gravity();
         if !is_finite(&self.own) {
             self.own = ORIGIN;
-            self.samples = [0.0; ADJUSTMENT_WINDOW];
+            self.adjustment_samples = [0.0; ADJUSTMENT_WINDOW];
             self.next_sample = 0;
             self.resets += 1;
         }
         Some(distance(&before, &self.own))
     }
 
-    fn filter(&mut self, name: &Arc<str>, other: &WireCoordinate, rtt: f64) -> f64 {
+    fn median_rtt(&mut self, name: &Arc<str>, other: &WireCoordinate, rtt: f64) -> f64 {
         let peer = self.peers.entry(Arc::clone(name)).or_insert_with(|| Peer {
             coordinate: *other,
-            rtts: Vec::with_capacity(LATENCY_FILTER + 1),
+            rtts: Vec::with_capacity(LATENCY_FILTER_LEN + 1),
         });
         peer.coordinate = *other;
         peer.rtts.push(rtt);
-        if peer.rtts.len() > LATENCY_FILTER {
+        if peer.rtts.len() > LATENCY_FILTER_LEN {
             peer.rtts.remove(0);
         }
         let mut sorted = peer.rtts.clone();
@@ -163,14 +165,15 @@ impl Coordinates {
         let wrongness = (dist - rtt).abs() / rtt;
         let total = (self.own.error + other.error).max(ZERO_THRESHOLD);
         let weight = self.own.error / total;
-        self.own.error = (CE * weight * wrongness + self.own.error * (1.0 - CE * weight)).min(ERROR_MAX);
-        self.apply_force(CC * weight * (rtt - dist), other);
+        self.own.error =
+            (ERROR_GAIN * weight * wrongness + self.own.error * (1.0 - ERROR_GAIN * weight)).min(ERROR_MAX);
+        self.apply_force(COORDINATE_GAIN * weight * (rtt - dist), other);
     }
 
     fn update_adjustment(&mut self, other: &WireCoordinate, rtt: f64) {
-        self.samples[self.next_sample] = rtt - raw_distance(&self.own, other);
+        self.adjustment_samples[self.next_sample] = rtt - raw_distance(&self.own, other);
         self.next_sample = (self.next_sample + 1) % ADJUSTMENT_WINDOW;
-        self.own.adjustment = self.samples.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
+        self.own.adjustment = self.adjustment_samples.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
     }
 
     /// Pulls this node towards the origin, so that the coordinates of the whole cluster do not drift away.
@@ -197,7 +200,7 @@ impl Coordinates {
         }
     }
 
-    /// A random direction. It separates two nodes that are at the same place.
+    /// A random unit vector, to separate two nodes with the same coordinate.
     fn random_direction(&mut self) -> [f64; DIMENSIONS] {
         let random: [f64; DIMENSIONS] = std::array::from_fn(|_| self.rng.random_range(-0.5..0.5));
         let mag = magnitude(&random);
@@ -217,7 +220,7 @@ mod tests {
         Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
-    /// Mean relative error of the estimates after some rounds in which all pairs measure.
+    /// The mean relative error of the estimates after `rounds` in which each node pings a random peer.
     fn mean_error(rtt: impl Fn(usize, usize) -> f64, n: usize, rounds: usize, seed: u64) -> f64 {
         let names: Vec<Arc<str>> = (0..n).map(|i| Arc::from(format!("n{i}"))).collect();
         let mut nodes: Vec<Coordinates> = (0..n).map(|i| node(seed * 100 + i as u64)).collect();
@@ -237,9 +240,9 @@ mod tests {
     }
 
     #[test]
-    fn a_line_and_a_grid_are_learnt_as_well_as_serf_learns_them() {
-        // The gates of Serf's own coordinate tests: 0.31 % for a line of 10, 0.16 % for a grid of 25.
-        // A single run varies by a factor of three with its seed, so the mean of several is held to them.
+    fn coordinates_converge_on_line_and_grid_topologies_as_in_serf() {
+        // The thresholds of Serf's own coordinate tests: 0.31 % for a line of 10, 0.16 % for a grid of 25. A
+        // single run varies by a factor of three with its seed, so the mean of several runs is checked.
         let over_seeds = |rtt: &dyn Fn(usize, usize) -> f64, n| {
             (0..8).map(|seed| mean_error(rtt, n, 1000, seed)).sum::<f64>() / 8.0
         };
@@ -255,17 +258,17 @@ mod tests {
     }
 
     #[test]
-    fn one_outlier_does_not_get_past_the_median() {
+    fn the_median_filter_removes_a_single_rtt_outlier() {
         let mut own = node(1);
         let name: Arc<str> = Arc::from("x");
         let filtered: Vec<f64> = [0.2, 0.1, 9.0, 0.3]
-            .map(|rtt| own.filter(&name, &ORIGIN, rtt))
+            .map(|rtt| own.median_rtt(&name, &ORIGIN, rtt))
             .into();
         assert_eq!(filtered, [0.2, 0.2, 0.2, 0.3]);
     }
 
     #[test]
-    fn nonsense_is_refused_and_changes_nothing() {
+    fn an_invalid_coordinate_or_rtt_is_rejected_without_effect() {
         let mut own = node(1);
         let name: Arc<str> = Arc::from("x");
         let bad = WireCoordinate {
@@ -278,8 +281,9 @@ mod tests {
     }
 
     #[test]
-    fn the_first_update_has_the_value_the_rule_gives() {
-        // Worked by hand: both at the origin, weight one half, 10 ms measured, 20 us estimated.
+    fn the_first_update_matches_the_vivaldi_formula() {
+        // Both nodes are at the origin, so the weight is 0.5 and the estimate 20 us. The measured time is 10
+        // ms.
         let mut own = node(1);
         own.observe(&Arc::from("x"), &ORIGIN, Duration::from_millis(10));
         let wrong = (2e-5f64 - 0.01).abs() / 0.01;
@@ -315,7 +319,7 @@ mod tests {
             height: 0.5,
             ..ORIGIN
         };
-        let filtered = [9.0, 9.0, 9.0, 0.1, 0.1].map(|rtt| own.filter(&name, &ORIGIN, rtt));
+        let filtered = [9.0, 9.0, 9.0, 0.1, 0.1].map(|rtt| own.median_rtt(&name, &ORIGIN, rtt));
         assert_eq!(filtered[3..], [9.0, 0.1]);
         assert!(own.observe(&name, &moved, RTT_MAX).is_some());
         assert_eq!(own.of("x"), Some(&moved));

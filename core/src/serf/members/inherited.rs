@@ -1,14 +1,16 @@
-//! Failures that this node has not witnessed, because they happened before it joined or while it was offline.
+//! Inherited failures: those that this node learns from peers, because they happened before it joined or
+//! while it was offline.
 //!
 //! Serf never lists such members, and neither does Fyrd. But quorums and key rotations must count the same members on
 //! every host, so each push/pull between Fyrd agents carries the failures that its sender knows.
 //!
-//! A `force-leave` leaves a tombstone, which spreads in the same way and expires when the failure would have. Without
-//! it, a peer that has missed the command would bring the failure back. The tombstone of a prune also erases the member
-//! at such a peer, because no list that could repair the loss has the member any more.
+//! A `force-leave` leaves a tombstone, which spreads in the same way and expires when the failure would have.
+//! Without it, a peer that has missed the command would bring the failure back. The tombstone of a prune also
+//! erases the member at such a peer, which could not learn of the prune otherwise: no other member list has
+//! the entry any more.
 //!
-//! The store keeps an inherited failure as a failed member with the tag [`INHERITED`]. A version that does not know the
-//! tag lists the member as failed.
+//! The snapshot stores an inherited failure as a failed member with the tag [`INHERITED_TAG`]. A version that
+//! does not know the tag lists the member as failed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,107 +37,110 @@ const FAILURE_OVERHEAD: usize = 64;
 /// otherwise keep handing it back to those that have just reaped it.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(120);
 
-const INHERITED: &str = "fyrd-inherited";
+const INHERITED_TAG: &str = "fyrd-inherited";
 
 #[derive(Debug, Default)]
-pub(super) struct Inherited {
-    /// No name is both here and in the member list.
-    failures: BTreeMap<Arc<str>, Failure>,
+pub(super) struct InheritedFailures {
+    /// The failures and tombstones by member name. No name is both here and in the member list.
+    failures: BTreeMap<Arc<str>, FailureEntry>,
     /// The unknown members that the push/pull being merged lists as suspect.
-    suspects: Vec<Arc<Facts>>,
-    pub changes: u64,
+    unknown_suspects: Vec<Arc<Facts>>,
+    pub change_count: u64,
 }
 
 #[derive(Clone, Debug)]
-struct Failure {
+struct FailureEntry {
     facts: Arc<Facts>,
     ltime: u64,
-    since: Time,
-    fate: Fate,
+    failed_at: Time,
+    resolution: Resolution,
 }
 
-/// What an operator has done about a failure.
+/// What an operator has done about a failure: nothing, `force-leave`, or `force-leave -prune`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Fate {
-    Open,
-    Cleared,
+enum Resolution {
+    Unresolved,
+    ForcedToLeave,
     Pruned,
 }
 
-impl Fate {
-    fn of(wire: &WireFailure<'_>) -> Fate {
+impl Resolution {
+    fn from_wire(wire: &WireFailure<'_>) -> Resolution {
         match (wire.is_cleared, wire.is_pruned) {
-            (false, _) => Fate::Open,
-            (true, false) => Fate::Cleared,
-            (true, true) => Fate::Pruned,
+            (false, _) => Resolution::Unresolved,
+            (true, false) => Resolution::ForcedToLeave,
+            (true, true) => Resolution::Pruned,
         }
     }
 }
 
-impl Failure {
-    fn is_cleared(&self) -> bool {
-        self.fate != Fate::Open
+impl FailureEntry {
+    fn is_tombstone(&self) -> bool {
+        self.resolution != Resolution::Unresolved
     }
 
-    /// A later intent wins. At the same Lamport time a tombstone wins, and then the earlier failure, so that passing a
-    /// failure around never makes it younger. Ages travel in whole seconds, so smaller differences mean nothing.
-    fn replaces(&self, known: &Failure) -> bool {
-        let new = (self.ltime, self.fate);
-        let old = (known.ltime, known.fate);
-        new > old || (new == old && known.since.since(self.since) > Duration::from_secs(60))
+    /// Returns true if this entry overrides `known`. The higher Lamport time wins, then a tombstone, then the
+    /// earlier failure, so that passing a failure around never extends its life. Ages are sent in whole
+    /// seconds, so differences of up to a minute are ignored.
+    fn replaces(&self, known: &FailureEntry) -> bool {
+        let new = (self.ltime, self.resolution);
+        let old = (known.ltime, known.resolution);
+        new > old || (new == old && known.failed_at.since(self.failed_at) > Duration::from_secs(60))
     }
 }
 
-impl Inherited {
-    /// Takes a record of the last run. Returns false unless it is that of an inherited failure.
+impl InheritedFailures {
+    /// Restores an inherited failure from a snapshot record. Returns false if the record is of another kind.
     pub fn restore(&mut self, record: &MemberRecord, now: Time) -> bool {
         if record.status != MemberStatus::Failed {
             return false;
         }
         let mut own = tags::read(&record.facts.meta);
-        if own.remove(INHERITED).is_none() {
+        if own.remove(INHERITED_TAG).is_none() {
             return false;
         }
         let facts = Facts {
-            meta: super::encode(&own).unwrap_or_default(),
+            meta: super::encode_meta(&own).unwrap_or_default(),
             ..(*record.facts).clone()
         };
-        let failure = Failure {
+        let failure = FailureEntry {
             facts: Arc::new(facts),
             ltime: record.status_ltime,
-            since: record.since.min(now),
-            fate: Fate::Open,
+            failed_at: record.since.min(now),
+            resolution: Resolution::Unresolved,
         };
         self.failures.insert(Arc::clone(&record.facts.name), failure);
         true
     }
 
-    /// Removes a name that enters the member list, whose record replaces this one. Returns the time of its failure.
+    /// Removes the entry of a member that enters the member list. Returns its failure time, unless it was a
+    /// tombstone.
     pub fn take(&mut self, name: &str) -> Option<Time> {
         let failure = self.failures.remove(name)?;
-        self.changes += 1;
-        (!failure.is_cleared()).then_some(failure.since)
+        self.change_count += 1;
+        (!failure.is_tombstone()).then_some(failure.failed_at)
     }
 
-    /// Call this for a leave intent about a name that is not listed. Returns true if it clears a failure.
-    pub fn note_leave(&mut self, name: &str, ltime: u64) -> bool {
+    /// Applies a leave intent for an unlisted member. Returns true if that turns its failure into a
+    /// tombstone.
+    pub fn apply_leave_intent(&mut self, name: &str, ltime: u64) -> bool {
         let known = self.failures.get_mut(name);
-        let Some(failure) = known.filter(|known| !known.is_cleared() && ltime >= known.ltime) else {
+        let Some(failure) = known.filter(|known| !known.is_tombstone() && ltime >= known.ltime) else {
             return false;
         };
         failure.ltime = ltime;
-        failure.fate = Fate::Cleared;
-        self.changes += 1;
+        failure.resolution = Resolution::ForcedToLeave;
+        self.change_count += 1;
         true
     }
 
-    /// Call this for a member that an operator has pruned from the list.
-    pub fn note_prune(&mut self, member: &MemberEntry, since: Time) {
-        let tombstone = Failure {
+    /// Adds a tombstone for a member that an operator has pruned from the list.
+    pub fn add_prune_tombstone(&mut self, member: &MemberEntry, since: Time) {
+        let tombstone = FailureEntry {
             facts: Arc::clone(&member.facts),
             ltime: member.status_ltime,
-            since,
-            fate: Fate::Pruned,
+            failed_at: since,
+            resolution: Resolution::Pruned,
         };
         if self.failures.len() < MAX_MEMBERS {
             self.failures.insert(Arc::clone(&member.facts.name), tombstone);
@@ -148,10 +153,10 @@ impl Inherited {
         let timeout = cx.config.profile.serf.reconnect_timeout;
         let expired = self
             .failures
-            .extract_if(.., |_, failure| now.since(failure.since) > timeout);
+            .extract_if(.., |_, failure| now.since(failure.failed_at) > timeout);
         let open = expired
-            .inspect(|_| self.changes += 1)
-            .filter(|(_, failure)| !failure.is_cleared());
+            .inspect(|_| self.change_count += 1)
+            .filter(|(_, failure)| !failure.is_tombstone());
         open.map(|(name, _)| name).collect()
     }
 
@@ -159,50 +164,54 @@ impl Inherited {
         self.failures.len()
     }
 
-    /// Returns true if a failure of this member counts.
-    pub fn is_open(&self, name: &str) -> bool {
+    /// Returns true if this member has an inherited failure that no operator has resolved.
+    pub fn is_unresolved(&self, name: &str) -> bool {
         self.failures
             .get(name)
-            .is_some_and(|failure| !failure.is_cleared())
+            .is_some_and(|failure| !failure.is_tombstone())
     }
 
     /// The Lamport time of this member's tombstone, if it has one.
-    pub fn tombstone(&self, name: &str) -> Option<u64> {
+    pub fn tombstone_ltime(&self, name: &str) -> Option<u64> {
         let failure = self.failures.get(name)?;
-        failure.is_cleared().then_some(failure.ltime)
+        failure.is_tombstone().then_some(failure.ltime)
     }
 
-    fn open(&self) -> impl Iterator<Item = &Failure> {
-        self.failures.values().filter(|failure| !failure.is_cleared())
+    fn unresolved(&self) -> impl Iterator<Item = &FailureEntry> {
+        self.failures.values().filter(|failure| !failure.is_tombstone())
     }
 
-    pub fn open_names(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.open().map(|failure| &failure.facts.name)
+    pub fn unresolved_names(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.unresolved().map(|failure| &failure.facts.name)
     }
 
-    /// The record for the store, if a failure of this member counts.
+    /// The snapshot record for this member's inherited failure; `None` if it has none, or only a tombstone.
     pub fn record(&self, name: &str) -> Option<MemberRecord> {
-        let failure = self.failures.get(name).filter(|failure| !failure.is_cleared())?;
+        let failure = self
+            .failures
+            .get(name)
+            .filter(|failure| !failure.is_tombstone())?;
         Some(MemberRecord {
-            facts: Arc::new(with_tag(&failure.facts, INHERITED, String::new())),
+            facts: Arc::new(with_tag(&failure.facts, INHERITED_TAG, String::new())),
             incarnation: 0,
             status: MemberStatus::Failed,
             status_ltime: failure.ltime,
-            since: failure.since,
+            since: failure.failed_at,
         })
     }
 }
 
 impl MemberList {
-    /// The failed members that are not listed, sorted by name, each with the time of its failure.
-    pub fn inherited(&self) -> Vec<(Arc<Member>, Time)> {
-        let member = |failure: &Failure| {
+    /// The members that peers report as failed and this node does not list, sorted by name, with their
+    /// failure times.
+    pub fn inherited_failures(&self) -> Vec<(Arc<Member>, Time)> {
+        let member = |failure: &FailureEntry| {
             (
-                MemberEntry::shown_as(&failure.facts, MemberStatus::Failed),
-                failure.since,
+                MemberEntry::member_with_status(&failure.facts, MemberStatus::Failed),
+                failure.failed_at,
             )
         };
-        self.inherited.open().map(member).collect()
+        self.inherited.unresolved().map(member).collect()
     }
 
     /// The failures and tombstones for a push/pull.
@@ -213,22 +222,26 @@ impl MemberList {
                 &entry.facts,
                 entry.status_ltime,
                 since,
-                Fate::Open,
+                Resolution::Unresolved,
             ))
         });
         let inherited = self.inherited.failures.values();
-        let inherited = inherited.map(|known| (&known.facts, known.ltime, known.since, known.fate));
+        let inherited = inherited.map(|known| (&known.facts, known.ltime, known.failed_at, known.resolution));
         let all = listed.chain(inherited);
         let mut all: Vec<_> = all
             .map(|(facts, ltime, since, fate)| WireFailure {
                 name: &facts.name,
                 addr: facts.addr.as_bytes(),
                 port: facts.port,
-                meta: if fate == Fate::Open { &facts.meta } else { &[] },
+                meta: if fate == Resolution::Unresolved {
+                    &facts.meta
+                } else {
+                    &[]
+                },
                 age: now.since(since).as_secs() + 1,
                 ltime,
-                is_cleared: fate != Fate::Open,
-                is_pruned: fate == Fate::Pruned,
+                is_cleared: fate != Resolution::Unresolved,
+                is_pruned: fate == Resolution::Pruned,
             })
             .collect();
         all.sort_by_key(|failure| failure.age);
@@ -240,27 +253,28 @@ impl MemberList {
         all
     }
 
-    /// Call this for an unknown member that a peer's push/pull lists as suspect. This node will not hear whether it
-    /// fails, so it counts as failed until it shows that it is alive.
-    pub fn note_unknown_suspect(&mut self, facts: Facts) {
-        if self.inherited.suspects.len() < MAX_MEMBERS {
-            self.inherited.suspects.push(Arc::new(facts));
+    /// Buffers an unlisted member that a peer's push/pull reports as suspect. This node would not be notified
+    /// of its failure, so the member counts as failed until it is reported alive.
+    pub fn add_unknown_suspect(&mut self, facts: Facts) {
+        if self.inherited.unknown_suspects.len() < MAX_MEMBERS {
+            self.inherited.unknown_suspects.push(Arc::new(facts));
         }
     }
 
-    /// Merges the failures of a push/pull, after its intents. `None` stands for a peer that reports none.
-    pub fn inherit(&mut self, cx: &mut Context, failures: Option<&[WireFailure<'_>]>) {
-        let suspects = std::mem::take(&mut self.inherited.suspects);
+    /// Merges the failures of a push/pull; call this after its intents. `None` means that the peer does not
+    /// send them.
+    pub fn merge_failures(&mut self, cx: &mut Context, failures: Option<&[WireFailure<'_>]>) {
+        let suspects = std::mem::take(&mut self.inherited.unknown_suspects);
         let Some(failures) = failures else { return };
         let timeout = cx.config.profile.serf.reconnect_timeout;
         let oldest = (timeout - EXPIRY_MARGIN.min(timeout / 8)).min(cx.now.since(Time::ZERO));
         for wire in failures {
-            if Fate::of(wire) == Fate::Pruned {
-                self.repeat_prune(cx, wire);
+            if Resolution::from_wire(wire) == Resolution::Pruned {
+                self.apply_missed_prune(cx, wire);
             }
             let age = Duration::from_secs(wire.age);
-            let is_news = age <= oldest && self.table.find(wire.name).is_none();
-            if !is_news {
+            let is_relevant = age <= oldest && self.table.find(wire.name).is_none();
+            if !is_relevant {
                 continue;
             }
             let Some(addr) = RawAddr::from_bytes(wire.addr) else {
@@ -273,19 +287,25 @@ impl MemberList {
                 meta: wire.meta.into(),
                 vsn: [0; 6],
             };
-            self.offer(cx, Arc::new(facts), (wire.ltime, Fate::of(wire)), cx.now - age);
+            self.merge_failure(
+                cx,
+                Arc::new(facts),
+                (wire.ltime, Resolution::from_wire(wire)),
+                cx.now - age,
+            );
         }
         for facts in suspects {
             if self.table.find(&facts.name).is_none() {
-                let intent = self.early_intents.get(&*facts.name);
+                let intent = self.buffered_intents.get(&*facts.name);
                 let ltime = intent.map_or(0, |intent| intent.ltime);
-                self.offer(cx, facts, (ltime, Fate::Open), cx.now);
+                self.merge_failure(cx, facts, (ltime, Resolution::Unresolved), cx.now);
             }
         }
     }
 
-    /// Erases a failed member whose prune this node has missed. A member that has returned since has a later intent.
-    fn repeat_prune(&mut self, cx: &mut Context, tombstone: &WireFailure<'_>) {
+    /// Erases a failed or left member whose prune this node has missed. One that has rejoined since has a
+    /// later intent, and is kept.
+    fn apply_missed_prune(&mut self, cx: &mut Context, tombstone: &WireFailure<'_>) {
         let is_meant = |entry: &MemberEntry| match entry.status {
             MemberStatus::Failed => entry.status_ltime < tombstone.ltime,
             MemberStatus::Left => entry.status_ltime <= tombstone.ltime,
@@ -295,20 +315,28 @@ impl MemberList {
         if let Some((id, _)) = listed
             && !cx.is_me(tombstone.name)
         {
-            self.take_leave(cx, id, tombstone.ltime);
+            self.apply_leave_intent(cx, id, tombstone.ltime);
             self.erase(cx, id, true);
         }
     }
 
-    fn offer(&mut self, cx: &mut Context, facts: Arc<Facts>, (ltime, fate): (u64, Fate), since: Time) {
+    /// Stores a reported failure or tombstone, unless a newer one is known. A buffered leave intent resolves
+    /// it.
+    fn merge_failure(
+        &mut self,
+        cx: &mut Context,
+        facts: Arc<Facts>,
+        (ltime, fate): (u64, Resolution),
+        since: Time,
+    ) {
         let name = Arc::clone(&facts.name);
-        let intent = self.early_intents.get(&*name);
-        let leave = intent.filter(|intent| intent.leaves && intent.ltime >= ltime);
-        let failure = Failure {
+        let intent = self.buffered_intents.get(&*name);
+        let leave = intent.filter(|intent| intent.is_leave && intent.ltime >= ltime);
+        let failure = FailureEntry {
             facts,
             ltime: leave.map_or(ltime, |leave| leave.ltime),
-            since,
-            fate: leave.map_or(fate, |_| fate.max(Fate::Cleared)),
+            failed_at: since,
+            resolution: leave.map_or(fate, |_| fate.max(Resolution::ForcedToLeave)),
         };
         let known = self.inherited.failures.get(&name);
         let has_room = self.inherited.len() < MAX_MEMBERS;
@@ -316,7 +344,7 @@ impl MemberList {
             return;
         }
         self.inherited.failures.insert(Arc::clone(&name), failure);
-        self.inherited.changes += 1;
+        self.inherited.change_count += 1;
         self.record_unlisted(cx, [name]);
     }
 }

@@ -1,27 +1,27 @@
-//! Applies join and leave intents. An intent may arrive before the SWIM layer first reports its member, so the newest
-//! intents about unknown names are kept for a while.
+//! Applies join and leave intents to the status of members. An intent may arrive before the SWIM layer first
+//! reports its member, so the newest intent for each unknown name is buffered for a while.
 
-use super::{EarlyIntent, MAX_RECENT_INTENTS, MemberId, MemberList, seconds};
+use super::{BufferedIntent, MAX_RECENT_INTENTS, MemberId, MemberList, to_secs};
 use crate::serf::context::Context;
 use crate::serf::types::{MemberEventKind, MemberStatus};
 
 impl MemberList {
     /// Applies a join intent. Returns true if the intent was new.
-    pub fn take_join(&mut self, cx: &mut Context, name: &str, ltime: u64) -> bool {
+    pub fn apply_join_intent(&mut self, cx: &mut Context, name: &str, ltime: u64) -> bool {
         let Some(id) = self.table.find(name) else {
-            return self.keep_early_intent(cx, name, ltime, false);
+            return self.buffer_intent(cx, name, ltime, false);
         };
         let Some(entry) = self.table.get_mut(id).filter(|entry| ltime > entry.status_ltime) else {
             return false;
         };
         entry.status_ltime = ltime;
-        // The member has joined again while this node was away, so its join time is not that of the last run.
+        // The member has rejoined while this node was offline, so its stored join time no longer applies.
         if self
             .absent
             .get(name)
             .is_some_and(|record| ltime > record.status_ltime)
         {
-            entry.came = seconds(cx.now);
+            entry.joined_at_secs = to_secs(cx.now);
         }
         // An intent does not bring back a failed or left member: the SWIM layer has to see it alive first.
         if entry.status == MemberStatus::Leaving {
@@ -33,7 +33,7 @@ impl MemberList {
     }
 
     /// Applies a leave intent, or a report that the member has left.
-    pub fn take_leave(&mut self, cx: &mut Context, id: MemberId, ltime: u64) {
+    pub fn apply_leave_intent(&mut self, cx: &mut Context, id: MemberId, ltime: u64) {
         let Some(entry) = self.table.get_mut(id) else {
             return;
         };
@@ -45,28 +45,30 @@ impl MemberList {
             }
             MemberStatus::Failed => {
                 entry.status = MemberStatus::Left;
-                self.announce(cx, MemberEventKind::Leave, id, " (forced)");
+                self.log_and_emit_event(cx, MemberEventKind::Leave, id, " (forced)");
             }
             MemberStatus::Leaving | MemberStatus::Left => {}
         }
         self.record(cx, id);
     }
 
-    /// Keeps an intent about a name that no member has. Returns true if the intent was new.
-    pub fn keep_early_intent(&mut self, cx: &mut Context, name: &str, ltime: u64, leaves: bool) -> bool {
-        // The intent may change the presumed status of an absent member.
-        self.inherited.changes += u64::from(self.was_alive(name));
-        if leaves && (self.lost.note_leave(name, ltime) | self.inherited.note_leave(name, ltime)) {
+    /// Buffers an intent for a node that is not listed. Returns true if the intent was new.
+    pub fn buffer_intent(&mut self, cx: &mut Context, name: &str, ltime: u64, is_leave: bool) -> bool {
+        // For a member of the last run, the intent may change whether it is presumed to have failed or left.
+        self.inherited.change_count += u64::from(self.was_alive_in_last_run(name));
+        if is_leave
+            && (self.lost.apply_leave_intent(name, ltime) | self.inherited.apply_leave_intent(name, ltime))
+        {
             self.record_unlisted(cx, [name]);
         }
-        let intent = EarlyIntent {
+        let intent = BufferedIntent {
             ltime,
-            leaves,
-            is_over: false,
-            heard: cx.now,
+            is_leave,
+            is_leave_complete: false,
+            received_at: cx.now,
         };
-        let is_full = self.early_intents.len() >= MAX_RECENT_INTENTS;
-        match self.early_intents.get_mut(name) {
+        let is_full = self.buffered_intents.len() >= MAX_RECENT_INTENTS;
+        match self.buffered_intents.get_mut(name) {
             Some(known) if ltime <= known.ltime => return false,
             Some(known) => *known = intent,
             None if is_full => {
@@ -76,19 +78,19 @@ impl MemberList {
                 return false;
             }
             None => {
-                self.early_intents.insert(name.into(), intent);
+                self.buffered_intents.insert(name.into(), intent);
             }
         }
         true
     }
 
-    /// Keeps a report from a push/pull that a node has left. No member has the name of this node.
-    pub fn keep_early_leave(&mut self, cx: &mut Context, name: &str, ltime: u64) {
-        self.keep_early_intent(cx, name, ltime, true);
-        let known = self.early_intents.get_mut(name);
+    /// Buffers a push/pull's report that an unlisted node has completed its leave.
+    pub fn buffer_completed_leave(&mut self, cx: &mut Context, name: &str, ltime: u64) {
+        self.buffer_intent(cx, name, ltime, true);
+        let known = self.buffered_intents.get_mut(name);
         if let Some(known) = known.filter(|known| known.ltime == ltime) {
-            known.leaves = true;
-            known.is_over = true;
+            known.is_leave = true;
+            known.is_leave_complete = true;
         }
     }
 }

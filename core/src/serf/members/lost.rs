@@ -1,11 +1,12 @@
-//! Keeps a few addresses of reaped members on a host that has lost at least half of its cluster. Without them, the
-//! sides of a partition that outlasts `reconnect_timeout` would never meet again.
+//! Keeps a few addresses of reaped members, the *lost* members, on a host that has lost at least half of its
+//! cluster. Without them, the sides of a partition that outlasts `reconnect_timeout` would never reconnect.
 //!
-//! Only members that failed together count as a loss. Every side but the largest has lost at least half at once, and
-//! a cluster whose hosts are replaced one by one has not, however many fail in a day.
+//! Only members that failed at about the same time count as one mass failure. Every side of a partition but
+//! the largest has lost at least half at once. A cluster whose hosts are replaced one by one has not, however
+//! many fail in a day.
 //!
-//! The store keeps a lost member as a failed one with the tag [`LOST`], which never goes to other members. A version
-//! that does not know the tag reaps the member again.
+//! The snapshot stores a lost member as a failed one with the tag [`LOST_TAG`], which is never sent to other
+//! members. A version that does not know the tag reaps the member again.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,84 +26,100 @@ use crate::time::Time;
 /// The number of reaped members whose addresses are kept.
 const LOST_MAX: usize = 16;
 
-/// Members that fail within this time have failed together. It covers the longest suspicion of the profile `wan`.
-const TOGETHER: Duration = Duration::from_secs(15 * 60);
+/// Failures within this period belong to one mass failure. It covers the longest suspicion of the profile
+/// `wan`.
+const MASS_FAILURE_WINDOW: Duration = Duration::from_secs(15 * 60);
 
-/// The tag of a lost member's record. Its value is the size of the cluster before the loss.
-const LOST: &str = "fyrd-lost";
+/// The tag that marks a lost member's snapshot record. Its value is the cluster size before the mass failure.
+const LOST_TAG: &str = "fyrd-lost";
 
 /// The reaped members that are still dialled.
 #[derive(Debug, Default)]
-pub(super) struct Lost(BTreeMap<Arc<str>, Kept>);
+pub(super) struct LostMembers(BTreeMap<Arc<str>, LostMember>);
 
 #[derive(Debug)]
-struct Kept {
+struct LostMember {
     record: MemberRecord,
     /// The size of the cluster before the member failed.
-    size: usize,
+    cluster_size: usize,
 }
 
-impl Lost {
-    /// Takes a record of the last run. Returns false unless it is that of a lost member.
+impl LostMembers {
+    /// Restores a lost member from a snapshot record. Returns false if the record is of another kind, or
+    /// there is no room.
     pub fn restore(&mut self, record: &MemberRecord) -> bool {
         if record.status != MemberStatus::Failed || self.0.len() >= LOST_MAX {
             return false;
         }
         let size = tags::read(&record.facts.meta)
-            .get(LOST)
+            .get(LOST_TAG)
             .and_then(|size| size.parse().ok());
         let Some(size) = size else { return false };
         let record = record.clone();
-        self.0
-            .insert(Arc::clone(&record.facts.name), Kept { record, size });
+        self.0.insert(
+            Arc::clone(&record.facts.name),
+            LostMember {
+                record,
+                cluster_size: size,
+            },
+        );
         true
     }
 
-    /// Call this for each failed member that was just reaped, oldest first. `failures` are the sorted times of all
-    /// failures in the list, and `here` is the number of live members. Returns the names that were added or dropped.
-    pub fn offer(
+    /// Keeps a failed member that was just reaped, if it was part of a mass failure. Call this oldest first.
+    /// `failures` are the sorted times of all listed failures. Returns the names that were added or evicted.
+    pub fn keep_if_mass_failure(
         &mut self,
         cx: &Context,
         member: &MemberEntry,
         since: Time,
         failures: &[Time],
-        here: usize,
+        live_count: usize,
     ) -> Vec<Arc<str>> {
-        let together = failures.partition_point(|at| *at <= since + TOGETHER)
+        let together = failures.partition_point(|at| *at <= since + MASS_FAILURE_WINDOW)
             - failures.partition_point(|at| *at < since);
-        // The first failures of the same loss have been reaped already.
+        // Earlier members of the same mass failure were already reaped, so `failures` lacks them. Use their
+        // size.
         let earlier = self
             .0
             .values()
-            .filter(|kept| kept.record.since + TOGETHER >= since);
-        let size = earlier.map(|kept| kept.size).fold(here + together, usize::max);
-        if !is_half(here, size) {
+            .filter(|kept| kept.record.since + MASS_FAILURE_WINDOW >= since);
+        let size = earlier
+            .map(|kept| kept.cluster_size)
+            .fold(live_count + together, usize::max);
+        if !is_at_most_half(live_count, size) {
             return Vec::new();
         }
         if self.0.is_empty() {
             info!(
                 target: "serf",
-                "Only {here} of {size} members remain: still retrying up to {LOST_MAX} reaped members (use \
+                "Only {live_count} of {size} members remain: still retrying up to {LOST_MAX} reaped members (use \
                  force-leave to remove one)"
             );
         }
         let record = MemberRecord {
-            facts: Arc::new(with_tag(&member.facts, LOST, size.to_string())),
+            facts: Arc::new(with_tag(&member.facts, LOST_TAG, size.to_string())),
             incarnation: 0,
             status: MemberStatus::Failed,
             status_ltime: member.status_ltime,
             since,
         };
         let name = Arc::clone(&member.facts.name);
-        self.0.insert(Arc::clone(&name), Kept { record, size });
+        self.0.insert(
+            Arc::clone(&name),
+            LostMember {
+                record,
+                cluster_size: size,
+            },
+        );
         self.evict(cx).into_iter().chain([name]).collect()
     }
 
-    /// Drops a member of the oldest loss if there are too many. Each host chooses differently, so that a side keeps many
-    /// addresses.
+    /// Evicts a member of the oldest mass failure if there are too many. Each host chooses differently, so
+    /// that the hosts on one side of a partition together keep many addresses.
     fn evict(&mut self, cx: &Context) -> Option<Arc<str>> {
-        let rank = |(name, kept): &(&Arc<str>, &Kept)| {
-            let period = kept.record.since.since(Time::ZERO).as_secs() / TOGETHER.as_secs();
+        let rank = |(name, kept): &(&Arc<str>, &LostMember)| {
+            let period = kept.record.since.since(Time::ZERO).as_secs() / MASS_FAILURE_WINDOW.as_secs();
             (
                 Reverse(period),
                 stable_hash([cx.facts.name.as_bytes(), name.as_bytes()]),
@@ -115,14 +132,17 @@ impl Lost {
         self.0.remove_entry(&Arc::clone(name)).map(|(name, _)| name)
     }
 
-    /// Drops the members whose loss is over, now that `here` members are alive. Returns their names.
-    pub fn review(&mut self, here: usize) -> Vec<Arc<str>> {
-        let over = self.0.extract_if(.., |_, kept| !is_half(here, kept.size));
+    /// Drops the members for which the cluster has regained more than half of its former size. Returns their
+    /// names.
+    pub fn drop_recovered(&mut self, live_count: usize) -> Vec<Arc<str>> {
+        let over = self
+            .0
+            .extract_if(.., |_, kept| !is_at_most_half(live_count, kept.cluster_size));
         over.map(|(name, _)| name).collect()
     }
 
-    /// Call this for a leave intent about a name that is not listed. Returns true if it drops a member.
-    pub fn note_leave(&mut self, name: &str, ltime: u64) -> bool {
+    /// Applies a leave intent for an unlisted member. Returns true if that removes a lost member.
+    pub fn apply_leave_intent(&mut self, name: &str, ltime: u64) -> bool {
         self.get(name).is_some_and(|record| ltime > record.status_ltime) && self.0.remove(name).is_some()
     }
 
@@ -139,6 +159,6 @@ impl Lost {
     }
 }
 
-fn is_half(here: usize, size: usize) -> bool {
-    here * 2 <= size
+fn is_at_most_half(live_count: usize, size: usize) -> bool {
+    live_count * 2 <= size
 }

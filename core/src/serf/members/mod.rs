@@ -1,7 +1,18 @@
-//! The members as users see them. This layer keeps members that are gone for longer than the SWIM layer does.
+//! The member list that users see. It keeps failed and left members for longer than the SWIM layer does.
 //!
-//! The status of a member has two sources: the SWIM layer finds out which members are alive ([`status`]), and
-//! intents tell which members leave on purpose ([`intent_status`]). This file holds the list and its readers.
+//! The status of a member has two sources: the SWIM layer detects which members are alive ([`status`]), and
+//! intents show which members leave gracefully ([`intent_status`]). This file has the list and its accessors.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | intent | a gossiped announcement that a member joins or leaves, ordered by Lamport time |
+//! | gone | failed or left |
+//! | reap, prune | to remove a gone member from the list: after a timeout, or by `force-leave -prune` |
+//! | absent | alive in this node's last run, according to the snapshot |
+//! | missing | absent, and not yet reported by the SWIM layer in this run |
+//! | lost | reaped after at least half of the cluster failed, and still dialled |
+//! | inherited failure | one that a peer has reported, of a member that this node does not list |
+//! | unannounced | gone, then reported alive by peers; the join event waits until the member answers |
 
 pub mod coordinate;
 mod inherited;
@@ -33,22 +44,22 @@ use crate::time::Time;
 use crate::wire::decode_tags;
 use crate::wire::near::{address_near, has_own_tag};
 use coordinate::Coordinates;
-use inherited::Inherited;
-use lost::Lost;
+use inherited::InheritedFailures;
+use lost::LostMembers;
 
-/// The number of intents about unknown members that are remembered.
+/// The maximum number of buffered join and leave intents for members that are not listed yet.
 pub const MAX_RECENT_INTENTS: usize = 1 << 14;
 
-/// One member.
+/// An entry of the member list.
 #[derive(Clone, Debug)]
 pub struct MemberEntry {
     pub facts: Arc<Facts>,
     pub status: MemberStatus,
-    /// The Lamport time of the last intent that was accepted.
+    /// The Lamport time of the last accepted join or leave intent for this member.
     pub status_ltime: u64,
-    /// The time at which the member joined, in seconds since the start of the clock. Four bytes fit beside
-    /// `status`.
-    pub came: u32,
+    /// The time at which the member joined, in seconds since [`Time::ZERO`]. A `u32` fits into the padding
+    /// after `status`.
+    pub joined_at_secs: u32,
 }
 
 impl Named for MemberEntry {
@@ -58,18 +69,18 @@ impl Named for MemberEntry {
 }
 
 impl MemberEntry {
-    /// A live member about which no intent is known.
-    pub fn met(facts: &Arc<Facts>) -> Self {
+    /// An entry for a live member, with no known intent.
+    pub fn new_alive(facts: &Arc<Facts>) -> Self {
         MemberEntry {
             facts: Arc::clone(facts),
             status: MemberStatus::Alive,
             status_ltime: 0,
-            came: 0,
+            joined_at_secs: 0,
         }
     }
 
-    /// The member as it is at this moment, in the form for listeners.
-    pub fn snapshot(&self) -> Member {
+    /// A copy of the member in its public form, with decoded tags.
+    pub fn to_member(&self) -> Member {
         let vsn = self.facts.vsn;
         Member {
             name: Arc::clone(&self.facts.name),
@@ -82,10 +93,10 @@ impl MemberEntry {
         }
     }
 
-    /// The snapshot of a member with these facts and this status.
-    fn shown_as(facts: &Arc<Facts>, status: MemberStatus) -> Arc<Member> {
-        let met = MemberEntry::met(facts).snapshot();
-        Arc::new(Member { status, ..met })
+    /// The public form of a member with these facts and this status.
+    fn member_with_status(facts: &Arc<Facts>, status: MemberStatus) -> Arc<Member> {
+        let member = MemberEntry::new_alive(facts).to_member();
+        Arc::new(Member { status, ..member })
     }
 
     pub fn is_gone(&self) -> bool {
@@ -93,25 +104,28 @@ impl MemberEntry {
     }
 }
 
-/// Converts a time to the form of [`MemberEntry::came`].
-fn seconds(at: Time) -> u32 {
+/// Converts a time to whole seconds, for [`MemberEntry::joined_at_secs`].
+fn to_secs(at: Time) -> u32 {
     u32::try_from(at.since(Time::ZERO).as_secs()).unwrap_or(u32::MAX)
 }
 
-/// Encodes tags for the store, if they fit.
-fn encode(all: &Tags) -> Option<Box<[u8]>> {
+/// Encodes tags for a snapshot record; `None` if they exceed the size limit.
+fn encode_meta(all: &Tags) -> Option<Box<[u8]>> {
     tags::write(all, *limits::SERF_PROTOCOLS.end())
         .ok()
         .map(Vec::into)
 }
 
-/// Marks a record for the store by a tag. The other tags stay if they fit.
+/// Adds a marker tag to a member's facts, for its snapshot record. The other tags are dropped if they do not
+/// fit.
 fn with_tag(facts: &Facts, key: &str, value: String) -> Facts {
     let mark = Tags::from([(key.to_owned(), value)]);
     let mut all = tags::read(&facts.meta);
     all.extend(mark.clone());
     Facts {
-        meta: encode(&all).or_else(|| encode(&mark)).unwrap_or_default(),
+        meta: encode_meta(&all)
+            .or_else(|| encode_meta(&mark))
+            .unwrap_or_default(),
         ..facts.clone()
     }
 }
@@ -121,23 +135,22 @@ pub type Members = NameTable<MemberEntry>;
 /// The id of a member in the list.
 pub(super) type MemberId = Id<MemberEntry>;
 
-/// The newest intent about a name that no member had when the intent arrived.
+/// The newest join or leave intent for a node that was not listed when the intent arrived.
 #[derive(Clone, Copy, Debug)]
-struct EarlyIntent {
+struct BufferedIntent {
     ltime: u64,
-    leaves: bool,
-    /// True if a peer has reported that this leave is over. If the SWIM layer reports the node all the same,
-    /// the node has returned.
-    is_over: bool,
-    heard: Time,
+    is_leave: bool,
+    /// True if a push/pull has listed the node as left. If the SWIM layer then reports it as alive, it has
+    /// rejoined.
+    is_leave_complete: bool,
+    received_at: Time,
 }
 
-impl EarlyIntent {
-    /// Returns true if this intent is newer than an intent with the time `status_ltime`. A push/pull carries
-    /// the time of a leave under way, but not that the intent is a leave. So if the times are equal, the
-    /// leave counts.
-    fn follows(&self, status_ltime: u64) -> bool {
-        self.ltime > status_ltime || (self.is_over && self.ltime == status_ltime)
+impl BufferedIntent {
+    /// Returns true if this intent overrides one with the Lamport time `status_ltime`. A completed leave wins
+    /// a tie, because push/pulls carry the time of a leave in progress without marking it as a leave.
+    fn supersedes(&self, status_ltime: u64) -> bool {
+        self.ltime > status_ltime || (self.is_leave_complete && self.ltime == status_ltime)
     }
 }
 
@@ -145,37 +158,38 @@ impl EarlyIntent {
 #[derive(Debug)]
 pub(super) struct MemberList {
     table: Members,
-    /// The member clock, which orders intents.
+    /// The Lamport clock that orders join and leave intents.
     pub clock: LamportClock,
-    /// True if this node left in its last run, and has not announced its return yet.
-    returns: bool,
-    /// The failed and left members, each with the time since which it is gone. This table saves a search of
-    /// all members.
+    /// True if this node left in its last run, and has not broadcast a join intent since.
+    must_announce_return: bool,
+    /// The failed and left members, each with the time at which it failed or left. This index avoids a scan
+    /// of all members.
     gone_since: BTreeMap<MemberId, Time>,
-    /// The members that have left by themselves, with the times, until an operator forces them to leave.
-    departures: VecDeque<(Time, Arc<str>)>,
-    /// Failed or left members that are back, but only by the word of other members. The value is the state of
-    /// the member that listeners still know.
-    unannounced: BTreeMap<MemberId, MemberEntry>,
+    /// The members that have recently left gracefully and may be restarting, with the times. `force-leave`
+    /// removes one.
+    recent_leaves: VecDeque<(Time, Arc<str>)>,
+    /// Failed or left members that peers report as alive again, but that have not answered this node yet. The
+    /// value is the previous entry, which users still see.
+    unconfirmed_returns: BTreeMap<MemberId, MemberEntry>,
     is_isolated: bool,
     /// The members whose last failure was declared during this node's present or last isolation.
     failed_in_isolation: BTreeSet<MemberId>,
-    /// True once one of them has returned after the isolation.
-    has_healed: bool,
-    /// The number of changes that readers see although `table` stays the same.
-    other_changes: u64,
-    /// The number of times that a member began to leave, or stayed after all. As in Serf, neither is an
-    /// event.
+    /// True once a member of `failed_in_isolation` has returned after the isolation.
+    has_partition_healed: bool,
+    /// The number of visible changes to the member list that did not modify `table`.
+    changes_outside_table: u64,
+    /// The number of changes that emit no event. As in Serf, these include the start of a leave and its
+    /// cancellation.
     pub silent_changes: u64,
-    early_intents: BTreeMap<Box<str>, EarlyIntent>,
-    /// The members that were alive in the last run and have not been met yet. The list is emptied when they
-    /// are listed as gone.
+    buffered_intents: BTreeMap<Box<str>, BufferedIntent>,
+    /// The members that were alive in the last run. Cleared one reconnect interval after the first push/pull,
+    /// when those that have not reappeared are listed as failed or left.
     absent: BTreeMap<Arc<str>, MemberRecord>,
-    lost: Lost,
-    inherited: Inherited,
-    /// The time at which this node last met another member after being alone.
-    company_since: u32,
-    /// True if a peer has sent its whole state in a push/pull.
+    lost: LostMembers,
+    inherited: InheritedFailures,
+    /// The time, in seconds, at which another member last appeared while this node was alone.
+    first_peer_at_secs: u32,
+    /// True after the first push/pull of this run.
     has_merged: bool,
     pub coordinates: Coordinates,
 }
@@ -185,28 +199,27 @@ impl MemberList {
         MemberList {
             table: Members::new(seed),
             clock: LamportClock::from_time(0),
-            returns: false,
+            must_announce_return: false,
             gone_since: BTreeMap::new(),
-            departures: VecDeque::new(),
-            unannounced: BTreeMap::new(),
+            recent_leaves: VecDeque::new(),
+            unconfirmed_returns: BTreeMap::new(),
             is_isolated: false,
             failed_in_isolation: BTreeSet::new(),
-            has_healed: false,
-            other_changes: 0,
+            has_partition_healed: false,
+            changes_outside_table: 0,
             silent_changes: 0,
-            early_intents: BTreeMap::new(),
+            buffered_intents: BTreeMap::new(),
             absent: BTreeMap::new(),
-            lost: Lost::default(),
-            inherited: Inherited::default(),
-            company_since: 0,
+            lost: LostMembers::default(),
+            inherited: InheritedFailures::default(),
+            first_peer_at_secs: 0,
             has_merged: false,
             coordinates,
         }
     }
 
-    /// Replaces the list by the members of a cluster that formed without messages. There are no events and no
-    /// records.
-    pub fn acquaint(&mut self, members: &Members) {
+    /// Installs a prebuilt member table, for simulations. Emits no events and no snapshot records.
+    pub fn install_prebuilt(&mut self, members: &Members) {
         self.table = members.clone();
         self.has_merged = true;
     }
@@ -220,7 +233,7 @@ impl MemberList {
         self.table.get(id)
     }
 
-    /// The current status of a member. Listeners may not know it yet.
+    /// The current status of a member, which may not have been reported in an event yet.
     pub fn status_of(&self, name: &str) -> Option<MemberStatus> {
         self.table.by_name(name).map(|entry| entry.status)
     }
@@ -233,17 +246,17 @@ impl MemberList {
         self.table.len()
     }
 
-    /// The number of members that are not gone, including this node.
-    pub fn here(&self) -> usize {
+    /// The number of members that have neither failed nor left, including this node.
+    pub fn live_count(&self) -> usize {
         self.table.len().saturating_sub(self.gone_since.len())
     }
 
-    /// Returns true if there are other members, and at least one peer has sent its whole state.
-    pub fn has_company(&self) -> bool {
-        self.has_merged && self.here() > 1
+    /// Returns true if this node has completed a push/pull, and lists another live member.
+    pub fn is_in_cluster(&self) -> bool {
+        self.has_merged && self.live_count() > 1
     }
 
-    /// Returns true if a peer has sent its whole state in a push/pull.
+    /// Returns true after the first push/pull of this run.
     pub fn has_merged(&self) -> bool {
         self.has_merged
     }
@@ -254,28 +267,28 @@ impl MemberList {
         alive.any(|entry| !cx.is_me(&entry.facts.name))
     }
 
-    /// The number of members that have failed, or of those that have left. A member that is back but not announced
-    /// also counts with its old status, which listeners know.
+    /// The number of failed or of left members, as `status` selects. A member whose return is unconfirmed
+    /// counts with its previous status.
     pub fn count_gone(&self, status: MemberStatus) -> usize {
         let gone = self.gone_since.keys().filter_map(|&id| self.table.get(id));
-        let entries = gone.chain(self.unannounced.values());
+        let entries = gone.chain(self.unconfirmed_returns.values());
         entries.filter(|entry| entry.status == status).count()
     }
 
-    /// All members by name, with the status that listeners know.
-    pub fn snapshots(&self) -> Vec<Arc<Member>> {
+    /// All members, sorted by name. A member whose return is unconfirmed has its previous status.
+    pub fn sorted_members(&self) -> Vec<Arc<Member>> {
         let shown = self.table.iter().map(|(id, entry)| {
-            let known = self.unannounced.get(&id).unwrap_or(entry);
-            MemberEntry::shown_as(&entry.facts, known.status)
+            let known = self.unconfirmed_returns.get(&id).unwrap_or(entry);
+            MemberEntry::member_with_status(&entry.facts, known.status)
         });
         let mut members: Vec<_> = shown.collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
     }
 
-    /// A counter that grows with each change of [`MemberList::snapshots`], and sometimes without one.
+    /// A counter that grows with each change of [`MemberList::sorted_members`], and sometimes without one.
     pub fn version(&self) -> u64 {
-        self.table.changes() + self.other_changes + self.inherited.changes
+        self.table.changes() + self.changes_outside_table + self.inherited.change_count
     }
 
     /// The failed members, each with the time of its failure.
@@ -293,34 +306,37 @@ impl MemberList {
         self.status_of(name) == Some(MemberStatus::Failed) || self.lost.get(name).is_some()
     }
 
-    /// Returns true if this member of the last run was met at a new address, and a member that is still missing may
-    /// have its old one.
-    pub fn may_have_swapped(&self, name: &str) -> bool {
+    /// Returns true if this member of the last run has reappeared at a new address, so that another member
+    /// that is still missing may have taken its old one.
+    pub fn may_have_swapped_address(&self, name: &str) -> bool {
         let (Some(record), Some(entry)) = (self.absent.get(name), self.table.by_name(name)) else {
             return false;
         };
         let old = record.facts.socket();
-        old != entry.facts.socket() && self.at(old).is_none() && self.missing().next().is_some()
+        old != entry.facts.socket()
+            && self.live_or_failed_at(old).is_none()
+            && self.missing().next().is_some()
     }
 
-    /// The member at an address. Members that have left do not count: a node there may come back without an
-    /// announcement.
-    pub fn at(&self, addr: SocketAddr) -> Option<&Arc<str>> {
+    /// The name of the live or failed member at an address. Left members are excluded, because a node may
+    /// have restarted there without this node's knowledge.
+    pub fn live_or_failed_at(&self, addr: SocketAddr) -> Option<&Arc<str>> {
         let mut there = self.iter().filter(|entry| entry.status != MemberStatus::Left);
         let member = there.find(|entry| entry.facts.socket() == addr)?;
         Some(&member.facts.name)
     }
 
-    /// The live member at an address.
-    pub fn living_at(&self, addr: SocketAddr) -> Option<&Arc<str>> {
+    /// The name of the live member at an address.
+    pub fn live_member_at(&self, addr: SocketAddr) -> Option<&Arc<str>> {
         let member = self
             .iter()
             .find(|entry| !entry.is_gone() && entry.facts.socket() == addr)?;
         Some(&member.facts.name)
     }
 
-    /// The members by the addresses that they have for hosts near this one. This node may be one of them.
-    pub fn near(&self, cx: &Context) -> BTreeMap<SocketAddr, Arc<str>> {
+    /// Maps site-local addresses to member names, for the members that this node can reach at such an
+    /// address. This node may be one of them.
+    pub fn by_local_address(&self, cx: &Context) -> BTreeMap<SocketAddr, Arc<str>> {
         let own = self.table.by_name(&cx.facts.name);
         let own = own.map(|own| decode_tags(&own.facts.meta)).unwrap_or_default();
         let there = self.iter().filter(|entry| entry.status != MemberStatus::Left);
@@ -340,14 +356,14 @@ impl MemberList {
         there.map_or_else(|| addr.to_string().into(), |facts| Arc::clone(&facts.name))
     }
 
-    /// The time at which a live member joined, or since which a member is gone.
-    pub fn since(&self, name: &str) -> Option<Time> {
+    /// The time at which a live member joined, or at which a member failed or left.
+    pub fn status_since(&self, name: &str) -> Option<Time> {
         let (id, entry) = self.find(name)?;
-        let came = Time::ZERO + Duration::from_secs(entry.came.into());
+        let came = Time::ZERO + Duration::from_secs(entry.joined_at_secs.into());
         Some(self.gone_since.get(&id).copied().unwrap_or(came))
     }
 
-    /// The record of a member for the store, without the incarnation, which the SWIM layer adds.
+    /// The snapshot record of a member, without the incarnation, which the SWIM layer adds.
     pub fn record_of(&self, now: Time, name: &str) -> Option<MemberRecord> {
         let (_, entry) = self.find(name)?;
         Some(MemberRecord {
@@ -355,19 +371,19 @@ impl MemberList {
             incarnation: 0,
             status: entry.status,
             status_ltime: entry.status_ltime,
-            since: self.since(name).unwrap_or(now),
+            since: self.status_since(name).unwrap_or(now),
         })
     }
 
-    /// Call this after a push/pull has brought the whole state of a peer. From then on, the absent members
-    /// have a limited time to be met.
-    pub fn note_merge(&mut self, cx: &mut Context) {
+    /// Records a completed push/pull. The first one starts the timer after which the members of the last run
+    /// that have not reappeared are listed as failed or left.
+    pub fn mark_merged(&mut self, cx: &mut Context) {
         if !std::mem::replace(&mut self.has_merged, true) && !self.absent.is_empty() {
             cx.wait(cx.config.profile.serf.reconnect_interval, Timer::Absent);
         }
     }
 
-    /// Records a member. This node itself is not recorded.
+    /// Requests a snapshot record for a member, unless it is this node.
     fn record(&self, cx: &mut Context, id: MemberId) {
         let entry = self.table.get(id).filter(|entry| !cx.is_me(&entry.facts.name));
         if let Some(entry) = entry
@@ -377,17 +393,17 @@ impl MemberList {
         }
     }
 
-    /// Logs an event in Serf's words, and sends it to listeners.
-    fn announce(&self, cx: &mut Context, kind: MemberEventKind, id: MemberId, how: &str) {
+    /// Logs a member event in Serf's format, and emits it. `how` is a suffix for the event's name in the log.
+    fn log_and_emit_event(&self, cx: &mut Context, kind: MemberEventKind, id: MemberId, how: &str) {
         if let Some(entry) = self.table.get(id) {
             info!(target: "serf", "EventMember{kind:?}{how}: {} {}", entry.facts.name, entry.facts.addr);
-            self.emit(cx, kind, id);
+            self.emit_event(cx, kind, id);
         }
     }
 
-    fn emit(&self, cx: &mut Context, kind: MemberEventKind, id: MemberId) {
+    fn emit_event(&self, cx: &mut Context, kind: MemberEventKind, id: MemberId) {
         if let Some(entry) = self.table.get(id) {
-            let members = vec![Arc::new(entry.snapshot())];
+            let members = vec![Arc::new(entry.to_member())];
             cx.tell(Event::Member { kind, members });
         }
     }
@@ -397,7 +413,7 @@ impl MemberList {
         [
             ("members", self.table.len()),
             ("inherited failures", self.inherited.len()),
-            ("recent intents", self.early_intents.len()),
+            ("recent intents", self.buffered_intents.len()),
             ("coordinates", self.coordinates.len()),
         ]
     }

@@ -1,4 +1,5 @@
-//! Forgets members that have been gone for long, that an operator prunes, or that no longer fit.
+//! Removes members from the list: when they failed or left long ago, when an operator prunes them, or when it
+//! is full.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use crate::serf::types::{MemberEventKind, MemberStatus};
 use crate::time::Time;
 
 impl MemberList {
-    /// Forgets members that have been gone for long, and old intents. Call this from time to time.
+    /// Removes the failed and left members whose timeout has expired, and expired intents. Called
+    /// periodically.
     pub fn reap(&mut self, cx: &mut Context) {
         let serf = &cx.config.profile.serf;
         let now = cx.now;
@@ -33,8 +35,8 @@ impl MemberList {
         expired.sort_unstable();
         let mut failures: Vec<Time> = self.failed().map(|(_, since)| since).collect();
         failures.sort_unstable();
-        let here = self.here();
-        let mut changed = self.lost.review(here);
+        let here = self.live_count();
+        let mut changed = self.lost.drop_recovered(here);
         for (since, id) in expired {
             let failed = self
                 .table
@@ -43,18 +45,21 @@ impl MemberList {
                 .cloned();
             self.erase(cx, id, false);
             if let Some(member) = failed {
-                changed.extend(self.lost.offer(cx, &member, since, &failures, here));
+                changed.extend(
+                    self.lost
+                        .keep_if_mass_failure(cx, &member, since, &failures, here),
+                );
             }
         }
         changed.extend(self.inherited.reap(cx));
         self.record_unlisted(cx, changed);
-        self.early_intents
-            .retain(|_, intent| now.since(intent.heard) <= intents_last);
+        self.buffered_intents
+            .retain(|_, intent| now.since(intent.received_at) <= intents_last);
     }
 
-    /// Forgets a member, including its coordinate and its record.
+    /// Removes a member with its coordinate and its snapshot record. `is_forced` is true for a prune.
     pub fn erase(&mut self, cx: &mut Context, id: MemberId, is_forced: bool) {
-        self.emit(cx, MemberEventKind::Reap, id);
+        self.emit_event(cx, MemberEventKind::Reap, id);
         let Some(entry) = self.table.remove(id) else {
             return;
         };
@@ -63,7 +68,8 @@ impl MemberList {
         let name = &entry.facts.name;
         let addr = entry.facts.addr;
         if is_forced {
-            self.inherited.note_prune(&entry, since.unwrap_or(cx.now));
+            self.inherited
+                .add_prune_tombstone(&entry, since.unwrap_or(cx.now));
             info!(target: "serf", "EventMemberReap (forced): {name} {addr}");
         } else {
             info!(target: "serf", "EventMemberReap: {name}");
@@ -72,16 +78,16 @@ impl MemberList {
         cx.record(|| Record::ForgetMember(Arc::clone(name)));
     }
 
-    /// Keeps the number of members below its limit. The SWIM layer has the same limit, but forgets dead
-    /// members after seconds. This layer keeps them for a day.
+    /// If the list is full, removes the members that failed or left longest ago. The SWIM layer has the same
+    /// limit, but forgets dead members after seconds, while this layer keeps them for a day.
     pub(super) fn make_room(&mut self, cx: &mut Context) {
         if self.table.len() < MAX_MEMBERS {
             return;
         }
         let mut gone: Vec<_> = self.gone_since.iter().map(|(&id, &since)| (since, id)).collect();
         gone.sort_unstable();
-        // Many members are forgotten at once, so that a flood of invented names does not cost a search of all
-        // members for each name.
+        // Remove many at once, so that a flood of forged names does not cost a scan of all members for each
+        // name.
         gone.truncate(MAX_MEMBERS / 8);
         let known = self.len();
         let count = gone.len();

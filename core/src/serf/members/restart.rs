@@ -1,7 +1,8 @@
-//! The members of the last run.
+//! Restores the members of the last run from the snapshot.
 //!
-//! After a restart, the list at once has the members that were gone. The members that were alive are `absent` until the
-//! SWIM layer reports them. If that does not happen soon after the first push/pull, they are listed as gone.
+//! Failed and left members are listed at once. Members that were alive are *absent*: they are listed only
+//! when the SWIM layer reports them. If that does not happen soon after the first push/pull, they are listed
+//! as failed or left.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::swim::members::{self, Facts, State};
 use crate::time::Time;
 
 impl MemberList {
-    /// Takes a member from the memory of the last run.
+    /// Restores a member from its snapshot record.
     pub fn restore(&mut self, cx: &mut Context, member: &MemberRecord) {
         let MemberRecord {
             facts,
@@ -33,7 +34,7 @@ impl MemberList {
         if matches!(status, MemberStatus::Alive | MemberStatus::Leaving) {
             if *status_ltime > 0 {
                 let leaves = *status == MemberStatus::Leaving;
-                self.keep_early_intent(cx, &facts.name, *status_ltime, leaves);
+                self.buffer_intent(cx, &facts.name, *status_ltime, leaves);
             }
             self.absent.insert(Arc::clone(&facts.name), member.clone());
         } else if self.table.len() < MAX_MEMBERS {
@@ -45,23 +46,25 @@ impl MemberList {
         }
     }
 
-    /// The members that were alive in the last run, met or not, until those that were not met are listed as gone.
-    pub fn absent(&self) -> impl Iterator<Item = &MemberRecord> {
+    /// The members that were alive in the last run, including those that have reappeared. Empty after
+    /// [`MemberList::expire_absent`].
+    pub fn alive_in_last_run(&self) -> impl Iterator<Item = &MemberRecord> {
         self.absent.values()
     }
 
-    /// Returns true if this member was alive in the last run, until the absent members are listed as gone.
-    pub fn was_alive(&self, name: &str) -> bool {
+    /// Returns true if this member was alive in the last run. Always false after [`MemberList::expire_absent`].
+    pub fn was_alive_in_last_run(&self, name: &str) -> bool {
         self.absent.contains_key(name)
     }
 
-    /// The absent members as a peer would list them, each with the Lamport time of its last intent.
+    /// The members of the last run that have not reappeared, as a peer probably lists them, each with the
+    /// Lamport time of its last intent. The range digests of a push/pull include them.
     ///
-    /// Lost members follow with incarnation 0, which no peer lists. So their ranges always differ, and bring the news
-    /// of a `force-leave`.
-    pub fn unmet(&self) -> impl Iterator<Item = (members::Record, u64)> {
+    /// Reaped members that are still dialled follow with incarnation 0, which no peer lists. So their ranges
+    /// always differ, and the peer's reply shows any `force-leave`.
+    pub fn expected_peer_records(&self) -> impl Iterator<Item = (members::Record, u64)> {
         let missing = self.missing().map(|record| (record, record.incarnation));
-        let unmet = missing.chain(self.lost().map(|record| (record, 0)));
+        let unmet = missing.chain(self.lost_members().map(|record| (record, 0)));
         unmet.map(|(record, incarnation)| {
             let listed = members::Record {
                 facts: Arc::clone(&record.facts),
@@ -80,14 +83,14 @@ impl MemberList {
         }
     }
 
-    /// Returns true if the last run had other members, and this run has met none of them.
-    pub fn misses_all(&self) -> bool {
+    /// Returns true if the last run had other live members, and this run has not completed a push/pull yet.
+    pub fn awaits_first_peer(&self) -> bool {
         !self.has_merged && !self.absent.is_empty()
     }
 
-    /// Lists the absent members as gone, because the peers that were met do not know them. Listeners get the events as
-    /// if this node had not been offline, and the dialer tries to reach the failed members.
-    pub fn list_absent(&mut self, cx: &mut Context) {
+    /// Lists the members of the last run that have not reappeared as failed or left. Their events are emitted
+    /// as if this node had been online, and the dialer then tries to reach the failed ones.
+    pub fn expire_absent(&mut self, cx: &mut Context) {
         for record in std::mem::take(&mut self.absent).into_values() {
             let facts = &record.facts;
             if self.table.find(&facts.name).is_some() || self.table.len() >= MAX_MEMBERS {
@@ -101,29 +104,31 @@ impl MemberList {
             let since = self.inherited.take(&facts.name).unwrap_or(cx.now);
             let id = self.insert_gone(facts, status, status_ltime, since);
             self.record(cx, id);
-            self.announce(cx, kind, id, " (while this node was offline)");
+            self.log_and_emit_event(cx, kind, id, " (while this node was offline)");
         }
     }
 
-    /// The absent members that are neither listed nor inherited, as [`MemberList::list_absent`] would list them now.
+    /// The members of the last run that have not reappeared, with the status that [`MemberList::expire_absent`]
+    /// would give them now. Those whose failure a peer has reported are excluded.
     pub fn presumed_gone(&self) -> Vec<Arc<Member>> {
-        let member =
-            |record: &MemberRecord| MemberEntry::shown_as(&record.facts, self.presumed_status(record).0);
+        let member = |record: &MemberRecord| {
+            MemberEntry::member_with_status(&record.facts, self.presumed_status(record).0)
+        };
         self.missing()
-            .filter(|record| !self.inherited.is_open(&record.facts.name))
+            .filter(|record| !self.inherited.is_unresolved(&record.facts.name))
             .map(member)
             .collect()
     }
 
     /// Whether an absent member has left or failed, with the Lamport time of its last intent.
     fn presumed_status(&self, record: &MemberRecord) -> (MemberStatus, u64) {
-        let intent = self.early_intents.get(&*record.facts.name);
-        let (leaves, ltime) = match intent.filter(|intent| intent.follows(record.status_ltime)) {
-            Some(intent) => (intent.leaves, intent.ltime),
+        let intent = self.buffered_intents.get(&*record.facts.name);
+        let (leaves, ltime) = match intent.filter(|intent| intent.supersedes(record.status_ltime)) {
+            Some(intent) => (intent.is_leave, intent.ltime),
             None => (record.status == MemberStatus::Leaving, record.status_ltime),
         };
         // No peer lists a pruned member, so only its tombstone shows that it has left.
-        match self.inherited.tombstone(&record.facts.name) {
+        match self.inherited.tombstone_ltime(&record.facts.name) {
             Some(removed) if removed > ltime => (MemberStatus::Left, removed),
             _ if leaves => (MemberStatus::Left, ltime),
             _ => (MemberStatus::Failed, ltime),
@@ -140,7 +145,7 @@ impl MemberList {
         let id = self.table.insert(MemberEntry {
             status,
             status_ltime,
-            ..MemberEntry::met(facts)
+            ..MemberEntry::new_alive(facts)
         });
         self.gone_since.insert(id, since);
         id

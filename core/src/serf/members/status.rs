@@ -6,50 +6,49 @@ use std::time::Duration;
 
 use tracing::{debug, info};
 
-use super::{MemberEntry, MemberList, seconds};
+use super::{MemberEntry, MemberList, to_secs};
 use crate::serf::context::Context;
 use crate::serf::types::{MemberEventKind, MemberStatus};
 use crate::swim::members::{Facts, State};
 use crate::time::Time;
 
 /// The time after a leave in which a member may be only restarting.
-const RESTART_TIME: Duration = Duration::from_secs(120);
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 impl MemberList {
-    /// Call this when the SWIM layer has found a node that was not alive.
+    /// Lists a node as alive that the SWIM layer has newly discovered, or that had failed or left.
     ///
-    /// Returns true if the node has to answer before listeners get its join event. That is so if the node was
-    /// gone, and only other members say that it is back.
-    pub fn joined(&mut self, cx: &mut Context, facts: &Arc<Facts>, is_news: bool) -> bool {
-        let mut came = seconds(cx.now);
-        if self.here() <= 1 && !cx.is_me(&facts.name) {
-            self.company_since = came;
+    /// Returns true if the join event has to wait until the node answers a ping. That applies to a failed
+    /// member, and to a left one that has not restarted with a higher incarnation.
+    pub fn handle_joined(&mut self, cx: &mut Context, facts: &Arc<Facts>, is_restarted: bool) -> bool {
+        let mut joined_at_secs = to_secs(cx.now);
+        if self.live_count() <= 1 && !cx.is_me(&facts.name) {
+            self.first_peer_at_secs = joined_at_secs;
         }
-        let mut is_doubtful = false;
+        let mut must_answer = false;
         let id = if let Some(id) = self.table.find(&facts.name) {
             if let Some(entry) = self.table.get_mut(id) {
-                // A member that was cut off may still report the node as it was before its leave.
-                let has_left = entry.status == MemberStatus::Left && !is_news;
-                is_doubtful = has_left || entry.status == MemberStatus::Failed;
-                if is_doubtful {
-                    self.unannounced.insert(id, entry.clone());
+                // A peer that was partitioned may still report the node's state from before its leave.
+                let has_left = entry.status == MemberStatus::Left && !is_restarted;
+                must_answer = has_left || entry.status == MemberStatus::Failed;
+                if must_answer {
+                    self.unconfirmed_returns.insert(id, entry.clone());
                 }
                 entry.facts = Arc::clone(facts);
                 entry.status = MemberStatus::Alive;
-                entry.came = came;
+                entry.joined_at_secs = joined_at_secs;
             }
             self.gone_since.remove(&id);
             id
         } else {
-            let intent = self.early_intents.get(&*facts.name);
-            let leaves = intent.is_some_and(|intent| intent.leaves && !intent.is_over);
+            let intent = self.buffered_intents.get(&*facts.name);
+            let leaves = intent.is_some_and(|intent| intent.is_leave && !intent.is_leave_complete);
             let ltime = intent.map_or(0, |intent| intent.ltime);
-            // The node has not joined again since this node's last run, so it keeps the join time from that
-            // run.
+            // The member has not rejoined since this node's last run, so it keeps its stored join time.
             if let Some(record) = self.absent.get(&facts.name)
                 && ltime <= record.status_ltime
             {
-                came = came.min(seconds(record.since));
+                joined_at_secs = joined_at_secs.min(to_secs(record.since));
             }
             let entry = MemberEntry {
                 facts: Arc::clone(facts),
@@ -59,7 +58,7 @@ impl MemberList {
                     MemberStatus::Alive
                 },
                 status_ltime: ltime,
-                came,
+                joined_at_secs,
             };
             self.lost.forget(&facts.name);
             self.inherited.take(&facts.name);
@@ -67,37 +66,37 @@ impl MemberList {
             self.table.insert(entry)
         };
         self.record(cx, id);
-        if is_doubtful {
+        if must_answer {
             debug!(target: "serf", "{} is reported alive; waiting for it to answer", facts.name);
         } else {
-            self.announce(cx, MemberEventKind::Join, id, "");
+            self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
-        is_doubtful
+        must_answer
     }
 
-    /// Call this after this node has joined other members. If it was alone before, its own join time becomes
-    /// the time when it met them.
-    pub fn came_back(&mut self, cx: &Context) {
+    /// Advances this node's own join time to when it stopped being alone. Call this after it has joined a
+    /// cluster that listed it as gone, or did not know it.
+    pub fn reset_own_join_time(&mut self, cx: &Context) {
         let id = self.table.find(&cx.facts.name);
         if let Some(me) = id.and_then(|id| self.table.get_mut(id)) {
-            me.came = me.came.max(self.company_since);
+            me.joined_at_secs = me.joined_at_secs.max(self.first_peer_at_secs);
         }
     }
 
-    /// Call this when a member answers whose return only other members had reported. Listeners get its join event.
-    pub fn answered(&mut self, cx: &mut Context, facts: &Facts) {
+    /// Emits the deferred join event of a returning member, which has now answered a ping.
+    pub fn confirm_return(&mut self, cx: &mut Context, facts: &Facts) {
         let id = self.table.find(&facts.name);
-        if let Some(id) = id.filter(|id| self.unannounced.remove(id).is_some()) {
-            self.other_changes += 1;
-            self.announce(cx, MemberEventKind::Join, id, "");
+        if let Some(id) = id.filter(|id| self.unconfirmed_returns.remove(id).is_some()) {
+            self.changes_outside_table += 1;
+            self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
     }
 
-    /// Call this when the SWIM layer has found that a member is gone.
+    /// Marks a member as failed or left, after the SWIM layer has reported it as dead or left.
     ///
-    /// Serf lists a member as failed if it has missed the leave intent. Here, the member's own death message
-    /// (`State::Left`) counts as a leave, too.
-    pub fn gone(&mut self, cx: &mut Context, facts: &Facts, gone: State) {
+    /// Serf lists a member as failed if it has missed the leave intent. Here, a dead message from the member
+    /// itself (`State::Left`) counts as a leave, too.
+    pub fn handle_gone(&mut self, cx: &mut Context, facts: &Facts, gone: State) {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         let Some(id) = self.table.find(&facts.name) else {
             return;
@@ -105,10 +104,11 @@ impl MemberList {
         let Some(entry) = self.table.get_mut(id) else {
             return;
         };
-        let known = self.unannounced.remove(&id);
+        let known = self.unconfirmed_returns.remove(&id);
         let is_known_as = |status| known.as_ref().is_some_and(|known| known.status == status);
-        let intent = self.early_intents.get(&*facts.name);
-        let left_before = intent.is_some_and(|intent| intent.is_over && intent.follows(entry.status_ltime));
+        let intent = self.buffered_intents.get(&*facts.name);
+        let left_before =
+            intent.is_some_and(|intent| intent.is_leave_complete && intent.supersedes(entry.status_ltime));
         let (status, kind) = match (entry.status, gone) {
             (status, _) if is_known_as(Left) => {
                 debug!(target: "serf", "{} had not rejoined ({status:?}): it has left", facts.name);
@@ -117,7 +117,7 @@ impl MemberList {
             (Left, _) | (Failed, State::Dead | State::Suspect | State::Alive) => return,
             (Leaving, _) | (_, State::Left) => (Left, Some(MemberEventKind::Leave)),
             (Alive, _) if left_before => (Left, Some(MemberEventKind::Leave)),
-            // Listeners know the member as failed already, so there is no event.
+            // The member's return was never announced, so a second failure event is not needed.
             (Alive, _) if is_known_as(Failed) => {
                 debug!(target: "serf", "{} failed again before it answered", facts.name);
                 (Failed, None)
@@ -126,7 +126,7 @@ impl MemberList {
         };
         if let Some(known) = known.filter(|known| known.status == Left) {
             entry.facts = known.facts;
-            entry.came = known.came;
+            entry.joined_at_secs = known.joined_at_secs;
         }
         if !entry.is_gone() {
             self.gone_since.insert(id, cx.now);
@@ -134,11 +134,11 @@ impl MemberList {
         entry.status = status;
         if kind.is_some() && gone == State::Left {
             while self
-                .departures
-                .pop_front_if(|(at, _)| cx.now.since(*at) >= RESTART_TIME)
+                .recent_leaves
+                .pop_front_if(|(at, _)| cx.now.since(*at) >= RESTART_GRACE_PERIOD)
                 .is_some()
             {}
-            self.departures.push_back((cx.now, Arc::clone(&facts.name)));
+            self.recent_leaves.push_back((cx.now, Arc::clone(&facts.name)));
         }
         if !self.is_isolated {
             self.silent_changes += u64::from(self.failed_in_isolation.remove(&id));
@@ -147,29 +147,30 @@ impl MemberList {
         }
         self.record(cx, id);
         if let Some(kind) = kind {
-            self.announce(cx, kind, id, "");
+            self.log_and_emit_event(cx, kind, id, "");
         }
     }
 
-    /// Call this when this node's isolation begins or ends.
-    pub fn note_isolation(&mut self, is_isolated: bool) {
+    /// Records that this node's isolation has begun or ended.
+    pub fn set_isolated(&mut self, is_isolated: bool) {
         self.is_isolated = is_isolated;
-        self.has_healed = false;
+        self.has_partition_healed = false;
         if is_isolated {
             self.failed_in_isolation.clear();
         }
-        self.other_changes += 1;
+        self.changes_outside_table += 1;
     }
 
-    /// Call this when a member has joined. Returns true for the first to return from a partition that has outlasted this
-    /// node's isolation.
-    pub fn is_first_to_return(&mut self, name: &str) -> bool {
+    /// Returns true for the first member that rejoins after this node's isolation, of those declared failed
+    /// during it. That shows that the partition has healed.
+    pub fn detect_healed_partition(&mut self, name: &str) -> bool {
         let was_cut_off = |id| self.failed_in_isolation.contains(&id);
         let returns = !self.is_isolated && self.table.find(name).is_some_and(was_cut_off);
-        returns && !std::mem::replace(&mut self.has_healed, true)
+        returns && !std::mem::replace(&mut self.has_partition_healed, true)
     }
 
-    /// See [`Node::unconfirmed_failures`](crate::node::Node::unconfirmed_failures).
+    /// The members that were declared failed while this node was isolated, and so may be alive. See
+    /// [`Node::unconfirmed_failures`](crate::node::Node::unconfirmed_failures).
     pub fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
         let listed = |id| {
             if self.is_isolated {
@@ -179,54 +180,56 @@ impl MemberList {
             }
         };
         let ids = self.failed_in_isolation.iter();
-        let shown = ids.filter_map(|id| self.unannounced.get(id).or(listed(*id)));
+        let shown = ids.filter_map(|id| self.unconfirmed_returns.get(id).or(listed(*id)));
         let failed = shown.filter(|entry| entry.status == MemberStatus::Failed);
         failed.map(|entry| Arc::clone(&entry.facts.name)).collect()
     }
 
-    /// The members that are listed as left, but may be restarting: they have left by themselves within
-    /// [`RESTART_TIME`], or are reported alive and have not answered yet. A name may repeat.
+    /// The members that are listed as left, but may be restarting: they have left gracefully within
+    /// [`RESTART_GRACE_PERIOD`], or are reported alive and have not answered yet. A name may repeat.
     pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
         let recent = self
-            .departures
+            .recent_leaves
             .iter()
-            .filter(move |(at, _)| now.since(*at) < RESTART_TIME);
+            .filter(move |(at, _)| now.since(*at) < RESTART_GRACE_PERIOD);
         let names = recent.map(|(_, name)| name);
         let away = names.filter(|name| self.status_of(name) == Some(MemberStatus::Left));
-        let unannounced = self.unannounced.values();
+        let unannounced = self.unconfirmed_returns.values();
         let returning = unannounced.filter(|known| known.status == MemberStatus::Left);
         away.chain(returning.map(|known| &known.facts.name))
     }
 
-    /// Call this for a new leave intent. If its member has left already, it comes from an operator.
-    pub fn forget_departure(&mut self, name: &str) {
-        self.departures.retain(|(_, left)| **left != *name);
+    /// Stops treating a left member as restarting. A new leave intent for it can only come from
+    /// `force-leave`.
+    pub fn forget_recent_leave(&mut self, name: &str) {
+        self.recent_leaves.retain(|(_, left)| **left != *name);
     }
 
-    /// Call this when a live member has changed its tags or its address.
-    pub fn updated(&mut self, cx: &mut Context, facts: &Arc<Facts>) {
+    /// Updates the tags or the address of a live member, and emits the update event.
+    pub fn handle_updated(&mut self, cx: &mut Context, facts: &Arc<Facts>) {
         let Some(id) = self.table.find(&facts.name) else {
             return;
         };
-        let is_alone = self.here() <= 1;
-        let mut has_news = true;
+        let is_alone = self.live_count() <= 1;
+        let mut needs_event = true;
         if let Some(entry) = self.table.get_mut(id) {
-            has_news = !is_alone || entry.facts.socket() == facts.socket();
+            needs_event = !is_alone || entry.facts.socket() == facts.socket();
             entry.facts = Arc::clone(facts);
         }
         if cx.is_me(&facts.name) {
             cx.facts = (**facts).clone();
         }
         self.record(cx, id);
-        if !has_news {
-            // The gateway has given this node its address, before any member knew another address.
+        if !needs_event {
+            // A relay has assigned this node its address before any member knew the old one, so there is no
+            // event.
             self.silent_changes += 1;
             return;
         }
-        // An unannounced member is announced with these tags once it has answered.
-        if !self.unannounced.contains_key(&id) {
+        // If the member's return is unconfirmed, its join event will carry these tags.
+        if !self.unconfirmed_returns.contains_key(&id) {
             info!(target: "serf", "EventMemberUpdate: {}", facts.name);
-            self.emit(cx, MemberEventKind::Update, id);
+            self.emit_event(cx, MemberEventKind::Update, id);
         }
     }
 }

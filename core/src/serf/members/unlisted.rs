@@ -1,13 +1,13 @@
-//! The members that this node knows but does not list.
+//! The members that this node tracks outside the member list, and their snapshot records.
 //!
-//! | reason | the member | ends |
+//! | category | the member | is tracked until |
 //! | --- | --- | --- |
 //! | absent ([`restart`](super::restart)) | was alive in the last run | soon after the first push/pull |
-//! | [`lost`](super::lost) | was reaped with half of the cluster, and is still dialled | when the cluster has recovered |
-//! | [`inherited`](super::inherited) | has failed according to a peer | when the failure would be reaped |
+//! | [`lost_members`](super::lost) | was reaped in a mass failure, and is still dialled | the cluster recovers |
+//! | [`inherited`](super::inherited) | has failed according to a peer | the failure would be reaped |
 //!
-//! A name may have several reasons, each with its own facts and times, but the store has one record for it. Only this file
-//! writes that record.
+//! A member may be in several categories, each with its own facts and times, but the snapshot has one record
+//! for it. Only this file writes that record.
 
 use std::sync::Arc;
 
@@ -17,34 +17,41 @@ use crate::serf::memory::{MemberRecord, Record};
 use crate::swim::members::Facts;
 
 impl MemberList {
-    /// The members of the last run that have not been met.
+    /// The members that were alive in the last run, and that the SWIM layer has not reported in this run.
     pub fn missing(&self) -> impl Iterator<Item = &MemberRecord> {
         let absent = self.absent.values();
         absent.filter(|record| self.table.find(&record.facts.name).is_none())
     }
 
     /// The reaped members that are still dialled.
-    pub fn lost(&self) -> impl Iterator<Item = &MemberRecord> {
+    pub fn lost_members(&self) -> impl Iterator<Item = &MemberRecord> {
         self.lost.records()
     }
 
-    /// The members to dial: missing, lost and failed ones.
-    pub fn sought(&self) -> impl Iterator<Item = &Arc<Facts>> {
-        let unlisted = self.missing().chain(self.lost()).map(|record| &record.facts);
+    /// The members to dial: those of the last run that have not reappeared, reaped ones that are kept, and
+    /// failed ones.
+    pub fn reconnect_candidates(&self) -> impl Iterator<Item = &Arc<Facts>> {
+        let unlisted = self
+            .missing()
+            .chain(self.lost_members())
+            .map(|record| &record.facts);
         unlisted.chain(self.failed().map(|(facts, _)| facts))
     }
 
-    /// Records all members again for a store that starts empty.
+    /// Emits a record for every member, listed or not, to fill an empty snapshot.
     pub fn record_all(&self, cx: &mut Context) {
         for (id, _) in self.table.iter() {
             self.record(cx, id);
         }
-        let known = self.missing().chain(self.lost()).map(|record| &record.facts.name);
-        self.record_unlisted(cx, self.inherited.open_names().chain(known));
+        let known = self
+            .missing()
+            .chain(self.lost_members())
+            .map(|record| &record.facts.name);
+        self.record_unlisted(cx, self.inherited.unresolved_names().chain(known));
     }
 
-    /// Call this when the reasons of these names have changed. What this node has seen itself counts before the report of
-    /// a peer, because the next run has to dial such a member.
+    /// Rewrites or deletes the snapshot records of these unlisted members. An absent or lost entry takes
+    /// precedence over an inherited failure, because the next run has to dial such a member.
     pub(super) fn record_unlisted(&self, cx: &mut Context, names: impl IntoIterator<Item = impl AsRef<str>>) {
         for name in names {
             let name = name.as_ref();

@@ -69,7 +69,7 @@ impl Vote {
 /// name.
 pub(super) fn answer(cx: &Context, members: &MemberList, name: &[u8]) -> Option<Vec<u8>> {
     let name = std::str::from_utf8(name).ok().filter(|name| !cx.is_me(name))?;
-    let member = members.find(name).map(|(_, entry)| entry.snapshot());
+    let member = members.find(name).map(|(_, entry)| entry.to_member());
     let wire = member.as_ref().map(|member| {
         let [protocol_min, protocol_max, protocol_cur] = member.protocol;
         let [delegate_min, delegate_max, delegate_cur] = member.delegate;

@@ -111,7 +111,7 @@ impl Queries {
         let default = default_timeout(
             profile.gossip_interval,
             profile.serf.query_timeout_mult,
-            members.here(),
+            members.live_count(),
         );
         let timeout = params
             .timeout
@@ -146,7 +146,7 @@ impl Queries {
             let timeouts = (timeout.min(QUERY_TIMEOUT_MAX), default);
             let (mut retries, mut first) = Retries::new(cx, &message[1..], expect, addressed, timeouts);
             if matches!(asker, Asker::Keys { .. } | Asker::Rotation)
-                && members.here() <= EARLY_RETRY_MEMBERS_MAX
+                && members.live_count() <= EARLY_RETRY_MEMBERS_MAX
             {
                 first = retries.add_early_round(first);
             }

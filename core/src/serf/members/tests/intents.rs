@@ -192,7 +192,7 @@ fn a_full_intent_buffer_accepts_only_known_names() {
         let name = format!("n{number}");
         node.serf
             .members
-            .keep_early_intent(&mut node.serf.cx, &name, 1, false);
+            .buffer_intent(&mut node.serf.cx, &name, 1, false);
     }
     assert_eq!(node.length("recent intents"), MAX_RECENT_INTENTS);
     node.join_intent("x", 2);

@@ -129,7 +129,11 @@ fn a_member_may_be_restarting_for_two_minutes_after_its_own_leave() {
     node.wait(secs(1));
     assert_eq!(recently_left(&node), ["b"]);
     node.left("d");
-    assert_eq!(node.serf.members.departures.len(), 3, "the leave of a is dropped");
+    assert_eq!(
+        node.serf.members.recent_leaves.len(),
+        3,
+        "the leave of a is dropped"
+    );
 }
 
 #[test]
@@ -249,7 +253,7 @@ fn a_full_member_list_drops_the_members_that_are_gone_longest() {
     let mut config = restored(&[]).serf.config().clone();
     config.records = false;
     let mut serf = Serf::new(config, (*facts_of("me")).clone(), &memory, START);
-    serf.members.list_absent(&mut serf.cx);
+    serf.members.expire_absent(&mut serf.cx);
     assert_eq!((serf.known(), serf.status_of("b")), (MAX_MEMBERS, None));
 
     serf.member_joined(START, &facts_of("c"), true);
