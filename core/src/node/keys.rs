@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{Effect, KeyringId, Node};
 use crate::serf::keyring::{Holding, KeyringResult, MissedSwitch};
-use crate::serf::{Asker, QueryKey, QueryParams};
+use crate::serf::{QueryKey, QueryOwner, QueryParams};
 use crate::time::Time;
 use crate::wire::rotation::Claim;
 use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
@@ -102,7 +102,7 @@ impl Node {
         member: &str,
         params: QueryParams,
     ) -> Result<QueryKey, String> {
-        let query = self.serf.ask_member(now, member, params, Asker::Rotation);
+        let query = self.serf.query_member(now, member, params, QueryOwner::Rotation);
         self.collect(now);
         query
     }

@@ -10,7 +10,7 @@ use tracing::{error, info, warn};
 
 use super::broadcasts::sends;
 use super::events::{PeerState, WireRing};
-use super::queries::{Asker, Vote};
+use super::queries::{NameVote, QueryOwner};
 use super::responses::CONFLICT_QUERY;
 use super::types::{Effect, Event, Member, MemberStatus, QueryParams};
 use super::{Serf, coordinate, responses};
@@ -140,7 +140,7 @@ impl Delegate for Serf {
             "Node name conflicts with another node at {addr}:{port}. Names must be unique! \
              (Resolution enabled: {resolve})"
         );
-        if !resolve || self.queries.has_vote() || self.cx.is_leaving {
+        if !resolve || self.queries.is_name_vote_running() || self.cx.is_leaving {
             return;
         }
         let params = QueryParams {
@@ -148,7 +148,7 @@ impl Delegate for Serf {
             payload: known.name.as_bytes().to_vec(),
             ..QueryParams::default()
         };
-        let vote = Asker::Vote(Vote::new(addr.socket(port)));
+        let vote = QueryOwner::Vote(NameVote::new(addr.socket(port)));
         if let Err(reason) = self.start_query(now, &params, vote, None) {
             error!(target: "serf", "Failed to start name resolution query: {reason}");
         }
@@ -291,7 +291,7 @@ impl Delegate for Serf {
                     self.queries.handle_response(cx, members, &response);
                 } else if response.flags & FLAG_ACK != 0 {
                     // A member that has a host key sends no ack, and ignores the time of the request.
-                    self.queries.note_accepted(cx, response.ltime);
+                    self.queries.consume_ltime(cx, response.ltime);
                 }
             }
             SerfMessage::Relay(relay) => responses::pass_on(cx, members, &relay),
@@ -447,7 +447,7 @@ impl Serf {
         }
         self.members.clock.witness(seen(remote.ltime));
         self.queries.clock.witness(seen(remote.query_ltime));
-        self.queries.level_clocks(&mut self.cx);
+        self.queries.sync_clocks(&mut self.cx);
         let is_first = !self.members.has_merged();
         self.members.mark_merged(&mut self.cx);
         self.dialer.handle_membership_change(&mut self.cx, &self.members);

@@ -40,7 +40,7 @@ pub use keys::{MAX_OPEN_QUERIES, host_keys};
 pub use limits::USER_EVENT_HARD_LIMIT;
 pub use members::{MAX_RECENT_INTENTS, coordinate};
 pub(crate) use members::{MemberEntry, Members};
-pub(crate) use queries::Asker;
+pub(crate) use queries::QueryOwner;
 pub use queries::{CACHED_ANSWER_BYTES_MAX, MAX_OWN_QUERIES, PAST_DEADLINE};
 pub use responses::{PING_QUERY, STREAM_ANSWER_MAX};
 pub use types::keyring::{self, INTERNAL_PREFIX, KeyReport};
@@ -357,14 +357,14 @@ impl Serf {
     /// # Errors
     /// When the encoded query is too large (Serf's text), or too many queries are under way.
     pub fn query(&mut self, now: Time, params: &QueryParams) -> Result<QueryKey, String> {
-        self.start_query(now, params, Asker::User, None)
+        self.start_query(now, params, QueryOwner::User, None)
     }
 
     fn start_query(
         &mut self,
         now: Time,
         params: &QueryParams,
-        asker: Asker,
+        asker: QueryOwner,
         to: Option<&Facts>,
     ) -> Result<QueryKey, String> {
         self.cx.now = now;
@@ -386,7 +386,7 @@ impl Serf {
         if let Err(reason) = self.start_query(
             now,
             &Keys::query_params(op, key),
-            Asker::Keys { command, report },
+            QueryOwner::Keys { command, report },
             None,
         ) {
             self.answer(command, Answer::Failed(reason));

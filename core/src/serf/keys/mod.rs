@@ -47,7 +47,7 @@ impl Serf {
     /// Stops the retries of this node's key changes, except for the query that is the `cause` of the keyring
     /// change.
     pub(crate) fn stop_key_change_retries(&mut self, cause: Option<KeyringId>) {
-        self.queries.stop_repeating_key_changes(cause.map(|id| id.0));
+        self.queries.stop_key_change_retries(cause.map(|id| id.0));
     }
 
     pub(crate) fn key_restriction(&self) -> Holding {
@@ -78,7 +78,7 @@ impl Serf {
         let members = &self.members;
         let open = &mut self.queries.open;
         match self.keys.respond(cx, members, id, result, remark) {
-            Some(answer) => open.note_answer(cx, id.0, &answer),
+            Some(answer) => open.mark_answered(cx, id.0, &answer),
             None => open.decline(cx, members, id.0, NoAnswer::Silent, true),
         }
     }

@@ -1,51 +1,53 @@
 //! Keeps the query clocks of all members close together (docs/internals/protocol.md#b3-lamport-clocks).
 //!
-//! A member drops queries that are more than `query_buffer` behind its clock. Older releases advance the clock
-//! with each question to a single member, which the others do not see. So a node whose clock has run ahead of all
-//! gossiped queries broadcasts an empty ping with the new time. Every member that receives it catches up, Serf too.
+//! A member drops queries that are more than `query_buffer` behind its clock. Older releases advance the
+//! clock with each request to a single member, which the others do not see. So a node whose clock has run
+//! ahead of all gossiped queries broadcasts an empty ping with the new time. Every member that receives it
+//! catches up, even with Serf.
 
 use crate::serf::context::Context;
 use crate::serf::responses::PING_QUERY;
 use crate::wire::Query;
 
-/// The ID of all levelling pings. Nodes that level to the same time send the same query, so it is gossiped only
-/// once. Random IDs have 31 bits, and cannot collide with it.
-const LEVELLING_ID: u32 = u32::MAX;
+/// The ID of all clock sync pings. Nodes that announce the same time thus send the same query, which is
+/// gossiped only once. Random IDs have 31 bits, and cannot collide with it.
+const CLOCK_SYNC_ID: u32 = u32::MAX;
 
-/// Clocks are levelled to multiples of this fraction of the query buffer, so they differ by less than half of it.
+/// Clocks are synchronised in steps of `query_buffer` divided by this, so they differ by less than half of
+/// the buffer.
 const STEPS_PER_BUFFER: usize = 4;
 
-/// Decides when the other members need to be told this node's query clock.
+/// Decides when this node has to broadcast its query clock.
 #[derive(Debug)]
-pub(super) struct Leveller {
+pub(super) struct ClockSync {
     /// The highest Lamport time of a gossiped query.
-    gossiped: u64,
+    highest_gossiped: u64,
 }
 
-impl Leveller {
-    pub fn new(clock: u64) -> Leveller {
-        Leveller {
-            gossiped: clock.saturating_sub(1),
+impl ClockSync {
+    pub fn new(clock: u64) -> ClockSync {
+        ClockSync {
+            highest_gossiped: clock.saturating_sub(1),
         }
     }
 
-    pub fn note_gossip(&mut self, ltime: u64) {
-        self.gossiped = self.gossiped.max(ltime);
+    pub fn observe_gossiped(&mut self, ltime: u64) {
+        self.highest_gossiped = self.highest_gossiped.max(ltime);
     }
 
-    /// The Lamport time to broadcast, if `clock` is too far ahead of gossip.
-    pub fn due(&self, clock: u64, query_buffer: usize) -> Option<u64> {
+    /// The Lamport time to broadcast, if `clock` is too far ahead of the gossiped queries.
+    pub fn ltime_to_broadcast(&self, clock: u64, query_buffer: usize) -> Option<u64> {
         let step = (query_buffer / STEPS_PER_BUFFER).max(1) as u64;
         let level = clock.saturating_sub(1) / step * step;
-        (level >= self.gossiped.saturating_add(step)).then_some(level)
+        (level >= self.highest_gossiped.saturating_add(step)).then_some(level)
     }
 }
 
 /// The query that does nothing but advance the clocks of its receivers beyond `ltime`.
-pub(super) fn levelling_ping(cx: &Context, ltime: u64) -> Query<'_> {
+pub(super) fn clock_sync_ping(cx: &Context, ltime: u64) -> Query<'_> {
     Query {
         ltime,
-        id: LEVELLING_ID,
+        id: CLOCK_SYNC_ID,
         addr: cx.facts.addr.as_bytes(),
         port: cx.facts.port,
         source_node: &cx.facts.name,
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_levelled_before_it_is_half_a_buffer_ahead() {
+    fn the_query_clock_is_broadcast_before_it_is_half_a_buffer_ahead() {
         for (gossiped, clock, due) in [
             (0, 1, None),
             (0, 128, None),
@@ -69,7 +71,14 @@ mod tests {
             (3000, 3001, None),
             (10, 3001, Some(2944)),
         ] {
-            assert_eq!(Leveller { gossiped }.due(clock, 512), due, "{gossiped} {clock}");
+            assert_eq!(
+                ClockSync {
+                    highest_gossiped: gossiped
+                }
+                .ltime_to_broadcast(clock, 512),
+                due,
+                "{gossiped} {clock}"
+            );
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::serf::members::MemberList;
 use crate::serf::types::Effect;
 use crate::wire::{SerfMessage, WireMember};
 
-/// Counts the answers to a vote about this node's name.
+/// The tally of a vote on whether this node or another one keeps a contested name.
 #[derive(Debug)]
-pub(crate) struct Vote {
+pub(crate) struct NameVote {
     /// The address of the other node with this name.
     rival: SocketAddr,
     responses: u32,
@@ -22,16 +22,16 @@ pub(crate) struct Vote {
     matching: u32,
 }
 
-impl Vote {
-    pub fn new(rival: SocketAddr) -> Vote {
-        Vote {
+impl NameVote {
+    pub fn new(rival: SocketAddr) -> NameVote {
+        NameVote {
             rival,
             responses: 0,
             matching: 0,
         }
     }
 
-    pub(super) fn count(&mut self, cx: &Context, payload: &[u8]) {
+    pub(super) fn add_response(&mut self, cx: &Context, payload: &[u8]) {
         let Ok(SerfMessage::ConflictResponse(member)) = SerfMessage::decode(payload) else {
             return;
         };
@@ -43,7 +43,7 @@ impl Vote {
 
     /// Ends the vote. If this node loses its name, it has to stop.
     pub(super) fn end(self, cx: &mut Context) {
-        let Vote {
+        let NameVote {
             rival,
             responses,
             matching,
@@ -52,7 +52,7 @@ impl Vote {
         // If no member answers, this node stays. By memberlist's rule it would stop. Then a single forged
         // message could stop a node, and two nodes that share a name would both stop. A node that stays harms
         // no member.
-        if may_stay(facts.socket(), rival, matching, responses) {
+        if keeps_name(facts.socket(), rival, matching, responses) {
             info!(target: "serf", "majority in name conflict resolution [{matching} / {responses}]");
         } else {
             warn!(
@@ -65,9 +65,9 @@ impl Vote {
     }
 }
 
-/// The answer to a vote: the member that this node knows under `name`. A node gives no answer about its own
-/// name.
-pub(super) fn answer(cx: &Context, members: &MemberList, name: &[u8]) -> Option<Vec<u8>> {
+/// Encodes the response to a conflict query: this node's entry for `name`. Returns `None` for this node's own
+/// name, on which it does not vote.
+pub(super) fn encode_response(cx: &Context, members: &MemberList, name: &[u8]) -> Option<Vec<u8>> {
     let name = std::str::from_utf8(name).ok().filter(|name| !cx.is_me(name))?;
     let member = members.find(name).map(|(_, entry)| entry.to_member());
     let wire = member.as_ref().map(|member| {
@@ -95,7 +95,7 @@ pub(super) fn answer(cx: &Context, members: &MemberList, name: &[u8]) -> Option<
 
 /// Returns true if the node at `ours` keeps its name. `matching` is the number of responses in which the name
 /// belongs to `ours`.
-fn may_stay(ours: SocketAddr, rival: SocketAddr, matching: u32, responses: u32) -> bool {
+fn keeps_name(ours: SocketAddr, rival: SocketAddr, matching: u32, responses: u32) -> bool {
     match (2 * matching).cmp(&responses) {
         _ if responses == 0 => true,
         Ordering::Greater => true,
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn at_most_one_of_two_nodes_with_one_name_ends_and_a_tie_has_one_winner() {
+    fn the_majority_decides_a_name_conflict_and_the_lower_address_wins_a_tie() {
         let (low, high) = ("10.0.0.1:7946".parse().unwrap(), "10.0.0.2:7946".parse().unwrap());
         for (matching, responses, low_stays, high_stays) in [
             (0, 0, true, true),
@@ -121,8 +121,8 @@ mod tests {
             (2, 4, true, false),
             (0, 1, false, false),
         ] {
-            assert_eq!(may_stay(low, high, matching, responses), low_stays);
-            assert_eq!(may_stay(high, low, matching, responses), high_stays);
+            assert_eq!(keeps_name(low, high, matching, responses), low_stays);
+            assert_eq!(keeps_name(high, low, matching, responses), high_stays);
         }
     }
 }

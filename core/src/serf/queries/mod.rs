@@ -1,5 +1,14 @@
-//! Queries. This file handles those that arrive from the cluster: each is delivered and answered once
-//! (docs/internals/protocol.md#b9-queries).
+//! Queries: requests that are gossiped to all members, which respond directly to the sender
+//! (docs/internals/protocol.md#b9-queries). This file handles received queries, and delivers each one once.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | asker | the node that sent a query |
+//! | own query | one that this node has sent, and collects responses for |
+//! | open query | one that this node has received, and may still answer |
+//! | retry | a copy of a query that the asker sends directly to a member that has not responded |
+//! | status | a response that says that the handler is still running, or why there is no answer |
+//! | request | a query to a single member, sent as a ping with a payload |
 
 mod clock;
 mod conflict;
@@ -8,10 +17,10 @@ mod own;
 mod requests;
 mod retries;
 
-pub(super) use conflict::Vote;
+pub(super) use conflict::NameVote;
 pub use open::{CACHED_ANSWER_BYTES_MAX, PAST_DEADLINE};
-pub(crate) use own::Asker;
 pub use own::MAX_OWN_QUERIES;
+pub(crate) use own::QueryOwner;
 
 use std::time::Duration;
 
@@ -32,14 +41,14 @@ use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING, FLAG_STATUS, Retry};
 use crate::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Filter, Query, SerfMessage};
-use clock::{Leveller, levelling_ping};
+use clock::{ClockSync, clock_sync_ping};
 use open::OpenQueries;
 
-/// The number of query IDs that are remembered for one Lamport time. The limit for user events is the same.
+/// The maximum number of query IDs that are remembered for one Lamport time. User events have the same limit.
 const MAX_QUERIES_PER_LTIME: usize = 4096;
 
-/// The error for filters that every member refuses.
-const TOO_MUCH_WORK: &str = "the query's tag filters are too expensive: use fewer filters, or smaller repetition \
+/// The error for tag filters that exceed the work limit, which every member enforces.
+const FILTERS_TOO_EXPENSIVE: &str = "the query's tag filters are too expensive: use fewer filters, or smaller repetition \
     counts";
 
 #[derive(Debug)]
@@ -47,28 +56,28 @@ pub(super) struct Queries {
     pub clock: LamportClock,
     /// Queries before this Lamport time are ignored.
     floor: u64,
-    /// The IDs of the queries that were handled, by Lamport time. Time `t` is in the slot `t` modulo the
-    /// number of slots.
+    /// A ring buffer of the IDs of handled queries, for duplicate detection. Lamport time `t` has the slot
+    /// `t` modulo the length.
     seen: Vec<(u64, Vec<u32>)>,
     /// The queries that an event handler or a client may still answer.
     pub open: OpenQueries,
-    leveller: Leveller,
-    /// The start of this node. It cannot know whether its last run has handled an earlier query.
-    started: Time,
+    clock_sync: ClockSync,
+    /// The time at which this run started. The last run may have handled any query that is older.
+    started_at: Time,
     own: own::OwnQueries,
     filters: Filters,
 }
 
 impl Queries {
-    /// Continues with the clock and the queries of the last run.
+    /// Restores the query clock and the handled queries of the last run.
     pub fn new(cx: &mut Context, memory: &Memory) -> Queries {
         let mut queries = Queries {
             clock: LamportClock::from_time(memory.marks.query),
             floor: memory.marks.query_floor,
             seen: vec![(0, Vec::new()); cx.config.profile.serf.query_buffer.max(1)],
             open: OpenQueries::default(),
-            leveller: Leveller::new(memory.marks.query),
-            started: cx.now,
+            clock_sync: ClockSync::new(memory.marks.query),
+            started_at: cx.now,
             own: own::OwnQueries::default(),
             filters: Filters::default(),
         };
@@ -76,7 +85,7 @@ impl Queries {
         seen.sort_unstable();
         for (ltime, id) in seen {
             queries.clock.witness(ltime);
-            if queries.is_old(ltime) {
+            if queries.is_too_old(ltime) {
                 cx.record(|| Record::ForgetQueries(ltime));
             } else {
                 queries.remember(cx, (ltime, id));
@@ -89,8 +98,9 @@ impl Queries {
         self.floor
     }
 
-    /// Handles a query, which was decoded from `bytes`. Returns true if the caller has to pass the query on.
-    /// `recipient` addresses the event of a query that this layer does not answer.
+    /// Handles a query, which was decoded from `bytes`. Returns true if the caller has to rebroadcast it.
+    /// `recipient` wraps the event of a query that this layer does not answer itself, and so selects who
+    /// receives it.
     fn handle(
         &mut self,
         cx: &mut Context,
@@ -111,17 +121,18 @@ impl Queries {
             ));
             return false;
         }
-        // A ping between two members may run twice, so it needs neither the clock nor the list of handled
-        // queries. An older release has already advanced its clock for it, and the other clocks must follow.
-        let is_private = is_direct && name == PING_QUERY && cx.repairs();
-        if !is_private || query.flags & FLAG_STATUS == 0 {
+        // A direct ping is idempotent, so it needs neither the clock nor duplicate detection. But an older
+        // release, which sets no status flag, has advanced its clock for the ping, and the other clocks must
+        // follow.
+        let is_direct_ping = is_direct && name == PING_QUERY && cx.repairs();
+        if !is_direct_ping || query.flags & FLAG_STATUS == 0 {
             self.clock.witness(ltime);
         }
         if !is_direct {
-            self.leveller.note_gossip(ltime);
+            self.clock_sync.observe_gossiped(ltime);
         }
         let may_have_run = retry.is_some_and(|retry| self.may_have_run_before_start(cx, name, &retry));
-        let is_new = is_private || !may_have_run && self.admit(cx, key, name);
+        let is_new = is_direct_ping || !may_have_run && self.admit(cx, key, name);
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
         if cx.bars_query(name, query.payload) {
             if (is_new || retry.is_some())
@@ -131,9 +142,9 @@ impl Queries {
             }
         } else if self.open.contains(key) {
             if let Some(retry) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
-                self.open.repeat(cx, members, &retry);
+                self.open.reply_to_retry(cx, members, &retry);
             }
-        } else if is_new && self.accepts(cx, query) {
+        } else if is_new && self.count_and_match(cx, query) {
             if let Some(open) = OpenQuery::new(cx, query, key, via) {
                 self.deliver(cx, members, keys, query, open, recipient);
             }
@@ -144,39 +155,41 @@ impl Queries {
     }
 
     /// Broadcasts the query clock if it has run far ahead of the gossiped queries.
-    pub fn level_clocks(&mut self, cx: &mut Context) {
-        let due = self.leveller.due(self.clock.time(), self.seen.len());
+    pub fn sync_clocks(&mut self, cx: &mut Context) {
+        let due = self
+            .clock_sync
+            .ltime_to_broadcast(self.clock.time(), self.seen.len());
         if let Some(ltime) = due {
-            self.broadcast_time(cx, ltime);
+            self.broadcast_clock(cx, ltime);
         }
     }
 
-    /// Call this when a member has responded to a request with this Lamport time. If no query has had that time, it is
-    /// used up: after a restart, Serf refuses every time that it has seen.
-    pub fn note_accepted(&mut self, cx: &mut Context, ltime: u64) {
+    /// Advances and broadcasts the clock if a member has responded to a request with a still unused Lamport
+    /// time. That time cannot be used again: after a restart, Serf rejects every time that it has seen.
+    pub fn consume_ltime(&mut self, cx: &mut Context, ltime: u64) {
         if ltime == self.clock.time() {
             self.clock.witness(ltime);
-            self.broadcast_time(cx, ltime);
+            self.broadcast_clock(cx, ltime);
         }
     }
 
-    fn broadcast_time(&mut self, cx: &mut Context, ltime: u64) {
+    fn broadcast_clock(&mut self, cx: &mut Context, ltime: u64) {
         if !cx.repairs() {
             return;
         }
-        self.leveller.note_gossip(ltime);
-        let ping = levelling_ping(cx, ltime);
+        self.clock_sync.observe_gossiped(ltime);
+        let ping = clock_sync_ping(cx, ltime);
         let key = (ltime, ping.id);
         let message = user_message(&SerfMessage::Query(ping));
         self.admit(cx, key, PING_QUERY);
         cx.broadcasts.queries.push(None, message, None);
     }
 
-    /// Returns true if a user's query is older than this run of the node, so that the last run may have started
-    /// its handler. The retry's own time in transit is taken to be at most the probe timeout.
+    /// Returns true if a retried user query predates this run, so that the last run may have started its
+    /// handler. The retry is assumed to have spent at most the probe timeout in transit.
     fn may_have_run_before_start(&self, cx: &Context, name: &str, retry: &Retry<'_>) -> bool {
         let age = Duration::from_millis(retry.age_ms).saturating_add(cx.config.profile.probe_timeout);
-        !name.starts_with(INTERNAL_PREFIX) && cx.now.since(self.started) < age
+        !name.starts_with(INTERNAL_PREFIX) && cx.now.since(self.started_at) < age
     }
 
     /// Returns true, and remembers the query, if it is new and not too old.
@@ -185,7 +198,7 @@ impl Queries {
         if ltime < self.floor {
             return false;
         }
-        if self.is_old(ltime) {
+        if self.is_too_old(ltime) {
             let now = self.clock.time();
             debug!(target: "serf", "received old query {name} from time {ltime} (current: {now})");
             return false;
@@ -197,18 +210,18 @@ impl Queries {
         is_new
     }
 
-    /// Counts a new query. Returns true if its filters match this node.
-    fn accepts(&mut self, cx: &mut Context, query: &Query<'_>) -> bool {
+    /// Counts a new query in the metrics. Returns true if its filters match this node.
+    fn count_and_match(&mut self, cx: &mut Context, query: &Query<'_>) -> bool {
         cx.measures.queries += 1;
-        self.is_addressed(&cx.facts, &query.filters)
+        self.filters_match(&cx.facts, &query.filters)
             .unwrap_or_else(|reason| {
                 cx.refuse(format_args!("to answer query '{}': {reason}", query.name));
                 false
             })
     }
 
-    /// Returns true if a query is so old that this node cannot tell whether it was handled.
-    fn is_old(&self, ltime: u64) -> bool {
+    /// Returns true if a query is too old for duplicate detection.
+    fn is_too_old(&self, ltime: u64) -> bool {
         ltime.saturating_add(self.seen.len() as u64) < self.clock.time()
     }
 
@@ -239,8 +252,8 @@ impl Queries {
     /// Returns true if all filters match the node with these facts. A malformed filter matches no node.
     ///
     /// # Errors
-    /// When the filters take too much work.
-    fn is_addressed(&mut self, facts: &Facts, filters: &[&[u8]]) -> Result<bool, String> {
+    /// When the filters exceed the work limit.
+    fn filters_match(&mut self, facts: &Facts, filters: &[&[u8]]) -> Result<bool, String> {
         let own = tags::read(&facts.meta);
         let mut budget = Budget::default();
         // All filters are compiled, even after a mismatch, so that every node refuses the same queries.
@@ -250,7 +263,7 @@ impl Queries {
                 Ok(Filter::Nodes(names)) => names.contains(&&*facts.name),
                 Ok(Filter::Tag { tag, expr }) => match self.filters.compile(expr, &mut budget) {
                     Ok(regex) => regex.is_match(own.get(tag).map_or("", String::as_str)),
-                    Err(Refusal::TooMuch) => return Err(TOO_MUCH_WORK.to_owned()),
+                    Err(Refusal::TooMuch) => return Err(FILTERS_TOO_EXPENSIVE.to_owned()),
                     Err(Refusal::Malformed(error)) => {
                         warn!(target: "serf", "failed to evaluate tag filter '{expr}': {error}");
                         false
@@ -279,10 +292,10 @@ impl Queries {
         open: OpenQuery,
         recipient: fn(Effect) -> Outgoing,
     ) {
-        // Serf's agents ignore the payload of a ping. Here the program around the node can answer a ping that
-        // has one.
-        let is_question = query.name == PING_QUERY && !query.payload.is_empty();
-        let internal = if is_question {
+        // Serf ignores the payload of a ping. Fyrd delivers a ping with a payload to the caller, as a
+        // request.
+        let is_request = query.name == PING_QUERY && !query.payload.is_empty();
+        let internal = if is_request {
             None
         } else {
             query.name.strip_prefix(INTERNAL_PREFIX)
@@ -322,10 +335,10 @@ impl Queries {
 
     fn answer_internal(cx: &mut Context, members: &MemberList, name: &str, payload: &[u8], open: &OpenQuery) {
         match name {
-            // The acknowledgement was the whole answer.
+            // A ping needs no response besides the acknowledgement.
             "ping" => {}
             "conflict" => {
-                let answer = conflict::answer(cx, members, payload);
+                let answer = conflict::encode_response(cx, members, payload);
                 if let Some(Err(reason)) = answer.map(|answer| open.respond(cx, members, &answer)) {
                     warn!(target: "serf", "{reason}");
                 }
@@ -334,7 +347,7 @@ impl Queries {
         }
     }
 
-    /// Records all remembered queries again, for a store that starts empty.
+    /// Emits a record for each remembered query, to fill an empty snapshot.
     pub fn record_all(&self, cx: &mut Context) {
         for (ltime, ids) in &self.seen {
             for id in ids {
@@ -352,7 +365,7 @@ impl Queries {
             ),
             ("open queries", self.open.len()),
             ("bytes of cached answers", self.open.cached_bytes()),
-            ("own queries", self.own_queries()),
+            ("own queries", self.own_query_count()),
         ]
     }
 }

@@ -1,4 +1,4 @@
-//! The queries of other nodes whose timeout has not passed. Their answers are cached, so that a retry gets the
+//! The received queries whose timeout has not expired. Their answers are cached, so that a retry gets the
 //! same answer without running the handler again (docs/internals/protocol.md#retries).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,64 +18,65 @@ use crate::timers::Backoff;
 use crate::wire::FLAG_ACK;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING};
 
-/// The total size of cached answers in bytes. Above it, the answers to the oldest queries are dropped.
+/// The limit for the total size of cached answers in bytes. Above it, the answers to the oldest queries are
+/// dropped.
 pub const CACHED_ANSWER_BYTES_MAX: usize = 8 << 20;
 
 /// The longest time for which a query can be answered, even if the query asks for more. So no query stays in
 /// memory for ever.
 pub(super) const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// An answer by stream may still be on its way when the retry arrives. It is sent again after this fraction of
-/// the TCP timeout at the earliest, and the pause doubles each time.
-const STREAM_PAUSES_PER_TIMEOUT: u32 = 8;
+/// The TCP timeout divided by this is the initial backoff for resending an answer over TCP. The first copy
+/// may still be in transit when a retry arrives. The backoff doubles with each resend.
+const STREAM_BACKOFF_DIVISOR: u32 = 8;
 
-/// The error for an answer after the end of the query, as Serf words it.
+/// Serf's error message for an answer after the query's timeout.
 pub const PAST_DEADLINE: &str = "failed to respond to key query: response is past the deadline";
 
-/// The error for a second answer to a query, in Serf's words.
+/// Serf's error message for a second answer to a query.
 const ALREADY_SENT: &str = "failed to respond to key query: response already sent";
 
 #[derive(Debug)]
 struct Entry {
     query: OpenQuery,
-    progress: Progress,
-    /// The reason that each status carries.
+    progress: HandlerProgress,
+    /// Why there is no answer yet, as sent in status reports.
     reason: NoAnswer,
-    /// Limits the repetitions of an answer by stream: those sent directly, and those sent through a relay.
-    streams: [Resends; 2],
+    /// The backoff for resending the answer over TCP: directly, and through a relay.
+    stream_backoffs: [ResendBackoff; 2],
 }
 
-enum Progress {
+enum HandlerProgress {
     Running,
     /// The handlers have finished without an answer.
     Finished,
-    /// The answer may contain keys. It is `None` if it is not cached.
+    /// The cached answer, or `None` if it is not cached. It is zeroized, because it may contain keys.
     Answered(Option<Zeroizing<Vec<u8>>>),
 }
 
-impl std::fmt::Debug for Progress {
+impl std::fmt::Debug for HandlerProgress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Progress::Running => "Running",
-            Progress::Finished => "Finished",
-            Progress::Answered(_) => "Answered([hidden])",
+            HandlerProgress::Running => "Running",
+            HandlerProgress::Finished => "Finished",
+            HandlerProgress::Answered(_) => "Answered([hidden])",
         })
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Resends {
+struct ResendBackoff {
     sends: u32,
     not_before: Time,
 }
 
-impl Resends {
-    /// Returns true, and counts a send, if the pause since the last send is over.
-    fn allows(&mut self, cx: &Context) -> bool {
+impl ResendBackoff {
+    /// Returns true, and counts a send, if the backoff since the last send has expired.
+    fn try_send(&mut self, cx: &Context) -> bool {
         if cx.now < self.not_before {
             return false;
         }
-        let first = cx.config.profile.tcp_timeout / STREAM_PAUSES_PER_TIMEOUT;
+        let first = cx.config.profile.tcp_timeout / STREAM_BACKOFF_DIVISOR;
         self.not_before = cx.now + Backoff::new(first, QUERY_TIMEOUT_MAX).pause(self.sends);
         self.sends += 1;
         true
@@ -103,15 +104,15 @@ impl OpenQueries {
             ));
         }
         cx.wait(timeout.min(QUERY_TIMEOUT_MAX), Timer::OpenQuery(query.key));
-        let backoff = Resends {
+        let backoff = ResendBackoff {
             sends: 0,
             not_before: cx.now,
         };
         let entry = Entry {
             query,
-            progress: Progress::Running,
+            progress: HandlerProgress::Running,
             reason: NoAnswer::Running,
-            streams: [backoff; 2],
+            stream_backoffs: [backoff; 2],
         };
         self.entries.insert(entry.query.key, entry);
     }
@@ -120,7 +121,7 @@ impl OpenQueries {
         self.entries.contains_key(&key)
     }
 
-    /// Sends the answer to a query. Each query takes one answer.
+    /// Sends the answer to a query. A query can be answered only once.
     ///
     /// # Errors
     /// When the query is over or was answered already, or when the answer is too large. The messages are Serf's.
@@ -132,16 +133,16 @@ impl OpenQueries {
         payload: &[u8],
     ) -> Result<(), String> {
         let entry = self.entries.get(&key).ok_or(PAST_DEADLINE)?;
-        if matches!(entry.progress, Progress::Answered(_)) {
+        if matches!(entry.progress, HandlerProgress::Answered(_)) {
             return Err(ALREADY_SENT.to_owned());
         }
         entry.query.respond(cx, members, payload)?;
-        self.note_answer(cx, key, payload);
+        self.mark_answered(cx, key, payload);
         Ok(())
     }
 
-    /// Notes that a query was answered with this payload.
-    pub fn note_answer(&mut self, cx: &Context, key: QueryKey, payload: &[u8]) {
+    /// Marks a query as answered, and caches the payload if the query's sender may retry.
+    pub fn mark_answered(&mut self, cx: &Context, key: QueryKey, payload: &[u8]) {
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
@@ -150,10 +151,10 @@ impl OpenQueries {
             self.cached.insert(key);
             self.cached_bytes += payload.len();
         }
-        entry.progress = Progress::Answered(answer);
+        entry.progress = HandlerProgress::Answered(answer);
         entry.reason = NoAnswer::Silent;
-        for backoff in &mut entry.streams {
-            backoff.allows(cx);
+        for backoff in &mut entry.stream_backoffs {
+            backoff.try_send(cx);
         }
         while self.cached_bytes > CACHED_ANSWER_BYTES_MAX
             && let Some(&oldest) = self.cached.first()
@@ -162,7 +163,8 @@ impl OpenQueries {
         }
     }
 
-    /// Tells the asker why there is no answer, unless the query was answered. After a final reason, it stops asking.
+    /// Reports to the query's sender why there is no answer, unless the handlers have already finished. A
+    /// final reason stops the sender's retries.
     pub fn decline(
         &mut self,
         cx: &mut Context,
@@ -172,10 +174,10 @@ impl OpenQueries {
         is_final: bool,
     ) {
         let entry = self.entries.get_mut(&key);
-        if let Some(entry) = entry.filter(|entry| matches!(entry.progress, Progress::Running)) {
+        if let Some(entry) = entry.filter(|entry| matches!(entry.progress, HandlerProgress::Running)) {
             entry.reason = reason;
             let status = if is_final {
-                entry.progress = Progress::Finished;
+                entry.progress = HandlerProgress::Finished;
                 FLAG_FINISHED
             } else {
                 FLAG_RUNNING
@@ -185,18 +187,19 @@ impl OpenQueries {
     }
 
     /// Replies to a retry with the cached answer, or else with the status.
-    pub fn repeat(&mut self, cx: &mut Context, members: &MemberList, retry: &OpenQuery) {
+    pub fn reply_to_retry(&mut self, cx: &mut Context, members: &MemberList, retry: &OpenQuery) {
         let Some(entry) = self.entries.get_mut(&retry.key) else {
             return;
         };
         entry.query.reroute(retry);
         let status = match &entry.progress {
-            Progress::Running => FLAG_RUNNING,
-            Progress::Finished | Progress::Answered(None) => FLAG_FINISHED,
-            Progress::Answered(Some(answer)) => {
+            HandlerProgress::Running => FLAG_RUNNING,
+            HandlerProgress::Finished | HandlerProgress::Answered(None) => FLAG_FINISHED,
+            HandlerProgress::Answered(Some(answer)) => {
                 let is_stream = answer.len() > cx.config.query_response_size_limit;
-                // While a stream waits, a status would make the asker trust a path that may not carry the answer.
-                if (!is_stream || entry.streams[usize::from(retry.via.is_some())].allows(cx))
+                // Send no status during the backoff: the sender would trust a path that may not carry the
+                // large answer.
+                if (!is_stream || entry.stream_backoffs[usize::from(retry.via.is_some())].try_send(cx))
                     && let Err(reason) = entry.query.respond(cx, members, answer)
                 {
                     debug!(target: "serf", "response not resent: {reason}");
@@ -207,7 +210,7 @@ impl OpenQueries {
         entry.query.report(cx, members, FLAG_ACK | status, entry.reason);
     }
 
-    /// Forgets a query whose time is over.
+    /// Removes a query whose timeout has expired, with its cached answer.
     pub fn close(&mut self, key: QueryKey) {
         self.forget_answer(key);
         self.entries.remove(&key);
@@ -215,7 +218,8 @@ impl OpenQueries {
 
     fn forget_answer(&mut self, key: QueryKey) {
         if self.cached.remove(&key)
-            && let Some(Progress::Answered(answer)) = self.entries.get_mut(&key).map(|it| &mut it.progress)
+            && let Some(HandlerProgress::Answered(answer)) =
+                self.entries.get_mut(&key).map(|it| &mut it.progress)
         {
             self.cached_bytes -= answer.take().map_or(0, |answer| answer.len());
         }

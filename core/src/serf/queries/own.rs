@@ -9,9 +9,9 @@ use rand::RngExt;
 use tracing::debug;
 
 use super::Queries;
-use super::conflict::Vote;
+use super::conflict::NameVote;
 use super::open::QUERY_TIMEOUT_MAX;
-use super::retries::{Budget, Expect, Retries};
+use super::retries::{ExpectedResponse, Retries, RetryBudget};
 use crate::serf::Timer;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
@@ -30,38 +30,39 @@ use crate::wire::{
     FLAG_ACK, FLAG_NO_BROADCAST, FLAG_STREAM_ANSWERS, Filter, Query, QueryResponse, SerfMessage,
 };
 
-/// The number of queries of this node that collect answers at the same time.
+/// The maximum number of this node's queries that can run at the same time.
 pub const MAX_OWN_QUERIES: usize = 1024;
 
-/// Among at most this many members, a key request has reached all long before the first regular retry.
+/// In clusters up to this size, key queries get an early retry, because gossip ends long before the first
+/// regular one.
 const EARLY_RETRY_MEMBERS_MAX: usize = 32;
 
-/// The part of the program that gets the answers to a query.
+/// The component that has started a query, and receives its responses.
 #[derive(Debug)]
-pub(crate) enum Asker {
-    /// The user.
+pub(crate) enum QueryOwner {
+    /// A user, who receives each response as an update.
     User,
     /// The leader of a key rotation.
     Rotation,
-    /// The vote about this node's name.
-    Vote(Vote),
+    /// The vote on a conflict over this node's name.
+    Vote(NameVote),
     /// A key operation. `command` is answered when the query ends.
     Keys { command: CommandId, report: KeyReport },
 }
 
-impl Asker {
-    /// Passes an update on, if this asker takes updates.
-    fn update(&self, cx: &mut Context, (ltime, id): QueryKey, kind: QueryUpdateKind) {
+impl QueryOwner {
+    /// Emits a query update for a user or a rotation. The other owners collect the responses themselves.
+    fn emit_update(&self, cx: &mut Context, (ltime, id): QueryKey, kind: QueryUpdateKind) {
         let update = Effect::QueryUpdate(QueryUpdate { ltime, id, kind });
         match self {
-            Asker::User => cx.emit(update),
-            Asker::Rotation => cx.emit(Outgoing::Keys(update)),
-            Asker::Vote(_) | Asker::Keys { .. } => {}
+            QueryOwner::User => cx.emit(update),
+            QueryOwner::Rotation => cx.emit(Outgoing::Keys(update)),
+            QueryOwner::Vote(_) | QueryOwner::Keys { .. } => {}
         }
     }
 }
 
-/// A query that still collects answers.
+/// A running query of this node.
 #[derive(Debug)]
 struct OwnQuery {
     acks: BTreeSet<Box<str>>,
@@ -69,10 +70,10 @@ struct OwnQuery {
     /// The last status of each member without an answer: whether it is final, and the reason. `None` for internal
     /// queries.
     statuses: Option<BTreeMap<Box<str>, (bool, NoAnswer)>>,
-    asker: Asker,
-    /// True if the asker wants acknowledgements. Retries need them even if it does not.
+    owner: QueryOwner,
+    /// True if the owner wants acknowledgements. Retries request them even if it does not.
     wants_acks: bool,
-    /// True if the query ends as soon as no response is missing.
+    /// True if the query ends before its timeout, as soon as all members have responded.
     ends_early: bool,
     /// True if the query installs, uses or removes a key on all members.
     changes_keys: bool,
@@ -82,21 +83,21 @@ struct OwnQuery {
 #[derive(Debug, Default)]
 pub(super) struct OwnQueries {
     running: BTreeMap<QueryKey, OwnQuery>,
-    budget: Budget,
+    retry_budget: RetryBudget,
 }
 
 impl Queries {
-    /// Sends a query: to all members by gossip, or straight `to` one member.
+    /// Sends a query: to all members by gossip, or directly `to` one member.
     ///
     /// # Errors
-    /// When the encoded query is too large (Serf's text), or too many queries are under way.
+    /// When the encoded query is too large (with Serf's message), or too many queries are running.
     pub fn start(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
         keys: &mut Keys,
         params: &QueryParams,
-        asker: Asker,
+        asker: QueryOwner,
         to: Option<&Facts>,
     ) -> Result<QueryKey, String> {
         if self.own.running.len() >= MAX_OWN_QUERIES {
@@ -117,18 +118,18 @@ impl Queries {
             .timeout
             .filter(|timeout| !timeout.is_zero())
             .unwrap_or(default);
-        let expect = expectation(cx, params, &asker);
+        let expect = expected_response(cx, params, &asker);
         let filters = encode_filters(params);
         let facts = cx.facts.clone();
         let query = Query {
-            // A question to one member has a time that is already used, so that it advances no clock.
+            // A query to a single member reuses the last Lamport time, so that it advances no clock.
             ltime: self.clock.time() - u64::from(to.is_some()),
             id: cx.rng.random_range(0..1 << 31),
             addr: facts.addr.as_bytes(),
             port: facts.port,
             source_node: &facts.name,
             filters: filters.iter().map(Vec::as_slice).collect(),
-            flags: flags(params, expect, to.is_some()),
+            flags: query_flags(params, expect, to.is_some()),
             relay_factor: params.relay_factor,
             timeout_ns: i64::try_from(timeout.as_nanos()).unwrap_or(i64::MAX),
             name: &params.name,
@@ -140,12 +141,12 @@ impl Queries {
         if message.len() - 1 > limit {
             return Err(format!("query exceeds limit of {limit} bytes"));
         }
-        self.is_addressed(&facts, &query.filters)?;
+        self.filters_match(&facts, &query.filters)?;
         let retries = expect.map(|expect| {
-            let addressed = addressed(members, self, params, &query.filters);
+            let addressed = matching_members(members, self, params, &query.filters);
             let timeouts = (timeout.min(QUERY_TIMEOUT_MAX), default);
             let (mut retries, mut first) = Retries::new(cx, &message[1..], expect, addressed, timeouts);
-            if matches!(asker, Asker::Keys { .. } | Asker::Rotation)
+            if matches!(asker, QueryOwner::Keys { .. } | QueryOwner::Rotation)
                 && members.live_count() <= EARLY_RETRY_MEMBERS_MAX
             {
                 first = retries.add_early_round(first);
@@ -156,12 +157,12 @@ impl Queries {
         let query_state = OwnQuery {
             acks: BTreeSet::new(),
             responses: BTreeSet::new(),
-            statuses: (expect == Some(Expect::Handler)).then(BTreeMap::new),
-            changes_keys: matches!(asker, Asker::Keys { .. })
+            statuses: (expect == Some(ExpectedResponse::Handler)).then(BTreeMap::new),
+            changes_keys: matches!(asker, QueryOwner::Keys { .. })
                 && !params.name.ends_with(KeyOp::List.query_name()),
-            asker,
+            owner: asker,
             wants_acks: params.request_ack,
-            ends_early: to.is_some() || expect == Some(Expect::Report),
+            ends_early: to.is_some() || expect == Some(ExpectedResponse::Report),
             retries,
         };
         self.own.running.insert(key, query_state);
@@ -190,8 +191,8 @@ impl Queries {
             debug!(target: "serf", "reply for non-running query (LTime: {ltime}, ID: {id})");
             return;
         };
-        // A host that this node does not list yet may respond, too. Any name can be claimed, so their number is
-        // limited, but they never take the place of a member.
+        // A host that this node does not list yet may respond, too. Names can be forged, so the number of
+        // such responses is limited. Responses of members are always accepted.
         let is_known =
             members.find(from).is_some() || query.acks.contains(from) || query.responses.contains(from);
         if !is_known && query.acks.len().max(query.responses.len()) >= 2 * members.len() {
@@ -201,56 +202,62 @@ impl Queries {
         let is_answer = flags & (FLAG_ACK | FLAG_RUNNING | FLAG_FINISHED) == 0;
         // An answer shows that the query has arrived, even if the acknowledgement was lost.
         if query.wants_acks && (flags & FLAG_ACK != 0 || is_answer) {
-            query.count_ack(cx, key, from, flags == FLAG_ACK);
+            query.record_ack(cx, key, from, flags == FLAG_ACK);
         }
         let was_awaited = query
             .retries
             .as_mut()
-            .is_some_and(|it| it.note_response(from, flags));
-        if let Asker::Keys { report, .. } = &mut query.asker {
+            .is_some_and(|it| it.record_response(from, flags));
+        if let QueryOwner::Keys { report, .. } = &mut query.owner {
             let is_newcomer = !was_awaited && !query.responses.contains(from);
             report.nodes += usize::from(is_answer && is_newcomer);
         }
-        let is_last_answer = is_answer && query.count_answer(cx, key, from, payload);
-        if let Some(status) = members.find(from).and_then(|_| query.note_status(key, response)) {
+        let is_last_answer = is_answer && query.record_answer(cx, key, from, payload);
+        if let Some(status) = members
+            .find(from)
+            .and_then(|_| query.record_status(key, response))
+        {
             cx.emit(Outgoing::QueryStatus(status));
         }
-        if is_last_answer || query.is_over() {
+        if is_last_answer || query.can_end_early() {
             self.end(cx, key);
         }
-        self.note_accepted(cx, ltime);
+        self.consume_ltime(cx, ltime);
     }
 
-    /// The running query that a response belongs to. Serf and older releases respond under the ID of a retry.
+    /// Finds the running query that a response belongs to. Serf and older releases respond with the ID of a
+    /// retry.
     fn find(&mut self, key: QueryKey) -> Option<(QueryKey, &mut OwnQuery)> {
         if self.own.running.contains_key(&key) {
             return Some((key, self.own.running.get_mut(&key)?));
         }
         let (_, id) = key;
-        let has_alias = |query: &OwnQuery| query.retries.as_ref().is_some_and(|it| it.has_alias(id));
+        let has_alias = |query: &OwnQuery| query.retries.as_ref().is_some_and(|it| it.has_retry_id(id));
         let (key, query) = self.own.running.iter_mut().find(|(_, query)| has_alias(query))?;
         Some((*key, query))
     }
 
-    /// Repeats a query for the members that have not responded. Called when its timer fires.
+    /// Resends a query to the members that have not responded, when its retry timer fires.
     pub fn retry(&mut self, cx: &mut Context, members: &MemberList, key: QueryKey) {
         let Some(query) = self.own.running.get_mut(&key) else {
             return;
         };
-        if cx.holding == Holding::Unencrypted && matches!(query.asker, Asker::Keys { .. } | Asker::Rotation) {
+        if cx.holding == Holding::Unencrypted
+            && matches!(query.owner, QueryOwner::Keys { .. } | QueryOwner::Rotation)
+        {
             return;
         }
         let retries = query.retries.as_mut();
         let clock = self.clock.time();
-        match retries.and_then(|retries| retries.send(cx, members, clock, &mut self.own.budget)) {
+        match retries.and_then(|retries| retries.send(cx, members, clock, &mut self.own.retry_budget)) {
             Some(pause) => cx.wait(pause, Timer::Retry(key)),
-            None if query.is_over() => self.end(cx, key),
+            None if query.can_end_early() => self.end(cx, key),
             None => {}
         }
     }
 
-    /// Stops the retries of all key changes but one. They still collect answers.
-    pub fn stop_repeating_key_changes(&mut self, except: Option<QueryKey>) {
+    /// Stops the retries of all key changes but one. The queries still collect responses.
+    pub fn stop_key_change_retries(&mut self, except: Option<QueryKey>) {
         for (key, query) in &mut self.own.running {
             if let Some(retries) = &mut query.retries
                 && query.changes_keys
@@ -261,64 +268,65 @@ impl Queries {
         }
     }
 
-    /// Ends a query because its time is up, or because all members have answered.
+    /// Ends a query and reports its result, after its timeout or when all members have answered.
     pub fn end(&mut self, cx: &mut Context, key: QueryKey) {
-        match self.own.running.remove(&key).map(|query| query.asker) {
-            Some(Asker::Vote(vote)) => vote.end(cx),
-            Some(Asker::Keys { command, report }) => cx.answer(command, Answer::Keys(report)),
-            Some(asker) => asker.update(cx, key, QueryUpdateKind::Done),
+        match self.own.running.remove(&key).map(|query| query.owner) {
+            Some(QueryOwner::Vote(vote)) => vote.end(cx),
+            Some(QueryOwner::Keys { command, report }) => cx.answer(command, Answer::Keys(report)),
+            Some(asker) => asker.emit_update(cx, key, QueryUpdateKind::Done),
             None => {}
         }
     }
 
     /// Returns true if the cluster is voting about this node's name.
-    pub fn has_vote(&self) -> bool {
+    pub fn is_name_vote_running(&self) -> bool {
         self.own
             .running
             .values()
-            .any(|query| matches!(query.asker, Asker::Vote(_)))
+            .any(|query| matches!(query.owner, QueryOwner::Vote(_)))
     }
 
-    pub fn own_queries(&self) -> usize {
+    pub fn own_query_count(&self) -> usize {
         self.own.running.len()
     }
 }
 
 impl OwnQuery {
-    /// Counts an acknowledgement. A status repeats it on purpose, so only a plain one counts as a duplicate.
-    fn count_ack(&mut self, cx: &mut Context, key: QueryKey, from: &str, is_plain: bool) {
+    /// Records an acknowledgement. Each status report repeats it, so only a plain one counts as a duplicate.
+    fn record_ack(&mut self, cx: &mut Context, key: QueryKey, from: &str, is_plain: bool) {
         if !self.acks.insert(from.into()) {
             cx.measures.duplicate_acks += u64::from(is_plain);
             return;
         }
         cx.measures.acks += 1;
         let from = from.to_owned();
-        self.asker.update(cx, key, QueryUpdateKind::Ack { from });
+        self.owner.emit_update(cx, key, QueryUpdateKind::Ack { from });
     }
 
-    /// Counts an answer. Returns true if it completes a key operation.
-    fn count_answer(&mut self, cx: &mut Context, key: QueryKey, from: &str, payload: &[u8]) -> bool {
+    /// Records an answer, unless it is a duplicate. Returns true if it completes a key operation.
+    fn record_answer(&mut self, cx: &mut Context, key: QueryKey, from: &str, payload: &[u8]) -> bool {
         // Answers arrive more than once if they are relayed or repeated.
         if !self.responses.insert(from.into()) {
             cx.measures.duplicate_responses += 1;
             return false;
         }
         cx.measures.responses += 1;
-        match &mut self.asker {
-            Asker::User | Asker::Rotation => {
+        match &mut self.owner {
+            QueryOwner::User | QueryOwner::Rotation => {
                 let from = from.to_owned();
                 let payload = payload.to_vec();
-                self.asker
-                    .update(cx, key, QueryUpdateKind::Response { from, payload });
+                self.owner
+                    .emit_update(cx, key, QueryUpdateKind::Response { from, payload });
             }
-            Asker::Vote(vote) => vote.count(cx, payload),
-            Asker::Keys { report, .. } => return report.count(from, payload),
+            QueryOwner::Vote(vote) => vote.add_response(cx, payload),
+            QueryOwner::Keys { report, .. } => return report.count(from, payload),
         }
         false
     }
 
-    /// Returns the status in a response if it tells more than those before it, which may be repeated or reordered.
-    fn note_status(&mut self, query: QueryKey, response: &QueryResponse<'_>) -> Option<QueryStatus> {
+    /// Records the status in a response, and returns it if it supersedes the member's previous one. Status
+    /// reports may be duplicated or reordered.
+    fn record_status(&mut self, query: QueryKey, response: &QueryResponse<'_>) -> Option<QueryStatus> {
         let from = response.from;
         if response.flags & (FLAG_RUNNING | FLAG_FINISHED) == 0 || self.responses.contains(from) {
             return None;
@@ -338,30 +346,30 @@ impl OwnQuery {
         })
     }
 
-    fn is_over(&self) -> bool {
+    fn can_end_early(&self) -> bool {
         self.ends_early && self.retries.as_ref().is_some_and(Retries::is_complete)
     }
 }
 
-/// What the retries of a query wait for. `None` if the query is not repeated.
-fn expectation(cx: &Context, params: &QueryParams, asker: &Asker) -> Option<Expect> {
+/// The kind of response that ends the retries to a member. `None` if the query is not retried.
+fn expected_response(cx: &Context, params: &QueryParams, asker: &QueryOwner) -> Option<ExpectedResponse> {
     match asker {
-        // Members know this node under the address of its rival, so they would not relay to it.
-        Asker::Vote(_) => None,
-        Asker::Keys { .. } | Asker::Rotation => Some(Expect::Answer),
-        Asker::User if params.name == PING_QUERY => Some(match Request::decode(&params.payload) {
-            _ if params.payload.is_empty() => Expect::Ack,
-            Some(Request::Report) => Expect::Report,
-            _ => Expect::Answer,
+        // Members list this name at the other node's address, so they would not relay responses to this node.
+        QueryOwner::Vote(_) => None,
+        QueryOwner::Keys { .. } | QueryOwner::Rotation => Some(ExpectedResponse::Answer),
+        QueryOwner::User if params.name == PING_QUERY => Some(match Request::decode(&params.payload) {
+            _ if params.payload.is_empty() => ExpectedResponse::Ack,
+            Some(Request::Report) => ExpectedResponse::Report,
+            _ => ExpectedResponse::Answer,
         }),
-        Asker::User if params.name.starts_with(INTERNAL_PREFIX) => None,
-        Asker::User => cx.repairs().then_some(Expect::Handler),
+        QueryOwner::User if params.name.starts_with(INTERNAL_PREFIX) => None,
+        QueryOwner::User => cx.repairs().then_some(ExpectedResponse::Handler),
     }
 }
 
-fn flags(params: &QueryParams, expect: Option<Expect>, is_direct: bool) -> u32 {
+fn query_flags(params: &QueryParams, expect: Option<ExpectedResponse>, is_direct: bool) -> u32 {
     // Without an acknowledgement, a member that has no answer would look like one that the query has missed.
-    let needs_ack = params.request_ack || expect.is_some_and(|expect| expect != Expect::Answer);
+    let needs_ack = params.request_ack || expect.is_some_and(|expect| expect != ExpectedResponse::Answer);
     FLAG_STREAM_ANSWERS
         | if expect.is_some() { FLAG_STATUS } else { 0 }
         | if needs_ack { FLAG_ACK } else { 0 }
@@ -369,7 +377,7 @@ fn flags(params: &QueryParams, expect: Option<Expect>, is_direct: bool) -> u32 {
 }
 
 /// The names of the live members that match a query, as far as this node knows their tags.
-fn addressed(
+fn matching_members(
     members: &MemberList,
     queries: &mut Queries,
     params: &QueryParams,
@@ -389,7 +397,7 @@ fn addressed(
         .values()
         .all(|expr| queries.is_valid_filter(expr));
     let mut matches = |facts: &Facts| {
-        params.filter_tags.is_empty() || is_valid && queries.is_addressed(facts, filters) == Ok(true)
+        params.filter_tags.is_empty() || is_valid && queries.filters_match(facts, filters) == Ok(true)
     };
     let matching = live.filter(|entry| matches(&entry.facts));
     matching.map(|entry| Arc::clone(&entry.facts.name)).collect()
@@ -421,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_timeout_matches_the_table() {
+    fn the_default_query_timeout_grows_with_the_logarithm_of_the_cluster_size() {
         let lan = Duration::from_millis(200);
         for (members, millis) in [
             (0, 3200),

@@ -1,9 +1,9 @@
-//! Requests to single members: how one is sent, and which part of the program answers it. A [`Request`] travels as the
-//! payload of the query `_serf_ping`.
+//! Sends requests to single members, and routes each received query to the component that answers it. A
+//! [`Request`] is the payload of the query `_serf_ping`.
 
 use std::sync::Arc;
 
-use super::own::Asker;
+use super::own::QueryOwner;
 use crate::serf::Serf;
 use crate::serf::broadcasts::verbatim;
 use crate::serf::responses::PING_QUERY;
@@ -13,10 +13,10 @@ use crate::wire::ext::{FLAG_HOST_KEYS, Request};
 use crate::wire::{FLAG_NO_BROADCAST, Query};
 
 impl Serf {
-    /// Asks one member by a ping with a payload, which goes straight to the member's address.
+    /// Sends a request directly to one member, as a ping query with a payload.
     ///
     /// # Errors
-    /// The same as those of [`Serf::query`], and if the member is not here.
+    /// The same as those of [`Serf::query`], and if the member is unknown, has failed or has left.
     pub fn ask(&mut self, now: Time, member: &str, payload: Vec<u8>) -> Result<QueryKey, String> {
         let params = QueryParams {
             name: PING_QUERY.to_owned(),
@@ -24,16 +24,17 @@ impl Serf {
             request_ack: true,
             ..QueryParams::default()
         };
-        self.ask_member(now, member, params, Asker::User)
+        self.query_member(now, member, params, QueryOwner::User)
     }
 
-    /// Sends a query straight to one member. `asker` decides how it is repeated, and who gets the answer.
-    pub(crate) fn ask_member(
+    /// Sends a query directly to one member. `asker` decides how it is retried, and who receives the
+    /// response.
+    pub(crate) fn query_member(
         &mut self,
         now: Time,
         member: &str,
         mut params: QueryParams,
-        asker: Asker,
+        asker: QueryOwner,
     ) -> Result<QueryKey, String> {
         let here = self.members.find(member).filter(|(_, entry)| !entry.is_gone());
         let (_, entry) = here.ok_or_else(|| format!("'{member}' is not a live member"))?;
@@ -76,6 +77,6 @@ impl Serf {
         {
             cx.broadcasts.queries.push(None, verbatim(bytes), None);
         }
-        self.queries.level_clocks(cx);
+        self.queries.sync_clocks(cx);
     }
 }

@@ -1,8 +1,8 @@
 //! Resends this node's queries to members that have not responded (docs/internals/protocol.md#retries).
 //!
-//! The asker knows which members match the query. Once gossip has had its time, it sends the query straight to
-//! those that are still silent, in rounds with growing pauses. A member that stays silent also gets copies through
-//! other members, and responds on the same path.
+//! The sender knows which members match the query. After gossip has had time to spread, it sends the query
+//! directly to those that have not responded, in rounds with backoff. A member that stays silent also gets
+//! copies through other members, and responds on the same path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,59 +22,60 @@ use crate::time::Time;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING, Retry};
 use crate::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Query, SerfMessage};
 
-/// The most relays that get a copy for one member in one round.
-const RELAYS: usize = 3;
+/// The maximum number of relays through which one member gets a copy in one round.
+const MAX_RELAYS_PER_ROUND: usize = 3;
 
-/// The number of retries of all queries that leave within [`BATCH_INTERVAL`]. Their responses must fit the
+/// The maximum number of retries, over all queries, in one [`BATCH_INTERVAL`]. Their responses must fit the
 /// receive buffer of this node's socket.
-const BATCH: usize = 128;
+const RETRIES_PER_BATCH: usize = 128;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The first round begins after this fraction of the default timeout. The longest pause between two rounds is the
-/// same fraction of the query's own timeout.
+/// The default query timeout divided by this is the delay of the first round. The query's own timeout divided
+/// by this is the longest pause between two rounds.
 const ROUNDS_PER_TIMEOUT: u32 = 8;
 
-/// An early round begins after this fraction of the time until the first regular one.
+/// The delay of the first regular round divided by this is the delay of the optional early round.
 const EARLY_ROUND_DIVISOR: u32 = 4;
 
-/// The number of times that a report is requested again from a member that only acknowledges. Such a member runs
+/// The number of retries of a member report request to a member that only acknowledges. Such a member runs
 /// Serf, or an older release whose answer was lost.
-const REPORT_REPEATS: u32 = 2;
+const REPORT_RETRIES_AFTER_ACK: u32 = 2;
 
 /// The number of unanswered retries after which an internal query gets a Lamport time that the member has not
-/// seen. A restarted Serf refuses all earlier times, and an older release takes only 4,096 IDs for each.
-const MISSES_BEFORE_NEW_TIME: u32 = 2;
+/// seen. A restarted Serf rejects all earlier times, and an older release accepts only 4,096 IDs for each.
+const MISSES_BEFORE_NEW_LTIME: u32 = 2;
 
-/// What the asker waits for. It decides how Serf and older releases are asked again: they drop a known ID, so
-/// only queries that may run twice get a new one.
+/// The kind of response that ends the retries to a member. It also decides whether a retry gets a new ID:
+/// Serf and older releases drop a known ID, but only idempotent queries may run twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expect {
-    /// An answer, if the member has a handler. The query must not run twice.
+pub(super) enum ExpectedResponse {
+    /// The answer of a user's handler, if the member has one. The query must not run twice.
     Handler,
     /// Only the acknowledgement of a ping.
     Ack,
-    /// A report, which Serf does not send.
+    /// A member's report about itself, as for `members -long`. Serf sends none.
     Report,
     /// The answer to another internal query.
     Answer,
 }
 
-/// A member whose response is incomplete.
+/// The retry state of a member that has not sent its final response.
 #[derive(Clone, Copy, Debug, Default)]
-struct Awaited {
-    heard: Heard,
+struct AwaitedMember {
+    last_response: LastResponse,
     /// The number of regular retries since the member last responded.
-    misses: u32,
-    /// The number of retries since its first plain acknowledgement.
-    repeats: u32,
-    /// The place of its next relay in [`Retries::relays`].
+    unanswered_retries: u32,
+    /// The number of retries since the member's first acknowledgement without a status.
+    retries_since_ack: u32,
+    /// The index in [`Retries::relays`] of the next relay for this member.
     next_relay: usize,
-    /// The query clock at the last retry. If it has moved since, the member may accept a time that is already used.
-    clock: u64,
+    /// The query clock at the last retry. If the clock has advanced since, the member may accept the latest
+    /// used Lamport time, so that no new one is needed.
+    clock_at_last_retry: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Heard {
+enum LastResponse {
     #[default]
     Nothing,
     /// An acknowledgement without a status, as from Serf and older releases.
@@ -84,27 +85,28 @@ enum Heard {
 
 /// Limits the rate of all retries of this node.
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(super) struct RetryBudget {
     /// The end of the current batch.
-    until: Option<Time>,
-    left: usize,
+    batch_end: Option<Time>,
+    remaining: usize,
 }
 
 /// The retries of one query.
 pub(super) struct Retries {
     /// The encoded query. It may contain a key.
     query: Zeroizing<Vec<u8>>,
-    expect: Expect,
-    started: Time,
+    expected: ExpectedResponse,
+    started_at: Time,
     timeout: Duration,
-    awaited: BTreeMap<Arc<str>, Awaited>,
+    awaited: BTreeMap<Arc<str>, AwaitedMember>,
     /// The members that are still to be asked in this round.
     due: Vec<Arc<str>>,
-    /// The IDs under which the rounds have repeated an internal query, the current one last.
-    aliases: Vec<u32>,
+    /// The new query ID of each round of an internal query, the current one last.
+    retry_ids: Vec<u32>,
     /// The members that can relay, in random order. Filled when the first relay is needed.
     relays: Vec<Arc<Facts>>,
-    /// The pause after the early round, until that round is over.
+    /// The pause between the early round and the first regular one; `None` once the early round is over, or
+    /// without one.
     early_pause: Option<Duration>,
     /// The number of regular rounds.
     rounds: u32,
@@ -120,26 +122,26 @@ impl std::fmt::Debug for Retries {
 }
 
 impl Retries {
-    /// Awaits the responses of `members` to an encoded query. Also returns the time until the first round.
+    /// Prepares the retries of an encoded query to `members`. Also returns the delay of the first round.
     pub fn new(
         cx: &Context,
         query: &[u8],
-        expect: Expect,
+        expect: ExpectedResponse,
         members: Vec<Arc<str>>,
         (timeout, default_timeout): (Duration, Duration),
     ) -> (Retries, Duration) {
         let longest_pause = (timeout / ROUNDS_PER_TIMEOUT)
             .min(default_timeout)
             .max(BATCH_INTERVAL);
-        let awaited = members.into_iter().map(|name| (name, Awaited::default()));
+        let awaited = members.into_iter().map(|name| (name, AwaitedMember::default()));
         let retries = Retries {
             query: Zeroizing::new(query.to_vec()),
-            expect,
-            started: cx.now,
+            expected: expect,
+            started_at: cx.now,
             timeout,
             awaited: awaited.collect(),
             due: Vec::new(),
-            aliases: Vec::new(),
+            retry_ids: Vec::new(),
             relays: Vec::new(),
             early_pause: None,
             rounds: 0,
@@ -154,26 +156,29 @@ impl Retries {
         (retries, first.max(BATCH_INTERVAL))
     }
 
-    /// Adds a round before the `first` regular one, and returns the time until it. It keeps the query's ID, because
-    /// Serf's slower gossip may still be under way, and would otherwise run the query again after a later one.
+    /// Adds a round before the `first` regular one, and returns its delay. It keeps the query's ID: with a
+    /// new one, Serf's slower gossip could deliver the original later, and run the query again after a newer
+    /// one.
     pub fn add_early_round(&mut self, first: Duration) -> Duration {
         let early = first / EARLY_ROUND_DIVISOR;
         self.early_pause = Some(first - early);
         early
     }
 
-    /// Notes a response with these flags. Returns true if its sender was awaited.
-    pub fn note_response(&mut self, from: &str, flags: u32) -> bool {
+    /// Records a response with these flags. Returns true if its sender was still awaited.
+    pub fn record_response(&mut self, from: &str, flags: u32) -> bool {
         let heard = match flags & (FLAG_ACK | FLAG_RUNNING | FLAG_FINISHED) {
-            FLAG_ACK if matches!(self.expect, Expect::Report | Expect::Answer) => Heard::Ack,
-            status if status & FLAG_RUNNING != 0 => Heard::Running,
+            FLAG_ACK if matches!(self.expected, ExpectedResponse::Report | ExpectedResponse::Answer) => {
+                LastResponse::Ack
+            }
+            status if status & FLAG_RUNNING != 0 => LastResponse::Running,
             _ => return self.awaited.remove(from).is_some(),
         };
         let Some(member) = self.awaited.get_mut(from) else {
             return false;
         };
-        member.heard = heard;
-        member.misses = 0;
+        member.last_response = heard;
+        member.unanswered_retries = 0;
         true
     }
 
@@ -187,9 +192,9 @@ impl Retries {
         self.awaited.is_empty()
     }
 
-    /// Returns true if the query was repeated under this ID.
-    pub fn has_alias(&self, id: u32) -> bool {
-        self.aliases.contains(&id)
+    /// Returns true if a retry of the query has used this ID.
+    pub fn has_retry_id(&self, id: u32) -> bool {
+        self.retry_ids.contains(&id)
     }
 
     /// Sends the retries that are due. `clock` is the time of the query clock. Returns the time until the next
@@ -199,28 +204,30 @@ impl Retries {
         cx: &mut Context,
         members: &MemberList,
         clock: u64,
-        budget: &mut Budget,
+        budget: &mut RetryBudget,
     ) -> Option<Duration> {
-        if cx.now.since(self.started) >= self.timeout {
+        if cx.now.since(self.started_at) >= self.timeout {
             return None;
         }
-        if budget.until.is_none_or(|until| until <= cx.now) {
-            budget.until = Some(cx.now + BATCH_INTERVAL);
-            budget.left = BATCH;
+        if budget.batch_end.is_none_or(|until| until <= cx.now) {
+            budget.batch_end = Some(cx.now + BATCH_INTERVAL);
+            budget.remaining = RETRIES_PER_BATCH;
         }
         if self.due.is_empty() {
             self.begin_round(cx, members);
         }
-        while budget.left > 0
+        while budget.remaining > 0
             && let Some(name) = self.due.pop()
         {
             let member = members.find(&name).filter(|(_, entry)| !entry.is_gone());
             if let Some((_, entry)) = member {
-                budget.left = budget.left.saturating_sub(self.ask(cx, &entry.facts, clock));
+                budget.remaining = budget
+                    .remaining
+                    .saturating_sub(self.resend_to(cx, &entry.facts, clock));
             }
         }
         if !self.due.is_empty() {
-            return budget.until.map(|until| until.since(cx.now));
+            return budget.batch_end.map(|until| until.since(cx.now));
         }
         if let Some(pause) = self.early_pause.take() {
             return (!self.is_complete()).then_some(pause);
@@ -231,34 +238,36 @@ impl Retries {
     }
 
     fn begin_round(&mut self, cx: &mut Context, members: &MemberList) {
-        let is_report = self.expect == Expect::Report;
+        let is_report = self.expected == ExpectedResponse::Report;
         if is_report {
-            self.awaited.retain(|_, member| member.repeats < REPORT_REPEATS);
+            self.awaited
+                .retain(|_, member| member.retries_since_ack < REPORT_RETRIES_AFTER_ACK);
         }
-        // A member that has responded to the last retry is reachable and busy, so it sits out the fast rounds.
+        // A member that has responded to the last retry is reachable and busy, so only the slowest rounds
+        // include it.
         let is_for_all = is_report || self.rounds == 0 || self.pause == self.longest_pause;
-        let is_due = |member: &Awaited| is_for_all || member.misses > 0;
+        let is_due = |member: &AwaitedMember| is_for_all || member.unanswered_retries > 0;
         let due = self.awaited.iter().filter(|(_, member)| is_due(member));
         self.due = due.map(|(name, _)| Arc::clone(name)).collect();
         if self.early_pause.is_some() {
             return;
         }
         self.rounds += 1;
-        if self.expect != Expect::Handler {
-            self.aliases.push(cx.rng.random_range(0..1 << 31));
+        if self.expected != ExpectedResponse::Handler {
+            self.retry_ids.push(cx.rng.random_range(0..1 << 31));
         }
-        if self.relays.is_empty() && self.awaited.values().any(|member| member.misses > 0) {
+        if self.relays.is_empty() && self.awaited.values().any(|member| member.unanswered_retries > 0) {
             let able = members.iter().filter(|entry| can_relay(cx, entry));
             self.relays = able.map(|entry| Arc::clone(&entry.facts)).collect();
             self.relays.shuffle(&mut cx.rng);
             for (place, member) in self.awaited.values_mut().enumerate() {
-                member.next_relay = place * RELAYS;
+                member.next_relay = place * MAX_RELAYS_PER_ROUND;
             }
         }
     }
 
-    /// Repeats the query for one member. Returns the number of copies.
-    fn ask(&mut self, cx: &mut Context, to: &Facts, clock: u64) -> usize {
+    /// Resends the query to one member, directly and through relays. Returns the number of copies.
+    fn resend_to(&mut self, cx: &mut Context, to: &Facts, clock: u64) -> usize {
         let Some(mut member) = self.awaited.get(&to.name).copied() else {
             return 0;
         };
@@ -266,19 +275,19 @@ impl Retries {
         let Ok(SerfMessage::Query(original)) = SerfMessage::decode(&self.query) else {
             return 0;
         };
-        let age = cx.now.since(self.started);
+        let age = cx.now.since(self.started_at);
         let retry = Retry {
             age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
             id: original.id,
             ltime: original.ltime,
             via: "",
         };
-        // This node may have moved since the query began.
+        // This node's address may have changed since the query began.
         let own = cx.facts.addr;
         let query = SerfMessage::Query(Query {
             addr: own.as_bytes(),
             port: cx.facts.port,
-            ..self.copy_for(&member, original, clock, age)
+            ..self.retry_for(&member, original, clock, age)
         });
         let encode = |via| {
             let mut message = user_message(&query);
@@ -294,15 +303,21 @@ impl Retries {
         for relay in &relays {
             cx.send_any_size(relay.socket(), relayed(&encode(&relay.name)));
         }
-        member.clock = clock;
-        member.misses += u32::from(self.early_pause.is_none());
-        member.repeats += u32::from(member.heard == Heard::Ack);
+        member.clock_at_last_retry = clock;
+        member.unanswered_retries += u32::from(self.early_pause.is_none());
+        member.retries_since_ack += u32::from(member.last_response == LastResponse::Ack);
         self.awaited.insert(Arc::clone(&to.name), member);
         1 + relays.len()
     }
 
-    /// The query as it is repeated for this member.
-    fn copy_for<'a>(&self, member: &Awaited, original: Query<'a>, clock: u64, age: Duration) -> Query<'a> {
+    /// Builds the retry of the query for this member.
+    fn retry_for<'a>(
+        &self,
+        member: &AwaitedMember,
+        original: Query<'a>,
+        clock: u64,
+        age: Duration,
+    ) -> Query<'a> {
         let left = self.timeout.saturating_sub(age);
         let mut query = Query {
             flags: original.flags | FLAG_NO_BROADCAST,
@@ -310,14 +325,15 @@ impl Retries {
             relay_factor: 0,
             ..original
         };
-        if let Some(&alias) = self.aliases.last() {
-            let is_refusing = member.heard == Heard::Nothing
-                && member.misses >= MISSES_BEFORE_NEW_TIME
-                && member.clock == clock;
+        if let Some(&alias) = self.retry_ids.last() {
+            let is_refusing = member.last_response == LastResponse::Nothing
+                && member.unanswered_retries >= MISSES_BEFORE_NEW_LTIME
+                && member.clock_at_last_retry == clock;
             query.ltime = clock.saturating_sub(u64::from(!is_refusing));
             query.id = alias;
-        } else if member.heard == Heard::Running && self.expect == Expect::Handler {
-            // The member has the query, so its key is enough.
+        } else if member.last_response == LastResponse::Running && self.expected == ExpectedResponse::Handler
+        {
+            // The member already has the query, so a ping that refers to it is enough.
             query.name = PING_QUERY;
             query.payload = &[];
             query.filters.clear();
@@ -325,15 +341,19 @@ impl Retries {
         query
     }
 
-    /// One relay for each unanswered retry, and other ones in each round. Members that are silent themselves are
-    /// passed over, unless there are hardly any others.
-    fn pick_relays(&self, member: &mut Awaited, to: &Facts) -> Vec<Arc<Facts>> {
-        const SEARCH: usize = 32;
-        let is_silent = |relay: &Facts| self.awaited.get(&relay.name).is_some_and(|it| it.misses > 0);
-        let wanted = RELAYS.min(member.misses as usize);
+    /// Picks one relay for each unanswered retry, and different ones in each round. A relay that has not
+    /// responded itself is used only if no other is found.
+    fn pick_relays(&self, member: &mut AwaitedMember, to: &Facts) -> Vec<Arc<Facts>> {
+        const MAX_CANDIDATES: usize = 32;
+        let is_silent = |relay: &Facts| {
+            self.awaited
+                .get(&relay.name)
+                .is_some_and(|it| it.unanswered_retries > 0)
+        };
+        let wanted = MAX_RELAYS_PER_ROUND.min(member.unanswered_retries as usize);
         let mut picked = Vec::new();
         let mut fallback = None;
-        for _ in 0..self.relays.len().min(SEARCH) {
+        for _ in 0..self.relays.len().min(MAX_CANDIDATES) {
             if picked.len() == wanted {
                 break;
             }
