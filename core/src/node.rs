@@ -222,7 +222,7 @@ impl Node {
         if self.serf.config().records {
             let marks = self.marks();
             let announced = self.announced();
-            self.hold.observe(now, marks, announced, self.serf.live());
+            self.hold.observe(now, marks, announced, self.serf.live_count());
         }
     }
 

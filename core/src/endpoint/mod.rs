@@ -31,7 +31,7 @@ use fyrd_keys::Keyring;
 use crate::envelope::{EncryptionStep, Envelope};
 use crate::node::{CommandId, Company, Input, LocalAddress, Node, StreamId};
 use crate::outbox::Outbox;
-use crate::serf::keyring::Holding;
+use crate::serf::keyring::KeyRestriction;
 use crate::serf::measures::SerfMeasures;
 use crate::serf::{Command, NoAnswer, Outgoing, QueryKey, host_keys};
 use crate::swim::measures::SwimMeasures;
@@ -253,10 +253,10 @@ impl Endpoint {
     pub fn change_keyring<T>(&mut self, change: impl FnOnce(&mut Option<Keyring>) -> T) -> T {
         let result = change(self.envelope.keyring_mut());
         let holding = match self.encryption_step() {
-            EncryptionStep::Done => Holding::of(self.keyring()),
-            _ => Holding::Unencrypted,
+            EncryptionStep::Done => KeyRestriction::for_keyring(self.keyring()),
+            _ => KeyRestriction::AcceptsPlaintext,
         };
-        if holding != Holding::Nothing {
+        if holding != KeyRestriction::Unrestricted {
             self.node.drop_key_messages();
         }
         self.node.set_holding(self.now, holding);

@@ -39,7 +39,7 @@ impl Node {
     pub(crate) fn handle_addresses(&mut self, now: Time, list: Vec<LocalAddress>, is_encrypted: bool) {
         let cx = &mut self.shared.at(now, &mut self.serf);
         if self.swim.handle_addresses(cx, list, is_encrypted) {
-            self.serf.hurry_seeds(now);
+            self.serf.retry_seeds_now(now);
         }
         self.collect(now);
     }

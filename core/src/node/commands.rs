@@ -44,7 +44,7 @@ impl Node {
     /// The number of this node's user events that wait for its join.
     #[doc(hidden)]
     pub fn early_events(&self) -> usize {
-        self.serf.early_events()
+        self.serf.early_event_count()
     }
 
     pub(super) fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {
@@ -79,11 +79,11 @@ impl Node {
             }
             Command::Query(params) => {
                 let started = self.serf.query(now, &params);
-                self.answer(id, started.map_or_else(Answer::Failed, Answer::started));
+                self.answer(id, started.map_or_else(Answer::Failed, Answer::query_started));
             }
             Command::Ask { member, payload } => {
                 let started = self.serf.ask(now, &member, payload);
-                self.answer(id, started.map_or_else(Answer::Failed, Answer::started));
+                self.answer(id, started.map_or_else(Answer::Failed, Answer::query_started));
             }
             Command::Keys { op, key } => self.serf.key_query(now, id, op, &key),
             Command::Respond {

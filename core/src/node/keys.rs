@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use super::{Effect, KeyringId, Node};
-use crate::serf::keyring::{Holding, KeyringResult, MissedSwitch};
+use crate::serf::keyring::{KeyRestriction, KeyringResult, MissedSwitch};
 use crate::serf::{QueryKey, QueryOwner, QueryParams};
 use crate::time::Time;
 use crate::wire::rotation::Claim;
 use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
 
 impl Node {
-    pub(crate) fn set_holding(&mut self, now: Time, holding: Holding) {
+    pub(crate) fn set_holding(&mut self, now: Time, holding: KeyRestriction) {
         self.serf.set_key_restriction(holding);
         self.serf.pause_host_keys(now, self.is_unencrypted());
     }
@@ -23,7 +23,7 @@ impl Node {
 
     /// Returns true if the node has a keyring, but has not finished turning encryption on.
     pub(crate) fn is_unencrypted(&self) -> bool {
-        self.serf.key_restriction() == Holding::Unencrypted
+        self.serf.key_restriction() == KeyRestriction::AcceptsPlaintext
     }
 
     /// Drops the key messages that are queued anywhere. Call this when stolen keys are being replaced: such a message
@@ -31,7 +31,7 @@ impl Node {
     pub(crate) fn drop_key_messages(&mut self) {
         self.serf.drop_key_broadcasts();
         self.swim
-            .retain_repeats(|message| !Holding::Primary.blocks(message));
+            .retain_repeats(|message| !KeyRestriction::PrimaryHeldBack.blocks(message));
         let stays = |effect: &Effect| !may_carry_keys(effect);
         self.hold.retain(stays);
         self.unrouted.retain(stays);
@@ -92,7 +92,7 @@ impl Node {
     #[doc(hidden)]
     pub fn has_lost_cluster(&self) -> bool {
         let stats = self.stats();
-        let missing = stats.failed + self.serf.missing();
+        let missing = stats.failed + self.serf.missing_member_count();
         stats.isolated || stats.members.saturating_sub(stats.failed + stats.left) <= missing.max(1)
     }
 
@@ -127,7 +127,7 @@ impl Node {
 fn may_carry_keys(effect: &Effect) -> bool {
     match effect {
         Effect::Send { plain, .. } => {
-            let is_blocked = |message: &Message<'_>| matches!(message, Message::User(user) if Holding::Primary.blocks(user));
+            let is_blocked = |message: &Message<'_>| matches!(message, Message::User(user) if KeyRestriction::PrimaryHeldBack.blocks(user));
             let mut scratch = Scratch::default();
             decode_datagram(plain, &mut scratch)
                 .is_ok_and(|datagram| datagram.messages.iter().any(is_blocked))

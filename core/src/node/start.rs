@@ -82,7 +82,7 @@ impl Node {
 
     /// Tells a node that has just started what its memory does not say about its last run.
     pub(crate) fn note_last_run(&mut self, now: Time, last_run: LastRun) {
-        self.serf.note_last_run(last_run);
+        self.serf.set_last_run(last_run);
         self.collect(now);
     }
 

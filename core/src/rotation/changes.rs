@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use fyrd_keys::{HoldError, Key, Keyring};
 
 use super::{Change, Context, Output};
-use crate::serf::keyring::{self, HELD_BACK, Holding, KeyBytes, KeyOp};
+use crate::serf::keyring::{self, HELD_BACK, KeyBytes, KeyOp, KeyRestriction};
 
 /// The refusal of a ring that is [locked](Keyring::is_locked).
 pub(super) const LOCKED: &str = "A key was installed manually on this host, so other members cannot change its keys. \
@@ -120,7 +120,8 @@ impl<R> Changes<R> {
             cx.node.drop_key_messages();
         }
         if !cx.node.is_unencrypted() {
-            cx.node.set_holding(cx.now, Holding::of(Some(&ring)));
+            cx.node
+                .set_holding(cx.now, KeyRestriction::for_keyring(Some(&ring)));
         }
         *cx.ring = Some(ring);
         self.ended.push_back((receipt, Ok(())));

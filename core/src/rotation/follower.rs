@@ -429,7 +429,7 @@ impl Follower {
         };
         cx.shared
             .own_answers
-            .push_back((number, keyring::encode(response)));
+            .push_back((number, keyring::encode_response(response)));
     }
 
     fn confirm(&mut self, cx: &mut Context<'_>, step: Confirmation, result: Result<(), String>) {

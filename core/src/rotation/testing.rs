@@ -8,7 +8,7 @@ use fyrd_keys::Key;
 
 use super::*;
 use crate::node::{self, NodeConfig};
-use crate::serf::keyring::{self, Holding, KeyBytes};
+use crate::serf::keyring::{self, KeyBytes, KeyRestriction};
 use crate::serf::{Outgoing, QueryUpdateKind};
 use crate::swim::profile::Profile;
 use crate::wire::message::{Alive, Dead};
@@ -126,7 +126,8 @@ impl Host {
 
     /// Replaces its keyring without the knowledge of any rotation.
     pub fn set_ring(&mut self, ring: Keyring) {
-        self.node.set_holding(self.now, Holding::of(Some(&ring)));
+        self.node
+            .set_holding(self.now, KeyRestriction::for_keyring(Some(&ring)));
         self.ring = Some(ring);
     }
 
@@ -277,7 +278,7 @@ impl Cluster {
                 {
                     let sender = hosts.iter().find(|host| host.node.local_name() == from);
                     (sender.unwrap().edit_response)(&mut response);
-                    *payload = keyring::encode(response).to_vec();
+                    *payload = keyring::encode_response(response).to_vec();
                 }
                 hosts[place].note_request(&effect);
                 hosts[place].with(|manager, cx| manager.handle_effect(cx, effect));

@@ -1,5 +1,5 @@
-//! The broadcasts of the Serf layer. They wait in three queues, which share the room that the SWIM layer
-//! leaves in its packets.
+//! The gossip queues of the Serf layer, for join and leave intents, queries, and user events. They share the
+//! space that the SWIM layer leaves in its packets.
 
 use tracing::warn;
 
@@ -10,21 +10,21 @@ use crate::swim::profile::Profile;
 use crate::swim::queue::{GossipQueue, Pace, Token};
 use crate::wire::SerfMessage;
 
-/// The type byte of a user message, which carries every Serf message.
-pub const USER: u8 = 8;
+/// The type byte of memberlist's user message, which wraps every Serf message.
+pub const USER_MESSAGE_TYPE: u8 = 8;
 
-/// The number of packets in a row in which the same queue comes first. One packet is not enough, because the
-/// SWIM layer puts the messages of this layer first only in some packets.
-const TURN_PACKETS: u32 = 4;
+/// During round-robin, the number of consecutive packets that the same queue fills first. One is not enough,
+/// because the SWIM layer gives this layer priority only in some packets.
+const PACKETS_PER_TURN: u32 = 4;
 
-/// The number of waiting intents and queries above which each queue comes first in turn. Fewer intents and
-/// queries fit into two packets, and are sent soon.
-const CROWD: usize = 24;
+/// With more queued intents and queries than this, the queues take turns to fill packets first, so that none
+/// starves. Fewer fit into two packets, and are sent soon.
+const ROUND_ROBIN_THRESHOLD: usize = 24;
 
-/// The least number of times that each node sends a broadcast. With the profile `local`, memberlist's own
-/// limit is 2 below ten members. With that limit, one query in nine misses a member of a cluster of four, and
-/// no later message repairs that.
-const FEWEST_SENDS: u32 = 4;
+/// The minimum number of times that each node transmits a broadcast. With the profile `local`, memberlist's
+/// own limit is 2 below ten members. One query in nine then misses a member of a cluster of four, and no
+/// later message repairs that.
+const MIN_TRANSMISSIONS: u32 = 4;
 
 /// The intents, queries and user events that wait to be gossiped.
 #[derive(Debug, Default)]
@@ -32,39 +32,39 @@ pub(super) struct Broadcasts {
     pub intents: GossipQueue,
     pub queries: GossipQueue,
     pub events: GossipQueue,
-    /// The number of packets that were filled. It decides which queue comes first.
-    packets: u32,
+    /// The number of packets filled so far, which selects the first queue during round-robin.
+    packets_filled: u32,
 }
 
 impl Broadcasts {
     /// The queues in the usual order in which they fill a packet.
-    fn all(&self) -> [&GossipQueue; 3] {
+    fn queues(&self) -> [&GossipQueue; 3] {
         [&self.intents, &self.queries, &self.events]
     }
 
-    fn all_mut(&mut self) -> [&mut GossipQueue; 3] {
+    fn queues_mut(&mut self) -> [&mut GossipQueue; 3] {
         [&mut self.intents, &mut self.queries, &mut self.events]
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all().into_iter().all(GossipQueue::is_empty)
+        self.queues().into_iter().all(GossipQueue::is_empty)
     }
 
-    /// Returns true if any broadcast may be sent at this pace.
+    /// Returns true if any queue has a broadcast that `pace` allows to be sent now.
     pub fn has_due(&self, pace: Pace, limit: u32) -> bool {
-        self.all().into_iter().any(|queue| queue.has_due(pace, limit))
+        self.queues().into_iter().any(|queue| queue.has_due(pace, limit))
     }
 
-    /// The tokens of the broadcasts that have ended since the last call.
+    /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
     pub fn take_finished(&mut self) -> Vec<Token> {
-        self.all_mut()
+        self.queues_mut()
             .into_iter()
             .flat_map(GossipQueue::take_finished)
             .collect()
     }
 
-    /// Fills a packet with intents, then queries, then events. While many intents and queries wait, each
-    /// queue comes first in turn. Returns true if a broadcast did not fit.
+    /// Fills a packet with intents, then queries, then events. While many intents and queries are queued, the
+    /// order rotates. Returns true if a broadcast did not fit.
     pub fn fill(
         &mut self,
         packet: &mut PacketBuilder,
@@ -73,14 +73,14 @@ impl Broadcasts {
         measures: &mut SerfMeasures,
     ) -> bool {
         let others = packet.lengths().len();
-        self.packets = self.packets.wrapping_add(1);
-        let is_crowded = self.intents.len() + self.queries.len() > CROWD;
-        let first = match self.packets / TURN_PACKETS % 4 {
+        self.packets_filled = self.packets_filled.wrapping_add(1);
+        let is_crowded = self.intents.len() + self.queries.len() > ROUND_ROBIN_THRESHOLD;
+        let first = match self.packets_filled / PACKETS_PER_TURN % 4 {
             2 if is_crowded => 1,
             3 if is_crowded => 2,
             _ => 0,
         };
-        let mut queues = self.all_mut();
+        let mut queues = self.queues_mut();
         queues.rotate_left(first);
         let mut is_short = false;
         for queue in queues {
@@ -94,7 +94,7 @@ impl Broadcasts {
     }
 
     /// Measures the length of the queues, and drops broadcasts from queues that are too long.
-    pub fn check(&mut self, profile: &Profile, members: usize, measures: &mut SerfMeasures) {
+    pub fn measure_and_truncate(&mut self, profile: &Profile, members: usize, measures: &mut SerfMeasures) {
         let serf = &profile.serf;
         let max = match serf.min_queue_depth {
             0 => serf.max_queue_depth,
@@ -122,27 +122,27 @@ impl Broadcasts {
 }
 
 /// The number of times that each node sends a broadcast in a cluster of this size.
-pub(super) fn sends(profile: &Profile, members: usize) -> u32 {
-    retransmit_limit(profile.retransmit_mult, members).max(FEWEST_SENDS)
+pub(super) fn transmit_limit(profile: &Profile, members: usize) -> u32 {
+    retransmit_limit(profile.retransmit_mult, members).max(MIN_TRANSMISSIONS)
 }
 
-/// Encodes a Serf message as a user message.
+/// Encodes a Serf message, and wraps it in memberlist's user message.
 pub(super) fn user_message(message: &SerfMessage<'_>) -> Vec<u8> {
-    // A response may contain keys, of which a growing buffer would leave a copy in memory.
+    // Reserve the full size: a response may contain keys, and a reallocation would leave a copy in memory.
     let content = match message {
         SerfMessage::QueryResponse(response) => response.from.len() + response.payload.len(),
         SerfMessage::Relay(relay) => relay.dest_name.len() + relay.inner.len(),
         _ => 0,
     };
     let mut out = Vec::with_capacity(128 + content);
-    out.push(USER);
+    out.push(USER_MESSAGE_TYPE);
     message.encode(&mut out);
     out
 }
 
-/// Makes a user message from the bytes of a Serf message, to pass the message on unchanged.
-pub(super) fn verbatim(message: &[u8]) -> Vec<u8> {
-    [&[USER], message].concat()
+/// Wraps an encoded Serf message in memberlist's user message, to forward it unchanged.
+pub(super) fn wrap_encoded(message: &[u8]) -> Vec<u8> {
+    [&[USER_MESSAGE_TYPE], message].concat()
 }
 
 #[cfg(test)]
@@ -153,7 +153,7 @@ mod tests {
     fn queues(intents: usize, queries: usize, events: usize) -> Broadcasts {
         let mut broadcasts = Broadcasts::default();
         let contents = [(b'i', intents), (b'q', queries), (b'e', events)];
-        for (queue, (initial, count)) in broadcasts.all_mut().into_iter().zip(contents) {
+        for (queue, (initial, count)) in broadcasts.queues_mut().into_iter().zip(contents) {
             for _ in 0..count {
                 queue.push(None, vec![initial; 60], None);
             }
@@ -184,8 +184,8 @@ mod tests {
             profile.serf.max_queue_depth = 5;
             profile.serf.min_queue_depth = min_depth;
             let mut broadcasts = queues(10, 2, 10);
-            broadcasts.check(&profile, members, &mut SerfMeasures::default());
-            assert_eq!(broadcasts.all().map(GossipQueue::len), [expected, 2, expected]);
+            broadcasts.measure_and_truncate(&profile, members, &mut SerfMeasures::default());
+            assert_eq!(broadcasts.queues().map(GossipQueue::len), [expected, 2, expected]);
         }
     }
 }

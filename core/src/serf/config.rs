@@ -36,7 +36,7 @@ pub struct NodeConfig {
     pub query_size_limit: usize,
     /// The limit for an encoded answer to a query in bytes.
     pub query_response_size_limit: usize,
-    /// True if this node stops when another node has the same name and wins the vote about it.
+    /// True if the cluster votes on a name conflict, and this node stops if it loses.
     pub resolve_name_conflicts: bool,
     /// True if network coordinates are switched off.
     pub disable_coordinates: bool,
@@ -44,13 +44,13 @@ pub struct NodeConfig {
     pub memory: Memory,
     /// True if the last run ended with a graceful leave.
     pub left: bool,
-    /// True if this node looks for the members of the last run even after a graceful leave.
+    /// True if this node rejoins the members of its last run even after a graceful leave.
     pub rejoin_after_leave: bool,
-    /// True if joins that this node starts by itself also bring the user events from before the join.
+    /// True if automatic joins also replay the user events from before the join.
     pub replay: bool,
-    /// True if the node has a store. The node sends the store all data that must survive a restart, by
-    /// [`Effect::Record`](crate::serf::Effect::Record) and [`Effect::Commit`](crate::serf::Effect::Commit).
-    /// Output that shows a clock waits until the store has the clock.
+    /// True if the node has a snapshot. It then emits all state that must survive a restart as
+    /// [`Effect::Record`](crate::serf::Effect::Record) and [`Effect::Commit`](crate::serf::Effect::Commit),
+    /// and delays each message until the snapshot has stored the clock value in it.
     pub records: bool,
     /// The seed of all random numbers of this node.
     pub seed: u64,

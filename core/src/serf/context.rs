@@ -1,5 +1,5 @@
-//! The state that the parts of the Serf layer share: the time, the facts about this node, and the queues for
-//! output.
+//! The state that all components of the Serf layer share: the current time, this node's identity, the timers,
+//! and the output queues.
 
 use std::fmt::Arguments;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tracing::warn;
 
 use super::broadcasts::Broadcasts;
-use super::keyring::{Holding, MissedSwitch};
+use super::keyring::{KeyRestriction, MissedSwitch};
 use super::measures::SerfMeasures;
 use super::memory::Record;
 use super::types::{Answer, CommandId, Effect, Event, Outgoing};
@@ -22,31 +22,32 @@ use crate::time::Time;
 use crate::timers::Timers;
 use crate::wire::with_message;
 
-/// The shared state of the Serf layer. Each part gets it together with the input that the part handles.
+/// The shared state of the Serf layer, which each component receives with every input.
 #[derive(Debug)]
 pub(super) struct Context {
-    /// The time of the input.
+    /// The time of the input that is being handled.
     pub now: Time,
     pub config: NodeConfig,
     /// The name, address, tags and versions that this node announces.
     pub facts: Facts,
     /// True if this node has begun to leave.
     pub is_leaving: bool,
-    pub holding: Holding,
+    pub key_restriction: KeyRestriction,
     /// True if this node has a keyring, and rejects plaintext.
     pub is_encrypted: bool,
-    /// Cleared by the next change of the keyring.
+    /// Evidence that the cluster uses another primary key. The next change of the keyring clears it.
     pub missed_switch: Option<MissedSwitch>,
     pub rng: Xoshiro256PlusPlus,
     pub timers: Timers<Timer>,
     pub broadcasts: Broadcasts,
-    /// Work for the caller. The SWIM layer puts its messages here, too.
+    /// The output queue for the driver. The SWIM layer puts its packets here, too.
     pub outgoing: Outbox<Outgoing>,
-    pub asks: Outbox<Ask>,
-    /// User messages of this node to itself.
+    /// Requests to the SWIM layer.
+    pub swim_requests: Outbox<Ask>,
+    /// Messages that this node has addressed to itself, which bypass the network.
     pub loopback: Outbox<Vec<u8>>,
     /// The number of messages from peers that were refused.
-    pub refused: u64,
+    pub refused_messages: u64,
     pub measures: SerfMeasures,
 }
 
@@ -57,16 +58,16 @@ impl Context {
             config,
             facts,
             is_leaving: false,
-            holding: Holding::Nothing,
+            key_restriction: KeyRestriction::Unrestricted,
             is_encrypted: false,
             missed_switch: None,
             rng,
             timers: Timers::default(),
             broadcasts: Broadcasts::default(),
             outgoing: Outbox::default(),
-            asks: Outbox::default(),
+            swim_requests: Outbox::default(),
             loopback: Outbox::default(),
-            refused: 0,
+            refused_messages: 0,
             measures: SerfMeasures::default(),
         }
     }
@@ -76,21 +77,21 @@ impl Context {
         *self.facts.name == *name
     }
 
-    /// Sets a timer that fires `after` the time of this input.
-    pub fn wait(&mut self, after: Duration, timer: Timer) {
+    /// Sets a timer that fires `after` the current time.
+    pub fn set_timer(&mut self, after: Duration, timer: Timer) {
         self.timers.set(self.now + after, timer);
     }
 
-    /// Queues work for the caller.
+    /// Queues an output for the driver.
     pub fn emit(&mut self, work: impl Into<Outgoing>) {
         self.outgoing.push_back(work.into());
     }
 
-    pub fn tell(&mut self, event: Event) {
+    pub fn emit_event(&mut self, event: Event) {
         self.emit(Effect::Event(Arc::new(event)));
     }
 
-    pub fn answer(&mut self, id: CommandId, answer: Answer) {
+    pub fn answer_command(&mut self, id: CommandId, answer: Answer) {
         self.emit(Effect::Answer { id, answer });
     }
 
@@ -106,9 +107,10 @@ impl Context {
         self.emit(Effect::Send { to, plain, crc });
     }
 
-    /// Moves the message that was just sent into the datagram before it, if that is a ping or an ack to the same address.
-    pub fn share_datagram(&mut self) {
-        let room = self.datagram_room();
+    /// Piggybacks the last queued datagram on the one before it, if that is a ping or an ack to the same
+    /// address.
+    pub fn piggyback_last_message(&mut self) {
+        let room = self.max_datagram_len();
         self.outgoing.merge_last(|first, second| {
             let (
                 Outgoing::Effect(Effect::Send {
@@ -130,55 +132,57 @@ impl Context {
         });
     }
 
-    fn datagram_room(&self) -> usize {
+    fn max_datagram_len(&self) -> usize {
         let overhead = self.config.seal_overhead + self.config.label_overhead;
         self.config.profile.udp_buffer_size.saturating_sub(overhead)
     }
 
     /// The length of the longest message that gossip can carry.
-    pub fn gossip_room(&self) -> usize {
-        PacketBuilder::new(self.datagram_room(), 0).whole()
+    pub fn max_gossip_len(&self) -> usize {
+        PacketBuilder::new(self.max_datagram_len(), 0).whole()
     }
 
     /// Sends a user message over a stream.
-    pub fn stream(&mut self, to: SocketAddr, plain: Vec<u8>) {
+    pub fn send_by_stream(&mut self, to: SocketAddr, plain: Vec<u8>) {
         if to == self.facts.socket() {
             self.loopback.push_back(plain);
             return;
         }
         let message = plain[1..].to_vec();
-        self.asks.push_back(Ask::Stream { to, message });
+        self.swim_requests.push_back(Ask::Stream { to, message });
     }
 
     /// Sends a user message by datagram if it fits one, and otherwise over a stream.
     pub fn send_any_size(&mut self, to: SocketAddr, plain: Vec<u8>) {
-        if plain.len() <= self.datagram_room() {
+        if plain.len() <= self.max_datagram_len() {
             self.send(to, plain);
         } else {
-            self.stream(to, plain);
+            self.send_by_stream(to, plain);
         }
     }
 
-    /// Returns true if this node repairs what gossip has lost. A profile with `as_serf` does not.
-    pub fn repairs(&self) -> bool {
+    /// Returns true if Fyrd's repair of lost gossip is enabled. A profile with `as_serf` turns it off.
+    pub fn is_repair_enabled(&self) -> bool {
         !self.config.profile.behaves_as_serf()
     }
 
-    /// Returns true if this is a key command, which a node neither sends nor obeys while it accepts plaintext.
-    pub fn bars_query(&self, name: &str, payload: &[u8]) -> bool {
-        self.holding == Holding::Unencrypted && self.holding.blocks_query(name, payload)
+    /// Returns true if the query is a key command and this node still accepts plaintext, so that it must
+    /// neither send nor execute the query.
+    pub fn is_query_forbidden(&self, name: &str, payload: &[u8]) -> bool {
+        self.key_restriction == KeyRestriction::AcceptsPlaintext
+            && self.key_restriction.blocks_query(name, payload)
     }
 
-    /// Sends a change to the store, if there is one.
+    /// Emits a record for the snapshot, if the node has a snapshot.
     pub fn record(&mut self, record: impl FnOnce() -> Record) {
         if self.config.records {
             self.emit(Effect::Record(record()));
         }
     }
 
-    /// Counts and logs a message from a peer that is refused.
-    pub fn refuse(&mut self, what: Arguments<'_>) {
-        self.refused += 1;
-        warn!(target: "serf", "Refused {what} ({} refused in total)", self.refused);
+    /// Counts and logs a rejected message from a peer.
+    pub fn log_refusal(&mut self, what: Arguments<'_>) {
+        self.refused_messages += 1;
+        warn!(target: "serf", "Refused {what} ({} refused in total)", self.refused_messages);
     }
 }

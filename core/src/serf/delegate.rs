@@ -1,5 +1,5 @@
-//! The interface to the SWIM layer: handles its reports, and answers its questions
-//! (docs/internals/protocol.md#b5-member-table).
+//! Implements the SWIM layer's [`Delegate`] callbacks: membership changes, received messages, gossip, and
+//! Serf's part of a push/pull (docs/internals/protocol.md#b5-member-table).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tracing::{error, info, warn};
 
-use super::broadcasts::sends;
+use super::broadcasts::transmit_limit;
 use super::events::{PeerState, WireRing};
 use super::queries::{NameVote, QueryOwner};
 use super::responses::CONFLICT_QUERY;
@@ -29,28 +29,35 @@ use crate::wire::{
 };
 
 impl Serf {
-    /// The failed members that [`Serf::members`] does not list, each with the time of its failure.
+    /// The members that peers report as failed and [`Serf::members`] does not list, each with its failure
+    /// time.
     pub fn inherited_failures(&self) -> Vec<(Arc<Member>, Time)> {
         self.members.inherited_failures()
     }
 
+    /// Returns true if the snapshot must keep the last run's primary key, because the new one is still
+    /// unused.
     pub(crate) fn keeps_last_key(&self) -> bool {
         self.events.keeps_last_key(&self.members)
     }
 
+    /// Returns true if peers have given this user event's `once` jobs to another member while this node was
+    /// away.
     pub(crate) fn was_reassigned(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
         self.events.reassigned.contains(ltime, name, payload)
     }
 
+    /// The members that were declared failed while this node was isolated, and so may be alive.
     pub(crate) fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
         self.members.unconfirmed_failures()
     }
 
-    /// The number of members of the last run that have not been met.
-    pub(crate) fn missing(&self) -> usize {
+    /// The number of members that were alive in the last run and have not reappeared.
+    pub(crate) fn missing_member_count(&self) -> usize {
         self.members.missing().count()
     }
 
+    /// The members of the last run that have not reappeared, with the status that they will be listed with.
     pub(crate) fn presumed_gone(&self) -> Vec<Arc<Member>> {
         self.members.presumed_gone()
     }
@@ -90,16 +97,16 @@ impl Delegate for Serf {
         let has_joined = self
             .dialer
             .end_join(&mut self.cx, &self.members, id, contacted, errors);
-        // While this node leaves, it must not announce a join. That would take the leave back.
+        // A join intent during a leave would cancel the leave.
         if has_joined && !self.cx.is_leaving {
             self.members.announce_join(&mut self.cx);
         }
     }
 
-    fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_news: bool) -> bool {
+    fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_restarted: bool) -> bool {
         self.cx.now = now;
         self.events.handle_member_joined();
-        let is_doubtful = self.members.handle_joined(&mut self.cx, facts, is_news);
+        let must_answer = self.members.handle_joined(&mut self.cx, facts, is_restarted);
         if self.members.detect_healed_partition(&facts.name) {
             self.dialer.sync_after_partition(&mut self.cx, facts);
         }
@@ -107,7 +114,7 @@ impl Delegate for Serf {
         if let Some(exchange) = &mut self.keys.host_key_exchange {
             exchange.handle_member_joined(&mut self.cx, &self.members, &facts.name);
         }
-        is_doubtful
+        must_answer
     }
 
     fn member_answered(&mut self, _now: Time, facts: &Arc<Facts>) {
@@ -170,7 +177,7 @@ impl Delegate for Serf {
         }
         self.events.reassigned.set_isolated(now, isolated);
         self.members.set_isolated(isolated);
-        self.cx.tell(Event::Isolation { isolated });
+        self.cx.emit_event(Event::Isolation { isolated });
     }
 
     fn contact_regained(&mut self, now: Time, last_contact: Time) {
@@ -245,7 +252,7 @@ impl Delegate for Serf {
             Ok(None) => return,
             Err(error) => {
                 self.cx
-                    .refuse(format_args!("the coordinate of {}: {error}", facts.name));
+                    .log_refusal(format_args!("the coordinate of {}: {error}", facts.name));
                 return;
             }
         };
@@ -271,12 +278,12 @@ impl Delegate for Serf {
             Err(error) => {
                 match unreadable_event(bytes) {
                     Some(ltime) => self.events.receive_unreadable(&mut self.cx, ltime, bytes),
-                    None => self.cx.refuse(format_args!("a message: {error}")),
+                    None => self.cx.log_refusal(format_args!("a message: {error}")),
                 }
                 return;
             }
         };
-        let misses_events = self.misses_events();
+        let misses_events = self.is_listed_as_left();
         let cx = &mut self.cx;
         let members = &mut self.members;
         match message {
@@ -290,17 +297,18 @@ impl Delegate for Serf {
                 if !exchange.is_some_and(|exchange| exchange.handle_response(cx, members, &response)) {
                     self.queries.handle_response(cx, members, &response);
                 } else if response.flags & FLAG_ACK != 0 {
-                    // A member that has a host key sends no ack, and ignores the time of the request.
+                    // Only a member without host keys sends an ack. It has witnessed the request's Lamport
+                    // time.
                     self.queries.consume_ltime(cx, response.ltime);
                 }
             }
-            SerfMessage::Relay(relay) => responses::pass_on(cx, members, &relay),
+            SerfMessage::Relay(relay) => responses::forward_relayed(cx, members, &relay),
             SerfMessage::PushPull(_)
             | SerfMessage::ConflictResponse(_)
             | SerfMessage::KeyRequest(_)
             | SerfMessage::KeyResponse(_) => {
                 warn!(target: "serf", "Received a message type that is not valid on its own");
-                cx.refused += 1;
+                cx.refused_messages += 1;
             }
         }
     }
@@ -310,23 +318,23 @@ impl Delegate for Serf {
     }
 
     fn has_due(&self, pace: Pace) -> bool {
-        let limit = sends(&self.cx.config.profile, self.members.len());
+        let limit = transmit_limit(&self.cx.config.profile, self.members.len());
         self.cx.broadcasts.has_due(pace, limit)
     }
 
     fn has_urgent(&self, pace: Pace) -> bool {
-        let limit = sends(&self.cx.config.profile, self.members.len());
+        let limit = transmit_limit(&self.cx.config.profile, self.members.len());
         let broadcasts = &self.cx.broadcasts;
         broadcasts.events.has_due(pace, limit) || broadcasts.queries.has_due(pace, limit)
     }
 
     fn has_priority(&self, pace: Pace) -> bool {
-        let limit = sends(&self.cx.config.profile, self.members.len());
+        let limit = transmit_limit(&self.cx.config.profile, self.members.len());
         self.cx.broadcasts.intents.has_priority(pace, limit)
     }
 
     fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool {
-        let limit = sends(&self.cx.config.profile, self.members.len());
+        let limit = transmit_limit(&self.cx.config.profile, self.members.len());
         self.cx
             .broadcasts
             .fill(packet, pace, limit, &mut self.cx.measures)
@@ -337,7 +345,7 @@ impl Delegate for Serf {
     }
 
     fn gap(&self) -> Option<u64> {
-        if self.misses_events() {
+        if self.is_listed_as_left() {
             return None;
         }
         self.events.gap(&self.cx)
@@ -377,17 +385,17 @@ impl Delegate for Serf {
     }
 
     fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool) {
-        self.merge(now, state, ignore_old, false);
+        self.merge_push_pull(now, state, ignore_old, false);
     }
 
     fn merge_request(&mut self, now: Time, state: &[u8]) {
-        self.merge(now, state, false, true);
+        self.merge_push_pull(now, state, false, true);
     }
 }
 
 impl Serf {
-    /// Serf's part of a push/pull: the clocks, the last intent about each member, and recent events
-    /// (docs/internals/protocol.md#b4-state-in-a-pushpull).
+    /// Encodes Serf's part of a push/pull: the clocks, the time of each member's last intent, and recent user
+    /// events (docs/internals/protocol.md#b4-state-in-a-pushpull).
     fn encode_state(&self, (events, predecessors): WireRing<'_>) -> Vec<u8> {
         let left = self
             .members
@@ -409,26 +417,27 @@ impl Serf {
         state.encode(&mut out);
         predecessors.add_to(&mut out, &state.events);
         self.events.flags(&self.cx).add_to(&mut out);
-        if self.cx.repairs() {
+        if self.cx.is_repair_enabled() {
             add_failures(self.members.wire_failures(self.cx.now), &mut out);
         }
         out
     }
 
-    /// Merges Serf's part of a push/pull. [`Peer`] describes the flags.
-    fn merge(&mut self, now: Time, state: &[u8], ignore_old: bool, is_caller: bool) {
+    /// Merges Serf's part of a peer's push/pull. `is_inbound` is true if the peer has started the push/pull,
+    /// and `ignore_old` if it answers a join that skips earlier user events.
+    fn merge_push_pull(&mut self, now: Time, state: &[u8], ignore_old: bool, is_caller: bool) {
         self.cx.now = now;
         let remote = match SerfMessage::decode(state) {
             Ok(SerfMessage::PushPull(remote)) => remote,
             Ok(_) => {
-                self.cx.refuse(format_args!(
+                self.cx.log_refusal(format_args!(
                     "a push/pull whose user state has the wrong message type"
                 ));
                 return;
             }
             Err(error) => {
                 self.cx
-                    .refuse(format_args!("the user state of a push/pull: {error}"));
+                    .log_refusal(format_args!("the user state of a push/pull: {error}"));
                 return;
             }
         };
@@ -442,7 +451,7 @@ impl Serf {
         ];
         if let Some((_, ltime)) = clocks.iter().find(|(clock, seen)| !clock.accepts(*seen)) {
             self.cx
-                .refuse(format_args!("a push/pull with a clock at {ltime}: too far ahead"));
+                .log_refusal(format_args!("a push/pull with a clock at {ltime}: too far ahead"));
             return;
         }
         self.members.clock.witness(seen(remote.ltime));
@@ -452,7 +461,7 @@ impl Serf {
         self.members.mark_merged(&mut self.cx);
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
         self.members.merge_intents(&mut self.cx, &remote);
-        let failures = if self.cx.repairs() {
+        let failures = if self.cx.is_repair_enabled() {
             failures_in(state)
         } else {
             None
@@ -465,7 +474,7 @@ impl Serf {
             events_age: age,
             ..
         } = EventFlags::of(state);
-        let predecessors = if self.cx.repairs() {
+        let predecessors = if self.cx.is_repair_enabled() {
             Predecessors::of(state, &remote.events)
         } else {
             Predecessors::default()
@@ -486,9 +495,9 @@ impl Serf {
             let failures = failures.as_deref().unwrap_or_default();
             self.events
                 .reassigned
-                .begin_push_pull(now, self.has_worked_without_me(&peer, failures));
+                .begin_push_pull(now, self.has_peer_excluded_this_node(&peer, failures));
         }
-        let is_listed_as_left = self.misses_events();
+        let is_listed_as_left = self.is_listed_as_left();
         self.events
             .merge(&mut self.cx, &self.members, &peer, is_listed_as_left);
         if peer.is_return_from_failure() {
@@ -497,9 +506,10 @@ impl Serf {
         self.dialer.fast_dial_until = self.events.up_to_date_peer_deadline(now);
     }
 
-    /// Returns true if a peer lists this node as failed, or has forgotten it. One that has just restarted has not met it
-    /// yet, and one that lists half of the members as failed may be isolated itself.
-    fn has_worked_without_me(&self, peer: &PeerState<'_>, failures: &[WireFailure<'_>]) -> bool {
+    /// Returns true if the peer has assigned jobs without this node, because it lists this node as failed or
+    /// has reaped it. Two peers are excluded: one that has just restarted, and so may not know this node yet,
+    /// and one that lists half of the members as failed, and so may have been isolated itself.
+    fn has_peer_excluded_this_node(&self, peer: &PeerState<'_>, failures: &[WireFailure<'_>]) -> bool {
         let has_forgotten_me = peer.is_full_state && !peer.lists_me && peer.behind.is_none();
         let failed = failures.iter().filter(|failure| !failure.is_cleared).count();
         (peer.lists_me_as_failed || has_forgotten_me) && 2 * failed < self.members.len()

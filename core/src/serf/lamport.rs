@@ -1,9 +1,9 @@
 //! Lamport clocks (Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", 1978;
 //! docs/internals/protocol.md#b3-lamport-clocks).
 
-/// The highest Lamport time that is accepted from a peer, unless this node's clock is higher. Honest clocks
-/// count what people and programs send, and stay far below. A lower time may exceed this node's clock by any
-/// amount, because a node that missed a jump must still understand the other members.
+/// The highest Lamport time that is accepted from a peer, unless this node's clock is higher. Real clocks
+/// count messages, and stay far below it. Up to this limit, a time may exceed this node's clock by any
+/// amount, because a node that has missed a jump of the clocks must still accept the other members' messages.
 pub const MAX_LTIME: u64 = 1 << 62;
 
 /// The largest step by which a Lamport time may exceed [`MAX_LTIME`], or this node's clock if that is higher.
@@ -11,7 +11,7 @@ pub const MAX_LTIME: u64 = 1 << 62;
 /// the largest number.
 pub const MAX_LTIME_STEP: u64 = 1 << 32;
 
-/// One logical clock. Its time is the stamp that the next message of this node gets.
+/// A Lamport clock. Its time is the timestamp of this node's next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LamportClock {
     time: u64,
@@ -32,7 +32,7 @@ impl LamportClock {
         self.time
     }
 
-    /// The time after the last stamp that this node has sent, or 0 if it has sent none.
+    /// One more than the timestamp of this node's last message, or 0 if it has sent none.
     pub fn announced(self) -> u64 {
         self.announced
     }
@@ -45,8 +45,9 @@ impl LamportClock {
         stamp
     }
 
-    /// Returns the newest time that a peer has used, as the stamp for a message of this node.
-    pub(crate) fn share_stamp(&mut self) -> u64 {
+    /// Returns the newest timestamp that was seen, for a message of this node that ties with a peer's. The
+    /// clock does not advance.
+    pub(crate) fn reuse_latest_stamp(&mut self) -> u64 {
         self.announced = self.time;
         self.time - 1
     }
@@ -56,8 +57,8 @@ impl LamportClock {
         self.time = self.time.max(seen.saturating_add(1));
     }
 
-    /// Returns true if a peer's stamp can be honest. Check this before [`LamportClock::witness`]: one forged
-    /// stamp near the largest number would make all later events and queries too old.
+    /// Returns true if a peer's timestamp is plausible. Check this before [`LamportClock::witness`]: one
+    /// forged timestamp near `u64::MAX` would make all later events and queries too old.
     pub fn accepts(self, seen: u64) -> bool {
         seen <= self.time.max(MAX_LTIME).saturating_add(MAX_LTIME_STEP)
     }
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_moves_beyond_seen_stamps_and_never_back() {
+    fn a_clock_advances_past_witnessed_times_and_never_goes_back() {
         let mut clock = LamportClock::from_time(0);
         assert_eq!(clock.time(), 1);
         for (seen, time) in [(0, 1), (1, 2), (77, 78), (5, 78), (78, 79)] {
@@ -80,12 +81,12 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_near_the_end_of_time_is_refused() {
+    fn a_lamport_time_far_above_the_limit_is_rejected() {
         let mut clock = LamportClock::from_time(0);
         assert!(clock.accepts(MAX_LTIME + MAX_LTIME_STEP));
         assert!(!clock.accepts(MAX_LTIME + MAX_LTIME_STEP + 1));
         assert!(!clock.accepts(u64::MAX));
-        // A clock at the limit goes on, and clocks far below it accept its stamps.
+        // A clock at the limit still advances, and clocks far below it accept its timestamps.
         clock.witness(MAX_LTIME);
         assert!(LamportClock::from_time(0).accepts(clock.time()));
         clock.witness(MAX_LTIME + MAX_LTIME_STEP);

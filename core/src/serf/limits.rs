@@ -24,7 +24,7 @@ pub const QUERY_SIZE: usize = 1024;
 /// The default limit for an encoded answer to a query in bytes.
 pub const QUERY_RESPONSE_SIZE: usize = 1024;
 
-/// Refuses a name that peers would refuse.
+/// Fails if a node name is empty, or longer than peers accept.
 pub fn check_name(name: &str) -> Result<(), String> {
     match name.len() {
         0 => Err("node name is empty".to_owned()),
@@ -35,8 +35,8 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// Refuses a label that is too long for its header, and control characters, which are never intended. An empty label
-/// means that there is no label.
+/// Fails if a cluster label is too long for its packet header, or has control characters, which are never
+/// intended. An empty label means that there is no label.
 pub fn check_label(label: &str) -> Result<(), String> {
     match label.len() {
         0..=LABEL_MAX if label.contains(char::is_control) => {
@@ -61,7 +61,7 @@ pub fn check_protocol(version: i64) -> Result<u8, String> {
         })
 }
 
-/// Refuses a limit for user events above that of Serf.
+/// Fails if the configured size limit for user events exceeds Serf's hard limit.
 pub fn check_user_event_size(limit: usize) -> Result<(), String> {
     if limit > USER_EVENT_HARD_LIMIT {
         return Err(format!(

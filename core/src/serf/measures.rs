@@ -17,17 +17,17 @@ pub struct SerfMeasures {
     pub acks: u64,
     /// The number of answers to this node's queries.
     pub responses: u64,
-    /// The number of acknowledgements that had arrived before.
+    /// The number of duplicate acknowledgements.
     pub duplicate_acks: u64,
-    /// The number of answers that had arrived before.
+    /// The number of duplicate responses.
     pub duplicate_responses: u64,
-    /// The number of queued intents, at each check.
+    /// Samples of the length of the gossip queue for join and leave intents.
     pub intent_queue: Tally,
-    /// The number of queued user events, at each check.
+    /// Samples of the length of the gossip queue for user events.
     pub event_queue: Tally,
-    /// The number of queued queries, at each check.
+    /// Samples of the length of the gossip queue for queries.
     pub query_queue: Tally,
-    /// The number of round trips from which the coordinate could not learn.
+    /// The number of coordinate updates that were rejected for an invalid coordinate or round-trip time.
     pub rejected_coordinates: u64,
     /// The number of round trips whose measured time was zero.
     pub zero_round_trips: u64,
@@ -37,7 +37,7 @@ pub struct SerfMeasures {
     pub round_trips: RoundTrips,
 }
 
-/// The durations of round trips, in constant space.
+/// A histogram of round-trip times.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RoundTrips {
     /// The number of round trips.
@@ -50,8 +50,7 @@ pub struct RoundTrips {
 }
 
 impl RoundTrips {
-    /// The upper bounds of the buckets in seconds. They reach from one rack to the other side of the world,
-    /// and beyond.
+    /// The upper bounds of the buckets in seconds, from latencies within a rack to intercontinental ones.
     pub const BOUNDS: [f64; 11] = [
         0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
     ];
@@ -103,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips_fall_into_their_buckets() {
+    fn round_trip_times_are_counted_in_the_right_histogram_buckets() {
         let mut all = RoundTrips::default();
         for micros in [0, 500, 501, 70_000, 1_000_000, 5_000_000] {
             all.add(Duration::from_micros(micros));

@@ -1,10 +1,19 @@
-//! The Serf layer: events, queries, tags, and members as users see them.
+//! The Serf layer: user events, queries, tags, and the member list that users see.
 //!
-//! [`Serf`] builds on the SWIM layer, which reports nodes that come and go
-//! ([`crate::swim::delegate::Delegate`]) and gossips the messages of this layer. Each part owns its state,
-//! and gets the [`Context`] with each input.
+//! [`Serf`] builds on the SWIM layer, which detects joins and failures
+//! ([`crate::swim::delegate::Delegate`]) and gossips the messages of this layer. The directories `events`,
+//! `queries`, `members`, `keys` and `join` have one component each, which owns its state and gets the
+//! shared [`Context`] with each input. All other modules are shared.
 //!
-//! The directories `events`, `queries`, `members`, `keys` and `join` have one part each. All other modules are shared.
+//! | term | meaning |
+//! | --- | --- |
+//! | driver | the caller, which does all I/O and carries out each [`Effect`] |
+//! | listeners | the consumers of [`Event`]s: event handlers and RPC streams |
+//! | run | one lifetime of the node's process; the last run is the one before the restart |
+//! | store | the snapshot on disk, which receives [`Record`]s and supplies the next run's [`Memory`] |
+//! | intent | a gossiped announcement that a member joins or leaves |
+//! | gone | failed or left |
+//! | user message | memberlist's message type that carries a Serf message |
 
 mod broadcasts;
 mod config;
@@ -56,7 +65,7 @@ use crate::serf::context::Context;
 use crate::serf::coordinate::Coordinates;
 use crate::serf::events::{JoinProgress, UserEvents};
 use crate::serf::join::Dialer;
-use crate::serf::keyring::{HELD_BACK, Holding, KeyBytes, KeyOp, KeyringResult};
+use crate::serf::keyring::{HELD_BACK, KeyBytes, KeyOp, KeyRestriction, KeyringResult};
 use crate::serf::keys::Keys;
 use crate::serf::measures::SerfMeasures;
 use crate::serf::members::{MemberId, MemberList};
@@ -82,54 +91,54 @@ pub enum Ask {
         /// True if user events from before the join are ignored.
         ignore_old: bool,
     },
-    /// Send a Serf message that is too large for a datagram.
+    /// Send a Serf message over TCP, because it is too large for a datagram.
     Stream {
         /// The destination.
         to: SocketAddr,
         /// The message.
         message: Vec<u8>,
     },
-    /// This node has sent a message to another node, but may not reach that node. If it does not, a member
-    /// that reaches the node also passes the message on.
+    /// Relay a message through another member if its destination is known to be unreachable from this node.
+    /// The message has already been sent directly.
     Help {
-        /// The name of the node.
+        /// The name of the destination.
         to: Arc<str>,
-        /// The message in the form in which another member can pass it on, or `None` if that form is too long.
+        /// The message wrapped for a relay, or `None` if that exceeds the size limit.
         relay: Option<Vec<u8>>,
     },
-    /// Record this member for the store. The SWIM layer adds its incarnation.
+    /// Write this member to the snapshot. The SWIM layer adds its incarnation.
     Record(Arc<str>),
 }
 
 /// The timers of the Serf layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    /// Forget members and intents that are too old.
+    /// Remove expired members and buffered intents.
     Reap,
-    /// Select failed members to be joined next.
+    /// Select the failed members to dial in this reconnect interval.
     Reconnect,
-    /// Continue the dialer's work.
+    /// Start the joins and seed look-ups that are due.
     Dial,
-    /// Check the length of the queues.
+    /// Measure the broadcast queues, and truncate those that are too long.
     CheckQueues,
     /// Stop waiting for missing events, and deliver the later ones that were held.
-    Gap,
-    /// Send the events that have waited for the join long enough.
+    EventGap,
+    /// Send the user events whose wait for the first join has timed out.
     EarlyEvents,
-    /// Gossip the next of this node's delayed events.
+    /// Gossip the next of this node's user events that an outage or the first join has delayed.
     DelayedEvents,
-    /// Treat the events from before the timer was set as complete. They have had the time to reach all
-    /// members.
-    Settled,
-    /// List as gone the members of the last run that this node has not met.
-    Absent,
-    /// End a query of this node.
-    OwnQuery(QueryKey),
+    /// Drop the payloads of old user events, which have had time to reach all members.
+    CompactEvents,
+    /// Mark the members of the last run that have not reappeared as failed or left.
+    ExpireAbsentMembers,
+    /// End a query that this node has sent, because its timeout has expired.
+    OwnQueryTimeout(QueryKey),
     /// Repeat a query of this node for the members that have not responded.
-    Retry(QueryKey),
-    /// Close a query of another node.
-    OpenQuery(QueryKey),
-    /// Erase a pruned member, unless it has refuted the intent of this Lamport time.
+    RetryQuery(QueryKey),
+    /// Stop accepting answers to a received query, because its timeout has expired.
+    OpenQueryTimeout(QueryKey),
+    /// Erase a member after `force-leave -prune`, unless it has refuted the leave intent with this Lamport
+    /// time.
     Prune(MemberId, u64),
 }
 
@@ -146,8 +155,8 @@ pub struct Serf {
 }
 
 impl Serf {
-    /// Starts a node with the memory of its last run. At first, the node lists only the members that were
-    /// gone. The SWIM layer then reports the other members and this node itself.
+    /// Starts a node from the state that its last run has stored. At first, the node lists only the failed
+    /// and left members. The SWIM layer then reports the live members and this node itself.
     pub fn new(config: NodeConfig, facts: Facts, memory: &Memory, now: Time) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         let coordinates = Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(rng.random()));
@@ -156,9 +165,9 @@ impl Serf {
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());
         let mut cx = Context::new(now, config, facts, rng);
-        cx.wait(cx.config.profile.serf.reap_interval, Timer::Reap);
-        cx.wait(reconnect_interval, Timer::Reconnect);
-        cx.wait(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
+        cx.set_timer(cx.config.profile.serf.reap_interval, Timer::Reap);
+        cx.set_timer(reconnect_interval, Timer::Reconnect);
+        cx.set_timer(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
         for record in &memory.members {
             members.restore(&mut cx, record);
         }
@@ -174,46 +183,49 @@ impl Serf {
         serf
     }
 
-    /// The configuration, without the memory and the tags.
+    /// The node's configuration, without the restored state and the initial tags.
     pub fn config(&self) -> &NodeConfig {
         &self.cx.config
     }
 
-    pub(crate) fn note_last_run(&mut self, last_run: LastRun) {
+    pub(crate) fn set_last_run(&mut self, last_run: LastRun) {
         self.events.set_last_run(last_run);
     }
 
-    /// See [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
+    /// Queues user events until the first join, if the node expects one. See
+    /// [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
     pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
-        if (has_seeds || self.dialer.is_rejoining) && self.cx.repairs() {
+        if (has_seeds || self.dialer.is_rejoining) && self.cx.is_repair_enabled() {
             self.events.start_queueing(self.cx.now);
         }
     }
 
-    /// Sends the queued events that need not wait any longer. Call this after each input, and before each new event.
+    /// Sends the user events that were queued until the first join, if that wait is over. Call this after
+    /// each input, and before each new event.
     pub(crate) fn send_early_events(&mut self, now: Time) {
         self.cx.now = now;
         let progress = JoinProgress {
             has_peer: self.members.is_in_cluster(),
-            // A node that has merged a state and is still alone has joined itself.
+            // A node that has completed a push/pull and is still alone has joined its own address.
             is_founder: !self.dialer.is_rejoining && (self.is_seed() || self.members.has_merged()),
             has_attempt_ended: self.dialer.has_attempt_ended(),
         };
         self.events.update_join_progress(now, progress);
-        if self.early_events() > 0 {
+        if self.early_event_count() > 0 {
             self.deliver_events();
             self.events.send_early_events(&mut self.cx);
         }
     }
 
-    /// Queues all early and delayed events for gossip, because the node is about to stop.
+    /// Moves all of this node's pending user events to the gossip queue, because the node is about to stop.
     pub(crate) fn flush_early_events(&mut self, now: Time) {
         self.events.stop_waiting_for_join();
         self.send_early_events(now);
         self.events.sent.flush(&mut self.cx);
     }
 
-    pub(crate) fn early_events(&self) -> usize {
+    /// The number of user events that are queued until the first join.
+    pub(crate) fn early_event_count(&self) -> usize {
         self.events.early_event_count()
     }
 
@@ -221,7 +233,7 @@ impl Serf {
         &self.cx.facts
     }
 
-    /// Announces another address of this node from now on.
+    /// Changes the address that this node advertises.
     pub fn move_to(&mut self, addr: crate::addr::RawAddr, port: u16) {
         let Context { config, facts, .. } = &mut self.cx;
         config.addr = addr;
@@ -241,28 +253,28 @@ impl Serf {
             let members = &mut self.members;
             match timer {
                 Timer::Reap => {
-                    cx.wait(cx.config.profile.serf.reap_interval, Timer::Reap);
+                    cx.set_timer(cx.config.profile.serf.reap_interval, Timer::Reap);
                     members.reap(cx);
                     members.rebroadcast_leave_intents(cx);
                 }
                 Timer::Reconnect => {
-                    cx.wait(cx.config.profile.serf.reconnect_interval, Timer::Reconnect);
+                    cx.set_timer(cx.config.profile.serf.reconnect_interval, Timer::Reconnect);
                     self.dialer.reconnect(cx, members);
                 }
                 Timer::CheckQueues => {
-                    cx.wait(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
+                    cx.set_timer(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
                     cx.broadcasts
-                        .check(&cx.config.profile, members.len(), &mut cx.measures);
+                        .measure_and_truncate(&cx.config.profile, members.len(), &mut cx.measures);
                 }
-                Timer::Gap => self.events.handle_timeout(cx, members.len()),
+                Timer::EventGap => self.events.handle_timeout(cx, members.len()),
                 Timer::EarlyEvents => self.send_early_events(now),
                 Timer::DelayedEvents => self.events.sent.gossip_due(cx),
-                Timer::Settled => self.events.compact_old_events(cx),
+                Timer::CompactEvents => self.events.compact_old_events(cx),
                 Timer::Dial => self.dialer.start_due_dials(cx, members),
-                Timer::Absent => members.expire_absent(cx),
-                Timer::OwnQuery(key) => self.queries.end(cx, key),
-                Timer::Retry(key) => self.queries.retry(cx, members, key),
-                Timer::OpenQuery(key) => self.queries.open.close(key),
+                Timer::ExpireAbsentMembers => members.expire_absent(cx),
+                Timer::OwnQueryTimeout(key) => self.queries.end(cx, key),
+                Timer::RetryQuery(key) => self.queries.retry(cx, members, key),
+                Timer::OpenQueryTimeout(key) => self.queries.open.close(key),
                 Timer::Prune(id, ltime) => members.continue_prune(cx, id, ltime),
             }
         }
@@ -289,15 +301,15 @@ impl Serf {
         while let Some(message) = self.cx.loopback.pop_front() {
             self.user_message(self.cx.now, &message[1..]);
         }
-        self.cx.asks.pop_front()
+        self.cx.swim_requests.pop_front()
     }
 
-    /// Answers a command.
+    /// Emits the result of a command.
     pub fn answer(&mut self, id: CommandId, answer: Answer) {
-        self.cx.answer(id, answer);
+        self.cx.answer_command(id, answer);
     }
 
-    /// The tokens of broadcasts that have ended since the last call.
+    /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
     pub fn take_finished(&mut self) -> Vec<Token> {
         self.cx.broadcasts.take_finished()
     }
@@ -310,8 +322,9 @@ impl Serf {
         self.dialer.join(&mut self.cx, id, targets, ignore_old);
     }
 
-    /// Begins to leave. From then on this node does not refute intents about its leave. Returns true if there
-    /// is another member to receive the broadcast. Then `token` is reported when the broadcast has ended.
+    /// Starts a graceful leave; this node no longer refutes leave intents about itself. Returns true if
+    /// another member can receive the intent. [`Serf::take_finished`] then returns `token` when its gossip
+    /// has finished.
     pub fn begin_leave(&mut self, now: Time, token: Token) -> bool {
         self.flush_early_events(now);
         self.cx.is_leaving = true;
@@ -324,21 +337,21 @@ impl Serf {
         self.cx.is_leaving
     }
 
-    /// Ends the leave. The agent is about to end.
+    /// Completes the leave. The agent is about to exit, so user events are rejected from now on.
     pub fn end_leave(&mut self) {
         self.events.stop();
     }
 
-    /// Announces the leave of another node. Returns true if there is another member to receive the broadcast.
-    /// Then `token` is reported when the broadcast has ended.
+    /// Broadcasts a leave intent for a node. Returns true if another member can receive the intent.
+    /// [`Serf::take_finished`] then returns `token` when its gossip has finished.
     pub fn force_leave(&mut self, now: Time, name: &str, prune: bool, token: Token) -> bool {
         self.cx.now = now;
         self.members.announce_leave(&mut self.cx, name, prune, token)
     }
 
-    /// Returns true if members would receive another user event of this node in time.
+    /// Returns true if the gossip queue is short enough for another user event to reach all members in time.
     pub fn has_room_for_event(&self) -> bool {
-        let limit = broadcasts::sends(&self.cx.config.profile, self.members.len());
+        let limit = broadcasts::transmit_limit(&self.cx.config.profile, self.members.len());
         self.events.has_room(&self.cx, limit)
     }
 
@@ -355,7 +368,7 @@ impl Serf {
     /// Sends a query. Its answers come as [`Effect::QueryUpdate`]s. The last update is `Done`.
     ///
     /// # Errors
-    /// When the encoded query is too large (Serf's text), or too many queries are under way.
+    /// When the encoded query is too large (with Serf's message), or too many queries are running.
     pub fn query(&mut self, now: Time, params: &QueryParams) -> Result<QueryKey, String> {
         self.start_query(now, params, QueryOwner::User, None)
     }
@@ -372,14 +385,18 @@ impl Serf {
             .start(&mut self.cx, &self.members, &mut self.keys, params, asker, to)
     }
 
-    /// Asks every member to change its keyring. The command is answered once all members have answered, or
-    /// when the time is up.
+    /// Asks every member to change or list its keyring. The command is answered once all members have
+    /// answered, or when the query times out.
     pub fn key_query(&mut self, now: Time, command: CommandId, op: KeyOp, key: &KeyBytes) {
         let report = KeyReport {
             nodes: self.members.iter().filter(|entry| !entry.is_gone()).count(),
             ..KeyReport::default()
         };
-        if matches!(self.cx.holding, Holding::Unused | Holding::Primary) && op != KeyOp::List {
+        if matches!(
+            self.cx.key_restriction,
+            KeyRestriction::SecondaryHeldBack | KeyRestriction::PrimaryHeldBack
+        ) && op != KeyOp::List
+        {
             self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
             return;
         }
@@ -393,21 +410,22 @@ impl Serf {
         }
     }
 
-    /// Sets whether the keyring has a key that no other member may learn.
+    /// Sets whether the keyring has a held-back key: a new key that this node must not reveal to other
+    /// members.
     pub fn hold_key_back(&mut self, is_held: bool) {
         self.set_key_restriction(if is_held {
-            Holding::Primary
+            KeyRestriction::PrimaryHeldBack
         } else {
-            Holding::Nothing
+            KeyRestriction::Unrestricted
         });
     }
 
-    /// Takes the result of an [`Effect::Keyring`].
+    /// Answers a key query with the result of its [`Effect::Keyring`].
     pub fn handle_keyring(&mut self, id: KeyringId, result: &KeyringResult) {
         self.answer_key_query(id, result, "");
     }
 
-    /// Answers a query that was delivered as an event. Each query takes one answer.
+    /// Answers a query that was delivered as an event. A query can be answered only once.
     ///
     /// # Errors
     /// When the query is over or was answered already, or when the answer is too large. The messages are Serf's.
@@ -417,39 +435,39 @@ impl Serf {
             .respond(&mut self.cx, &self.members, key, payload)
     }
 
-    /// Tells the asker of a query why there is no answer. Does nothing if the query was answered.
+    /// Reports to the sender of a query why this node has no answer. Does nothing if the query was answered.
     pub(crate) fn decline_query(&mut self, key: QueryKey, reason: NoAnswer, is_final: bool) {
         self.queries
             .open
             .decline(&mut self.cx, &self.members, key, reason, is_final);
     }
 
-    /// Takes the seeds that the user has named. The dialer joins them again whenever they are missing.
+    /// Sets the configured seeds. The node rejoins a seed whenever it is not a member.
     pub fn handle_seeds(&mut self, now: Time, seeds: Seeds) {
         self.cx.now = now;
         self.dialer.handle_seeds(&mut self.cx, &self.members, seeds);
     }
 
-    /// Tries the seeds at once, because the host's addresses have changed.
-    pub(crate) fn hurry_seeds(&mut self, now: Time) {
+    /// Retries the seeds at once if this node is alone, because the host's addresses have changed.
+    pub(crate) fn retry_seeds_now(&mut self, now: Time) {
         self.cx.now = now;
         self.dialer.retry_seeds_now(&mut self.cx, &self.members);
     }
 
-    /// Takes the result of an [`Effect::LookUp`].
+    /// Handles the resolved seed addresses that an [`Effect::LookUp`] has requested.
     pub fn handle_looked_up(&mut self, now: Time, seeds: Vec<LookedUp>) {
         self.cx.now = now;
         self.dialer.handle_looked_up(&mut self.cx, &self.members, seeds);
     }
 
-    /// Takes the addresses at which discovery has found agents.
+    /// Schedules joins to the addresses at which mDNS discovery has found agents.
     pub fn handle_discovered(&mut self, now: Time, addrs: &[SocketAddr]) {
         self.cx.now = now;
         self.dialer.handle_discovered(&mut self.cx, &self.members, addrs);
     }
 
-    /// All members by name, with the status that listeners know. A member that is back but has not answered
-    /// yet is listed as failed.
+    /// All members, sorted by name, with the status that events have reported. A failed member that peers
+    /// report as alive again is listed as failed until it answers a ping.
     pub fn members(&self) -> Vec<Arc<Member>> {
         self.members.sorted_members()
     }
@@ -464,8 +482,8 @@ impl Serf {
         self.members.silent_changes
     }
 
-    /// Replaces the list of members by those of a cluster that formed without messages. There are no events
-    /// and no records.
+    /// Installs a prebuilt member list, so that a simulation can start with a formed cluster. Emits no events
+    /// and no snapshot records.
     pub fn acquaint(&mut self, members: &Members) {
         self.members.install_prebuilt(members);
         self.events.assume_joined();
@@ -477,21 +495,21 @@ impl Serf {
     }
 
     /// The number of members that have neither failed nor left.
-    pub(crate) fn live(&self) -> usize {
+    pub(crate) fn live_count(&self) -> usize {
         self.members.live_count()
     }
 
-    /// The current status of a member. Listeners may not know it yet.
+    /// The current status of a member, which may not have been reported in an event yet.
     pub fn status_of(&self, name: &str) -> Option<MemberStatus> {
         self.members.status_of(name)
     }
 
-    /// The time at which a live member joined, or since which a member is gone.
+    /// The time at which a live member joined, or at which a member failed or left.
     pub fn since(&self, name: &str) -> Option<Time> {
         self.members.status_since(name)
     }
 
-    /// The last known coordinate of a member or of this node.
+    /// The last known network coordinate of a member or of this node.
     pub fn coordinate(&self, name: &str) -> Option<WireCoordinate> {
         let coordinates = &self.members.coordinates;
         match name {
@@ -501,7 +519,7 @@ impl Serf {
         }
     }
 
-    /// The node that refuses this node, if this node is alone and all nodes that it reaches refuse it.
+    /// A node that this node cannot join because their encryption differs. `None` unless this node is alone.
     pub fn refusal(&self) -> Option<&Refusal> {
         if self.members.live_count() > 1 {
             return None;
@@ -509,17 +527,18 @@ impl Serf {
         self.dialer.refusal()
     }
 
-    /// The Lamport time before which events were sent while peers took this node for gone, or did not know
-    /// it. Such events may still arrive.
+    /// User events before this Lamport time were sent while peers listed this node as failed or left, or did
+    /// not know it. Such events may still arrive.
     pub fn missed_before(&self) -> u64 {
         self.events.missed_before()
     }
 
+    /// User events before this Lamport time may have been fetched by the catch-up after the start.
     pub(crate) fn fetched_before(&self) -> u64 {
         self.events.fetched_before()
     }
 
-    /// The least number of user events that did not arrive.
+    /// A lower bound for the number of user events that never arrived.
     pub fn missed_events(&self) -> u64 {
         self.events.missed_count()
     }
@@ -529,12 +548,12 @@ impl Serf {
         self.events.late_count()
     }
 
-    /// Returns true if the last run had other members, and this run has met none of them.
+    /// Returns true if the last run had other members, and this run has not completed a push/pull yet.
     pub fn misses_all(&self) -> bool {
         self.members.awaits_first_peer()
     }
 
-    /// Returns true if one of the members of the last run was a gateway.
+    /// Returns true if a member of this run or the last one is a gateway: a relay for hosts behind NAT.
     pub fn remembers_gateway(&self) -> bool {
         let listed = self.members.iter().map(|entry| &entry.facts);
         let absent = self.members.alive_in_last_run().map(|record| &record.facts);
@@ -563,7 +582,7 @@ impl Serf {
             event_queue: broadcasts.events.len(),
             query_queue: broadcasts.queries.len(),
             coordinate_resets: self.members.coordinates.resets(),
-            refused_messages: self.cx.refused,
+            refused_messages: self.cx.refused_messages,
             ..Stats::default()
         }
     }
@@ -573,7 +592,7 @@ impl Serf {
         std::mem::take(&mut self.cx.measures)
     }
 
-    /// The current clocks. The SWIM layer adds the incarnation.
+    /// The Lamport clocks and floors for the snapshot. The SWIM layer adds the incarnation.
     pub fn marks(&self) -> Marks {
         Marks {
             incarnation: 0,
@@ -585,7 +604,8 @@ impl Serf {
         }
     }
 
-    /// For each clock, the time after the last stamp that this node has sent, or 0 if it has sent none.
+    /// For each Lamport clock, one more than the time of the last message that this node has sent, or 0 if it
+    /// has sent none.
     pub fn announced(&self) -> Marks {
         Marks {
             member: self.members.clock.announced(),
@@ -595,17 +615,17 @@ impl Serf {
         }
     }
 
-    /// The record of a member for the store. The SWIM layer adds the incarnation.
+    /// The snapshot record of a member. The SWIM layer adds the incarnation.
     pub fn member_record(&self, now: Time, name: &str) -> Option<MemberRecord> {
         self.members.record_of(now, name)
     }
 
-    /// Sends a change to the store, if there is one.
+    /// Emits a record for the snapshot, if the node has a snapshot.
     pub fn record(&mut self, record: impl FnOnce() -> Record) {
         self.cx.record(record);
     }
 
-    /// Records the whole state that must outlast a restart. Call this for a store that starts empty.
+    /// Emits records for all state that must survive a restart, to fill an empty snapshot.
     pub fn record_everything(&mut self) {
         self.members.record_all(&mut self.cx);
         self.events.record_all(&mut self.cx);
@@ -613,14 +633,14 @@ impl Serf {
     }
 
     fn deliver_events(&mut self) {
-        let is_listed_as_left = self.misses_events();
+        let is_listed_as_left = self.is_listed_as_left();
         self.events
             .deliver(&mut self.cx, self.members.len(), is_listed_as_left);
     }
 
-    /// Returns true if members know that this node has left. They no longer gossip to this node, so it
-    /// receives only some of the newest events. It ignores all events, and its next run gets them.
-    fn misses_events(&self) -> bool {
+    /// Returns true once this node's leave has reached the SWIM layer. Members no longer gossip to it, so it
+    /// would see only some new user events. It ignores them all, and its next run fetches them.
+    fn is_listed_as_left(&self) -> bool {
         let me = &self.cx.facts.name;
         self.cx.is_leaving && self.members.status_of(me) == Some(MemberStatus::Left)
     }
@@ -636,7 +656,7 @@ impl Serf {
             ("event broadcasts", broadcasts.events.len()),
             ("serf timers", self.cx.timers.len()),
             ("effects", self.cx.outgoing.len()),
-            ("wishes to swim", self.cx.asks.len()),
+            ("wishes to swim", self.cx.swim_requests.len()),
         ];
         let parts = self.members.lengths().into_iter().chain(self.events.lengths());
         own.into_iter()

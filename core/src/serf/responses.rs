@@ -1,4 +1,5 @@
-//! The answers of this node to queries from the cluster (docs/internals/protocol.md#b9-queries).
+//! Sends this node's acknowledgements and responses to queries, directly or through relays, and relays those
+//! of other members (docs/internals/protocol.md#b9-queries). The *asker* is the node that sent the query.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use rand::seq::IndexedRandom;
 use tracing::{debug, warn};
 
 use super::Ask;
-use super::broadcasts::{user_message, verbatim};
+use super::broadcasts::{user_message, wrap_encoded};
 use super::context::Context;
 use super::members::{MemberEntry, MemberList};
 use super::types::{MemberStatus, NoAnswer, QueryKey};
@@ -16,45 +17,45 @@ use crate::swim::members::Facts;
 use crate::wire::retry::FLAG_STATUS;
 use crate::wire::{FLAG_ACK, FLAG_STREAM_ANSWERS, Query, QueryResponse, Relay, SerfMessage};
 
-/// The largest answer to a vote about a name, which holds one member with its tags. This answer may go to an
-/// address where no member is known.
-const CONFLICT_ANSWER: usize = 1024;
+/// The size limit for the response to a name conflict query, which holds one member with its tags. This
+/// response may go to an address at which no member is known.
+const CONFLICT_RESPONSE_MAX: usize = 1024;
 
-/// The largest answer that is sent by stream, if the node that asks accepts streams.
+/// The size limit for a response over TCP, which is used if the asker accepts it.
 pub const STREAM_ANSWER_MAX: usize = 1 << 20;
 
-/// The name of the query that every node acknowledges by itself. No handler gets it.
+/// The name of the internal ping query, which every node acknowledges without running a handler.
 pub const PING_QUERY: &str = "_serf_ping";
 
-/// The name of the query that asks which of two nodes has a name.
+/// The name of the internal query that resolves a name conflict.
 pub(super) const CONFLICT_QUERY: &str = "_serf_conflict";
 
 /// The oldest memberlist protocol whose nodes understand a relayed response.
-const PMAX_RELAY: u8 = 5;
+const MIN_RELAY_PROTOCOL: u8 = 5;
 
-/// A query that this node may still answer.
+/// The return address and response options of a received query that this node may still answer.
 #[derive(Clone, Debug)]
 pub(super) struct OpenQuery {
     pub key: QueryKey,
     addr: RawAddr,
     port: u16,
     source: Box<str>,
-    /// The longest answer to a node that is not a known member at its address. It is about as long as the
-    /// query, so that a forged query cannot make every node flood a victim. A vote about a name is an
-    /// exception. Members know the node that asks under another address, but it needs the whole answer.
-    len: usize,
+    /// The size limit for a response to an address that is not the asker's in the member list. It is about
+    /// the length of the query, which prevents amplification attacks. A name conflict query gets a higher
+    /// limit, because members list its asker at the other node's address.
+    unverified_response_max: usize,
     relay_factor: u8,
-    /// True if the node that asks accepts large answers by stream.
-    pub takes_streams: bool,
-    /// True if the node that asks repeats the query, and wants to know how far the handlers are.
-    pub takes_status: bool,
+    /// True if the asker accepts large responses over TCP.
+    pub accepts_streams: bool,
+    /// True if the asker retries the query, and wants status reports about the handlers.
+    pub accepts_status: bool,
     /// The member that has relayed the last retry. Responses take the same path back.
     pub via: Option<SocketAddr>,
 }
 
 impl OpenQuery {
-    /// Responses carry `key`, which differs from the query's own in some retries. Returns `None` if the query has
-    /// no address for answers.
+    /// Returns `None` if the query has no valid return address. `key` is the Lamport time and ID for
+    /// responses; for a retry, these are the original query's.
     pub fn new(cx: &Context, query: &Query<'_>, key: QueryKey, via: Option<SocketAddr>) -> Option<OpenQuery> {
         let is_conflict = query.name == CONFLICT_QUERY;
         Some(OpenQuery {
@@ -62,33 +63,38 @@ impl OpenQuery {
             addr: RawAddr::from_bytes(query.addr)?,
             port: query.port,
             source: query.source_node.into(),
-            len: length(query).max(if is_conflict { CONFLICT_ANSWER } else { 0 }),
+            unverified_response_max: min_encoded_len(query).max(if is_conflict {
+                CONFLICT_RESPONSE_MAX
+            } else {
+                0
+            }),
             relay_factor: query.relay_factor,
-            takes_streams: query.flags & FLAG_STREAM_ANSWERS != 0,
-            takes_status: query.flags & FLAG_STATUS != 0 && cx.repairs(),
+            accepts_streams: query.flags & FLAG_STREAM_ANSWERS != 0,
+            accepts_status: query.flags & FLAG_STATUS != 0 && cx.is_repair_enabled(),
             via,
         })
     }
 
-    /// Tells the node that asks that the query has arrived, and the status if that node understands it.
+    /// Acknowledges the query, with the `status` flags if the asker accepts status reports.
     pub fn acknowledge(&self, cx: &mut Context, members: &MemberList, status: u32) {
-        let flags = FLAG_ACK | if self.takes_status { status } else { 0 };
+        let flags = FLAG_ACK | if self.accepts_status { status } else { 0 };
         if let Err(reason) = self.send(cx, members, flags, &[]) {
             warn!(target: "serf", "failed to send ack: {reason}");
         }
     }
 
-    /// Sends a response with these flags and the reason, if the node that asks understands a status.
-    pub fn report(&self, cx: &mut Context, members: &MemberList, flags: u32, reason: NoAnswer) {
-        if self.takes_status
+    /// Sends a status report with these flags and the reason for the missing answer, if the asker accepts
+    /// reports.
+    pub fn send_status(&self, cx: &mut Context, members: &MemberList, flags: u32, reason: NoAnswer) {
+        if self.accepts_status
             && let Err(error) = self.send(cx, members, flags, &reason.encode())
         {
             debug!(target: "serf", "failed to send the status of a query: {error}");
         }
     }
 
-    /// Sends further responses the way that a retry names. The asker now chooses the relays, so random ones are not
-    /// needed.
+    /// Sends further responses to the address and through the relay that a retry names. The asker now chooses
+    /// the relays, so random ones are no longer used.
     pub fn reroute(&mut self, retry: &OpenQuery) {
         self.addr = retry.addr;
         self.port = retry.port;
@@ -116,12 +122,12 @@ impl OpenQuery {
         let to = self.addr.socket(self.port);
         let len = message.len() - 1;
         let limit = cx.config.query_response_size_limit;
-        // A query can name any address, and every node answers it. So the length of the answer depends on
-        // whether a member is known there.
+        // A query can name any return address, and every node responds. To prevent amplification, only a
+        // member's address gets a response that is longer than the query.
         let asker = members.find(&self.source);
         let is_member = asker.is_some_and(|(_, entry)| entry.facts.addr.ip() == to.ip());
-        if !is_member && message.len() > self.len {
-            cx.refused += 1;
+        if !is_member && message.len() > self.unverified_response_max {
+            cx.refused_messages += 1;
             return Err(format!(
                 "failed to respond to key query: no member '{}' is known at {to}, and the answer is longer than \
                  the query",
@@ -129,21 +135,21 @@ impl OpenQuery {
             ));
         }
         if len > limit {
-            if self.takes_streams
+            if self.accepts_streams
                 && is_member
                 && let Some((_, asker)) = asker
                 && len <= STREAM_ANSWER_MAX
             {
                 match self.via {
-                    Some(via) => cx.stream(via, self.wrap(&message)),
+                    Some(via) => cx.send_by_stream(via, self.wrap_for_relay(&message)),
                     None => {
-                        self.seek_help(cx, &asker.facts.name, &message);
-                        cx.stream(to, message);
+                        self.request_fallback_relay(cx, &asker.facts.name, &message);
+                        cx.send_by_stream(to, message);
                     }
                 }
                 return Ok(());
             }
-            let limit = if self.takes_streams {
+            let limit = if self.accepts_streams {
                 STREAM_ANSWER_MAX
             } else {
                 limit
@@ -152,11 +158,11 @@ impl OpenQuery {
                 "failed to respond to key query: response exceeds limit of {limit} bytes"
             ));
         }
-        let relay = self.relay(cx, members, &message);
+        let relay = self.relay_copies(cx, members, &message);
         if is_member && let Some((_, asker)) = asker {
             match self.via {
-                Some(via) => cx.send_any_size(via, self.wrap(&message)),
-                None => self.seek_help(cx, &asker.facts.name, &message),
+                Some(via) => cx.send_any_size(via, self.wrap_for_relay(&message)),
+                None => self.request_fallback_relay(cx, &asker.facts.name, &message),
             }
         }
         cx.send(to, message);
@@ -166,25 +172,27 @@ impl OpenQuery {
         Ok(())
     }
 
-    /// Asks a member to pass the answer on as well, in case this node cannot reach the node that asks.
-    fn seek_help(&self, cx: &mut Context, asker: &Arc<str>, message: &[u8]) {
+    /// Asks the SWIM layer to relay the response too, if the asker is known to be unreachable from this node.
+    fn request_fallback_relay(&self, cx: &mut Context, asker: &Arc<str>, message: &[u8]) {
         let limit = cx.config.query_response_size_limit;
-        let relay = (message.len() <= limit).then(|| self.wrap(message));
+        let relay = (message.len() <= limit).then(|| self.wrap_for_relay(message));
         let relay = relay.filter(|relay| relay.len() - 1 <= limit);
-        // Without a relay, the log warns of a loss. But a retry fetches the answer on another path.
-        if relay.is_some() || !self.takes_status {
+        // A request without a relay message only logs a possible loss. Skip that if the asker retries,
+        // because a retry fetches the response on another path.
+        if relay.is_some() || !self.accepts_status {
             let to = Arc::clone(asker);
-            cx.asks.push_back(Ask::Help { to, relay });
+            cx.swim_requests.push_back(Ask::Help { to, relay });
         }
     }
 
-    /// A user message in the form in which another member can pass it on to the node that asks.
-    fn wrap(&self, message: &[u8]) -> Vec<u8> {
-        wrap((&self.addr, self.port), &self.source, &message[1..])
+    /// Wraps a response in a relay message addressed to the asker.
+    fn wrap_for_relay(&self, message: &[u8]) -> Vec<u8> {
+        relay_message((&self.addr, self.port), &self.source, &message[1..])
     }
 
-    /// Copies of the answer for some random members, which pass them on.
-    fn relay(
+    /// Returns `relay_factor` copies of the response, each with the address of a random member that relays
+    /// it.
+    fn relay_copies(
         &self,
         cx: &mut Context,
         members: &MemberList,
@@ -194,7 +202,7 @@ impl OpenQuery {
         if wanted == 0 || members.len() < wanted + 1 {
             return Ok(Vec::new());
         }
-        let message = self.wrap(message);
+        let message = self.wrap_for_relay(message);
         let limit = cx.config.query_response_size_limit;
         if message.len() - 1 > limit {
             return Err(format!("relayed response exceeds limit of {limit} bytes"));
@@ -206,22 +214,24 @@ impl OpenQuery {
     }
 }
 
-/// Returns true if this member can pass on a message of this node.
+/// Returns true if this member can relay a message of this node.
 pub(super) fn can_relay(cx: &Context, member: &MemberEntry) -> bool {
-    member.status == MemberStatus::Alive && member.facts.pmax() >= PMAX_RELAY && !cx.is_me(&member.facts.name)
+    member.status == MemberStatus::Alive
+        && member.facts.pmax() >= MIN_RELAY_PROTOCOL
+        && !cx.is_me(&member.facts.name)
 }
 
 /// Sends a user message to a member, and also through a relay if this node is known not to reach the member.
 pub(super) fn send_direct(cx: &mut Context, to: &Facts, message: Vec<u8>) {
-    cx.asks.push_back(Ask::Help {
+    cx.swim_requests.push_back(Ask::Help {
         to: Arc::clone(&to.name),
-        relay: Some(wrap((&to.addr, to.port), &to.name, &message[1..])),
+        relay: Some(relay_message((&to.addr, to.port), &to.name, &message[1..])),
     });
     cx.send(to.socket(), message);
 }
 
-/// A message in the form in which another member can pass it on to the node with this address and name.
-pub(super) fn wrap((addr, port): (&RawAddr, u16), name: &str, inner: &[u8]) -> Vec<u8> {
+/// Wraps a Serf message in a relay message for the node with this address and name.
+pub(super) fn relay_message((addr, port): (&RawAddr, u16), name: &str, inner: &[u8]) -> Vec<u8> {
     user_message(&SerfMessage::Relay(Relay {
         dest_addr: addr.as_bytes(),
         dest_port: port,
@@ -230,16 +240,16 @@ pub(super) fn wrap((addr, port): (&RawAddr, u16), name: &str, inner: &[u8]) -> V
     }))
 }
 
-/// Passes on a message of another member. The destination must be a member: otherwise any host could choose
+/// Forwards the content of a relay message. The destination must be a member: otherwise any host could choose
 /// where this node sends packets.
-pub(super) fn pass_on(cx: &mut Context, members: &MemberList, relay: &Relay<'_>) {
+pub(super) fn forward_relayed(cx: &mut Context, members: &MemberList, relay: &Relay<'_>) {
     let Some(addr) = RawAddr::from_bytes(relay.dest_addr) else {
-        cx.refuse(format_args!("a relay without a destination"));
+        cx.log_refusal(format_args!("a relay without a destination"));
         return;
     };
     let to = addr.socket(relay.dest_port);
-    if cx.holding.blocks(relay.inner) {
-        cx.refuse(format_args!(
+    if cx.key_restriction.blocks(relay.inner) {
+        cx.log_refusal(format_args!(
             "to relay a key message, because this agent is holding back a key or accepts plaintext"
         ));
         return;
@@ -250,16 +260,15 @@ pub(super) fn pass_on(cx: &mut Context, members: &MemberList, relay: &Relay<'_>)
         .chain(members.iter())
         .any(|entry| entry.facts.socket() == to)
     {
-        cx.send_any_size(to, verbatim(relay.inner));
+        cx.send_any_size(to, wrap_encoded(relay.inner));
     } else {
-        cx.refuse(format_args!("a relay to {to}, which is not a member"));
+        cx.log_refusal(format_args!("a relay to {to}, which is not a member"));
     }
 }
 
-/// The least length of an encoded query in bytes. It counts the names of all fields, and the values whose
-/// length varies.
-fn length(query: &Query<'_>) -> usize {
-    const NAMES: usize = 90;
+/// A lower bound for the encoded length of a query: the field names, and the values of variable length.
+fn min_encoded_len(query: &Query<'_>) -> usize {
+    const FIELD_NAME_BYTES: usize = 90;
     let filters: usize = query.filters.iter().map(|filter| filter.len()).sum();
-    NAMES + query.name.len() + query.payload.len() + query.source_node.len() + filters
+    FIELD_NAME_BYTES + query.name.len() + query.payload.len() + query.source_node.len() + filters
 }

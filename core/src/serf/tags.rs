@@ -1,4 +1,4 @@
-//! The tags of a node, as its metadata holds them (docs/internals/protocol.md#b2-tags).
+//! Encodes and decodes a node's tags in its memberlist metadata (docs/internals/protocol.md#b2-tags).
 
 use crate::serf::types::Tags;
 use crate::wire::{META_MAX, decode_tags, encode_tags};
@@ -6,15 +6,15 @@ use crate::wire::{META_MAX, decode_tags, encode_tags};
 pub use crate::wire::{GATEWAY, GUEST, INSIDE};
 
 /// The first Serf protocol whose messages have all tags. Earlier protocols have only the role.
-const TAGS_PROTOCOL: u8 = 3;
+const MIN_PROTOCOL_WITH_TAGS: u8 = 3;
 
 /// Encodes tags for this version of the Serf protocol.
 ///
 /// # Errors
-/// When the tags take more than 512 bytes. The text is Serf's.
+/// When the encoded tags exceed 512 bytes. The message is Serf's.
 pub fn write(tags: &Tags, protocol: u8) -> Result<Vec<u8>, String> {
     let mut meta = Vec::with_capacity(64);
-    if protocol < TAGS_PROTOCOL {
+    if protocol < MIN_PROTOCOL_WITH_TAGS {
         meta.extend_from_slice(tags.get("role").map_or("", String::as_str).as_bytes());
     } else {
         encode_tags(
@@ -30,7 +30,7 @@ pub fn write(tags: &Tags, protocol: u8) -> Result<Vec<u8>, String> {
     Ok(meta)
 }
 
-/// Reads tags from metadata. Metadata that cannot be read has no tags.
+/// Decodes tags from a node's metadata. Malformed metadata gives no tags.
 pub fn read(meta: &[u8]) -> Tags {
     decode_tags(meta)
         .into_iter()
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_come_back_and_an_old_protocol_carries_the_role_alone() {
+    fn tags_round_trip_and_protocol_2_encodes_only_the_role() {
         let both = tags(&[("role", "web"), ("dc", "x1")]);
         assert_eq!(read(&write(&both, 5).expect("fits")), both);
         assert_eq!(write(&both, 2).expect("fits"), b"web");
@@ -59,8 +59,8 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_counts_encoded_bytes() {
-        // ff, a map of one, a key of one byte with its header, a value header of three bytes.
+    fn the_tag_size_limit_applies_to_the_encoded_length() {
+        // The overhead: the magic byte 0xff, the map header, the key with its header, and the value's header.
         let fits = 512 - 1 - 1 - 2 - 3;
         assert!(write(&tags(&[("k", &"v".repeat(fits))]), 5).is_ok());
         let error = write(&tags(&[("k", &"v".repeat(fits + 1))]), 5).expect_err("too long");

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::broadcasts::USER;
+use super::broadcasts::USER_MESSAGE_TYPE;
 use super::host_keys;
 use super::memory::{Keeper, MemberRecord, Memory, Record};
 use super::{Answer, Ask, Effect, Event, NodeConfig, Outgoing, QueryUpdateKind, Serf, Tags, tags};
@@ -392,7 +392,7 @@ impl TestNode {
 
     fn describe_effect(&mut self, effect: &Effect) -> String {
         match effect {
-            Effect::Send { to, plain, .. } if plain[0] != USER => {
+            Effect::Send { to, plain, .. } if plain[0] != USER_MESSAGE_TYPE => {
                 format!("udp {}: SWIM packet of type {}", name_of(*to), plain[0])
             }
             Effect::Send { to, plain, .. } => {

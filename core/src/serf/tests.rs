@@ -1,4 +1,4 @@
-//! Tests that need more than one part of this layer.
+//! Tests of the Serf layer as a whole, and the helpers that the tests of its components share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::swim::testing::{alive, start};
 use crate::wire::message::{Dead, Message};
 use crate::wire::{JoinIntent, LeaveIntent, PushPullState, Query, SerfMessage, UserEvent};
 
-/// The time of a restart.
+/// The time at which each test node starts.
 pub(super) const NOW: Time = Time::from_nanos(100);
 
-/// The length of the windows in which events and queries are told apart.
+/// The number of recent Lamport times for which test nodes detect duplicate events and queries.
 pub(super) const WINDOW: u64 = 4;
 
 pub(super) fn facts(name: &str) -> Arc<Facts> {
@@ -31,7 +31,7 @@ pub(super) fn facts(name: &str) -> Arc<Facts> {
     })
 }
 
-pub(super) fn member(name: &str, status: MemberStatus) -> MemberRecord {
+pub(super) fn member_record(name: &str, status: MemberStatus) -> MemberRecord {
     MemberRecord {
         facts: facts(name),
         incarnation: 0,
@@ -41,12 +41,12 @@ pub(super) fn member(name: &str, status: MemberStatus) -> MemberRecord {
     }
 }
 
-/// Node "me" after a restart.
+/// Starts the node "me" from this stored state.
 fn restarted(memory: &Memory) -> Serf {
-    with_window(memory, WINDOW)
+    node_with_window(memory, WINDOW)
 }
 
-pub(super) fn with_window(memory: &Memory, window: u64) -> Serf {
+pub(super) fn node_with_window(memory: &Memory, window: u64) -> Serf {
     let mut profile = Profile::builtin("lan").unwrap();
     profile.serf.event_buffer = window as usize;
     profile.serf.query_buffer = window as usize;
@@ -59,12 +59,12 @@ pub(super) fn with_window(memory: &Memory, window: u64) -> Serf {
     Serf::new(config, (*me).clone(), memory, NOW)
 }
 
-fn new() -> Serf {
+fn new_node() -> Serf {
     restarted(&Memory::default())
 }
 
-/// A node that was here before, and waits for the events that it missed.
-pub(super) fn returned() -> Serf {
+/// A restarted node with event clock 5, which holds user events until it has fetched the missed ones.
+pub(super) fn catching_up_node() -> Serf {
     let marks = Marks {
         event: 5,
         event_floor: 5,
@@ -74,7 +74,7 @@ pub(super) fn returned() -> Serf {
         marks,
         ..Memory::default()
     };
-    with_window(&memory, 8192)
+    node_with_window(&memory, 8192)
 }
 
 pub(super) fn encoded(message: SerfMessage<'_>) -> Vec<u8> {
@@ -83,7 +83,7 @@ pub(super) fn encoded(message: SerfMessage<'_>) -> Vec<u8> {
     out
 }
 
-/// A message arrives by gossip. Says whether the node passes it on.
+/// Delivers a message as gossip. Returns true if the node rebroadcasts it.
 pub(super) fn gossip(serf: &mut Serf, message: SerfMessage<'_>) -> bool {
     let queued = |serf: &Serf| {
         let broadcasts = &serf.cx.broadcasts;
@@ -120,17 +120,17 @@ fn query(ltime: u64, id: u32) -> SerfMessage<'static> {
     })
 }
 
-fn join(ltime: u64, node: &str) -> SerfMessage<'_> {
+fn join_intent(ltime: u64, node: &str) -> SerfMessage<'_> {
     SerfMessage::Join(JoinIntent { ltime, node })
 }
 
-fn leave(ltime: u64, node: &str) -> SerfMessage<'_> {
+fn leave_intent(ltime: u64, node: &str) -> SerfMessage<'_> {
     let prune = false;
     SerfMessage::Leave(LeaveIntent { ltime, node, prune })
 }
 
-/// A push/pull tells that a member has left.
-fn tell_leave(serf: &mut Serf, node: &str, ltime: u64) {
+/// Delivers a push/pull that lists a member as left.
+fn push_pull_with_leave(serf: &mut Serf, node: &str, ltime: u64) {
     let state = PushPullState {
         status_ltimes: vec![(node, ltime)],
         left_members: vec![node],
@@ -139,7 +139,7 @@ fn tell_leave(serf: &mut Serf, node: &str, ltime: u64) {
     serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
 }
 
-/// A push/pull brings the events of these Lamport times.
+/// Delivers a push/pull with one user event for each of these Lamport times.
 pub(super) fn push_pull(serf: &mut Serf, ltimes: &[u64]) {
     let (name, payload) = ("deploy", &b"v2"[..]);
     let slot = |&ltime| {
@@ -166,8 +166,8 @@ pub(super) fn records(serf: &mut Serf) -> Vec<Record> {
     effects(serf).into_iter().filter_map(record).collect()
 }
 
-/// The Lamport times of the events that were handled since the last call.
-pub(super) fn handled(serf: &mut Serf) -> Vec<u64> {
+/// The Lamport times of the user events that the node has delivered since the last call.
+pub(super) fn delivered_ltimes(serf: &mut Serf) -> Vec<u64> {
     let ltime = |effect| match effect {
         Effect::Event(event) => match *event {
             Event::User { ltime, .. } => Some(ltime),
@@ -178,7 +178,7 @@ pub(super) fn handled(serf: &mut Serf) -> Vec<u64> {
     effects(serf).into_iter().filter_map(ltime).collect()
 }
 
-/// The node and its store have the same events and queries in their windows.
+/// The node restores the events and queries within its window, and deletes older ones from the snapshot.
 #[test]
 fn a_restarted_node_handles_no_event_or_query_twice() {
     let seen = |ltime| SeenEvent {
@@ -219,8 +219,8 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
 }
 
 #[test]
-fn events_of_a_push_pull_are_stored_and_the_next_run_handles_no_older_ones() {
-    let mut serf = with_window(&Memory::default(), 8192);
+fn the_snapshot_keeps_512_events_and_the_next_run_ignores_older_ones() {
+    let mut serf = node_with_window(&Memory::default(), 8192);
     let mut keeper = memory::Keeper::default();
     for ltime in (1..=2000).filter(|ltime| *ltime != 1000) {
         gossip(&mut serf, event(ltime));
@@ -232,7 +232,7 @@ fn events_of_a_push_pull_are_stored_and_the_next_run_handles_no_older_ones() {
     keeper.mark(serf.marks());
     let memory = keeper.memory();
     assert_eq!(memory.events.len(), 512);
-    let mut serf = with_window(&memory, 8192);
+    let mut serf = node_with_window(&memory, 8192);
     push_pull(&mut serf, &[]);
     for ltime in [1, 1000, 1488, 1489, 2000] {
         assert!(!gossip(&mut serf, event(ltime)), "event {ltime}");
@@ -240,8 +240,9 @@ fn events_of_a_push_pull_are_stored_and_the_next_run_handles_no_older_ones() {
     assert!(gossip(&mut serf, event(2001)));
 }
 
-/// Two minutes after it was heard that members had sent events up to this time.
-fn missed_after(serf: &mut Serf, event_ltime: u64, heard: impl Iterator<Item = u64>) -> u64 {
+/// The number of missed events three minutes after a push/pull with this event clock, if gossip has brought
+/// only the events with the Lamport times in `heard`.
+fn missed_events_after(serf: &mut Serf, event_ltime: u64, heard: impl Iterator<Item = u64>) -> u64 {
     let state = PushPullState {
         event_ltime,
         ..PushPullState::default()
@@ -258,17 +259,21 @@ fn missed_after(serf: &mut Serf, event_ltime: u64, heard: impl Iterator<Item = u
 }
 
 #[test]
-fn missed_events_are_counted_once_they_cannot_come_any_more() {
-    let mut serf = with_window(&Memory::default(), 8192);
-    assert_eq!(missed_after(&mut serf, 5000, 4600..5000), 0, "it was no member");
+fn missed_events_are_counted_once_they_can_no_longer_arrive() {
+    let mut serf = node_with_window(&Memory::default(), 8192);
+    assert_eq!(
+        missed_events_after(&mut serf, 5000, 4600..5000),
+        0,
+        "it was no member"
+    );
     let all_but_two = (5000..9000).filter(|ltime| ![6000, 7000].contains(ltime));
-    assert_eq!(missed_after(&mut serf, 9000, all_but_two), 2);
-    assert_eq!(missed_after(&mut serf, 9000, 8000..9000), 2, "late copies");
-    assert_eq!(missed_after(&mut serf, 20_000, 19_488..20_000), 2 + 10_488);
+    assert_eq!(missed_events_after(&mut serf, 9000, all_but_two), 2);
+    assert_eq!(missed_events_after(&mut serf, 9000, 8000..9000), 2, "late copies");
+    assert_eq!(missed_events_after(&mut serf, 20_000, 19_488..20_000), 2 + 10_488);
 }
 
 #[test]
-fn clocks_and_floors_outlive_a_restart() {
+fn clocks_and_floors_survive_a_restart() {
     let marks = Marks {
         incarnation: 0,
         member: 7,
@@ -287,22 +292,22 @@ fn clocks_and_floors_outlive_a_restart() {
     assert!(!gossip(&mut serf, query(7, 1)) && gossip(&mut serf, query(8, 1)));
 }
 
-/// An old leave that is still gossiped must not make a living member seem to go.
+/// An old leave intent that is still being gossiped must not mark a live member as leaving.
 #[test]
-fn the_last_intent_about_a_member_outlives_a_restart() {
+fn the_last_intent_of_each_member_survives_a_restart() {
     let members = vec![
-        member("here", MemberStatus::Alive),
-        member("going", MemberStatus::Leaving),
-        // The store of another node may list this one.
-        member("me", MemberStatus::Failed),
+        member_record("here", MemberStatus::Alive),
+        member_record("going", MemberStatus::Leaving),
+        // A snapshot copied from another node may list this node.
+        member_record("me", MemberStatus::Failed),
     ];
     let mut serf = restarted(&Memory {
         members,
         ..Memory::default()
     });
     assert_eq!(serf.known(), 0);
-    assert!(!gossip(&mut serf, leave(10, "here")));
-    assert!(!gossip(&mut serf, join(10, "going")));
+    assert!(!gossip(&mut serf, leave_intent(10, "here")));
+    assert!(!gossip(&mut serf, join_intent(10, "going")));
     for (name, status) in [("here", MemberStatus::Alive), ("going", MemberStatus::Leaving)] {
         serf.member_joined(NOW, &facts(name), true);
         assert_eq!(serf.status_of(name), Some(status));
@@ -310,7 +315,7 @@ fn the_last_intent_about_a_member_outlives_a_restart() {
 }
 
 #[test]
-fn a_node_knows_that_it_is_one_of_its_seeds() {
+fn a_node_detects_its_own_address_among_its_seeds() {
     let found = |last: u8| LookedUp {
         name: "web".into(),
         found: Ok(vec![JoinTarget {
@@ -319,7 +324,7 @@ fn a_node_knows_that_it_is_one_of_its_seeds() {
         }]),
     };
     for (seeds, is_seed) in [(vec![found(1)], false), (vec![found(1), found(2)], true)] {
-        let mut serf = new();
+        let mut serf = new_node();
         serf.handle_looked_up(NOW, seeds);
         assert_eq!(serf.is_seed(), is_seed);
     }
@@ -340,7 +345,7 @@ fn a_seed_that_is_removed_during_its_look_up_stays_removed() {
         }]),
     };
     for kept in [&all[..0], &all[..1], &all] {
-        let mut serf = new();
+        let mut serf = new_node();
         serf.handle_seeds(NOW, seeds(&all));
         serf.handle_seeds(NOW, seeds(kept));
         serf.handle_looked_up(NOW, all.map(found).into());
@@ -351,15 +356,16 @@ fn a_seed_that_is_removed_during_its_look_up_stays_removed() {
     }
 }
 
-/// Only the peers that are met first can tell which members are there, so they have some time.
+/// They are listed one reconnect interval after the first push/pull, because its peer may not know all
+/// members.
 #[test]
-fn members_that_are_not_met_after_a_restart_are_listed_as_gone() {
+fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
     let gone = [
         ("crashed", MemberStatus::Alive, MemberStatus::Failed),
         ("leaving", MemberStatus::Leaving, MemberStatus::Left),
         ("left", MemberStatus::Alive, MemberStatus::Left),
     ];
-    let members = gone.map(|(name, before, _)| member(name, before)).into();
+    let members = gone.map(|(name, before, _)| member_record(name, before)).into();
     let mut serf = restarted(&Memory {
         members,
         ..Memory::default()
@@ -370,7 +376,7 @@ fn members_that_are_not_met_after_a_restart_are_listed_as_gone() {
         &encoded(SerfMessage::PushPull(PushPullState::default())),
         false,
     );
-    assert!(gossip(&mut serf, leave(11, "left")));
+    assert!(gossip(&mut serf, leave_intent(11, "left")));
     serf.handle_tick(NOW + wait - Duration::from_nanos(1));
     assert_eq!(serf.known(), 0);
     while serf.poll_ask().is_some() {}
@@ -393,22 +399,22 @@ fn members_that_are_not_met_after_a_restart_are_listed_as_gone() {
 }
 
 #[test]
-fn events_wait_for_missed_ones_and_are_handled_in_order() {
-    let mut serf = returned();
+fn a_restarted_node_holds_new_events_until_it_has_fetched_the_missed_ones() {
+    let mut serf = catching_up_node();
     for ltime in [7, 6, 7] {
         gossip(&mut serf, event(ltime));
     }
-    assert_eq!(handled(&mut serf), [0; 0]);
+    assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
     push_pull(&mut serf, &[5]);
-    assert_eq!(handled(&mut serf), [5, 6, 7]);
+    assert_eq!(delivered_ltimes(&mut serf), [5, 6, 7]);
     assert_eq!(serf.cx.broadcasts.events.len(), 2);
     gossip(&mut serf, event(8));
-    assert_eq!(handled(&mut serf), [8]);
+    assert_eq!(delivered_ltimes(&mut serf), [8]);
 }
 
 #[test]
-fn a_node_that_comes_back_knows_which_events_it_missed() {
-    let mut serf = returned();
+fn a_rejoin_after_a_failure_marks_earlier_events_as_missed() {
+    let mut serf = catching_up_node();
     let state = PushPullState {
         event_ltime: 9,
         ..PushPullState::default()
@@ -421,7 +427,7 @@ fn a_node_that_comes_back_knows_which_events_it_missed() {
 }
 
 #[test]
-fn a_node_that_a_peer_reconnects_to_knows_which_events_it_missed() {
+fn a_first_peer_that_lists_the_node_as_failed_marks_earlier_events_as_missed() {
     let state = |event_ltime| {
         let mut state = encoded(SerfMessage::PushPull(PushPullState {
             event_ltime,
@@ -435,7 +441,7 @@ fn a_node_that_a_peer_reconnects_to_knows_which_events_it_missed() {
         crate::wire::add_failures(vec![me], &mut state);
         state
     };
-    let mut serf = returned();
+    let mut serf = catching_up_node();
     serf.merge_state(NOW, &state(9), false);
     assert_eq!(serf.missed_before(), 9);
     serf.merge_state(NOW, &state(12), false);
@@ -443,7 +449,7 @@ fn a_node_that_a_peer_reconnects_to_knows_which_events_it_missed() {
 }
 
 #[test]
-fn only_a_peer_that_has_worked_without_this_node_takes_its_jobs() {
+fn jobs_count_as_reassigned_only_if_a_healthy_peer_had_dropped_this_node() {
     use crate::wire::{EventFlags, RingEvent, UserEvents, WireFailure, add_failures};
     for (listed, failed, behind, expected, case) in [
         ("me", &["me"][..], 0, true, "it lists this node as failed"),
@@ -452,7 +458,7 @@ fn only_a_peer_that_has_worked_without_this_node_takes_its_jobs() {
         ("me", &["b"], 0, false, "it lists this node as alive"),
         ("me", &["me", "b"], 0, false, "it is isolated"),
     ] {
-        let mut serf = returned();
+        let mut serf = catching_up_node();
         for name in ["me", "a", "b"] {
             serf.member_joined(NOW, &facts(name), true);
         }
@@ -487,10 +493,10 @@ fn only_a_peer_that_has_worked_without_this_node_takes_its_jobs() {
 }
 
 #[test]
-fn a_node_that_was_alone_is_as_new_as_the_others() {
+fn a_rejoin_sets_the_own_join_time_to_when_the_first_peer_appeared() {
     let after = |seconds| Time::ZERO + Duration::from_secs(seconds);
     for (second, since) in [(20, 20), (3, 3)] {
-        let mut serf = new();
+        let mut serf = new_node();
         for (name, came) in [("me", 0), ("second", second), ("third", 20)] {
             serf.member_joined(after(came), &facts(name), true);
         }
@@ -501,17 +507,17 @@ fn a_node_that_was_alone_is_as_new_as_the_others() {
 }
 
 #[test]
-fn members_that_were_here_all_the_time_did_not_come_with_the_restart() {
+fn a_member_keeps_its_stored_join_time_unless_it_has_rejoined() {
     let came = Time::ZERO + Duration::from_secs(5);
     let memory = Memory {
         members: vec![MemberRecord {
             since: came,
-            ..member("other", MemberStatus::Alive)
+            ..member_record("other", MemberStatus::Alive)
         }],
         ..Memory::default()
     };
     let later = Time::ZERO + Duration::from_secs(60);
-    // An intent of time 10 is known from before the restart, and each join has a newer one.
+    // The snapshot has the member's intent at Lamport time 10, so a later intent shows a rejoin.
     for (gossip_before, told, since) in [(None, 10, came), (None, 11, later), (Some(11), 11, later)] {
         let mut serf = restarted(&memory);
         if let Some(ltime) = gossip_before {
@@ -526,13 +532,13 @@ fn members_that_were_here_all_the_time_did_not_come_with_the_restart() {
         };
         serf.merge_state(later, &encoded(SerfMessage::PushPull(state)), false);
         assert_eq!(serf.since("other"), Some(since), "{gossip_before:?} {told}");
-        // It is kept for the next restart.
+        // The join time is also stored for the next restart.
         assert_eq!(serf.member_record(later, "other").unwrap().since, since);
     }
 }
 
 #[test]
-fn a_peer_that_knows_less_than_the_snapshot_does_not_end_the_wait_for_missed_events() {
+fn a_peer_behind_the_snapshot_does_not_end_the_catch_up() {
     // The node stored an event of its own and crashed before sending it, so a peer used its Lamport time again.
     let own = SeenEvent {
         ltime: 4,
@@ -542,29 +548,29 @@ fn a_peer_that_knows_less_than_the_snapshot_does_not_end_the_wait_for_missed_eve
     };
     let mut memory = Memory::default();
     (memory.marks.event, memory.events) = (5, vec![own]);
-    let mut serf = with_window(&memory, 8192);
+    let mut serf = node_with_window(&memory, 8192);
     push_pull(&mut serf, &[]);
     gossip(&mut serf, event(5));
-    assert_eq!(handled(&mut serf), [0; 0]);
+    assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
     push_pull(&mut serf, &[4, 5]);
-    assert_eq!(handled(&mut serf), [4, 5]);
+    assert_eq!(delivered_ltimes(&mut serf), [4, 5]);
 }
 
 #[test]
-fn a_push_pull_that_leaves_the_gap_open_releases_nothing() {
-    let mut serf = returned();
+fn events_behind_a_gap_stay_held_until_a_push_pull_fills_it() {
+    let mut serf = catching_up_node();
     gossip(&mut serf, event(8));
     push_pull(&mut serf, &[5]);
-    assert_eq!((handled(&mut serf), serf.gap()), (vec![5], Some(6)));
+    assert_eq!((delivered_ltimes(&mut serf), serf.gap()), (vec![5], Some(6)));
     push_pull(&mut serf, &[7, 6]);
-    assert_eq!((handled(&mut serf), serf.gap()), (vec![6, 7, 8], None));
+    assert_eq!((delivered_ltimes(&mut serf), serf.gap()), (vec![6, 7, 8], None));
     assert_eq!(serf.cx.broadcasts.events.len(), 3, "others may wait for 6 and 7");
 }
 
 #[test]
-fn each_gap_is_waited_for_once_from_the_arrival_of_the_event_behind_it() {
+fn each_gap_times_out_from_the_arrival_of_the_event_behind_it() {
     let after = |seconds| NOW + Duration::from_secs(seconds);
-    let mut serf = with_window(&Memory::default(), 8192);
+    let mut serf = node_with_window(&Memory::default(), 8192);
     for (second, arrives, delivered) in [
         (0, Some(2), &[][..]),
         (10, Some(4), &[]),
@@ -579,59 +585,62 @@ fn each_gap_is_waited_for_once_from_the_arrival_of_the_event_behind_it() {
         if let Some(ltime) = arrives {
             serf.user_message(after(second), &encoded(event(ltime)));
         }
-        assert_eq!(handled(&mut serf), delivered, "after {second} s");
+        assert_eq!(delivered_ltimes(&mut serf), delivered, "after {second} s");
     }
     assert_eq!(serf.late_events(), 1);
 }
 
 #[test]
-fn a_held_event_is_not_recorded_and_does_not_delay_own_events() {
-    let mut serf = with_window(&Memory::default(), 8192);
+fn a_held_event_is_not_stored_and_does_not_delay_local_events() {
+    let mut serf = node_with_window(&Memory::default(), 8192);
     assert!(gossip(&mut serf, event(2)));
     serf.record_everything();
     assert_eq!(records(&mut serf), []);
     assert_eq!(serf.user_event("own", b"", false), Ok(()));
-    assert_eq!(handled(&mut serf), [3]);
+    assert_eq!(delivered_ltimes(&mut serf), [3]);
     gossip(&mut serf, event(4));
     gossip(&mut serf, event(1));
-    assert_eq!((handled(&mut serf), serf.late_events()), (vec![1, 2, 4], 0));
+    assert_eq!(
+        (delivered_ltimes(&mut serf), serf.late_events()),
+        (vec![1, 2, 4], 0)
+    );
 }
 
 #[test]
 fn at_a_leave_held_events_are_delivered_unless_the_next_run_can_fetch_them() {
     for (has_store, delivered) in [(true, &[][..]), (false, &[2])] {
-        let mut serf = new();
+        let mut serf = new_node();
         serf.cx.config.records = has_store;
         let me = facts("me");
         serf.member_joined(NOW, &me, true);
         gossip(&mut serf, event(2));
         serf.begin_leave(NOW, Token(1));
-        assert_eq!(handled(&mut serf), [0; 0]);
+        assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
         serf.member_gone(NOW, &me, State::Left);
-        assert_eq!(handled(&mut serf), delivered);
+        assert_eq!(delivered_ltimes(&mut serf), delivered);
     }
 }
 
 #[test]
-fn events_after_a_leave_are_left_to_the_next_run() {
-    let mut serf = new();
+fn a_node_that_has_left_ignores_events_from_peers() {
+    let mut serf = new_node();
     let me = facts("me");
     serf.member_joined(Time::ZERO, &me, true);
     serf.begin_leave(Time::ZERO, Token(1));
     gossip(&mut serf, event(1));
-    assert_eq!(handled(&mut serf), [1]);
+    assert_eq!(delivered_ltimes(&mut serf), [1]);
     serf.member_gone(Time::ZERO, &me, State::Left);
     gossip(&mut serf, event(9));
-    assert_eq!(handled(&mut serf), [0; 0]);
-    // Its own events still count, until the agent ends.
+    assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
+    // The node still delivers its own events until the leave is complete.
     assert_eq!(serf.user_event("own", b"", false), Ok(()));
-    assert_eq!(handled(&mut serf), [2]);
+    assert_eq!(delivered_ltimes(&mut serf), [2]);
     serf.end_leave();
     assert!(serf.user_event("own", b"", false).is_err());
 }
 
 #[test]
-fn the_size_of_waiting_events_is_limited() {
+fn held_events_are_released_when_they_exceed_the_size_limit() {
     let payload = vec![0; USER_EVENT_HARD_LIMIT];
     let large = |ltime| {
         SerfMessage::UserEvent(UserEvent {
@@ -641,30 +650,30 @@ fn the_size_of_waiting_events_is_limited() {
             coalesce: false,
         })
     };
-    let mut serf = returned();
+    let mut serf = catching_up_node();
     let mut events = 5..;
     let mut seen = Vec::new();
     while seen.is_empty() {
         gossip(&mut serf, large(events.next().unwrap()));
-        seen = handled(&mut serf);
+        seen = delivered_ltimes(&mut serf);
     }
     let most = HELD_EVENT_BYTES_MAX / payload.len();
     assert!((most * 9 / 10..=most).contains(&seen.len()), "{}", seen.len());
     assert!(seen.iter().copied().eq(5..events.start));
     gossip(&mut serf, large(events.start));
-    assert_eq!(handled(&mut serf), [events.start]);
+    assert_eq!(delivered_ltimes(&mut serf), [events.start]);
 }
 
 #[test]
-fn a_leave_told_by_a_peer_does_not_undo_a_later_join() {
+fn a_leave_in_a_push_pull_does_not_override_a_later_join() {
     use MemberStatus::{Alive, Leaving};
-    // When the member has joined, when it has left as a peer says, and what follows.
+    // The Lamport times of the join and of the reported leave, then the expected status and intent time.
     for (joined, left, status, ltime) in [(5, 4, Alive, 5), (5, 5, Leaving, 5), (5, 6, Leaving, 6)] {
-        let mut serf = new();
+        let mut serf = new_node();
         serf.member_joined(Time::ZERO, &facts("b"), true);
-        assert!(gossip(&mut serf, join(joined, "b")));
+        assert!(gossip(&mut serf, join_intent(joined, "b")));
         for _ in 0..3 {
-            tell_leave(&mut serf, "b", left);
+            push_pull_with_leave(&mut serf, "b", left);
         }
         let record = serf.member_record(NOW, "b").expect("a member");
         assert_eq!(
@@ -676,27 +685,27 @@ fn a_leave_told_by_a_peer_does_not_undo_a_later_join() {
 }
 
 #[test]
-fn a_member_that_is_met_after_its_leave_has_returned() {
-    let mut serf = new();
-    tell_leave(&mut serf, "b", 4);
+fn a_member_reported_alive_after_a_completed_leave_is_listed_as_alive() {
+    let mut serf = new_node();
+    push_pull_with_leave(&mut serf, "b", 4);
     serf.member_joined(Time::ZERO, &facts("b"), true);
     assert_eq!(serf.status_of("b"), Some(MemberStatus::Alive));
-    // Unless it does not answer.
+    // If it then turns out to be dead, the earlier leave applies.
     serf.member_gone(Time::ZERO, &facts("b"), State::Dead);
     assert_eq!(serf.status_of("b"), Some(MemberStatus::Left));
 }
 
 #[test]
-fn copies_of_an_intent_spare_sends_in_large_clusters() {
+fn duplicates_of_an_intent_reduce_its_retransmissions_in_large_clusters() {
     let sends = |members: usize, least, copied: u64| {
-        let mut serf = new();
+        let mut serf = new_node();
         serf.cx.config.profile.gossip_least = least;
         for number in 0..members {
             serf.member_joined(Time::ZERO, &facts(&format!("n{number}")), true);
         }
-        gossip(&mut serf, join(5, "n7"));
+        gossip(&mut serf, join_intent(5, "n7"));
         for _ in 0..20 {
-            gossip(&mut serf, join(copied, "n7"));
+            gossip(&mut serf, join_intent(copied, "n7"));
         }
         let mut sends = 0;
         while !serf.is_quiet() {
@@ -711,22 +720,22 @@ fn copies_of_an_intent_spare_sends_in_large_clusters() {
     assert_eq!(sends(50, 4, 5), 8);
 }
 
-/// As in Serf, a member that begins to leave, or stays after all, is no event.
+/// As in Serf, neither a leave intent nor its cancellation by a join intent emits an event.
 #[test]
-fn a_leave_is_one_event() {
+fn a_graceful_leave_emits_a_single_leave_event() {
     use MemberEventKind::{Join, Leave};
-    let mut serf = new();
+    let mut serf = new_node();
     serf.member_joined(Time::ZERO, &facts("b"), true);
-    gossip(&mut serf, leave(5, "b"));
+    gossip(&mut serf, leave_intent(5, "b"));
     assert_eq!(serf.status_of("b"), Some(MemberStatus::Leaving));
-    gossip(&mut serf, join(6, "b"));
-    gossip(&mut serf, leave(7, "b"));
+    gossip(&mut serf, join_intent(6, "b"));
+    gossip(&mut serf, leave_intent(7, "b"));
     serf.member_gone(Time::ZERO, &facts("b"), State::Left);
-    assert_eq!(kinds(&mut serf), [Join, Leave]);
+    assert_eq!(member_event_kinds(&mut serf), [Join, Leave]);
 }
 
-/// The changes of members since the last call.
-fn kinds(serf: &mut Serf) -> Vec<MemberEventKind> {
+/// The kinds of the member events that the node has emitted since the last call.
+fn member_event_kinds(serf: &mut Serf) -> Vec<MemberEventKind> {
     let kind = |effect| match effect {
         Effect::Event(event) => match *event {
             Event::Member { kind, .. } => Some(kind),
@@ -737,9 +746,9 @@ fn kinds(serf: &mut Serf) -> Vec<MemberEventKind> {
     effects(serf).into_iter().filter_map(kind).collect()
 }
 
-/// The status of a member that these nodes declare dead, and the events about it.
-fn after(accusers: &[&str]) -> (Option<MemberStatus>, Vec<MemberEventKind>) {
-    let mut serf = new();
+/// The status of member "b" and the events about it, after each of these nodes has declared it dead.
+fn after_dead_messages(accusers: &[&str]) -> (Option<MemberStatus>, Vec<MemberEventKind>) {
+    let mut serf = new_node();
     let (now, source) = (Time::ZERO, "10.0.0.9:7946".parse().expect("an address"));
     let (mut swim, mut lab) = start(1);
     let mut hear = |message: &Message<'_>| {
@@ -755,25 +764,31 @@ fn after(accusers: &[&str]) -> (Option<MemberStatus>, Vec<MemberEventKind>) {
             from,
         }));
     }
-    (serf.status_of("b"), kinds(&mut serf))
+    (serf.status_of("b"), member_event_kinds(&mut serf))
 }
 
 #[test]
-fn a_member_that_announces_its_own_death_has_left() {
+fn a_dead_message_from_the_member_itself_counts_as_a_leave() {
     use MemberEventKind::{Failed, Join, Leave};
-    assert_eq!(after(&["c"]), (Some(MemberStatus::Failed), vec![Join, Failed]));
-    assert_eq!(after(&["b"]), (Some(MemberStatus::Left), vec![Join, Leave]));
     assert_eq!(
-        after(&["b", "c", "b"]),
+        after_dead_messages(&["c"]),
+        (Some(MemberStatus::Failed), vec![Join, Failed])
+    );
+    assert_eq!(
+        after_dead_messages(&["b"]),
+        (Some(MemberStatus::Left), vec![Join, Leave])
+    );
+    assert_eq!(
+        after_dead_messages(&["b", "c", "b"]),
         (Some(MemberStatus::Left), vec![Join, Leave])
     );
     let late = (Some(MemberStatus::Left), vec![Join, Failed, Leave]);
-    assert_eq!(after(&["c", "b", "b"]), late);
+    assert_eq!(after_dead_messages(&["c", "b", "b"]), late);
 }
 
 #[test]
-fn a_question_to_one_member_goes_to_that_member_alone() {
-    let mut asker = new();
+fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
+    let mut asker = new_node();
     assert!(asker.ask(NOW, "n2", b"report".to_vec()).is_err(), "unknown");
     let elsewhere = Arc::new(Facts {
         port: 7947,
@@ -798,7 +813,7 @@ fn a_question_to_one_member_goes_to_that_member_alone() {
         panic!("{question:?}")
     };
     assert_eq!((query.ltime, query.id, query.name), (ltime, id, PING_QUERY));
-    // If the member is out of reach, another one passes the question on.
+    // If the member is unreachable, another member relays the request.
     let second_way = std::iter::from_fn(|| asker.poll_ask()).find_map(|ask| match ask {
         Ask::Help { to, relay } => Some((to, relay?)),
         _ => None,
@@ -808,8 +823,8 @@ fn a_question_to_one_member_goes_to_that_member_alone() {
         panic!("{relay:?}")
     };
     assert_eq!((&*to, relay.dest_name, relay.inner), ("n2", "n2", &sent[0][1..]));
-    // Another member that gets it, such as one that has taken over the address, neither answers nor passes it on.
-    let mut other = new();
+    // Any other receiver, such as a node that has taken over the address, neither answers nor gossips it.
+    let mut other = new_node();
     assert!(!gossip(&mut other, question));
     assert!(
         effects(&mut other)
@@ -819,8 +834,8 @@ fn a_question_to_one_member_goes_to_that_member_alone() {
 }
 
 #[test]
-fn a_failure_is_stored_when_its_member_is_no_longer_kept_as_lost() {
-    let mut lost = member("n2", MemberStatus::Failed);
+fn an_inherited_failure_stays_stored_when_its_lost_member_entry_is_dropped() {
+    let mut lost = member_record("n2", MemberStatus::Failed);
     let meta = tags::write(&Tags::from([("fyrd-lost".to_owned(), "1".to_owned())]), 5).unwrap();
     Arc::make_mut(&mut lost.facts).meta = meta.into();
     let mut serf = restarted(&Memory {

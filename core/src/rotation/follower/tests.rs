@@ -2,7 +2,7 @@ use super::*;
 use crate::node::{self, Effect, Node, NodeConfig, StoreNews};
 use crate::rotation::testing::*;
 use crate::rotation::{Cause, Command, Input, Plan, Progress};
-use crate::serf::keyring::{Holding, MissedSwitch};
+use crate::serf::keyring::{KeyRestriction, MissedSwitch};
 use crate::serf::{INTERNAL_PREFIX, Outgoing};
 use crate::wire::rotation::RotationRequest;
 use crate::wire::{Message, Query, SerfMessage};
@@ -308,7 +308,10 @@ fn no_key_changes_and_no_rotation_starts_while_the_node_accepts_plaintext() {
     cluster.a.disk = Disk::Hangs;
     change_by_hand(&mut cluster.a, Change::Replace(key(NEW)));
     cluster.run(10);
-    cluster.a.node.set_holding(cluster.a.now, Holding::Unencrypted);
+    cluster
+        .a
+        .node
+        .set_holding(cluster.a.now, KeyRestriction::AcceptsPlaintext);
     cluster.a.disk = Disk::Works;
     cluster.run(10);
 
@@ -317,7 +320,7 @@ fn no_key_changes_and_no_rotation_starts_while_the_node_accepts_plaintext() {
     assert_eq!(cluster.a.keys(), [NEW]);
     assert_eq!(
         cluster.stop().cause,
-        Cause::Invalid(keyring::UNENCRYPTED.to_owned())
+        Cause::Invalid(keyring::NOT_FULLY_ENCRYPTED.to_owned())
     );
 }
 

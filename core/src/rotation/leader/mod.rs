@@ -157,7 +157,9 @@ pub(super) struct Leader {
 impl Leader {
     pub fn new(cx: &mut Context<'_>, id: RotationId, plan: Plan, timeout: Duration) -> Result<Leader, Cause> {
         if cx.node.is_unencrypted() {
-            return Err(Cause::Invalid(crate::serf::keyring::UNENCRYPTED.to_owned()));
+            return Err(Cause::Invalid(
+                crate::serf::keyring::NOT_FULLY_ENCRYPTED.to_owned(),
+            ));
         }
         let mut key = None;
         let (kind, scope, tasks) = match plan {

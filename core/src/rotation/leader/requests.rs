@@ -224,7 +224,7 @@ impl Leader {
             ..KeyReport::default()
         };
         for (name, peer) in &self.peers {
-            report.count(name, &peer.listing.0);
+            report.add_response(name, &peer.listing.0);
         }
         report
             .messages
@@ -448,7 +448,7 @@ impl Leader {
         }
         // Serf and older releases grant no leases, so another rotation shows only in its key.
         let is_foreign =
-            |key: &&str| *key != new.as_str() && !self.surveyed.keys.contains_key(&KeyText::of(key));
+            |key: &&str| *key != new.as_str() && !self.surveyed.keys.contains_key(&KeyText::new(key));
         if ask == Ask::Task(Task::Verify) && list.keys.iter().any(is_foreign) {
             self.rival = Some(String::new());
         }

@@ -61,16 +61,16 @@ impl UserEvents {
 mod tests {
     use super::*;
     use crate::serf::events::admission::Admission;
-    use crate::serf::tests::{event, gossip, handled, returned};
+    use crate::serf::tests::{catching_up_node, delivered_ltimes, event, gossip};
 
     /// Corrupts the state of a node with floor 5 between two events, so that the next check sees the bug.
     fn run_with_bug(bug: fn(&mut UserEvents)) {
-        let mut serf = returned();
+        let mut serf = catching_up_node();
         gossip(&mut serf, event(5));
-        handled(&mut serf);
+        delivered_ltimes(&mut serf);
         bug(&mut serf.events);
         gossip(&mut serf, event(6));
-        handled(&mut serf);
+        delivered_ltimes(&mut serf);
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub use remembered::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX};
 pub(super) use send::JoinProgress;
 
 use super::Timer;
-use super::broadcasts::verbatim;
+use super::broadcasts::wrap_encoded;
 use super::context::Context;
 use super::lamport::LamportClock;
 use super::members::MemberList;
@@ -192,7 +192,7 @@ impl UserEvents {
         if let Some(until) = self.absence.hold_deadline(cx.now)
             && (1..=HELD_EVENT_BYTES_MAX).contains(&self.ordering.held_bytes)
         {
-            cx.timers.set_earliest(until, Timer::Gap);
+            cx.timers.set_earliest(until, Timer::EventGap);
             return;
         }
         self.ordering
@@ -228,7 +228,7 @@ impl UserEvents {
         let Some(seen) = self.accept(cx, &event, Source::Gossip) else {
             return;
         };
-        let previous = if cx.repairs() {
+        let previous = if cx.is_repair_enabled() {
             Previous::of(message, event.ltime)
         } else {
             None
@@ -236,18 +236,18 @@ impl UserEvents {
         self.cache.set_previous(&seen, previous);
         let has_caught_up = self.absence.has_caught_up() && event.ltime >= self.floor();
         self.reassigned.classify_gossiped(cx.now, &seen, has_caught_up);
-        if opens && event.coalesce && cx.repairs() {
+        if opens && event.coalesce && cx.is_repair_enabled() {
             self.tie_candidate = Some((event.ltime, event.name.into(), cx.now));
         }
         self.ordering.push(cx.now, seen, event.coalesce, previous);
-        cx.broadcasts.events.push(None, verbatim(message), None);
+        cx.broadcasts.events.push(None, wrap_encoded(message), None);
     }
 
     /// Handles a user event whose name is not UTF-8. It is not delivered, but rebroadcast for members that
     /// run Serf.
     pub fn receive_unreadable(&mut self, cx: &mut Context, ltime: u64, message: &[u8]) {
         if self.skip_unreadable(cx, ltime, Source::Gossip) {
-            cx.broadcasts.events.push(None, verbatim(message), None);
+            cx.broadcasts.events.push(None, wrap_encoded(message), None);
         }
     }
 
@@ -263,7 +263,7 @@ impl UserEvents {
             .is_too_old(ltime, source, self.cache.window_start());
         let is_new = !is_old && self.cache.clock.accepts(ltime) && self.cache.insert_non_utf8(ltime);
         if is_new {
-            cx.refuse(format_args!(
+            cx.log_refusal(format_args!(
                 "the user event at Lamport time {ltime}: its name is not UTF-8"
             ));
             self.ordering.needs_delivery_pass = true;
@@ -280,7 +280,7 @@ impl UserEvents {
             return None;
         }
         if !self.cache.clock.accepts(ltime) {
-            cx.refuse(format_args!(
+            cx.log_refusal(format_args!(
                 "user event '{name}' at Lamport time {ltime}: too far ahead"
             ));
             return None;
@@ -302,7 +302,7 @@ impl UserEvents {
             payload: payload.into(),
         };
         if !self.cache.insert(&mut self.admission, cx, seen.clone()) {
-            cx.refuse(format_args!("user event '{name}': the event buffer is full"));
+            cx.log_refusal(format_args!("user event '{name}': the event buffer is full"));
             return None;
         }
         self.ordering.needs_delivery_pass = true;

@@ -116,7 +116,7 @@ impl EventOrder {
         debug_assert!(self.held_bytes <= HELD_EVENT_BYTES_MAX);
         if let Some(since) = self.oldest_wait_start(cache, floor) {
             cx.timers
-                .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::Gap);
+                .set_earliest(since + cx.config.profile.gap_timeout(members), Timer::EventGap);
         }
     }
 
@@ -133,7 +133,7 @@ impl EventOrder {
     /// The first Lamport time that has no event yet, and is recent enough for its event to be accepted.
     fn first_missing(&self, cx: &Context, cache: &EventCache, floor: u64) -> u64 {
         // Without repair, nothing fetches the event.
-        if !cx.repairs() {
+        if !cx.is_repair_enabled() {
             return cache.clock.time();
         }
         let accepted = floor.max(cache.window_start());
@@ -338,7 +338,7 @@ impl EventOrder {
 /// Writes an event to the snapshot, and delivers it to event handlers and other subscribers.
 pub(super) fn deliver_event(cx: &mut Context, cache: &EventCache, event: SeenEvent, coalesce: bool) {
     cache.record(cx, &event);
-    cx.tell(Event::User {
+    cx.emit_event(Event::User {
         ltime: event.ltime,
         name: event.name.into(),
         payload: event.payload.into(),

@@ -64,7 +64,7 @@ impl UserEvents {
 
     /// The event-related fields that Fyrd adds to Serf's push/pull state.
     pub fn flags(&self, cx: &Context) -> EventFlags {
-        let age = if cx.repairs() {
+        let age = if cx.is_repair_enabled() {
             self.last_cluster.events_age(cx.now)
         } else {
             None
@@ -143,7 +143,7 @@ impl UserEvents {
         let was_catching_up = self.ordering.is_catching_up;
         // A peer that is behind this node's last run, such as a new member, cannot supply the missed events.
         // With repair disabled, no second peer would be asked, so the catch-up ends anyway.
-        if clock >= self.clock_at_start || !cx.repairs() {
+        if clock >= self.clock_at_start || !cx.is_repair_enabled() {
             self.ordering.is_catching_up = false;
         }
         let held = if was_catching_up {

@@ -329,7 +329,7 @@ impl EventCache {
 
     fn start_compaction_timer(&mut self, cx: &mut Context) {
         self.settling = Some(self.clock.time());
-        cx.wait(COMPACTION_INTERVAL, Timer::Settled);
+        cx.set_timer(COMPACTION_INTERVAL, Timer::CompactEvents);
     }
 
     /// Returns true if a burst of events calls for a push/pull, once for each quarter of the window. Gossip

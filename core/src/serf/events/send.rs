@@ -89,7 +89,11 @@ impl UserEvents {
             coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW && !repeats
         });
         let clock = &mut self.cache.clock;
-        let ltime = if ties { clock.share_stamp() } else { clock.stamp() };
+        let ltime = if ties {
+            clock.reuse_latest_stamp()
+        } else {
+            clock.stamp()
+        };
         self.broadcast(cx, event.with_ltime(ltime));
         Ok(())
     }

@@ -43,7 +43,7 @@ impl SentEvents {
     /// Gossips a new event at once. The pending events are flushed first, so that it does not overtake them.
     pub fn gossip_now(&mut self, cx: &mut Context, event: UserEvent<'_>, previous: Option<Previous>) {
         self.flush(cx);
-        if cx.repairs() {
+        if cx.is_repair_enabled() {
             self.remember(cx, event, previous);
         }
         let message = gossip_message(cx, event, previous);
@@ -74,7 +74,7 @@ impl SentEvents {
     pub fn gossip_due(&mut self, cx: &mut Context) {
         if self.pending_count > 0 && cx.timers.get(Timer::DelayedEvents).is_none() {
             self.gossip_next(cx);
-            cx.wait(cx.config.profile.gossip_interval, Timer::DelayedEvents);
+            cx.set_timer(cx.config.profile.gossip_interval, Timer::DelayedEvents);
         }
     }
 
@@ -88,7 +88,7 @@ impl SentEvents {
     fn gossip_next(&mut self, cx: &mut Context) {
         let message = &self.events[self.events.len() - self.pending_count].message;
         self.pending_count -= 1;
-        if message.len() <= cx.gossip_room() {
+        if message.len() <= cx.max_gossip_len() {
             cx.broadcasts.events.push(None, message.clone(), None);
         }
     }
@@ -110,7 +110,7 @@ impl SentEvents {
 pub(super) fn gossip_message(cx: &Context, event: UserEvent<'_>, previous: Option<Previous>) -> Vec<u8> {
     let mut message = user_message(&SerfMessage::UserEvent(event));
     if let Some(previous) = previous {
-        previous.add_to(&mut message, event.ltime, cx.gossip_room());
+        previous.add_to(&mut message, event.ltime, cx.max_gossip_len());
     }
     message
 }

@@ -9,14 +9,14 @@ mod sending;
 use std::time::Duration;
 
 use super::*;
-use crate::serf::tests::{NOW, encoded, event, facts, gossip, handled, with_window};
+use crate::serf::tests::{NOW, delivered_ltimes, encoded, event, facts, gossip, node_with_window};
 use crate::serf::{Effect, Event, Serf};
 use crate::swim::delegate::Delegate;
 use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvents as WireSlot};
 
 /// A node that starts without a snapshot.
 fn fresh_node() -> Serf {
-    with_window(&Memory::default(), 8192)
+    node_with_window(&Memory::default(), 8192)
 }
 
 fn at_millis(millis: u64) -> Time {

@@ -130,7 +130,7 @@ impl Dialer {
     pub fn join(&mut self, cx: &mut Context, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if cx.is_leaving {
             let reason = "Serf can't Join after Leave or Shutdown".to_owned();
-            cx.answer(id, Answer::Failed(reason));
+            cx.answer_command(id, Answer::Failed(reason));
             return;
         }
         let targets = targets
@@ -151,7 +151,7 @@ impl Dialer {
         self.last_join_id += 1;
         let id = JoinId(self.last_join_id);
         self.joins.insert(id, purpose);
-        cx.asks.push_back(Ask::Join {
+        cx.swim_requests.push_back(Ask::Join {
             id,
             targets,
             ignore_old,
@@ -179,7 +179,7 @@ impl Dialer {
             Some(JoinPurpose::Command(id)) => {
                 let errors = errors.into_iter();
                 let errors = errors.map(|(addr, failure)| (addr, failure.text)).collect();
-                cx.answer(id, Answer::Joined { contacted, errors });
+                cx.answer_command(id, Answer::Joined { contacted, errors });
                 true
             }
             _ if cx.is_leaving => false,

@@ -179,7 +179,7 @@ fn a_restarted_node_dials_only_live_members_and_not_after_a_final_leave() {
         // A node that rejoins queues its events until then.
         node.serf.queue_early_events(false);
         node.serf.user_event("deploy", b"", false).unwrap();
-        assert_eq!(node.serf.early_events(), usize::from(rejoins));
+        assert_eq!(node.serf.early_event_count(), usize::from(rejoins));
     }
 }
 
@@ -532,31 +532,31 @@ fn retry_join_does_not_fail_if_it_finds_only_this_node_or_the_node_has_other_mem
 fn an_address_change_makes_a_lone_node_retry_at_once() {
     let mut node = lone_node();
     start_retry_join(&mut node, None);
-    node.serf.hurry_seeds(node.now);
+    node.serf.retry_seeds_now(node.now);
     resolve(&mut node, &[("web", &[])]);
     node.expect(&["join failed, again: Some(0ns)", "look up web"]);
     for _ in 0..2 {
         resolve(&mut node, &[("web", &[])]);
         node.expect(&["join failed, again: Some(7s)"]);
         node.wait(secs(1));
-        node.serf.hurry_seeds(node.now);
+        node.serf.retry_seeds_now(node.now);
         node.expect(&["look up web"]);
     }
 
     let mut node = cluster(&["a", "b"]);
     set_seeds(&mut node, &["web"]);
     node.dead("a");
-    node.serf.hurry_seeds(node.now);
+    node.serf.retry_seeds_now(node.now);
     node.expect(&[]);
     node.left("b");
-    node.serf.hurry_seeds(node.now);
+    node.serf.retry_seeds_now(node.now);
     node.expect(&["look up web", "dial a@a"]);
 
     // Before its first push/pull, a node counts as alone even if gossip has listed a member.
     let mut node = lone_node();
     node.alive("a");
     set_seeds(&mut node, &["web"]);
-    node.serf.hurry_seeds(node.now);
+    node.serf.retry_seeds_now(node.now);
     node.expect(&["look up web"]);
 }
 
@@ -828,7 +828,7 @@ fn queued_events_wait_for_the_first_join_unless_this_node_founds_the_cluster() {
         start_retry_join(&mut node, None);
         step(&mut node);
         node.serf.send_early_events(node.now);
-        assert_eq!(node.serf.early_events() == 0, is_sent, "{case}");
+        assert_eq!(node.serf.early_event_count() == 0, is_sent, "{case}");
     }
 }
 
@@ -840,5 +840,5 @@ fn a_seed_that_remembers_members_does_not_found_a_new_cluster() {
     start_retry_join(&mut node, None);
     resolve(&mut node, &[("web", &["me"])]);
     node.serf.send_early_events(node.now);
-    assert_eq!(node.serf.early_events(), 1);
+    assert_eq!(node.serf.early_event_count(), 1);
 }

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 use super::Keys;
 use crate::serf::context::Context;
-use crate::serf::keyring::{self, Holding, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyringResult};
+use crate::serf::keyring::{self, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyRestriction, KeyringResult};
 use crate::serf::members::MemberList;
 use crate::serf::responses::OpenQuery;
 use crate::serf::types::{Effect, KeyringId, Outgoing, QueryParams};
@@ -37,20 +37,20 @@ impl Keys {
     /// Answers a key command with an error, so that `keys list` shows which hosts still accept plaintext.
     pub fn refuse_unencrypted(cx: &mut Context, members: &MemberList, open: &OpenQuery) {
         let refusal = KeyResponse {
-            message: keyring::UNENCRYPTED,
+            message: keyring::NOT_FULLY_ENCRYPTED,
             ..KeyResponse::default()
         };
-        cx.refuse(format_args!(
+        cx.log_refusal(format_args!(
             "a key command, because encrypt_verify_incoming is false"
         ));
         // This fails only if the query's sender is not a member.
-        let _ = open.respond(cx, members, &keyring::encode(refusal));
+        let _ = open.respond(cx, members, &keyring::encode_response(refusal));
     }
 
     /// Asks the driver to apply the operation of a key query, which a peer or this node itself has sent.
     pub fn handle_query(&mut self, cx: &mut Context, op: KeyOp, payload: &[u8], open: OpenQuery) {
         if self.pending_queries.len() >= MAX_OPEN_QUERIES {
-            cx.refuse(format_args!("a key query: {MAX_OPEN_QUERIES} are already open"));
+            cx.log_refusal(format_args!("a key query: {MAX_OPEN_QUERIES} are already open"));
             return;
         }
         match RotationRequest::decode_payload(payload) {
@@ -60,7 +60,7 @@ impl Keys {
                 self.pending_queries.insert(open.key, (op, open, request.claim()));
                 cx.emit(Outgoing::Keys(Effect::Keyring { id, op, key }));
             }
-            Err(error) => cx.refuse(format_args!("a key query: {error}")),
+            Err(error) => cx.log_refusal(format_args!("a key query: {error}")),
         }
     }
 
@@ -79,12 +79,12 @@ impl Keys {
         if claim.is_none() || op != KeyOp::List {
             info!(target: "serf", "Received {} query", op.query_name());
             if let Err(reason) = result {
-                error!(target: "serf", "Failed to {}: {reason}", op.doing());
+                error!(target: "serf", "Failed to {}: {reason}", op.description());
             }
         }
         let keys: &[Zeroizing<String>] = result.as_ref().map_or(&[], |list| &list.0);
         let room = cx.config.query_response_size_limit / MIN_LISTED_KEY_BYTES;
-        let mut shown = if open.takes_streams {
+        let mut shown = if open.accepts_streams {
             keys.len()
         } else {
             keys.len().min(room)
@@ -104,11 +104,11 @@ impl Keys {
                 keys: keys.iter().take(shown).map(|key| key.as_str()).collect(),
                 // A listing omits held-back keys, so its first key may not be the primary.
                 primary_key: match keys.first() {
-                    Some(key) if cx.holding == Holding::Nothing => key,
+                    Some(key) if cx.key_restriction == KeyRestriction::Unrestricted => key,
                     _ => "",
                 },
             };
-            let answer = keyring::encode(response);
+            let answer = keyring::encode_response(response);
             match open.respond(cx, members, &answer) {
                 Ok(()) => return Some(answer),
                 // Drops keys from the end until the answer fits. The message says that keys are missing.

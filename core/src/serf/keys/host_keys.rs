@@ -20,7 +20,7 @@ use rand::RngExt;
 
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
-use crate::serf::keyring::Holding;
+use crate::serf::keyring::KeyRestriction;
 use crate::serf::members::MemberList;
 use crate::serf::responses::{OpenQuery, send_direct};
 use crate::serf::types::Outgoing;
@@ -218,7 +218,7 @@ impl Exchange {
         if self.schedule.is_untried(&member.name) {
             let ltime = self.schedule.ltime_for(&member.name, clock);
             let id = send_request(cx, member, ltime, Request::Report);
-            cx.share_datagram();
+            cx.piggyback_last_message();
             self.schedule.record_sent(cx.now, &member.name, (ltime, id));
         }
     }
@@ -269,7 +269,7 @@ impl Exchange {
         match requesting_member(cx, members, query) {
             Some(name) if body.is_empty() => self.schedule.add(cx, members, name),
             // Drop the message while a key is held back, because its sender may be the stolen host.
-            Some(name) if cx.holding == Holding::Nothing => {
+            Some(name) if cx.key_restriction == KeyRestriction::Unrestricted => {
                 let from = Arc::clone(name);
                 let body = body.to_vec();
                 cx.emit(Outgoing::HostKeys(Event::Message { from, body }));
@@ -313,7 +313,7 @@ impl Exchange {
         if let Some(open) = OpenQuery::new(cx, query, (query.ltime, query.id), None)
             && open.respond(cx, members, &answer.encode()).is_ok()
         {
-            cx.share_datagram();
+            cx.piggyback_last_message();
         }
         self.schedule.reset_long_backoff(cx, members, name);
     }
@@ -367,7 +367,7 @@ impl Exchange {
         };
         self.schedule
             .await_delivery(cx.now, name, answer.accepts_statements);
-        if cx.holding == Holding::Nothing {
+        if cx.key_restriction == KeyRestriction::Unrestricted {
             cx.emit(Outgoing::HostKeys(Event::Due {
                 name: Arc::clone(name),
                 key,
@@ -413,7 +413,7 @@ impl Serf {
         let cx = &mut self.cx;
         let members = &self.members;
         match (input, &mut self.keys.host_key_exchange) {
-            (Input::Stored(stored), _) if cx.holding == Holding::Unencrypted => {
+            (Input::Stored(stored), _) if cx.key_restriction == KeyRestriction::AcceptsPlaintext => {
                 self.keys.paused_directory = Some(stored)
             }
             (Input::Stored(stored), Some(exchange)) => exchange.handle_stored(cx, members, stored),

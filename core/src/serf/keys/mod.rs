@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub use changes::MAX_OPEN_QUERIES;
 
 use super::Serf;
-use super::keyring::{Holding, KeyOp, KeyringResult, MissedSwitch};
+use super::keyring::{KeyOp, KeyRestriction, KeyringResult, MissedSwitch};
 use super::responses::OpenQuery;
 use super::types::{KeyringId, NoAnswer, QueryKey};
 use crate::time::Time;
@@ -30,8 +30,8 @@ pub(super) struct Keys {
 }
 
 impl Serf {
-    pub(crate) fn set_key_restriction(&mut self, holding: Holding) {
-        self.cx.holding = holding;
+    pub(crate) fn set_key_restriction(&mut self, holding: KeyRestriction) {
+        self.cx.key_restriction = holding;
     }
 
     pub(crate) fn set_encrypted(&mut self, is_encrypted: bool) {
@@ -41,7 +41,7 @@ impl Serf {
     /// Removes all key requests and responses from the gossip queue.
     pub(crate) fn drop_key_broadcasts(&mut self) {
         let queries = &mut self.cx.broadcasts.queries;
-        queries.retain(|message| !Holding::Primary.blocks(&message[1..]));
+        queries.retain(|message| !KeyRestriction::PrimaryHeldBack.blocks(&message[1..]));
     }
 
     /// Stops the retries of this node's key changes, except for the query that is the `cause` of the keyring
@@ -50,8 +50,8 @@ impl Serf {
         self.queries.stop_key_change_retries(cause.map(|id| id.0));
     }
 
-    pub(crate) fn key_restriction(&self) -> Holding {
-        self.cx.holding
+    pub(crate) fn key_restriction(&self) -> KeyRestriction {
+        self.cx.key_restriction
     }
 
     pub(crate) fn missed_switch(&self) -> Option<MissedSwitch> {

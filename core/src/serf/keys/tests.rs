@@ -3,7 +3,7 @@
 use zeroize::Zeroizing;
 
 use super::*;
-use crate::serf::keyring::{HELD_BACK, KeyBytes, KeyList, UNENCRYPTED};
+use crate::serf::keyring::{HELD_BACK, KeyBytes, KeyList, NOT_FULLY_ENCRYPTED};
 use crate::serf::testing::{TestNode, encode, millis, query_from_a, secs};
 use crate::serf::{CommandId, PING_QUERY, QueryParams};
 use crate::swim::delegate::Delegate;
@@ -246,18 +246,26 @@ fn a_keyring_change_stops_the_retries_of_all_other_key_changes() {
     assert_eq!(retried(&mut node), [INSTALL, LIST, "load"]);
     node.serf.stop_key_change_retries(None);
     assert_eq!(retried(&mut node), [LIST, "load"]);
-    node.serf.set_key_restriction(Holding::Unencrypted);
+    node.serf.set_key_restriction(KeyRestriction::AcceptsPlaintext);
     assert_eq!(retried(&mut node), ["load"]);
 }
 
 #[test]
 fn a_node_that_holds_a_key_back_or_accepts_plaintext_starts_no_key_change() {
     for (holding, op, error) in [
-        (Holding::Unused, KeyOp::Install, Some(HELD_BACK)),
-        (Holding::Primary, KeyOp::Remove, Some(HELD_BACK)),
-        (Holding::Primary, KeyOp::List, None),
-        (Holding::Unencrypted, KeyOp::Install, Some(UNENCRYPTED)),
-        (Holding::Unencrypted, KeyOp::List, Some(UNENCRYPTED)),
+        (KeyRestriction::SecondaryHeldBack, KeyOp::Install, Some(HELD_BACK)),
+        (KeyRestriction::PrimaryHeldBack, KeyOp::Remove, Some(HELD_BACK)),
+        (KeyRestriction::PrimaryHeldBack, KeyOp::List, None),
+        (
+            KeyRestriction::AcceptsPlaintext,
+            KeyOp::Install,
+            Some(NOT_FULLY_ENCRYPTED),
+        ),
+        (
+            KeyRestriction::AcceptsPlaintext,
+            KeyOp::List,
+            Some(NOT_FULLY_ENCRYPTED),
+        ),
     ] {
         let mut node = cluster(&["a"]);
         node.serf.set_key_restriction(holding);
@@ -289,9 +297,9 @@ fn a_node_that_holds_a_key_back_forwards_no_key_message() {
 
 #[test]
 fn a_node_that_accepts_plaintext_answers_key_commands_only_with_an_error() {
-    let refusal = format!("udp a: answer ok=false keys=0 primary= '{UNENCRYPTED}'");
+    let refusal = format!("udp a: answer ok=false keys=0 primary= '{NOT_FULLY_ENCRYPTED}'");
     let mut node = cluster(&["a"]);
-    node.serf.set_key_restriction(Holding::Unencrypted);
+    node.serf.set_key_restriction(KeyRestriction::AcceptsPlaintext);
     receive(&mut node, &key_query(INSTALL, 0));
     receive(&mut node, &key_query(INSTALL, 0));
     node.expect(&[&refusal]);

@@ -12,7 +12,7 @@ use tracing::debug;
 
 use super::{MemberId, MemberList};
 use crate::serf::Timer;
-use crate::serf::broadcasts::{USER, sends, user_message, verbatim};
+use crate::serf::broadcasts::{USER_MESSAGE_TYPE, transmit_limit, user_message, wrap_encoded};
 use crate::serf::context::Context;
 use crate::serf::lamport::LamportClock;
 use crate::serf::types::MemberStatus;
@@ -120,7 +120,7 @@ impl MemberList {
         // A leave intent for this node can have the same Lamport time as its join. Members that received the
         // leave first ignore the join, so the leave must be refuted. So must an older leave, whose sender has
         // missed the join, unless the join is still being gossiped.
-        let has_missed_join = cx.repairs() && cx.broadcasts.intents.is_empty();
+        let has_missed_join = cx.is_repair_enabled() && cx.broadcasts.intents.is_empty();
         let contradicts_join = stays && (is_tie || has_missed_join) && ltime > 0;
         // A node that learned of the leave by push/pull knows only an upper bound for its Lamport time. That
         // bound may equal the time of the prune that follows the leave.
@@ -209,7 +209,7 @@ impl MemberList {
         if is_accepted {
             self.clock.witness(ltime);
         } else {
-            cx.refuse(format_args!(
+            cx.log_refusal(format_args!(
                 "an intent about {node} at Lamport time {ltime}: too far ahead"
             ));
         }
@@ -263,11 +263,11 @@ impl MemberList {
 /// transmits its own queued copy fewer times.
 fn rebroadcast(cx: &mut Context, members: usize, node: &str, kind: IntentKind, is_new: bool, message: &[u8]) {
     if is_new {
-        queue_intent(cx, node, kind, verbatim(message), None);
+        queue_intent(cx, node, kind, wrap_encoded(message), None);
     } else if !cx.broadcasts.intents.is_empty() {
         let profile = &cx.config.profile;
-        let is_same = |queued: &[u8]| queued.split_first() == Some((&USER, message));
-        let limit = sends(profile, members);
+        let is_same = |queued: &[u8]| queued.split_first() == Some((&USER_MESSAGE_TYPE, message));
+        let limit = transmit_limit(profile, members);
         let least = profile.gossip_least;
         cx.broadcasts
             .intents
@@ -293,7 +293,7 @@ fn queue_intent(cx: &mut Context, node: &str, kind: IntentKind, message: Vec<u8>
 fn erase_once_gone(cx: &mut Context, members: &mut MemberList, id: MemberId, ltime: u64) {
     if members.get(id).is_some_and(|entry| !entry.is_gone()) {
         let serf = &cx.config.profile.serf;
-        cx.wait(
+        cx.set_timer(
             serf.broadcast_timeout + serf.leave_propagate_delay,
             Timer::Prune(id, ltime),
         );

@@ -72,7 +72,7 @@ impl MemberList {
             Some(known) if ltime <= known.ltime => return false,
             Some(known) => *known = intent,
             None if is_full => {
-                cx.refuse(format_args!(
+                cx.log_refusal(format_args!(
                     "an intent for {name}: {MAX_RECENT_INTENTS} intents are already buffered"
                 ));
                 return false;

@@ -379,7 +379,10 @@ impl MemberList {
     /// that have not reappeared are listed as failed or left.
     pub fn mark_merged(&mut self, cx: &mut Context) {
         if !std::mem::replace(&mut self.has_merged, true) && !self.absent.is_empty() {
-            cx.wait(cx.config.profile.serf.reconnect_interval, Timer::Absent);
+            cx.set_timer(
+                cx.config.profile.serf.reconnect_interval,
+                Timer::ExpireAbsentMembers,
+            );
         }
     }
 
@@ -389,7 +392,8 @@ impl MemberList {
         if let Some(entry) = entry
             && cx.config.records
         {
-            cx.asks.push_back(Ask::Record(Arc::clone(&entry.facts.name)));
+            cx.swim_requests
+                .push_back(Ask::Record(Arc::clone(&entry.facts.name)));
         }
     }
 
@@ -404,7 +408,7 @@ impl MemberList {
     fn emit_event(&self, cx: &mut Context, kind: MemberEventKind, id: MemberId) {
         if let Some(entry) = self.table.get(id) {
             let members = vec![Arc::new(entry.to_member())];
-            cx.tell(Event::Member { kind, members });
+            cx.emit_event(Event::Member { kind, members });
         }
     }
 

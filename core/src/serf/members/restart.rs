@@ -79,7 +79,7 @@ impl MemberList {
     /// Records a member's new incarnation, so that the digests of the next run match those of its peers.
     pub fn record_incarnation(&self, cx: &mut Context, facts: &Facts) {
         if cx.config.records {
-            cx.asks.push_back(Ask::Record(Arc::clone(&facts.name)));
+            cx.swim_requests.push_back(Ask::Record(Arc::clone(&facts.name)));
         }
     }
 

@@ -111,12 +111,14 @@ impl Queries {
         recipient: fn(Effect) -> Outgoing,
     ) -> bool {
         let is_direct = query.flags & FLAG_NO_BROADCAST != 0;
-        let retry = (is_direct && cx.repairs()).then(|| Retry::of(bytes)).flatten();
+        let retry = (is_direct && cx.is_repair_enabled())
+            .then(|| Retry::of(bytes))
+            .flatten();
         let key = retry.map_or((query.ltime, query.id), |retry| (retry.ltime, retry.id));
         let ltime = key.0;
         let name = query.name;
         if !self.clock.accepts(ltime) {
-            cx.refuse(format_args!(
+            cx.log_refusal(format_args!(
                 "query '{name}' at Lamport time {ltime}: too far ahead"
             ));
             return false;
@@ -124,7 +126,7 @@ impl Queries {
         // A direct ping is idempotent, so it needs neither the clock nor duplicate detection. But an older
         // release, which sets no status flag, has advanced its clock for the ping, and the other clocks must
         // follow.
-        let is_direct_ping = is_direct && name == PING_QUERY && cx.repairs();
+        let is_direct_ping = is_direct && name == PING_QUERY && cx.is_repair_enabled();
         if !is_direct_ping || query.flags & FLAG_STATUS == 0 {
             self.clock.witness(ltime);
         }
@@ -134,7 +136,7 @@ impl Queries {
         let may_have_run = retry.is_some_and(|retry| self.may_have_run_before_start(cx, name, &retry));
         let is_new = is_direct_ping || !may_have_run && self.admit(cx, key, name);
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
-        if cx.bars_query(name, query.payload) {
+        if cx.is_query_forbidden(name, query.payload) {
             if (is_new || retry.is_some())
                 && let Some(open) = OpenQuery::new(cx, query, key, via)
             {
@@ -149,7 +151,7 @@ impl Queries {
                 self.deliver(cx, members, keys, query, open, recipient);
             }
         } else if let Some(open) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
-            open.report(cx, members, FLAG_FINISHED, NoAnswer::Silent);
+            open.send_status(cx, members, FLAG_FINISHED, NoAnswer::Silent);
         }
         is_new && !is_direct
     }
@@ -174,7 +176,7 @@ impl Queries {
     }
 
     fn broadcast_clock(&mut self, cx: &mut Context, ltime: u64) {
-        if !cx.repairs() {
+        if !cx.is_repair_enabled() {
             return;
         }
         self.clock_sync.observe_gossiped(ltime);
@@ -215,7 +217,7 @@ impl Queries {
         cx.measures.queries += 1;
         self.filters_match(&cx.facts, &query.filters)
             .unwrap_or_else(|reason| {
-                cx.refuse(format_args!("to answer query '{}': {reason}", query.name));
+                cx.log_refusal(format_args!("to answer query '{}': {reason}", query.name));
                 false
             })
     }
@@ -242,7 +244,7 @@ impl Queries {
         if has_room {
             ids.push(id);
         } else {
-            cx.refuse(format_args!(
+            cx.log_refusal(format_args!(
                 "a query: {MAX_QUERIES_PER_LTIME} others have the same Lamport time, {ltime}"
             ));
         }

@@ -99,11 +99,11 @@ impl OpenQueries {
         {
             // The oldest query is the least likely to be answered.
             self.close(oldest);
-            cx.refuse(format_args!(
+            cx.log_refusal(format_args!(
                 "an old query, because {MAX_OPEN_QUERIES} newer ones are open"
             ));
         }
-        cx.wait(timeout.min(QUERY_TIMEOUT_MAX), Timer::OpenQuery(query.key));
+        cx.set_timer(timeout.min(QUERY_TIMEOUT_MAX), Timer::OpenQueryTimeout(query.key));
         let backoff = ResendBackoff {
             sends: 0,
             not_before: cx.now,
@@ -146,7 +146,10 @@ impl OpenQueries {
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
-        let answer = entry.query.takes_status.then(|| Zeroizing::new(payload.to_vec()));
+        let answer = entry
+            .query
+            .accepts_status
+            .then(|| Zeroizing::new(payload.to_vec()));
         if answer.is_some() {
             self.cached.insert(key);
             self.cached_bytes += payload.len();
@@ -182,7 +185,7 @@ impl OpenQueries {
             } else {
                 FLAG_RUNNING
             };
-            entry.query.report(cx, members, FLAG_ACK | status, reason);
+            entry.query.send_status(cx, members, FLAG_ACK | status, reason);
         }
     }
 
@@ -207,7 +210,9 @@ impl OpenQueries {
                 return;
             }
         };
-        entry.query.report(cx, members, FLAG_ACK | status, entry.reason);
+        entry
+            .query
+            .send_status(cx, members, FLAG_ACK | status, entry.reason);
     }
 
     /// Removes a query whose timeout has expired, with its cached answer.

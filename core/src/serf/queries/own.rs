@@ -15,7 +15,7 @@ use super::retries::{ExpectedResponse, Retries, RetryBudget};
 use crate::serf::Timer;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
-use crate::serf::keyring::{Holding, INTERNAL_PREFIX, KeyOp, KeyReport, UNENCRYPTED};
+use crate::serf::keyring::{INTERNAL_PREFIX, KeyOp, KeyReport, KeyRestriction, NOT_FULLY_ENCRYPTED};
 use crate::serf::keys::Keys;
 use crate::serf::members::MemberList;
 use crate::serf::responses::{PING_QUERY, send_direct};
@@ -105,8 +105,8 @@ impl Queries {
                 "{MAX_OWN_QUERIES} queries are already running; wait for some to finish"
             ));
         }
-        if cx.bars_query(&params.name, &params.payload) {
-            return Err(UNENCRYPTED.to_owned());
+        if cx.is_query_forbidden(&params.name, &params.payload) {
+            return Err(NOT_FULLY_ENCRYPTED.to_owned());
         }
         let profile = &cx.config.profile;
         let default = default_timeout(
@@ -151,7 +151,7 @@ impl Queries {
             {
                 first = retries.add_early_round(first);
             }
-            cx.wait(first, Timer::Retry(key));
+            cx.set_timer(first, Timer::RetryQuery(key));
             retries
         });
         let query_state = OwnQuery {
@@ -166,7 +166,7 @@ impl Queries {
             retries,
         };
         self.own.running.insert(key, query_state);
-        cx.wait(timeout, Timer::OwnQuery(key));
+        cx.set_timer(timeout, Timer::OwnQueryTimeout(key));
         match to {
             Some(to) => send_direct(cx, to, message),
             None => {
@@ -196,7 +196,7 @@ impl Queries {
         let is_known =
             members.find(from).is_some() || query.acks.contains(from) || query.responses.contains(from);
         if !is_known && query.acks.len().max(query.responses.len()) >= 2 * members.len() {
-            cx.refuse(format_args!("a response of {from}, which is no member"));
+            cx.log_refusal(format_args!("a response of {from}, which is no member"));
             return;
         }
         let is_answer = flags & (FLAG_ACK | FLAG_RUNNING | FLAG_FINISHED) == 0;
@@ -242,7 +242,7 @@ impl Queries {
         let Some(query) = self.own.running.get_mut(&key) else {
             return;
         };
-        if cx.holding == Holding::Unencrypted
+        if cx.key_restriction == KeyRestriction::AcceptsPlaintext
             && matches!(query.owner, QueryOwner::Keys { .. } | QueryOwner::Rotation)
         {
             return;
@@ -250,7 +250,7 @@ impl Queries {
         let retries = query.retries.as_mut();
         let clock = self.clock.time();
         match retries.and_then(|retries| retries.send(cx, members, clock, &mut self.own.retry_budget)) {
-            Some(pause) => cx.wait(pause, Timer::Retry(key)),
+            Some(pause) => cx.set_timer(pause, Timer::RetryQuery(key)),
             None if query.can_end_early() => self.end(cx, key),
             None => {}
         }
@@ -272,7 +272,7 @@ impl Queries {
     pub fn end(&mut self, cx: &mut Context, key: QueryKey) {
         match self.own.running.remove(&key).map(|query| query.owner) {
             Some(QueryOwner::Vote(vote)) => vote.end(cx),
-            Some(QueryOwner::Keys { command, report }) => cx.answer(command, Answer::Keys(report)),
+            Some(QueryOwner::Keys { command, report }) => cx.answer_command(command, Answer::Keys(report)),
             Some(asker) => asker.emit_update(cx, key, QueryUpdateKind::Done),
             None => {}
         }
@@ -319,7 +319,7 @@ impl OwnQuery {
                     .emit_update(cx, key, QueryUpdateKind::Response { from, payload });
             }
             QueryOwner::Vote(vote) => vote.add_response(cx, payload),
-            QueryOwner::Keys { report, .. } => return report.count(from, payload),
+            QueryOwner::Keys { report, .. } => return report.add_response(from, payload),
         }
         false
     }
@@ -363,7 +363,7 @@ fn expected_response(cx: &Context, params: &QueryParams, asker: &QueryOwner) -> 
             _ => ExpectedResponse::Answer,
         }),
         QueryOwner::User if params.name.starts_with(INTERNAL_PREFIX) => None,
-        QueryOwner::User => cx.repairs().then_some(ExpectedResponse::Handler),
+        QueryOwner::User => cx.is_repair_enabled().then_some(ExpectedResponse::Handler),
     }
 }
 

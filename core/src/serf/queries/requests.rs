@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::own::QueryOwner;
 use crate::serf::Serf;
-use crate::serf::broadcasts::verbatim;
+use crate::serf::broadcasts::wrap_encoded;
 use crate::serf::responses::PING_QUERY;
 use crate::serf::types::{Effect, Outgoing, QueryKey, QueryParams};
 use crate::time::Time;
@@ -73,9 +73,9 @@ impl Serf {
         if self
             .queries
             .handle(cx, members, &mut self.keys, query, bytes, recipient)
-            && !cx.holding.blocks(bytes)
+            && !cx.key_restriction.blocks(bytes)
         {
-            cx.broadcasts.queries.push(None, verbatim(bytes), None);
+            cx.broadcasts.queries.push(None, wrap_encoded(bytes), None);
         }
         self.queries.sync_clocks(cx);
     }

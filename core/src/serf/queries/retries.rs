@@ -16,7 +16,7 @@ use crate::serf::Ask;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
-use crate::serf::responses::{PING_QUERY, can_relay, wrap};
+use crate::serf::responses::{PING_QUERY, can_relay, relay_message};
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::retry::{FLAG_FINISHED, FLAG_RUNNING, Retry};
@@ -294,12 +294,12 @@ impl Retries {
             Retry { via, ..retry }.add_to(&mut message, 2);
             message
         };
-        let relayed = |message: &[u8]| wrap((&to.addr, to.port), &to.name, &message[1..]);
+        let relayed = |message: &[u8]| relay_message((&to.addr, to.port), &to.name, &message[1..]);
         let direct = encode("");
         let relay = Some(relayed(&direct));
         cx.send_any_size(to.socket(), direct);
         let name = Arc::clone(&to.name);
-        cx.asks.push_back(Ask::Help { to: name, relay });
+        cx.swim_requests.push_back(Ask::Help { to: name, relay });
         for relay in &relays {
             cx.send_any_size(relay.socket(), relayed(&encode(&relay.name)));
         }

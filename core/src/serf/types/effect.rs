@@ -1,4 +1,4 @@
-//! The effects of a node: work that the driver carries out, in order and without decisions of its own.
+//! The I/O that a node asks its caller, the driver, to perform. The driver executes the effects in order.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,16 +15,17 @@ use crate::swim::delegate::{ExchangeId, StreamId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
-/// Identifies a change of the keyring until the driver returns its result.
+/// Identifies a keyring operation until the driver returns its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyringId(pub(in crate::serf) QueryKey);
 
-/// An entry of the queue through which all work leaves a node. [`Effect`] is closed, so other kinds of work are variants
-/// of this type. The [endpoint](crate::endpoint) turns each into an output.
+/// An entry of the node's output queue. The public [`Effect`] cannot gain variants, so newer kinds of output
+/// are variants of this type. The [endpoint](crate::endpoint) converts each to its own output type.
 #[derive(Debug)]
 pub(crate) enum Outgoing {
     Effect(Effect),
-    /// An effect for the [key management](crate::rotation). Without one, the caller gets it.
+    /// An effect for the [key manager](crate::rotation). If the endpoint has none, its caller gets the
+    /// effect.
     Keys(Effect),
     PathTest(PathTest),
     HostKeys(host_key_events::Event),
@@ -32,7 +33,8 @@ pub(crate) enum Outgoing {
 }
 
 impl Outgoing {
-    /// The view of a caller that drives the node without an endpoint.
+    /// Converts the output for a caller that drives the node without an endpoint. `None` if it has no such
+    /// form.
     pub fn into_effect(self) -> Option<Effect> {
         match self {
             Outgoing::Effect(effect) | Outgoing::Keys(effect) => Some(effect),
@@ -52,7 +54,7 @@ impl From<Effect> for Outgoing {
     }
 }
 
-/// Work for the driver.
+/// An I/O request from the node to its caller, the driver.
 #[derive(Debug)]
 pub enum Effect {
     /// Send a datagram. `plain` is a single message or a compound. The driver has to compress it (if
@@ -63,14 +65,14 @@ pub enum Effect {
         to: SocketAddr,
         /// The encoded message or compound.
         plain: Vec<u8>,
-        /// True if the driver has to add a checksum. That is so if the receiver understands checksums, and
-        /// memberlist sends such a message with a checksum (docs/internals/protocol.md#a6-crc).
+        /// True if the driver has to add a checksum: the receiver supports checksums, and memberlist would
+        /// add one to this kind of message (docs/internals/protocol.md#a6-crc).
         crc: bool,
     },
     /// Open a stream, send `plain`, which the driver compresses and encrypts, and read the answer if one is
     /// expected. The result comes back as [`Input::Exchange`](crate::node::Input::Exchange).
     Exchange {
-        /// The id by which the result names the exchange.
+        /// The id that the driver returns with the result.
         id: ExchangeId,
         /// The address to dial.
         to: SocketAddr,
@@ -88,11 +90,11 @@ pub enum Effect {
         /// One encoded stream message.
         plain: Vec<u8>,
     },
-    /// Pass an event to the listeners.
+    /// Deliver an event to event handlers and other subscribers.
     Event(Arc<Event>),
-    /// Pass on an answer to a query of this node, an acknowledgement, or the end of the query.
+    /// Deliver a response, an acknowledgement, or the end of a query that this node has sent.
     QueryUpdate(QueryUpdate),
-    /// A command has ended.
+    /// Return the result of a command to its caller.
     Answer {
         /// The id of the command.
         id: CommandId,
@@ -101,7 +103,7 @@ pub enum Effect {
     },
     /// Change or list the keyring. The result comes back as [`Input::Keyring`](crate::node::Input::Keyring).
     Keyring {
-        /// The id by which the result names the change.
+        /// The id that the driver returns with the result.
         id: KeyringId,
         /// The operation.
         op: KeyOp,
@@ -111,17 +113,18 @@ pub enum Effect {
     /// Resolve the names of these seeds. The result comes back as
     /// [`Input::LookedUp`](crate::node::Input::LookedUp).
     LookUp(Vec<Arc<str>>),
-    /// A try of `-retry-join` has failed.
+    /// An attempt of `-retry-join` has failed.
     JoinFailed {
         /// The reason, as a message for users.
         reason: String,
-        /// The time until the next try. `None` after the last try: then the agent has to end without leaving.
+        /// The time until the next attempt. `None` after the last one: the agent then has to exit without
+        /// leaving.
         again: Option<Duration>,
     },
-    /// Store this record together with the next commit.
+    /// Write this record to the snapshot with the next commit.
     Record(Record),
-    /// Store the records since the last commit.
+    /// Atomically write the records since the last commit to the snapshot.
     Commit(Commit),
-    /// The node has lost its name to another node. The agent has to end without leaving.
+    /// The node has lost a name conflict to another node. The agent has to exit without leaving.
     LostName,
 }

@@ -1,4 +1,5 @@
-//! What the [exchange of host keys](crate::serf::host_keys) asks of its caller.
+//! The outputs of the [exchange of host keys](crate::serf::host_keys), in which members learn each other's
+//! public keys. A statement is a numbered message of this host for all others, such as a key revocation.
 
 use std::sync::Arc;
 
@@ -6,21 +7,23 @@ use fyrd_keys::{Fingerprint, HostId, Key};
 
 use crate::swim::delegate::StreamId;
 
-/// Work for the caller. An event may be dropped: the exchange repeats what is needed.
+/// A request from the exchange to its caller. It may be dropped, because the exchange retries.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// [`Exchange::unsaved`](crate::serf::host_keys::Exchange::unsaved) has changed.
+    /// [`Exchange::unsaved`](crate::serf::host_keys::Exchange::unsaved) has changed, so the caller has to
+    /// store it.
     Learned,
-    /// A member lacks statements. This repeats, with growing pauses, until an [`Input::Delivered`](crate::serf::host_keys::Input::Delivered).
+    /// A member lacks some of this host's statements, which the caller has to send. The event repeats with
+    /// backoff until an [`Input::Delivered`](crate::serf::host_keys::Input::Delivered).
     Due {
-        /// The member.
+        /// The name of the member.
         name: Arc<str>,
-        /// The key in its answer.
+        /// The member's public host key.
         key: HostId,
-        /// The number of the last statement that it has.
+        /// The serial number of the last statement that the member has stored.
         delivered: u64,
-        /// False if it runs an older version, to which nothing may be sent.
+        /// False if the member runs an older version, to which no statements may be sent.
         takes_statements: bool,
     },
     /// A message from another host's [`Input::Send`](crate::serf::host_keys::Input::Send). Any member can forge it.
@@ -30,18 +33,19 @@ pub enum Event {
         /// The message.
         body: Vec<u8>,
     },
-    /// A host that has missed a rotation asks for its recovery token. Answer with [`Input::Token`](crate::serf::host_keys::Input::Token).
+    /// A host that has missed a key rotation requests its recovery token. Answer with
+    /// [`Input::Token`](crate::serf::host_keys::Input::Token).
     TokenWanted {
         /// The stream of the request.
         stream: StreamId,
         /// The name that the host claims.
         name: String,
-        /// The ticket that it has shown.
+        /// The credential of the request, which the host has derived from a retired cluster key.
         ticket: Key,
     },
-    /// This host has fetched a recovery token. Any host with its key can have made it.
+    /// This host has fetched a recovery token. Any host that knows this host's key can have created it.
     Token {
-        /// The token.
+        /// The recovery token.
         token: String,
         /// The primary key at the time of the request.
         replaces: Fingerprint,

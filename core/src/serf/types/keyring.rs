@@ -1,4 +1,7 @@
-//! Changes of a keyring: the operations, how one keyring applies them, and the result over the whole cluster.
+//! Keyring operations: their types, how they change one keyring, and their combined result for the cluster.
+//!
+//! A key is *held back* while a rotation excludes a stolen host: the node has the key, but must not reveal
+//! it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,38 +12,39 @@ use zeroize::Zeroizing;
 use crate::wire::ext::Request;
 use crate::wire::{KeyResponse, SerfMessage};
 
-/// The prefix of the cluster's own queries. Users never see these queries.
+/// The name prefix of Serf's internal queries. Users never see these queries.
 pub const INTERNAL_PREFIX: &str = "_serf_";
 
-/// Why key messages must not pass through this node: it replaces keys that a thief may know, or it accepts plaintext.
+/// Whether this node must block key requests and responses, and why: it holds a new key back from a stolen
+/// host, or it still accepts plaintext.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Holding {
-    /// No key is held back.
+pub(crate) enum KeyRestriction {
+    /// Key messages are allowed.
     #[default]
-    Nothing,
-    /// A key is held back, and packets are still encrypted with an older one.
-    Unused,
-    /// Packets are encrypted with a key that is held back.
-    Primary,
-    /// Encryption is being turned on. Any host may have sent a message, and may read the answer.
-    Unencrypted,
+    Unrestricted,
+    /// A key is held back, and an older key is still the primary.
+    SecondaryHeldBack,
+    /// The primary key is held back.
+    PrimaryHeldBack,
+    /// Encryption is still being enabled, so any host can send a request and read the response.
+    AcceptsPlaintext,
 }
 
-impl Holding {
-    pub fn of(ring: Option<&Keyring>) -> Holding {
+impl KeyRestriction {
+    pub fn for_keyring(ring: Option<&Keyring>) -> KeyRestriction {
         match ring.filter(|ring| ring.holds_back()) {
-            None => Holding::Nothing,
-            Some(ring) if ring.is_held(ring.primary()) => Holding::Primary,
-            Some(_) => Holding::Unused,
+            None => KeyRestriction::Unrestricted,
+            Some(ring) if ring.is_held(ring.primary()) => KeyRestriction::PrimaryHeldBack,
+            Some(_) => KeyRestriction::SecondaryHeldBack,
         }
     }
 
-    /// Returns true if this node must not forward a Serf message, at any depth of relaying.
+    /// Returns true if this node must not forward a Serf message, even one nested in relay messages.
     ///
-    /// Forwarding encrypts a message again. So a request from a node that has only an old key would reach members
-    /// that have only the new one, and their answers would travel the other way.
+    /// Forwarding re-encrypts a message. So a request from a node that has only an old key would reach
+    /// members that have only the new one, and their responses would leak back.
     pub fn blocks(self, mut message: &[u8]) -> bool {
-        if self == Holding::Nothing {
+        if self == KeyRestriction::Unrestricted {
             return false;
         }
         loop {
@@ -59,13 +63,16 @@ impl Holding {
     pub fn blocks_query(self, name: &str, payload: &[u8]) -> bool {
         match (name.strip_prefix(INTERNAL_PREFIX), Request::decode(payload)) {
             (Some("ping"), Some(Request::Challenge | Request::Key(_) | Request::Step(_)))
-                if self == Holding::Unencrypted =>
+                if self == KeyRestriction::AcceptsPlaintext =>
             {
                 true
             }
-            // These go out under the older key, which their sender has anyway. The later steps of a rotation are
-            // authenticated by its key, and mean nothing to a member that does not hold that key back.
-            (Some("ping"), Some(Request::Challenge | Request::Key(_))) => self == Holding::Primary,
+            // These are allowed while the older key is the primary, because their sender has that key anyway.
+            // The later steps of a rotation are authenticated by its new key, so members without it ignore
+            // them.
+            (Some("ping"), Some(Request::Challenge | Request::Key(_))) => {
+                self == KeyRestriction::PrimaryHeldBack
+            }
             (Some("ping"), Some(Request::HostKeys(_))) => true,
             (internal, _) => internal.and_then(KeyOp::from_query_name).is_some(),
         }
@@ -75,7 +82,7 @@ impl Holding {
 /// An operation on the keyring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyOp {
-    /// Add a key. Packets with this key can then be opened.
+    /// Add a key, so that packets encrypted with it can be decrypted.
     Install,
     /// Make a key the primary: packets are encrypted with it from then on.
     Use,
@@ -96,8 +103,8 @@ impl KeyOp {
         }
     }
 
-    /// The operation in words, for the log.
-    pub(in crate::serf) fn doing(self) -> &'static str {
+    /// A description of the operation for log messages.
+    pub(in crate::serf) fn description(self) -> &'static str {
         match self {
             KeyOp::Install => "install key",
             KeyOp::Use => "change primary key",
@@ -113,7 +120,7 @@ impl KeyOp {
     }
 }
 
-/// A key in the form that messages carry. It is zeroized when dropped, and `Debug` does not show it.
+/// A key in its wire format. It is zeroized when dropped, and `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct KeyBytes(pub Zeroizing<Vec<u8>>);
 
@@ -128,7 +135,7 @@ impl std::fmt::Debug for KeyBytes {
 pub struct KeyText(pub Zeroizing<String>);
 
 impl KeyText {
-    pub(crate) fn of(text: &str) -> KeyText {
+    pub(crate) fn new(text: &str) -> KeyText {
         KeyText(Zeroizing::new(text.to_owned()))
     }
 }
@@ -161,8 +168,8 @@ impl std::fmt::Debug for KeyList {
     }
 }
 
-/// The result of an operation on the driver's keyring: the keys for a listing, an empty list for other
-/// operations, or the reason for a refusal.
+/// The result of a keyring operation: the keys for a listing, an empty list for other operations, or an error
+/// message.
 pub type KeyringResult = Result<KeyList, String>;
 
 /// The answers of all members to a key operation.
@@ -174,7 +181,7 @@ pub struct KeyReport {
     pub responses: usize,
     /// The number of members that answered with a failure.
     pub errors: usize,
-    /// The messages of members, by the names of the members.
+    /// The error message or remark of each member that sent one, by member name.
     pub messages: BTreeMap<String, String>,
     /// For each key, the number of members that have it. Only a listing fills this.
     pub keys: BTreeMap<KeyText, usize>,
@@ -183,8 +190,8 @@ pub struct KeyReport {
 }
 
 impl KeyReport {
-    /// Counts the answer of a member. Returns true if all members have answered.
-    pub(crate) fn count(&mut self, from: &str, payload: &[u8]) -> bool {
+    /// Adds a member's response to the report. Returns true if all members have responded.
+    pub(crate) fn add_response(&mut self, from: &str, payload: &[u8]) -> bool {
         self.responses += 1;
         let Ok(SerfMessage::KeyResponse(response)) = SerfMessage::decode(payload) else {
             self.errors += 1;
@@ -197,30 +204,30 @@ impl KeyReport {
             self.messages.insert(from.to_owned(), response.message.to_owned());
         }
         for key in &response.keys {
-            *self.keys.entry(KeyText::of(key)).or_default() += 1;
+            *self.keys.entry(KeyText::new(key)).or_default() += 1;
         }
         if !response.primary_key.is_empty() {
             *self
                 .primary_keys
-                .entry(KeyText::of(response.primary_key))
+                .entry(KeyText::new(response.primary_key))
                 .or_default() += 1;
         }
         self.responses >= self.nodes
     }
 }
 
-/// The answer of a member that holds a key back.
+/// The error with which a member refuses key changes while it holds a key back.
 pub const HELD_BACK: &str = "This agent is holding back a key, so its keys can only be changed on its own host (fyrd \
     keys -here). Finish that rotation, or withdraw the key: see 'fyrd keys list'";
 
-/// The answer of a member that has not finished turning encryption on.
-pub(crate) const UNENCRYPTED: &str =
+/// The error with which a member refuses key commands while it still accepts plaintext.
+pub(crate) const NOT_FULLY_ENCRYPTED: &str =
     "Encryption is not fully enabled: encrypt_verify_incoming is false on this agent";
 
-/// Begins the remark in the key list of a member that holds keys back. Their fingerprints follow.
+/// The prefix of the message in a key listing from a member that holds keys back. Their fingerprints follow.
 pub const HOLDS_BACK: &str = "holds back";
 
-/// Changes or lists a keyring. The reason for a refusal is Serf's message.
+/// Applies an operation to a keyring. The error messages are Serf's.
 pub fn apply(ring: Option<&mut Keyring>, op: KeyOp, key: &KeyBytes) -> KeyringResult {
     let Some(ring) = ring else {
         return Err(match op {
@@ -239,8 +246,8 @@ pub fn apply(ring: Option<&mut Keyring>, op: KeyOp, key: &KeyBytes) -> KeyringRe
         (KeyOp::Install, Ok(key)) => ring.install(key).map(drop),
         (KeyOp::Use, Ok(key)) => ring.use_key(&key),
         (KeyOp::Remove, Ok(key)) => ring.remove(&key).map(drop),
-        // Bytes that are not a key are in no ring, so their removal succeeds. Serf refuses them only for
-        // `install` and `use`.
+        // An invalid key is in no keyring, so removing it succeeds. Serf rejects it only for `install` and
+        // `use`.
         (KeyOp::Install, Err(error)) => return Err(error.to_string()),
         (KeyOp::Use, Err(_)) => Err(RingError::NotInRing),
         (KeyOp::Remove, Err(_)) | (KeyOp::List, _) => Ok(()),
@@ -251,7 +258,7 @@ pub fn apply(ring: Option<&mut Keyring>, op: KeyOp, key: &KeyBytes) -> KeyringRe
 }
 
 /// Encodes the answer to a key query. The buffer never grows, because that would leave a copy of the keys in memory.
-pub(crate) fn encode(response: KeyResponse<'_>) -> Zeroizing<Vec<u8>> {
+pub(crate) fn encode_response(response: KeyResponse<'_>) -> Zeroizing<Vec<u8>> {
     let texts = response
         .keys
         .iter()
@@ -262,15 +269,16 @@ pub(crate) fn encode(response: KeyResponse<'_>) -> Zeroizing<Vec<u8>> {
     bytes
 }
 
-/// A member has rejected this node's primary key, in a reply that another key of this node decrypts.
+/// Evidence that this node has missed a change of the primary key: a member has rejected that key, in a reply
+/// that a secondary key of this node decrypts.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MissedSwitch {
     /// The address of the member.
     pub member: SocketAddr,
-    /// The key of its reply.
+    /// The key that encrypted the member's reply.
     pub key: Fingerprint,
-    /// True if this node holds that key back.
+    /// True if that key is held back on this node.
     pub is_held: bool,
 }
 
@@ -290,7 +298,7 @@ impl std::fmt::Display for MissedSwitch {
     }
 }
 
-/// The overall result of a key operation, with Serf's messages.
+/// Fails with Serf's message unless all members have reported success.
 pub fn key_verdict(report: &KeyReport) -> Result<(), String> {
     let KeyReport {
         nodes,
@@ -316,7 +324,7 @@ mod tests {
     const K2: &str = "EBESExQVFhcYGRobHB0eHw==";
     const CHACHA: &str = "chacha20poly1305:ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
-    fn wire(text: &str) -> KeyBytes {
+    fn key_bytes(text: &str) -> KeyBytes {
         KeyBytes(Key::parse(text).unwrap().to_wire())
     }
 
@@ -325,22 +333,22 @@ mod tests {
     }
 
     #[test]
-    fn changes_and_refusals_are_serfs() {
+    fn keyring_operations_and_their_errors_match_serf() {
         let junk = || KeyBytes(Zeroizing::new(b"short".to_vec()));
         let not_there = "Requested key is not in the keyring";
         #[rustfmt::skip]
         let table = [
-            (&[K1][..], KeyOp::Install, wire(K2), Ok(&[K1, K2][..])),
-            (&[K1], KeyOp::Install, wire(K1), Ok(&[K1])),
-            (&[K1], KeyOp::Install, wire(CHACHA), Ok(&[K1, CHACHA])),
+            (&[K1][..], KeyOp::Install, key_bytes(K2), Ok(&[K1, K2][..])),
+            (&[K1], KeyOp::Install, key_bytes(K1), Ok(&[K1])),
+            (&[K1], KeyOp::Install, key_bytes(CHACHA), Ok(&[K1, CHACHA])),
             (&[K1], KeyOp::Install, junk(), Err("key size must be 16, 24 or 32 bytes")),
-            (&[K1, K2], KeyOp::Use, wire(K2), Ok(&[K2, K1])),
-            (&[K1], KeyOp::Use, wire(K2), Err(not_there)),
+            (&[K1, K2], KeyOp::Use, key_bytes(K2), Ok(&[K2, K1])),
+            (&[K1], KeyOp::Use, key_bytes(K2), Err(not_there)),
             (&[K1], KeyOp::Use, junk(), Err(not_there)),
-            (&[K1, K2], KeyOp::Remove, wire(K2), Ok(&[K1])),
-            (&[K1], KeyOp::Remove, wire(K2), Ok(&[K1])),
+            (&[K1, K2], KeyOp::Remove, key_bytes(K2), Ok(&[K1])),
+            (&[K1], KeyOp::Remove, key_bytes(K2), Ok(&[K1])),
             (&[K1], KeyOp::Remove, junk(), Ok(&[K1])),
-            (&[K1, K2], KeyOp::Remove, wire(K1), Err("Removing the primary key is not allowed")),
+            (&[K1, K2], KeyOp::Remove, key_bytes(K1), Err("Removing the primary key is not allowed")),
         ];
         for (before, op, wish, after) in table {
             let mut found = ring(before);
@@ -352,19 +360,19 @@ mod tests {
     }
 
     #[test]
-    fn peers_neither_learn_a_key_that_is_held_back_nor_change_the_ring() {
+    fn a_held_back_key_is_not_listed_and_blocks_keyring_changes() {
         let mut ring = ring(&[K1]);
         ring.hold(K2.parse().unwrap()).unwrap();
         let told = apply(Some(&mut ring), KeyOp::List, &KeyBytes::default()).unwrap();
         assert_eq!(told.0.iter().map(|key| key.as_str()).collect::<Vec<_>>(), [K1]);
         for (op, key) in [(KeyOp::Install, CHACHA), (KeyOp::Use, K2), (KeyOp::Remove, K2)] {
-            let refused = apply(Some(&mut ring), op, &wire(key)).unwrap_err();
+            let refused = apply(Some(&mut ring), op, &key_bytes(key)).unwrap_err();
             assert_eq!((refused.as_str(), ring.len()), (HELD_BACK, 2));
         }
     }
 
     #[test]
-    fn no_wrapping_carries_a_key_message_past_a_member_that_holds_a_key_back() {
+    fn key_messages_are_blocked_at_any_relay_depth_while_a_key_is_held_back() {
         let encoded = |message: SerfMessage<'_>| {
             let mut out = Vec::new();
             message.encode(&mut out);
@@ -399,8 +407,12 @@ mod tests {
             (response(b"0.3"), [false; 3]),
         ] {
             for depth in 0..4 {
-                let found =
-                    [Holding::Nothing, Holding::Unused, Holding::Primary].map(|at| at.blocks(&message));
+                let found = [
+                    KeyRestriction::Unrestricted,
+                    KeyRestriction::SecondaryHeldBack,
+                    KeyRestriction::PrimaryHeldBack,
+                ]
+                .map(|at| at.blocks(&message));
                 assert_eq!(found, blocked, "{} at depth {depth}", message.escape_ascii());
                 message = encoded(SerfMessage::Relay(Relay {
                     dest_addr: addr,
@@ -412,10 +424,10 @@ mod tests {
         }
     }
 
-    fn answer(report: &mut KeyReport, from: &str, response: KeyResponse<'_>) -> bool {
+    fn add_to_report(report: &mut KeyReport, from: &str, response: KeyResponse<'_>) -> bool {
         let mut payload = Vec::new();
         SerfMessage::KeyResponse(response).encode(&mut payload);
-        report.count(from, &payload)
+        report.add_response(from, &payload)
     }
 
     #[test]
@@ -431,8 +443,8 @@ mod tests {
             primary_key: "a",
             ..KeyResponse::default()
         };
-        assert!(!answer(&mut report, "n1", fine.clone()));
-        assert!(!answer(
+        assert!(!add_to_report(&mut report, "n1", fine.clone()));
+        assert!(!add_to_report(
             &mut report,
             "n2",
             KeyResponse {
@@ -443,23 +455,23 @@ mod tests {
         assert_eq!(key_verdict(&report), Err("1/3 nodes reported failure".to_owned()));
         report.errors = 0;
         assert_eq!(key_verdict(&report), Err("2/3 nodes reported success".to_owned()));
-        assert!(answer(&mut report, "n3", fine));
+        assert!(add_to_report(&mut report, "n3", fine));
         assert_eq!(key_verdict(&report), Ok(()));
         assert_eq!(
             report.keys,
-            BTreeMap::from([(KeyText::of("a"), 2), (KeyText::of("b"), 2)])
+            BTreeMap::from([(KeyText::new("a"), 2), (KeyText::new("b"), 2)])
         );
-        assert_eq!(report.primary_keys, BTreeMap::from([(KeyText::of("a"), 2)]));
+        assert_eq!(report.primary_keys, BTreeMap::from([(KeyText::new("a"), 2)]));
         assert_eq!(
             report.messages,
             BTreeMap::from([("n2".to_owned(), "no".to_owned())])
         );
-        assert!(report.count("n4", b"\tjunk"));
+        assert!(report.add_response("n4", b"\tjunk"));
         assert_eq!(report.errors, 1);
     }
 
     #[test]
-    fn keys_are_not_shown() {
+    fn debug_output_hides_keys() {
         let bytes = KeyBytes(Zeroizing::new(b"secretsecret".to_vec()));
         let list = KeyList(vec![Zeroizing::new("secret".to_owned())]);
         let mut report = KeyReport::default();
@@ -468,7 +480,7 @@ mod tests {
             primary_key: "secret",
             ..KeyResponse::default()
         };
-        answer(&mut report, "n1", response);
+        add_to_report(&mut report, "n1", response);
         assert_eq!((report.keys.len(), report.primary_keys.len()), (1, 1));
         assert!(!format!("{bytes:?}{list:?}{report:?}").contains("secret"));
     }
@@ -485,9 +497,9 @@ mod tests {
                 message,
                 ..KeyResponse::default()
             };
-            assert!(!answer(&mut report, from, response));
+            assert!(!add_to_report(&mut report, from, response));
         }
-        assert!(report.count("d", b"junk"));
+        assert!(report.add_response("d", b"junk"));
         assert_eq!(Vec::from_iter(report.messages.keys()), ["b", "c", "d"]);
         assert_eq!((report.errors, report.primary_keys.len()), (2, 0));
     }
@@ -495,10 +507,19 @@ mod tests {
     #[test]
     fn the_restriction_depends_on_whether_the_held_back_key_is_the_primary() {
         let mut ring = ring(&[K1]);
-        assert_eq!(Holding::of(Some(&ring)), Holding::Nothing);
+        assert_eq!(
+            KeyRestriction::for_keyring(Some(&ring)),
+            KeyRestriction::Unrestricted
+        );
         ring.hold(K2.parse().unwrap()).unwrap();
-        assert_eq!(Holding::of(Some(&ring)), Holding::Unused);
+        assert_eq!(
+            KeyRestriction::for_keyring(Some(&ring)),
+            KeyRestriction::SecondaryHeldBack
+        );
         ring.use_key(&K2.parse().unwrap()).unwrap();
-        assert_eq!(Holding::of(Some(&ring)), Holding::Primary);
+        assert_eq!(
+            KeyRestriction::for_keyring(Some(&ring)),
+            KeyRestriction::PrimaryHeldBack
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The state that a node keeps over a restart (docs/internals/storage.md#the-snapshot).
 //!
-//! The node sends each change to its store as a [`Record`]. From the records the store makes the [`Memory`]
-//! with which the same node starts again. Times are those of the node's clock. They keep their meaning after
+//! The node sends each change to its store, the snapshot, as a [`Record`]. From the records the store builds
+//! the [`Memory`] with which the node restarts. Times are those of the node's clock, so they stay valid after
 //! a restart only if the driver counts time from the Unix epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,51 +14,51 @@ use crate::time::Time;
 /// The state with which a node starts. A new node has the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// The clocks with which the node continues.
+    /// The incarnation, Lamport clocks and floors from which the node continues.
     pub marks: Marks,
-    /// The other members. Members that were gone are listed at once. For members that were alive, only the
-    /// Lamport time of their last intent counts until they are met again.
+    /// The other members. Failed and left members are listed at once. Live members are listed only when SWIM
+    /// reports them; until then, their record serves to reject older join and leave intents.
     pub members: Vec<MemberRecord>,
-    /// The user events that are remembered to recognise repetitions, in any order.
+    /// Recent user events, for duplicate detection, in any order.
     pub events: Vec<SeenEvent>,
-    /// The queries that are remembered to recognise repetitions, in any order.
+    /// Recent queries, for duplicate detection, in any order.
     pub queries: Vec<QueryKey>,
 }
 
 impl Memory {
     /// Forgets the other members, and returns their names.
     ///
-    /// Call this after a graceful leave that is to last. Call it also if the memory belongs to another node,
-    /// as on a copied disk, because the members of that node are not members of this node's cluster. The
-    /// clocks, events and queries stay, because other nodes may have seen them.
+    /// Call this after a graceful leave without a rejoin. Call it also if the state belongs to another node,
+    /// as on a cloned disk, because that node may be in another cluster. The clocks, events and queries stay,
+    /// because other nodes may have seen them.
     pub fn forget_members(&mut self) -> Vec<Arc<str>> {
         let members = self.members.drain(..);
         members.map(|member| Arc::clone(&member.facts.name)).collect()
     }
 }
 
-/// The numbers of a node that must never become lower, except as described for `event_floor`.
+/// A node's high-water marks. They never decrease, except as described for `event_floor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// The incarnation that this node announces.
     pub incarnation: u32,
-    /// The member clock: its next stamp, one above the highest time seen. 0 means that the clock has never
-    /// started.
+    /// The Lamport clock for join and leave intents: one above the highest time seen, or 0 before the first
+    /// start.
     pub member: u64,
-    /// The next stamp of the event clock.
+    /// The Lamport time of the next user event.
     pub event: u64,
-    /// The next stamp of the query clock.
+    /// The Lamport time of the next query.
     pub query: u64,
-    /// User events before this Lamport time are ignored. A restarted node raises it when it meets unknown hosts, and
-    /// lowers it again if it then finds its cluster. If a store keeps the higher value, the next run neither passes on nor
-    /// accepts the events below it.
+    /// User events before this Lamport time are ignored. A restarted node raises it after a push/pull with
+    /// unknown hosts, and lowers it again if it then finds its old cluster. If a store keeps the higher
+    /// value, the next run neither forwards nor accepts the events below it.
     pub event_floor: u64,
     /// Queries before this Lamport time are ignored.
     pub query_floor: u64,
 }
 
 impl Marks {
-    /// Returns true if all these numbers are at least as high as in `other`.
+    /// Returns true if each mark is at least as high as in `other`.
     pub fn cover(&self, other: &Marks) -> bool {
         self.incarnation >= other.incarnation
             && self.member >= other.member
@@ -69,18 +69,18 @@ impl Marks {
     }
 }
 
-/// A member in the form that the store keeps.
+/// A member as the snapshot stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
     /// The announced name, address, tags and versions.
     pub facts: Arc<Facts>,
-    /// The newest incarnation of the member, or 0 if it has been forgotten.
+    /// The member's newest incarnation, or 0 if the SWIM layer no longer knows it.
     pub incarnation: u32,
     /// The status.
     pub status: MemberStatus,
-    /// The Lamport time of the last intent about the member that was accepted.
+    /// The Lamport time of the last accepted join or leave intent for the member.
     pub status_ltime: u64,
-    /// The time at which the member joined, or since which it is gone.
+    /// The time at which the member joined, failed or left.
     pub since: Time,
 }
 
@@ -89,7 +89,7 @@ pub struct MemberRecord {
 pub struct SeenEvent {
     /// The event's Lamport time.
     pub ltime: u64,
-    /// The event's place among the events of its Lamport time, counted from 0.
+    /// The event's index among the events with the same Lamport time.
     pub place: u32,
     /// The event's name.
     pub name: Box<str>,
@@ -97,8 +97,8 @@ pub struct SeenEvent {
     pub payload: Box<[u8]>,
 }
 
-/// One change for the store. A record replaces an earlier record with the same name, or with the same Lamport
-/// time and place.
+/// One change to the snapshot. It replaces an earlier record of the same member, or of the event with the
+/// same Lamport time and index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// A member joined or changed.
@@ -107,30 +107,30 @@ pub enum Record {
     ForgetMember(Arc<str>),
     /// This event was handled or ignored.
     Event(SeenEvent),
-    /// Events of this Lamport time need not be remembered any more.
+    /// Delete the user events with this Lamport time.
     ForgetEvents(u64),
     /// This query was handled.
     Query(QueryKey),
-    /// Queries of this Lamport time need not be remembered any more.
+    /// Delete the queries with this Lamport time.
     ForgetQueries(u64),
 }
 
-/// Closes the records since the last commit. The store must write either all of them or none, so that no
-/// record is ever newer than the clocks in the same commit.
+/// Ends an atomic batch of records. The store must write all of them or none, so that no stored record is
+/// ever newer than the stored clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
-    /// The number of the commit, counted from 1. If a number repeats, the commit only asks the store to
-    /// hurry.
+    /// The sequence number of the commit, from 1. A repeated number only asks the store to flush at once.
     pub number: u64,
     /// The clocks at the time of the commit.
     pub marks: Marks,
-    /// True if the node has begun to leave for good.
+    /// True if the node has begun a graceful leave.
     pub left: bool,
-    /// True if output waits until the store has this commit and all commits before it.
+    /// True if the store must flush at once, because outgoing messages wait for this commit and the earlier
+    /// ones.
     pub hurry: bool,
 }
 
-/// Makes a [`Memory`] from records. A store on a disk must give the same result.
+/// An in-memory store that builds a [`Memory`] from records. A store on disk must give the same result.
 #[derive(Clone, Debug, Default)]
 pub struct Keeper {
     marks: Marks,
@@ -165,7 +165,7 @@ impl Keeper {
         }
     }
 
-    /// The memory that follows from all records.
+    /// The state with which a node would restart after the records so far.
     pub fn memory(&self) -> Memory {
         Memory {
             marks: self.marks,
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_cover_only_what_is_nowhere_above_them() {
+    fn marks_cover_others_only_if_no_field_is_lower() {
         let marks = Marks {
             incarnation: 5,
             member: 5,

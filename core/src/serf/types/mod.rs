@@ -1,4 +1,5 @@
-//! The types that the Serf layer shares with the code that uses it: members, events, commands and answers.
+//! The public types of the Serf layer: members, events, commands and their results, effects for the driver,
+//! keyring operations, and the state that survives a restart.
 
 mod effect;
 pub(super) mod host_key_events;
@@ -33,7 +34,7 @@ pub enum MemberStatus {
     Leaving,
     /// The member has left after an announcement.
     Left,
-    /// The member is gone, and has not announced a leave.
+    /// The member has stopped responding without announcing a leave.
     Failed,
 }
 
@@ -48,7 +49,7 @@ impl MemberStatus {
         }
     }
 
-    /// The number for this status in messages.
+    /// The wire encoding of this status.
     pub fn code(self) -> u8 {
         match self {
             MemberStatus::Alive => 1,
@@ -59,7 +60,7 @@ impl MemberStatus {
     }
 }
 
-/// A member as it was at one moment.
+/// A point-in-time copy of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The member's name.
@@ -78,7 +79,7 @@ pub struct Member {
     pub delegate: [u8; 3],
 }
 
-/// The kind of a change of members.
+/// The kind of a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum MemberEventKind {
     /// The member has joined or come back.
@@ -89,7 +90,7 @@ pub enum MemberEventKind {
     Failed,
     /// The member has changed its tags or its address.
     Update,
-    /// The member was forgotten.
+    /// The member was removed from the member list.
     Reap,
 }
 
@@ -106,7 +107,7 @@ impl MemberEventKind {
     }
 }
 
-/// An event for listeners.
+/// An event for event handlers and other subscribers.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// Members have changed. The node reports one member at a time; coalescing merges several changes of one
@@ -125,11 +126,11 @@ pub enum Event {
         name: String,
         /// The event's payload.
         payload: Vec<u8>,
-        /// True if the event may be merged with other events of its name.
+        /// True if the event may be coalesced with other events of the same name.
         coalesce: bool,
     },
-    /// This node seems to be isolated, alone or with a few other members, or is connected again. While it is isolated,
-    /// its list of members may be out of date.
+    /// This node has become isolated by a network partition, alone or with a few other members, or has
+    /// reconnected. While it is isolated, its member list may be out of date.
     Isolation {
         /// True if the node seems to be isolated.
         isolated: bool,
@@ -144,7 +145,7 @@ pub enum Event {
         name: String,
         /// The query's payload.
         payload: Vec<u8>,
-        /// The name of the node that asks.
+        /// The name of the node that sent the query.
         source: String,
     },
 }
@@ -158,13 +159,13 @@ pub struct JoinTarget {
     pub addr: SocketAddr,
 }
 
-/// The seeds of a node: the nodes that the user has named to join through. The node joins them again whenever
-/// they are missing.
+/// The seeds of a node: the configured addresses through which it joins. The node rejoins a seed whenever it
+/// is not a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seeds {
-    /// The seeds that have been joined already, as the user named them.
+    /// The `-join` seeds, which the caller has already joined.
     pub joined: Vec<String>,
-    /// The seeds that the node has to join first, until one answers.
+    /// The `-retry-join` seeds, which the node dials until one answers.
     pub retry: Option<RetryJoin>,
 }
 
@@ -173,18 +174,18 @@ pub struct Seeds {
 pub struct RetryJoin {
     /// The seeds, as the user named them.
     pub names: Vec<String>,
-    /// The pause between two tries.
+    /// The interval between two attempts.
     pub every: Duration,
-    /// The number of tries after the first one.
+    /// The maximum number of retries; `None` for no limit.
     pub max: Option<u64>,
 }
 
-/// A seed's name, and the addresses to which it leads at this time.
+/// The result of resolving a seed's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LookedUp {
     /// The seed's name, as the user gave it.
     pub name: Arc<str>,
-    /// All addresses of the seed, or the reason why there are none.
+    /// All addresses of the seed, or the resolver's error.
     pub found: Result<Vec<JoinTarget>, String>,
 }
 
@@ -202,9 +203,9 @@ pub struct QueryParams {
     pub filter_tags: Tags,
     /// True if every addressed node acknowledges the query.
     pub request_ack: bool,
-    /// The number of members that also pass on each answer.
+    /// The number of random members through which each response is also relayed.
     pub relay_factor: u8,
-    /// The time to collect answers. `None` stands for the default, which depends on the size of the cluster.
+    /// The query's timeout. `None` selects the default, which depends on the size of the cluster.
     pub timeout: Option<Duration>,
 }
 
@@ -218,16 +219,16 @@ pub enum Command {
         /// True if user events from before the join are ignored.
         ignore_old: bool,
     },
-    /// Leave gracefully. The answer comes when the leave is over.
+    /// Leave gracefully. The answer comes when the leave is complete.
     Leave,
-    /// Wait until the store has the whole state of the node. If the store is slow, the answer comes when the
-    /// node stops waiting for it.
+    /// Wait until the snapshot has stored the node's whole state. If the disk is slow, the answer comes after
+    /// a timeout.
     Settle,
-    /// Treat a failed member as one that has left. With `prune`, forget the member altogether.
+    /// Mark a failed member as left. With `prune`, also remove it from the member list.
     ForceLeave {
         /// The name of the member.
         name: String,
-        /// True if the member is also forgotten.
+        /// True if the member is also removed from the member list.
         prune: bool,
     },
     /// Replace this node's tags. The answer comes when the new tags have been broadcast.
@@ -238,18 +239,18 @@ pub enum Command {
         name: String,
         /// The event's payload.
         payload: Vec<u8>,
-        /// True if receivers may merge this event with other events of its name.
+        /// True if receivers may coalesce this event with other events of the same name.
         coalesce: bool,
     },
     /// Send a query to the cluster. The answer is [`Answer::QueryStarted`]. The answers of members follow as
     /// [`QueryUpdate`]s.
     Query(QueryParams),
-    /// Ask one member alone: a ping with this payload goes straight to its address, and no other member passes
-    /// it on. The answer is [`Answer::QueryStarted`], and the member's answer follows as a [`QueryUpdate`].
+    /// Send a request to a single member, as a ping query that is not gossiped. The answer is
+    /// [`Answer::QueryStarted`], and the member's response follows as a [`QueryUpdate`].
     Ask {
         /// The name of the member.
         member: Arc<str>,
-        /// The question.
+        /// The encoded request.
         payload: Vec<u8>,
     },
     /// Install, use, remove or list a key on every member. The answer is [`Answer::Keys`].
@@ -284,7 +285,7 @@ pub enum Answer {
     },
     /// A key operation has ended. The report has the answers of all members.
     Keys(KeyReport),
-    /// The query was sent. Its updates have this key.
+    /// The query was sent. Its [`QueryUpdate`]s carry this Lamport time and ID.
     QueryStarted {
         /// The query's Lamport time.
         ltime: u64,
@@ -296,7 +297,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    pub(crate) fn started((ltime, id): QueryKey) -> Answer {
+    pub(crate) fn query_started((ltime, id): QueryKey) -> Answer {
         Answer::QueryStarted { ltime, id }
     }
 }
@@ -308,7 +309,7 @@ pub struct QueryUpdate {
     pub ltime: u64,
     /// The query's ID.
     pub id: u32,
-    /// The kind of event.
+    /// What has happened: an acknowledgement, a response, or the end of the query.
     pub kind: QueryUpdateKind,
 }
 
@@ -327,7 +328,7 @@ pub enum QueryUpdateKind {
         /// The answer.
         payload: Vec<u8>,
     },
-    /// The time for answers is over. No update follows.
+    /// The query has ended. No update follows.
     Done,
 }
 
@@ -342,12 +343,12 @@ pub struct Stats {
     pub left: usize,
     /// The local health score (Lifeguard). 0 means healthy.
     pub health_score: u32,
-    /// True if a member has sent its whole state. Until then, this node may know only some members.
+    /// True after the first push/pull. Until then, this node may know only some members.
     pub has_merged: bool,
     /// True if this node seems to be isolated, alone or with a few other members.
     pub isolated: bool,
-    /// The number of accusations in the last three minutes. In an accusation, another member says that this
-    /// node does not answer. 0 if there are too few to matter.
+    /// How often other members have suspected this node or declared it failed in the last three minutes; 0 if
+    /// too rarely to matter.
     pub accused: usize,
     /// The time of the member clock.
     pub member_time: u64,
@@ -355,7 +356,7 @@ pub struct Stats {
     pub event_time: u64,
     /// The time of the query clock.
     pub query_time: u64,
-    /// The number of queued intents.
+    /// The number of join and leave intents in the gossip queue.
     pub intent_queue: usize,
     /// The number of queued user events.
     pub event_queue: usize,

@@ -6,7 +6,7 @@ use super::QueryKey;
 
 /// The reason why a member has not answered a query. `Display` gives its name on the wire and in `fyrd query`.
 ///
-/// If several handlers of a member give no answer, it reports the greatest reason.
+/// If several handlers of a member give no answer, it reports the reason that sorts last.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum NoAnswer {
@@ -30,7 +30,8 @@ pub enum NoAnswer {
 }
 
 impl NoAnswer {
-    /// Reads the payload of a status. A later release may send reasons that this one does not know.
+    /// Decodes the payload of a status response. An unknown reason, as from a later release, becomes
+    /// `Silent`.
     pub(in crate::serf) fn decode(payload: &[u8]) -> NoAnswer {
         use NoAnswer::*;
         let text = str::from_utf8(payload).unwrap_or_default();
@@ -67,7 +68,7 @@ impl fmt::Display for NoAnswer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueryStatus {
-    /// The query.
+    /// The query's Lamport time and ID.
     pub query: QueryKey,
     /// The name of the member.
     pub from: String,
@@ -82,7 +83,7 @@ mod tests {
     use super::NoAnswer::{self, *};
 
     #[test]
-    fn reasons_keep_their_names_on_the_wire() {
+    fn no_answer_reasons_round_trip_with_stable_wire_names() {
         for (reason, name) in [
             (Silent, ""),
             (Running, "still running"),
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_reason_is_no_reason() {
+    fn an_unknown_reason_decodes_as_silent() {
         for payload in [&b"signal 9"[..], b"exit status", b"exit status 1x", b"\xff"] {
             assert_eq!(NoAnswer::decode(payload), Silent);
         }

@@ -112,7 +112,7 @@ pub(super) fn last_run() -> Memory {
     for name in ["a", "b"] {
         memory
             .members
-            .push(crate::serf::tests::member(name, MemberStatus::Alive));
+            .push(crate::serf::tests::member_record(name, MemberStatus::Alive));
     }
     memory.events.extend((1..5).map(|ltime| SeenEvent {
         ltime,
@@ -284,7 +284,7 @@ fn the_old_cluster_is_proved_by_most_live_members_or_most_shared_events() {
 fn with_a_new_key_a_node_catches_up_only_if_the_peer_lists_most_former_members() {
     for (live, expected) in [(&["a"][..], &[][..]), (&["a", "b"], &["event 5 new"])] {
         let mut node = restarted();
-        node.serf.note_last_run(LastRun {
+        node.serf.set_last_run(LastRun {
             has_other_key: true,
             ..LastRun::default()
         });
@@ -305,7 +305,7 @@ fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
     let mut memory = last_run();
     let former_members = memory.forget_members();
     let mut node = start(&memory, |config| config.replay = true);
-    node.serf.note_last_run(LastRun {
+    node.serf.set_last_run(LastRun {
         former_members,
         ..LastRun::default()
     });
@@ -317,7 +317,7 @@ fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
 fn a_snapshot_that_lists_only_this_node_or_has_no_events_counts_as_new() {
     let mut memory = Memory::default();
     memory.marks.event = 1;
-    memory.members = vec![crate::serf::tests::member("me", MemberStatus::Alive)];
+    memory.members = vec![crate::serf::tests::member_record("me", MemberStatus::Alive)];
     let mut node = start(&memory, |_| {});
     Remote {
         clock: 1,
@@ -343,7 +343,7 @@ fn a_node_without_stored_members_trusts_no_inbound_peer_after_it_has_dialled_a_s
     memory.members.clear();
     for is_partial in [false, true] {
         let mut node = start(&memory, |config| config.replay = true);
-        node.serf.note_last_run(LastRun {
+        node.serf.set_last_run(LastRun {
             has_same_key: true,
             ..LastRun::default()
         });
@@ -479,7 +479,7 @@ fn queued_events_wait_for_the_catch_up_and_after_a_leave_for_an_up_to_date_peer(
         node.serf.join_ended(node.now, id, 1, Vec::new());
         node.serf.send_early_events(node.now);
         assert_eq!(
-            node.serf.early_events() == 0,
+            node.serf.early_event_count() == 0,
             is_sent,
             "{clock} {behind} {has_left}"
         );

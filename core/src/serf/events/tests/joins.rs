@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::serf::MemberStatus;
-use crate::serf::tests::member;
+use crate::serf::tests::member_record;
 use crate::wire::EventFlags;
 use crate::wire::ranges::Ranges;
 
@@ -47,7 +47,7 @@ const NEW_NODE: PreviousRun = PreviousRun {
 impl PreviousRun {
     fn restart(self) -> Serf {
         let mut memory = Memory::default();
-        let record = |name: &&str| member(name, MemberStatus::Alive);
+        let record = |name: &&str| member_record(name, MemberStatus::Alive);
         memory.members = self.members.iter().map(record).collect();
         if self.has_events {
             let seen = |ltime| SeenEvent {
@@ -62,7 +62,7 @@ impl PreviousRun {
         let mut config = fresh_node().cx.config;
         (config.left, config.rejoin_after_leave, config.replay) = (self.has_left, self.rejoins, self.replays);
         let mut serf = Serf::new(config, (*own).clone(), &memory, NOW);
-        serf.note_last_run(LastRun {
+        serf.set_last_run(LastRun {
             has_other_key: self.has_same_key == Some(false),
             has_same_key: self.has_same_key == Some(true),
             former_members: Vec::new(),
@@ -345,7 +345,7 @@ fn new_events_are_held_during_a_join_only_if_the_old_cluster_may_be_found() {
         .restart();
         OTHER_CLUSTER.deliver_to(&mut serf);
         gossip(&mut serf, event(5));
-        assert_eq!(handled(&mut serf), delivered, "{before:?}");
+        assert_eq!(delivered_ltimes(&mut serf), delivered, "{before:?}");
     }
 }
 
@@ -489,7 +489,7 @@ fn a_new_cluster_without_events_skips_the_events_of_an_older_cluster() {
     for (mut serf, sends, takes) in [
         (fresh_node(), false, false),
         (fresh_node(), true, true),
-        (with_window(&memory, 8192), false, true),
+        (node_with_window(&memory, 8192), false, true),
     ] {
         NEW_PEER.deliver_to(&mut serf);
         if sends {

@@ -5,7 +5,7 @@ use super::*;
 use crate::serf::USER_EVENT_HARD_LIMIT;
 use crate::serf::broadcasts::user_message;
 use crate::serf::memory::Record;
-use crate::serf::tests::{WINDOW, push_pull, records, returned};
+use crate::serf::tests::{WINDOW, catching_up_node, push_pull, records};
 use crate::wire::EventFlags;
 use crate::wire::previous::Predecessors;
 
@@ -58,11 +58,11 @@ fn an_event_is_held_until_its_predecessor_arrives_times_out_or_is_skipped() {
         // Another sender's event with Lamport time 1 hides the gap.
         gossip(&mut serf, event(1));
         gossip_event_with_predecessor(&mut serf);
-        assert_eq!(handled(&mut serf), [1]);
+        assert_eq!(delivered_ltimes(&mut serf), [1]);
         assert_eq!(serf.gap(), Some(1));
         release(&mut serf);
         assert_eq!(serf.missed_events(), u64::from(delivered == [2]), "row {row}");
-        assert_eq!(handled(&mut serf), delivered, "row {row}");
+        assert_eq!(delivered_ltimes(&mut serf), delivered, "row {row}");
     }
 }
 
@@ -75,7 +75,7 @@ fn a_predecessor_older_than_the_ring_is_not_awaited() {
         for ltime in 3..=last {
             gossip(&mut serf, event(ltime));
         }
-        assert_eq!(handled(&mut serf).len(), delivered);
+        assert_eq!(delivered_ltimes(&mut serf).len(), delivered);
     }
 }
 
@@ -84,13 +84,13 @@ fn the_wait_for_a_predecessor_has_its_own_timeout() {
     let mut serf = joined_node();
     gossip(&mut serf, event(1));
     gossip(&mut serf, event(3));
-    assert_eq!(handled(&mut serf), [1]);
+    assert_eq!(delivered_ltimes(&mut serf), [1]);
     let mut message = user_message(&event(2));
     Previous::naming(1, "own", b"").add_to(&mut message, 2, usize::MAX);
     serf.user_message(at_millis(5000), &message[1..]);
     for (millis, delivered) in [(13_000, &[][..]), (18_000, &[2, 3])] {
         serf.handle_tick(at_millis(millis));
-        assert_eq!(handled(&mut serf), delivered);
+        assert_eq!(delivered_ltimes(&mut serf), delivered);
     }
     assert_eq!(serf.missed_events(), 1);
 }
@@ -99,9 +99,9 @@ fn the_wait_for_a_predecessor_has_its_own_timeout() {
 fn a_missing_predecessor_that_also_leaves_a_gap_is_counted_once() {
     let mut serf = joined_node();
     gossip_event_with_predecessor(&mut serf);
-    assert_eq!(handled(&mut serf), [0; 0]);
+    assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
     serf.handle_tick(at_millis(13_000));
-    assert_eq!((handled(&mut serf), serf.missed_events()), (vec![2], 1));
+    assert_eq!((delivered_ltimes(&mut serf), serf.missed_events()), (vec![2], 1));
 }
 
 #[test]
@@ -110,10 +110,10 @@ fn a_fetched_event_keeps_its_predecessor_in_push_pulls_and_gossip() {
     gossip(&mut first, event(1));
     gossip_event_with_predecessor(&mut first);
     second.merge_state(NOW, &first.local_state(false), false);
-    assert_eq!(handled(&mut second), [1]);
+    assert_eq!(delivered_ltimes(&mut second), [1]);
     gossip(&mut third, event(3));
     third.merge_state(NOW, &second.local_state(false), false);
-    assert_eq!(handled(&mut third), [1]);
+    assert_eq!(delivered_ltimes(&mut third), [1]);
     assert_eq!(gossiped_events(&mut third), [(3, None), (2, Some(1)), (1, None)]);
 }
 
@@ -125,7 +125,11 @@ fn a_full_reorder_buffer_ends_the_wait_for_a_predecessor() {
     for ltime in 3..3 + EVENTS_OVER_LIMIT {
         gossip(&mut serf, user_event(ltime, "deploy", LARGE_PAYLOAD, false));
     }
-    assert!(handled(&mut serf).into_iter().eq(1..3 + EVENTS_OVER_LIMIT));
+    assert!(
+        delivered_ltimes(&mut serf)
+            .into_iter()
+            .eq(1..3 + EVENTS_OVER_LIMIT)
+    );
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn a_held_event_evicted_from_the_cache_is_not_written_to_the_snapshot() {
 
 #[test]
 fn a_full_reorder_buffer_ends_the_wait_for_an_up_to_date_peer() {
-    let mut serf = returned();
+    let mut serf = catching_up_node();
     serf.cx.config.left = true;
     serf.events.absence = Absence::new(&serf.cx.config, 5);
     for name in ["me", "b"] {
@@ -170,11 +174,11 @@ fn a_full_reorder_buffer_ends_the_wait_for_an_up_to_date_peer() {
     .add_to(&mut state);
     serf.merge_state(NOW, &state, false);
     gossip(&mut serf, event(5));
-    assert_eq!(handled(&mut serf), [0; 0]);
+    assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
     for ltime in 6..6 + EVENTS_OVER_LIMIT {
         gossip(&mut serf, user_event(ltime, "deploy", LARGE_PAYLOAD, false));
     }
-    assert_eq!(handled(&mut serf).first(), Some(&5));
+    assert_eq!(delivered_ltimes(&mut serf).first(), Some(&5));
 }
 
 #[test]
@@ -197,9 +201,9 @@ fn the_events_of_one_lamport_time_are_limited_in_number_and_size() {
         for number in 0..sent {
             gossip(&mut serf, user_event(1, &number.to_string(), payload, false));
         }
-        let refused = serf.cx.refused;
+        let refused = serf.cx.refused_messages;
         assert!((1..10).contains(&refused), "{refused}");
-        assert_eq!(handled(&mut serf).len() as u64, sent - refused);
+        assert_eq!(delivered_ltimes(&mut serf).len() as u64, sent - refused);
     }
 }
 
@@ -221,7 +225,7 @@ fn compaction_under_steady_traffic_still_tells_duplicates_from_missed_events() {
 
 #[test]
 fn dropping_hashes_over_the_limit_does_not_redeliver_their_events() {
-    let mut serf = with_window(&Memory::default(), 1 << 20);
+    let mut serf = node_with_window(&Memory::default(), 1 << 20);
     serf.cx.config.records = false;
     let (events, cx) = (&mut serf.events, &mut serf.cx);
     for ltime in 1..EVENT_HASHES_MAX as u64 + 1000 {
@@ -263,7 +267,7 @@ fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
             .for_each(|ltime| assert!(gossip(&mut serf, event(ltime))));
         meet(&mut serf, 10);
         gossip(&mut serf, event(10));
-        assert_eq!(handled(&mut serf), [0; 0]);
+        assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
         serf.handle_tick(at_millis(30_000));
         assert_eq!(serf.missed_events(), missed, "{first_peer:?} {gossiped:?}");
     }
@@ -271,18 +275,18 @@ fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
 
 #[test]
 fn a_restarted_node_asks_for_missed_events_even_if_it_sees_no_gap() {
-    let mut serf = returned();
+    let mut serf = catching_up_node();
     gossip(&mut serf, event(5));
     assert_eq!(serf.gap(), Some(6));
 }
 
 #[test]
 fn in_serf_mode_the_first_push_pull_ends_the_catch_up() {
-    let mut serf = returned();
+    let mut serf = catching_up_node();
     behave_as_serf(&mut serf);
     push_pull(&mut serf, &[]);
     gossip(&mut serf, event(5));
-    assert_eq!(handled(&mut serf), [5]);
+    assert_eq!(delivered_ltimes(&mut serf), [5]);
 }
 
 #[test]
@@ -301,7 +305,7 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
             &Predecessors::default(),
         );
         assert_eq!(
-            (handled(&mut serf), serf.cx.broadcasts.events.len()),
+            (delivered_ltimes(&mut serf), serf.cx.broadcasts.events.len()),
             (vec![1, 2], queued)
         );
     }
@@ -312,7 +316,7 @@ fn only_a_node_whose_window_is_longer_than_the_ring_asks_for_older_events() {
     for (window, asks) in [(8192, true), (512, false)] {
         let mut memory = Memory::default();
         memory.marks.event = 5;
-        let mut serf = with_window(&memory, window);
+        let mut serf = node_with_window(&memory, window);
         assert_eq!(
             serf.wants_older_events(&serf.local_state(false)),
             asks,
@@ -347,16 +351,16 @@ fn event_digests_differ_only_if_the_difference_is_above_the_floor() {
 #[test]
 fn late_events_of_a_burst_are_delivered_once_and_shared_until_compaction() {
     let late: Vec<u64> = (1..8).map(|thousand| thousand * 1000).collect();
-    let mut serf = with_window(&Memory::default(), 8192);
+    let mut serf = node_with_window(&Memory::default(), 8192);
     for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
         gossip(&mut serf, event(ltime));
     }
     serf.events.ordering.expire_gaps(NOW);
-    handled(&mut serf);
+    delivered_ltimes(&mut serf);
     for &ltime in late.iter().chain(&late) {
         gossip(&mut serf, event(ltime));
     }
-    assert_eq!(handled(&mut serf), late);
+    assert_eq!(delivered_ltimes(&mut serf), late);
     assert!(serf.wants_older_events(&serf.local_state(false)));
     let slots = |serf: &Serf, with_older| {
         let (ring, _) = serf.events.cache.wire_ring(&serf.events.admission, with_older);
@@ -377,10 +381,10 @@ fn late_events_of_a_burst_are_delivered_once_and_shared_until_compaction() {
 
 #[test]
 fn compacted_events_are_dropped_when_they_leave_the_window() {
-    let mut serf = with_window(&Memory::default(), 600);
+    let mut serf = node_with_window(&Memory::default(), 600);
     for ltime in 1..=1000 {
         gossip(&mut serf, event(ltime));
-        assert_eq!(handled(&mut serf), [ltime]);
+        assert_eq!(delivered_ltimes(&mut serf), [ltime]);
     }
     for minute in 1..=5 {
         serf.handle_tick(NOW + Duration::from_secs(60 * minute));
@@ -399,19 +403,22 @@ fn non_utf8_event(ltime: u64) -> Vec<u8> {
 
 #[test]
 fn a_non_utf8_event_is_rebroadcast_once_and_leaves_no_gap() {
-    let [mut serf, mut peer] = [(); 2].map(|()| with_window(&Memory::default(), 8192));
+    let [mut serf, mut peer] = [(); 2].map(|()| node_with_window(&Memory::default(), 8192));
     for node in [&mut serf, &mut peer] {
         gossip(node, event(1));
         gossip(node, event(3));
-        assert_eq!(handled(node), [1]);
+        assert_eq!(delivered_ltimes(node), [1]);
     }
     for _ in 0..2 {
         serf.user_message(NOW, &non_utf8_event(2));
-        assert_eq!((serf.cx.broadcasts.events.len(), serf.cx.refused), (3, 1));
+        assert_eq!(
+            (serf.cx.broadcasts.events.len(), serf.cx.refused_messages),
+            (3, 1)
+        );
     }
     peer.merge_state(NOW, &serf.local_state(false), false);
     for node in [&mut serf, &mut peer] {
-        assert_eq!((handled(node), node.gap()), (vec![3], None));
+        assert_eq!((delivered_ltimes(node), node.gap()), (vec![3], None));
         node.events.ordering.count_missed(&node.events.cache, 1, 4);
         assert_eq!(node.events.ordering.missed_count, 0);
     }
@@ -419,7 +426,7 @@ fn a_non_utf8_event_is_rebroadcast_once_and_leaves_no_gap() {
 
 #[test]
 fn non_utf8_events_are_tracked_only_within_the_window() {
-    let mut serf = with_window(&Memory::default(), WINDOW);
+    let mut serf = node_with_window(&Memory::default(), WINDOW);
     for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
         serf.user_message(NOW, &non_utf8_event(ltime));
     }

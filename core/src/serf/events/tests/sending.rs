@@ -216,7 +216,7 @@ fn events_that_waited_long_for_the_join_stay_coalescable_only_as_a_burst() {
 #[test]
 fn a_full_gossip_queue_blocks_events_until_it_drains_or_the_node_leaves() {
     let full = || {
-        let mut serf = with_window(&Memory::default(), 64);
+        let mut serf = node_with_window(&Memory::default(), 64);
         for _ in 0..32 {
             if serf.has_room_for_event() {
                 serf.user_event("deploy", b"", false).unwrap();
@@ -253,7 +253,7 @@ fn events_are_queued_until_the_join_a_timeout_or_the_queue_limit() {
             serf.events.send_early_events(&mut serf.cx);
         }
         assert_eq!(
-            events - serf.early_events(),
+            events - serf.early_event_count(),
             sent,
             "{events} {has_peer} {has_joined} {millis}"
         );

@@ -501,11 +501,11 @@ fn the_exchange_pauses_while_plaintext_is_accepted() {
     node.serf.pause_host_keys(node.now, false);
     assert_eq!(exchange(&node).pending(), 1);
 
-    node.serf.set_key_restriction(Holding::Unencrypted);
+    node.serf.set_key_restriction(KeyRestriction::AcceptsPlaintext);
     node.serf.pause_host_keys(node.now, true);
     store(&mut node, 0, &[("a", known(0))]);
     assert!(node.serf.host_keys().is_none());
-    node.serf.set_key_restriction(Holding::Nothing);
+    node.serf.set_key_restriction(KeyRestriction::Unrestricted);
     node.serf.pause_host_keys(node.now, false);
     assert_eq!(exchange(&node).peer("a"), Some(known(0)));
 }

@@ -26,7 +26,7 @@ fn a_restart_lists_failed_and_left_members_at_once_and_awaits_the_others() {
     ]);
     node.expect(&[]);
     assert_eq!(node.members(), "c failed, d left");
-    assert_eq!(node.serf.live(), 1);
+    assert_eq!(node.serf.live_count(), 1);
     assert_eq!(node.serf.since("c"), Some(START - secs(100)));
     assert_eq!(node.serf.since("d"), Some(START));
     assert_eq!(presumed_gone(&node), "a failed, b left, e failed");
@@ -37,7 +37,7 @@ fn a_restart_lists_failed_and_left_members_at_once_and_awaits_the_others() {
     node.push_pull(PushPullState::default());
     assert!(!node.serf.misses_all());
     assert!(!restored(&[]).serf.misses_all());
-    assert_eq!(node.serf.missing(), 2);
+    assert_eq!(node.serf.missing_member_count(), 2);
     assert!(node.serf.remembers("e") && !node.serf.remembers("c"));
     assert_eq!(node.serf.sought(), ["a", "b", "c"].map(facts_of));
     let unmet = node.serf.unmet();

@@ -20,7 +20,7 @@ fn unconfirmed_failures(node: &TestNode) -> Vec<String> {
 /// The numbers of live, failed and left members in the statistics.
 fn counts(node: &TestNode) -> (usize, usize, usize) {
     let stats = node.serf.stats();
-    (node.serf.live(), stats.failed, stats.left)
+    (node.serf.live_count(), stats.failed, stats.left)
 }
 
 #[test]
