@@ -41,7 +41,7 @@ impl Endpoint {
             .as_ref()
             .is_some_and(|keys| keys.manager.has_work(self.now))
         {
-            self.manage(random, Manager::work);
+            self.manage(random, Manager::run_pending);
         }
     }
 

@@ -1,7 +1,8 @@
-//! Changes the keyring, one request after the other.
+//! The queue of keyring changes, which are applied and saved one at a time.
 //!
-//! A change takes effect, and is answered, only when the caller has saved the new ring. So a crash never loses a change
-//! that this node has confirmed, unless the caller has reported it as [unsaved](super::Input::Unsaved).
+//! A change takes effect, and is answered, only after the caller has saved the new keyring. So a crash never
+//! loses a change that this node has confirmed, unless the caller has reported it as
+//! [unsaved](super::Input::Unsaved).
 
 use std::collections::VecDeque;
 
@@ -10,54 +11,57 @@ use fyrd_keys::{HoldError, Key, Keyring};
 use super::{Change, Context, Output};
 use crate::serf::keyring::{self, HELD_BACK, KeyBytes, KeyOp, KeyRestriction};
 
-/// The refusal of a ring that is [locked](Keyring::is_locked).
-pub(super) const LOCKED: &str = "A key was installed manually on this host, so other members cannot change its keys. \
+/// The error with which a [locked](Keyring::is_locked) keyring refuses the requests of a rotation.
+pub(super) const KEYRING_LOCKED: &str = "A key was installed manually on this host, so other members cannot change its keys. \
     On that host, finish with 'fyrd keys use -here' and 'remove -here', or withdraw the key";
 
-/// A change, by the authority behind it.
+/// A requested keyring change. The variants are the possible origins, in descending priority.
 #[derive(Debug)]
 pub(super) enum Request {
+    /// A change by this host's operator.
     Operator(Change),
     /// A step of an exclusive rotation, authenticated by this key.
-    Step(Edit, Key),
-    /// A key query, which any member can send. It is saved even without a change if `rewrites` is true, which repairs a
-    /// keyring file that another program has changed.
+    Step(KeyEdit, Key),
+    /// A key query, which any member can send. With `always_save`, the keyring is saved even if it is
+    /// unchanged, which repairs a keyring file that another program has modified.
     Query {
         op: KeyOp,
         key: KeyBytes,
-        rewrites: bool,
+        always_save: bool,
     },
 }
 
+/// What a step of an exclusive rotation or of a withdrawal does with the rotation's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Edit {
-    Hold,
+pub(super) enum KeyEdit {
+    InstallHeldBack,
     Use,
-    KeepOnly,
+    RemoveOthers,
     StopUsing,
     Withdraw,
 }
 
-/// The changes that wait and the one that is being saved. Each has a receipt `R`, which says where its result goes.
+/// The queued changes, and the one that is being saved. Each has an `R`, which says where to send its result.
 #[derive(Debug)]
-pub(super) struct Changes<R> {
+pub(super) struct ChangeQueue<R> {
     waiting: VecDeque<(Request, R)>,
     saving: Option<(Request, R, Keyring)>,
-    ended: VecDeque<(R, Result<(), String>)>,
+    results: VecDeque<(R, Result<(), String>)>,
 }
 
-impl<R> Default for Changes<R> {
+impl<R> Default for ChangeQueue<R> {
     fn default() -> Self {
-        Changes {
+        ChangeQueue {
             waiting: VecDeque::new(),
             saving: None,
-            ended: VecDeque::new(),
+            results: VecDeque::new(),
         }
     }
 }
 
-impl<R> Changes<R> {
-    /// Queues a change behind those of the same or a higher authority. So a flood of queries delays no operator.
+impl<R> ChangeQueue<R> {
+    /// Queues a change behind those of equal or higher priority, so a flood of queries cannot delay the
+    /// operator.
     pub fn add(&mut self, request: Request, receipt: R) {
         let place = self
             .waiting
@@ -65,7 +69,8 @@ impl<R> Changes<R> {
         self.waiting.insert(place, (request, receipt));
     }
 
-    pub fn waiting_steps(&self) -> usize {
+    /// The number of queued changes other than key queries.
+    pub fn queued_step_count(&self) -> usize {
         let front = self
             .waiting
             .iter()
@@ -73,9 +78,9 @@ impl<R> Changes<R> {
         front.count()
     }
 
-    /// Works on the queue until a change has ended, or one waits for the disk.
+    /// Returns the result of the next finished change; `None` if the queue is empty or waits for a save.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Option<(R, Result<(), String>)> {
-        while self.ended.is_empty() && self.saving.is_none() {
+        while self.results.is_empty() && self.saving.is_none() {
             let (request, receipt) = self.waiting.pop_front()?;
             let mut ring = if cx.node.is_unencrypted() {
                 None
@@ -86,37 +91,41 @@ impl<R> Changes<R> {
                 (Ok(()), Some(ring)) if request.needs_saving(cx.ring.as_ref(), &ring) => {
                     cx.shared.outputs.push_back(Output::Save {
                         ring: Box::new(ring.clone()),
-                        what: request.what(has_same_keys(cx.ring.as_ref(), &ring)),
+                        what: request.describe(has_same_keys(cx.ring.as_ref(), &ring)),
                     });
                     self.saving = Some((request, receipt, ring));
                 }
-                (result, _) => self.ended.push_back((receipt, result)),
+                (result, _) => self.results.push_back((receipt, result)),
             }
         }
-        self.ended.pop_front()
+        self.results.pop_front()
     }
 
-    /// The receipt of the change that is being saved, unless that change leaves the keys as they are.
-    pub fn changing(&self, cx: &Context<'_>) -> Option<&R> {
+    /// Where to send the result of the change that is being saved; `None` unless that change modifies the
+    /// keys.
+    pub fn receipt_of_pending_change(&self, cx: &Context<'_>) -> Option<&R> {
         let (_, receipt, new) = self.saving.as_ref()?;
         (!has_same_keys(cx.ring.as_ref(), new)).then_some(receipt)
     }
 
-    /// Ends the change that was being saved. Returns true if it is by hand, or a key is held back before or after it. Then all waiting
-    /// requests of peers are refused, except those of the same rotation: they arrived under keys that may be stolen.
-    pub fn finish(&mut self, cx: &mut Context<'_>, saved: Result<(), String>) -> bool {
+    /// Completes the change that was being saved, and activates its keyring if the save succeeded.
+    ///
+    /// Returns true if the change succeeded, and is the operator's or has a held-back key before or after it.
+    /// All queued requests of peers, except those of the same rotation, are then refused, because they
+    /// arrived encrypted with keys that may be stolen.
+    pub fn finish_save(&mut self, cx: &mut Context<'_>, saved: Result<(), String>) -> bool {
         let Some((request, receipt, ring)) = self.saving.take() else {
             return false;
         };
         if let Err(reason) = saved {
             let reason = format!("The keyring could not be saved, so it is unchanged: {reason}");
-            self.ended.push_back((receipt, Err(reason)));
+            self.results.push_back((receipt, Err(reason)));
             return false;
         }
-        let is_guarded = matches!(request, Request::Operator(_))
+        let distrusts_old_keys = matches!(request, Request::Operator(_))
             || ring.holds_back()
             || cx.ring.as_ref().is_some_and(Keyring::holds_back);
-        if is_guarded {
+        if distrusts_old_keys {
             cx.node.drop_key_messages();
         }
         if !cx.node.is_unencrypted() {
@@ -124,23 +133,24 @@ impl<R> Changes<R> {
                 .set_holding(cx.now, KeyRestriction::for_keyring(Some(&ring)));
         }
         *cx.ring = Some(ring);
-        self.ended.push_back((receipt, Ok(())));
-        if is_guarded {
+        self.results.push_back((receipt, Ok(())));
+        if distrusts_old_keys {
             for (waiting, receipt) in std::mem::take(&mut self.waiting) {
                 match (&waiting, &request) {
                     (Request::Operator(_), _) => self.waiting.push_back((waiting, receipt)),
                     (Request::Step(_, key), Request::Step(_, saved)) if key == saved => {
                         self.waiting.push_back((waiting, receipt));
                     }
-                    _ => self.ended.push_back((receipt, Err(HELD_BACK.to_owned()))),
+                    _ => self.results.push_back((receipt, Err(HELD_BACK.to_owned()))),
                 }
             }
         }
-        is_guarded
+        distrusts_old_keys
     }
 }
 
 impl Request {
+    /// The request's position in the order of priority. The lowest rank is served first.
     fn rank(&self) -> u8 {
         match self {
             Request::Operator(_) => 0,
@@ -153,9 +163,9 @@ impl Request {
         let unencrypted = "Encryption is not enabled on this agent: start it with a key or a keyring file";
         let result = match self {
             Request::Query { op, key, .. } => return keyring::apply(ring, *op, key).map(drop),
-            Request::Operator(change) => apply_by_hand(ring.ok_or(unencrypted)?, change),
+            Request::Operator(change) => apply_operator_change(ring.ok_or(unencrypted)?, change),
             Request::Step(edit, key) => match ring.ok_or(unencrypted)? {
-                ring if ring.is_locked() => return Err(LOCKED.to_owned()),
+                ring if ring.is_locked() => return Err(KEYRING_LOCKED.to_owned()),
                 ring => apply_step(ring, *edit, key),
             },
         };
@@ -163,11 +173,19 @@ impl Request {
     }
 
     fn needs_saving(&self, old: Option<&Keyring>, new: &Keyring) -> bool {
-        let rewrites = matches!(self, Request::Operator(_) | Request::Query { rewrites: true, .. });
+        let rewrites = matches!(
+            self,
+            Request::Operator(_)
+                | Request::Query {
+                    always_save: true,
+                    ..
+                }
+        );
         rewrites || !has_same_keys(old, new)
     }
 
-    fn what(&self, is_unchanged: bool) -> String {
+    /// Describes the change for the log.
+    fn describe(&self, is_unchanged: bool) -> String {
         let (done, key) = match self {
             Request::Query { op, key, .. } => {
                 let done = match op {
@@ -179,14 +197,14 @@ impl Request {
                 };
                 (done, Key::from_wire(&key.0).ok())
             }
-            Request::Operator(Change::Install(key)) | Request::Step(Edit::Hold, key) => {
+            Request::Operator(Change::Install(key)) | Request::Step(KeyEdit::InstallHeldBack, key) => {
                 ("Installed and held back", Some(key.clone()))
             }
             Request::Operator(_) => return "Changed the keys on this agent only".to_owned(),
-            Request::Step(Edit::Use, key) => ("Now encrypting with", Some(key.clone())),
-            Request::Step(Edit::KeepOnly, key) => ("Removed all but", Some(key.clone())),
-            Request::Step(Edit::StopUsing, key) => ("Stopped encrypting with", Some(key.clone())),
-            Request::Step(Edit::Withdraw, key) => ("Withdrew", Some(key.clone())),
+            Request::Step(KeyEdit::Use, key) => ("Now encrypting with", Some(key.clone())),
+            Request::Step(KeyEdit::RemoveOthers, key) => ("Removed all but", Some(key.clone())),
+            Request::Step(KeyEdit::StopUsing, key) => ("Stopped encrypting with", Some(key.clone())),
+            Request::Step(KeyEdit::Withdraw, key) => ("Withdrew", Some(key.clone())),
         };
         match key {
             Some(key) => format!("{done} key {}", key.fingerprint()),
@@ -199,7 +217,7 @@ fn has_same_keys(old: Option<&Keyring>, new: &Keyring) -> bool {
     old.is_some_and(|old| old.keys().eq(new.keys()))
 }
 
-fn apply_by_hand(ring: &mut Keyring, change: &Change) -> Result<(), HoldError> {
+fn apply_operator_change(ring: &mut Keyring, change: &Change) -> Result<(), HoldError> {
     match change {
         Change::Install(key) => ring.hold_by_hand(key.clone()),
         Change::Use(fingerprint) => ring.use_held(fingerprint),
@@ -230,18 +248,18 @@ fn apply_by_hand(ring: &mut Keyring, change: &Change) -> Result<(), HoldError> {
     }
 }
 
-fn apply_step(ring: &mut Keyring, edit: Edit, key: &Key) -> Result<(), HoldError> {
+fn apply_step(ring: &mut Keyring, edit: KeyEdit, key: &Key) -> Result<(), HoldError> {
     let is_complete = ring.len() == 1 && ring.primary() == key;
     match edit {
-        Edit::Hold | Edit::Use | Edit::KeepOnly if is_complete => {}
-        Edit::Hold => ring.hold(key.clone())?,
-        Edit::Withdraw if !ring.contains(key) => {}
+        KeyEdit::InstallHeldBack | KeyEdit::Use | KeyEdit::RemoveOthers if is_complete => {}
+        KeyEdit::InstallHeldBack => ring.hold(key.clone())?,
+        KeyEdit::Withdraw if !ring.contains(key) => {}
         _ if !ring.is_held(key) => return Err(HoldError::NotHeld(key.fingerprint())),
-        Edit::Use => ring.use_key(key).map_err(|_| HoldError::NoneHeld)?,
-        Edit::KeepOnly if ring.primary() != key => return Err(HoldError::NotUsed),
-        Edit::KeepOnly => ring.remove_others()?,
-        Edit::StopUsing => ring.stop_using(key),
-        Edit::Withdraw => ring.withdraw(key),
+        KeyEdit::Use => ring.use_key(key).map_err(|_| HoldError::NoneHeld)?,
+        KeyEdit::RemoveOthers if ring.primary() != key => return Err(HoldError::NotUsed),
+        KeyEdit::RemoveOthers => ring.remove_others()?,
+        KeyEdit::StopUsing => ring.stop_using(key),
+        KeyEdit::Withdraw => ring.withdraw(key),
     }
     Ok(())
 }
@@ -249,33 +267,34 @@ fn apply_step(ring: &mut Keyring, edit: Edit, key: &Key) -> Result<(), HoldError
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rotation::testing::{Host, NEW, OLD, OTHER, holding, key, ring};
+    use crate::rotation::testing::{Host, NEW, OLD, OTHER, key, ring, ring_with_held_back};
 
-    fn install(number: u8) -> Request {
+    fn install_query(number: u8) -> Request {
         Request::Query {
             op: KeyOp::Install,
             key: KeyBytes(key(number).to_wire()),
-            rewrites: false,
+            always_save: false,
         }
     }
 
-    fn using(number: u8) -> Keyring {
-        let mut ring = holding(number);
+    fn ring_with_held_back_primary(number: u8) -> Keyring {
+        let mut ring = ring_with_held_back(number);
         ring.use_key(&key(number)).unwrap();
         ring
     }
 
-    /// Lets the requests arrive before the first save ends. Returns which of them succeed, and the keys afterwards.
+    /// Queues all requests before the first save finishes. Returns whether each succeeded, and the final
+    /// keys.
     fn apply(before: Keyring, requests: impl IntoIterator<Item = Request>) -> (Vec<bool>, Vec<u8>) {
-        let (mut host, mut changes, mut results) = (Host::new("a", 0), Changes::default(), Vec::new());
+        let (mut host, mut changes, mut results) = (Host::new("a", 0), ChangeQueue::default(), Vec::new());
         host.set_ring(before);
-        host.with(|_, cx| {
+        host.with_manager(|_, cx| {
             for (number, request) in requests.into_iter().enumerate() {
                 changes.add(request, number);
                 results.extend(std::iter::from_fn(|| changes.poll(cx)));
             }
             while cx.shared.outputs.pop_front().is_some() {
-                changes.finish(cx, Ok(()));
+                changes.finish_save(cx, Ok(()));
                 results.extend(std::iter::from_fn(|| changes.poll(cx)));
             }
         });
@@ -285,10 +304,13 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_arrives_during_a_save_builds_on_it() {
-        let result = apply(ring(&[OLD]), [install(NEW), install(OTHER)]);
+    fn a_change_queued_during_a_save_applies_to_the_saved_keyring() {
+        let result = apply(ring(&[OLD]), [install_query(NEW), install_query(OTHER)]);
         assert_eq!(result, (vec![true, true], vec![OLD, NEW, OTHER]));
-        let result = apply(ring(&[OLD]), [install(NEW), install(OTHER), install(4)]);
+        let result = apply(
+            ring(&[OLD]),
+            [install_query(NEW), install_query(OTHER), install_query(4)],
+        );
         assert_eq!(
             result,
             (vec![true; 3], vec![OLD, NEW, OTHER, 4]),
@@ -297,16 +319,24 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_arrived_under_a_key_that_may_be_stolen_are_refused() {
+    fn an_operator_change_or_exclusive_step_refuses_queued_peer_requests() {
         let step = |edit, number| Request::Step(edit, key(number));
         for (before, first, waiting) in [
             (
                 ring(&[OLD]),
                 Request::Operator(Change::Replace(key(NEW))),
-                install(OTHER),
+                install_query(OTHER),
             ),
-            (ring(&[OLD]), step(Edit::Hold, NEW), step(Edit::Hold, OTHER)),
-            (using(NEW), step(Edit::KeepOnly, NEW), install(OTHER)),
+            (
+                ring(&[OLD]),
+                step(KeyEdit::InstallHeldBack, NEW),
+                step(KeyEdit::InstallHeldBack, OTHER),
+            ),
+            (
+                ring_with_held_back_primary(NEW),
+                step(KeyEdit::RemoveOthers, NEW),
+                install_query(OTHER),
+            ),
         ] {
             let case = format!("{first:?}");
             let (successes, keys) = apply(before, [first, waiting]);
@@ -316,11 +346,11 @@ mod tests {
     }
 
     #[test]
-    fn a_recovered_key_replaces_only_the_keyring_that_asked_for_it() {
+    fn key_recovery_fails_if_the_keyring_has_changed_meanwhile() {
         for (before, keys) in [
             (ring(&[OLD]), vec![NEW]),
             (ring(&[OTHER]), vec![OTHER]),
-            (holding(OTHER), vec![OLD, OTHER]),
+            (ring_with_held_back(OTHER), vec![OLD, OTHER]),
         ] {
             let recover = Change::Recover(key(NEW), key(OLD).fingerprint());
             let result = apply(before, [Request::Operator(recover)]);
@@ -329,9 +359,9 @@ mod tests {
     }
 
     #[test]
-    fn the_last_step_removes_the_old_key_and_may_be_repeated() {
-        let keep_only = || Request::Step(Edit::KeepOnly, key(NEW));
-        let result = apply(using(NEW), [keep_only(), keep_only()]);
+    fn removing_the_old_keys_is_idempotent() {
+        let keep_only = || Request::Step(KeyEdit::RemoveOthers, key(NEW));
+        let result = apply(ring_with_held_back_primary(NEW), [keep_only(), keep_only()]);
         assert_eq!(result, (vec![true, true], vec![NEW]));
     }
 
@@ -339,13 +369,13 @@ mod tests {
     fn a_step_out_of_order_or_on_a_locked_keyring_changes_no_key() {
         let mut locked = ring(&[OLD]);
         locked.hold_by_hand(key(OTHER)).unwrap();
-        let mut using_another = using(OTHER);
+        let mut using_another = ring_with_held_back_primary(OTHER);
         using_another.hold(key(NEW)).unwrap();
         for (before, edit, succeeds, keys) in [
-            (locked, Edit::Hold, false, vec![OLD, OTHER]),
-            (ring(&[OLD, NEW]), Edit::Use, false, vec![OLD, NEW]),
-            (using_another, Edit::KeepOnly, false, vec![OTHER, OLD, NEW]),
-            (ring(&[OLD]), Edit::Withdraw, true, vec![OLD]),
+            (locked, KeyEdit::InstallHeldBack, false, vec![OLD, OTHER]),
+            (ring(&[OLD, NEW]), KeyEdit::Use, false, vec![OLD, NEW]),
+            (using_another, KeyEdit::RemoveOthers, false, vec![OTHER, OLD, NEW]),
+            (ring(&[OLD]), KeyEdit::Withdraw, true, vec![OLD]),
         ] {
             let result = apply(before, [Request::Step(edit, key(NEW))]);
             assert_eq!(result, (vec![succeeds], keys), "{edit:?}");
@@ -360,7 +390,7 @@ mod tests {
             (OTHER, true, vec![NEW, OLD]),
         ] {
             let change = Change::Withdraw(key(withdrawn).fingerprint().to_string());
-            let result = apply(using(NEW), [Request::Operator(change)]);
+            let result = apply(ring_with_held_back_primary(NEW), [Request::Operator(change)]);
             assert_eq!(result, (vec![succeeds], keys), "{withdrawn}");
         }
     }
@@ -370,7 +400,7 @@ mod tests {
     fn replacing_the_only_key_by_itself_keeps_its_count_of_encrypted_packets() {
         let mut keys = ring(&[OLD]);
         keys.seal_datagram(&[0; 12], b"", &mut Vec::new());
-        apply_by_hand(&mut keys, &Change::Replace(key(OLD))).unwrap();
+        apply_operator_change(&mut keys, &Change::Replace(key(OLD))).unwrap();
         assert_eq!(keys.sealed_by_primary(), 1);
     }
 
@@ -379,12 +409,12 @@ mod tests {
         let remove = Request::Query {
             op: KeyOp::Remove,
             key: KeyBytes(key(NEW).to_wire()),
-            rewrites: true,
+            always_save: true,
         };
         assert_eq!(
-            remove.what(false),
+            remove.describe(false),
             format!("Removed key {}", key(NEW).fingerprint())
         );
-        assert!(remove.what(true).starts_with("Nothing to remove"));
+        assert!(remove.describe(true).starts_with("Nothing to remove"));
     }
 }

@@ -1,5 +1,5 @@
-//! Decides which key requests this node accepts: key queries, the steps of exclusive rotations, and the changes of its
-//! own operator.
+//! The follower: validates, executes and answers the key requests that this node receives. These are Serf's
+//! key queries, the steps of exclusive rotations, and changes by the local operator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,9 +7,11 @@ use std::time::Duration;
 use fyrd_keys::{Key, Keyring};
 use tracing::{debug, info};
 
-use super::changes::{Changes, Edit, LOCKED, Request};
+use super::changes::{ChangeQueue, KEYRING_LOCKED, KeyEdit, Request};
 use super::lease::{Lease, Owner};
-use super::messages::{self, Binding, CONTROL, Challenge, Control, LACKS_KEY, REFUSAL, Reply, Status, Step};
+use super::messages::{
+    self, Binding, CONTROL_STEP, Challenge, Control, MISSING_KEY_REASONS, REFUSAL_PREFIX, Reply, Status, Step,
+};
 use super::{Change, Context, Job, JobId, Output};
 use crate::node::KeyringId;
 use crate::serf::QueryKey;
@@ -18,29 +20,32 @@ use crate::time::Time;
 use crate::wire::rotation::{Claim, Term};
 use crate::wire::{KeyResponse, ext};
 
-/// The time for which a challenge opens a sealed key. For the first half, all leaders get the same one.
+/// How long this node accepts a key that was encrypted for its current challenge. During the first half of
+/// that time, every leader that asks gets the same challenge.
 const CHALLENGE_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The number of steps that may wait for the disk or for a job.
+/// The maximum number of rotation steps that may wait for a save or a [`Job`]. Further ones are refused.
 const WAITING_STEPS_MAX: usize = 64;
 
-/// The number of held-back keys that a key list names.
-const NAMED_KEYS_MAX: usize = 8;
+/// The maximum number of held-back keys whose fingerprints appear in the response to a key list query.
+const LISTED_FINGERPRINTS_MAX: usize = 8;
 
-/// Where a request comes from: a query, or the leader on this node.
+/// The origin of a request, to which its response is sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Source<Q> {
+    /// A query from another node, identified by `Q`.
     Peer(Q),
-    Own(u64),
+    /// A request with this id from the leader on this node.
+    Local(u64),
 }
 
 impl<Q> Source<Q> {
-    fn is_own(&self) -> bool {
-        matches!(self, Source::Own(_))
+    fn is_local(&self) -> bool {
+        matches!(self, Source::Local(_))
     }
 }
 
-/// Where the result of a change goes.
+/// Where to send the result of a keyring change.
 #[derive(Debug)]
 enum Receipt {
     Operator(u64),
@@ -48,20 +53,21 @@ enum Receipt {
     Step(Confirmation),
 }
 
-/// How to confirm a step of an exclusive rotation.
+/// What is needed to send the encrypted response to a step of an exclusive rotation.
 #[derive(Debug)]
 struct Confirmation {
-    to: Source<QueryKey>,
+    reply_to: Source<QueryKey>,
     key: Key,
+    /// The associated data of the response.
     context: Vec<u8>,
     wants_status: bool,
-    /// True if a success ends the lease.
+    /// True if this is the rotation's last step, whose success releases the lease.
     is_last: bool,
 }
 
-/// A request that waits for a [`Job`].
+/// A request that is suspended until the caller has finished a [`Job`].
 #[derive(Debug)]
-enum Waiting {
+enum PendingJob {
     Open {
         to: Source<QueryKey>,
         leader: String,
@@ -70,7 +76,7 @@ enum Waiting {
     Store(Confirmation),
 }
 
-/// What has happened to this node's keyring or lease without its own rotation.
+/// A change of this node's keyring or lease that the rotation led by this node did not request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interference {
     /// A key query, which any member can send, has changed the keyring.
@@ -81,22 +87,23 @@ pub(super) enum Interference {
 
 #[derive(Debug, Default)]
 pub(super) struct Follower {
-    changes: Changes<Receipt>,
+    changes: ChangeQueue<Receipt>,
     lease: Lease,
-    /// The challenge for the next sealed key, and when it was drawn. It opens one key, and no key after the ring has
-    /// changed around a held-back one.
+    /// The challenge for which a leader must encrypt the next new key, and when it was generated. It is valid
+    /// for one key, and is discarded when the operator or an exclusive rotation changes the keyring.
     challenge: Option<(Challenge, Time)>,
-    jobs: BTreeMap<JobId, Waiting>,
-    run: Option<u64>,
-    /// True if the last change of the keyring applies without having reached the disk.
+    jobs: BTreeMap<JobId, PendingJob>,
+    /// A random number by which a leader detects that this node has restarted.
+    run_id: Option<u64>,
+    /// True if the last keyring change is in effect but has not reached the disk.
     is_unsaved: bool,
-    /// Set by the last input, for the leader on this node.
+    /// Interference caused by the last input. The manager passes it to the leader on this node.
     pub interference: Option<Interference>,
 }
 
 impl Follower {
-    pub fn handle_operator(&mut self, cx: &mut Context<'_>, id: u64, change: Change) {
-        self.change(cx, Request::Operator(change), Receipt::Operator(id));
+    pub fn handle_operator_change(&mut self, cx: &mut Context<'_>, id: u64, change: Change) {
+        self.queue_change(cx, Request::Operator(change), Receipt::Operator(id));
     }
 
     pub fn handle_saved(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
@@ -110,7 +117,7 @@ impl Follower {
     }
 
     fn finish_change(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
-        if let Some(receipt) = self.changes.changing(cx)
+        if let Some(receipt) = self.changes.receipt_of_pending_change(cx)
             && result.is_ok()
         {
             let query = match receipt {
@@ -120,23 +127,23 @@ impl Follower {
             cx.node.stop_repeating_key_changes(query);
             cx.node.set_missed_switch(None);
             self.interference = match receipt {
-                Receipt::Query(Source::Own(_), _) => None,
+                Receipt::Query(Source::Local(_), _) => None,
                 Receipt::Query(..) => Some(Interference::Query),
-                Receipt::Step(step) if step.to.is_own() => None,
+                Receipt::Step(step) if step.reply_to.is_local() => None,
                 Receipt::Step(_) | Receipt::Operator(_) => Some(Interference::Takeover),
             };
         }
-        if self.changes.finish(cx, result) {
+        if self.changes.finish_save(cx, result) {
             self.challenge = None;
         }
-        self.answer_ended(cx);
+        self.send_results(cx);
     }
 
-    pub fn release_own(&mut self) {
-        self.lease.release_own();
+    pub fn release_local_lease(&mut self) {
+        self.lease.release_local();
     }
 
-    /// Handles a key query. Whether it is obeyed depends on the ring at its arrival, and again when its turn comes.
+    /// Handles a key query. It is checked against the keyring on arrival, and again when it leaves the queue.
     pub fn handle_query(
         &mut self,
         cx: &mut Context<'_>,
@@ -146,10 +153,12 @@ impl Follower {
         claim: Option<Claim>,
     ) {
         let refusal = match (&claim, self.lease.holder(cx)) {
-            _ if op != KeyOp::List && holds_back(cx) => Some(HELD_BACK.to_owned()),
+            _ if op != KeyOp::List && has_held_back_key(cx) => Some(HELD_BACK.to_owned()),
             (Some(claim), _) if op == KeyOp::List && claim.term == Term::Last => None,
             (Some(claim), _) => {
-                let claimed = self.lease.claim(cx, owner(claim), &claim.leader, source.is_own());
+                let claimed = self
+                    .lease
+                    .claim(cx, lease_owner(claim), &claim.leader, source.is_local());
                 claimed.err().map(|busy| busy.to_string())
             }
             (None, Some(leader)) if op != KeyOp::List => Some(format!(
@@ -168,9 +177,13 @@ impl Follower {
         }
         // A leader repeats the installation to learn whether the disk has recovered.
         let rewrites = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
-        self.change(
+        self.queue_change(
             cx,
-            Request::Query { op, key, rewrites },
+            Request::Query {
+                op,
+                key,
+                always_save: rewrites,
+            },
             Receipt::Query(source, claim),
         );
     }
@@ -183,12 +196,12 @@ impl Follower {
         leader: &str,
         payload: &[u8],
     ) {
-        let is_flooded = self.jobs.len() + self.changes.waiting_steps() >= WAITING_STEPS_MAX;
+        let is_flooded = self.jobs.len() + self.changes.queued_step_count() >= WAITING_STEPS_MAX;
         let handled = match ext::Request::decode(payload) {
-            _ if cx.ring.as_ref().is_some_and(Keyring::is_locked) => Err(LOCKED.to_owned()),
+            _ if cx.ring.as_ref().is_some_and(Keyring::is_locked) => Err(KEYRING_LOCKED.to_owned()),
             _ if is_flooded => Err("too many key requests are queued on this agent".to_owned()),
-            Some(ext::Request::Challenge) => self.offer_challenge(cx).map(|it| answer(cx, to, &it)),
-            Some(ext::Request::Key(sealed)) => self.open_key(cx, to, leader, sealed),
+            Some(ext::Request::Challenge) => self.issue_challenge(cx).map(|it| answer(cx, to, &it)),
+            Some(ext::Request::Key(sealed)) => self.start_key_decryption(cx, to, leader, sealed),
             Some(ext::Request::Step(order)) => self.handle_order(cx, to, leader, order),
             _ => Err("the request is not part of a rotation".to_owned()),
         };
@@ -199,7 +212,7 @@ impl Follower {
 
     pub fn handle_job(&mut self, cx: &mut Context<'_>, id: JobId, result: Result<KeyBytes, String>) {
         match self.jobs.remove(&id) {
-            Some(Waiting::Open {
+            Some(PendingJob::Open {
                 to,
                 leader,
                 challenge,
@@ -210,7 +223,7 @@ impl Follower {
                         .and_then(|text| Key::parse(text).ok());
                     let key = key.ok_or("the message has no key")?;
                     let used = self.challenge.take_if(|(current, _)| *current == challenge);
-                    used.ok_or(USED_UP)?;
+                    used.ok_or(STALE_CHALLENGE)?;
                     Ok(key)
                 });
                 match key {
@@ -218,12 +231,14 @@ impl Follower {
                     Err(reason) => refuse(cx, to, &reason),
                 }
             }
-            Some(Waiting::Store(confirmation)) => self.confirm(cx, confirmation, result.map(drop)),
+            Some(PendingJob::Store(confirmation)) => {
+                self.send_confirmation(cx, confirmation, result.map(drop))
+            }
             None => {}
         }
     }
 
-    /// Installs the key of an exclusive rotation, which its leader has sealed for this challenge.
+    /// Installs the key of an exclusive rotation as held back, and confirms it to the leader for `challenge`.
     pub fn install(
         &mut self,
         cx: &mut Context<'_>,
@@ -234,25 +249,35 @@ impl Follower {
     ) {
         info!(target: "agent", "{leader} is sending the new key {} to selected hosts", key.fingerprint());
         let confirmation = Confirmation {
-            to,
+            reply_to: to,
             key: key.clone(),
-            context: context(cx, "done", Step::Install.as_str(), leader, challenge),
+            context: associated_data(cx, "done", Step::Install.as_str(), leader, challenge),
             wants_status: false,
             is_last: false,
         };
-        if let Some(confirmation) = self.claim(cx, Owner::Exclusive(key.clone()), leader, confirmation) {
-            self.change(cx, Request::Step(Edit::Hold, key), Receipt::Step(confirmation));
+        if let Some(confirmation) = self.claim_lease(cx, Owner::Exclusive(key.clone()), leader, confirmation)
+        {
+            self.queue_change(
+                cx,
+                Request::Step(KeyEdit::InstallHeldBack, key),
+                Receipt::Step(confirmation),
+            );
         }
     }
 
-    fn offer_challenge(&mut self, cx: &mut Context<'_>) -> Result<Challenge, String> {
+    /// Returns the current challenge, or a new one if half of its lifetime has passed.
+    fn issue_challenge(&mut self, cx: &mut Context<'_>) -> Result<Challenge, String> {
         match self.challenge {
             Some((challenge, drawn)) if cx.now.since(drawn) < CHALLENGE_LIFETIME / 2 => Ok(challenge),
-            _ => Ok(self.challenge.insert((messages::draw_challenge(cx)?, cx.now)).0),
+            _ => Ok(self
+                .challenge
+                .insert((messages::generate_challenge(cx)?, cx.now))
+                .0),
         }
     }
 
-    fn open_key(
+    /// Starts the job that decrypts a new key with this host's key pair.
+    fn start_key_decryption(
         &mut self,
         cx: &mut Context<'_>,
         to: Source<QueryKey>,
@@ -262,10 +287,10 @@ impl Follower {
         let fresh = self
             .challenge
             .filter(|(_, drawn)| cx.now.since(*drawn) < CHALLENGE_LIFETIME);
-        let (challenge, _) = fresh.ok_or(USED_UP)?;
+        let (challenge, _) = fresh.ok_or(STALE_CHALLENGE)?;
         let leader = leader.to_owned();
         let sealed = sealed.to_vec();
-        let context = context(cx, "key", Step::Install.as_str(), &leader, &challenge);
+        let context = associated_data(cx, "key", Step::Install.as_str(), &leader, &challenge);
         let job = cx.shared.start_job(Job::Open {
             leader: leader.clone(),
             context,
@@ -273,7 +298,7 @@ impl Follower {
         });
         self.jobs.insert(
             job,
-            Waiting::Open {
+            PendingJob::Open {
                 to,
                 leader,
                 challenge,
@@ -282,6 +307,7 @@ impl Follower {
         Ok(())
     }
 
+    /// Authenticates and executes an order: a request that is encrypted with the rotation's key.
     fn handle_order(
         &mut self,
         cx: &mut Context<'_>,
@@ -294,9 +320,9 @@ impl Follower {
             .ok_or("the request is truncated")?;
         let (key, step, text) = authenticate(cx, leader, challenge, sealed)?;
         let confirmation = Confirmation {
-            to,
+            reply_to: to,
             key: key.clone(),
-            context: context(cx, "done", step, leader, challenge),
+            context: associated_data(cx, "done", step, leader, challenge),
             wants_status: !text.is_empty(),
             is_last: false,
         };
@@ -305,88 +331,90 @@ impl Follower {
             rotation,
             is_firm: true,
         };
-        let control = if step == CONTROL {
+        let control = if step == CONTROL_STEP {
             Control::parse(&text)
         } else {
             None
         };
-        // Every member knows the cluster's only key. It confirms that the rotation is complete here, and nothing else.
+        // Without a held-back key, the order was encrypted with the node's only key, which every member
+        // knows. Such an order must change nothing: it only learns that the rotation is complete here.
         let (owner, edit) = match (Step::parse(step), control) {
-            (Some(_), _) | (_, Some(Control::Renew | Control::Release)) if !holds_back(cx) => {
-                self.confirm(cx, confirmation, Ok(()));
+            (Some(_), _) | (_, Some(Control::Renew | Control::Release)) if !has_held_back_key(cx) => {
+                self.send_confirmation(cx, confirmation, Ok(()));
                 return Ok(());
             }
-            _ if !holds_back(cx) => {
+            _ if !has_held_back_key(cx) => {
                 let reason = "the rotation is complete on this agent, and this is its only key".to_owned();
-                self.confirm(cx, confirmation, Err(reason));
+                self.send_confirmation(cx, confirmation, Err(reason));
                 return Ok(());
             }
-            (Some(Step::Use), _) => (exclusive, Some(Edit::Use)),
-            (Some(_), _) => (exclusive, Some(Edit::KeepOnly)),
-            (_, Some(Control::StopUsing(rotation))) => (withdrawal(rotation), Some(Edit::StopUsing)),
-            (_, Some(Control::Withdraw(rotation))) => (withdrawal(rotation), Some(Edit::Withdraw)),
+            (Some(Step::Use), _) => (exclusive, Some(KeyEdit::Use)),
+            (Some(_), _) => (exclusive, Some(KeyEdit::RemoveOthers)),
+            (_, Some(Control::StopUsing(rotation))) => (withdrawal(rotation), Some(KeyEdit::StopUsing)),
+            (_, Some(Control::Withdraw(rotation))) => (withdrawal(rotation), Some(KeyEdit::Withdraw)),
             (_, Some(Control::Renew | Control::Note(_))) => (exclusive, None),
             (_, Some(Control::Release)) => {
                 self.lease.release(&exclusive);
-                self.confirm(cx, confirmation, Ok(()));
+                self.send_confirmation(cx, confirmation, Ok(()));
                 return Ok(());
             }
             (None, None) => return Err("this version does not support the request".to_owned()),
         };
-        let Some(mut confirmation) = self.claim(cx, owner, leader, confirmation) else {
+        let Some(mut confirmation) = self.claim_lease(cx, owner, leader, confirmation) else {
             return Ok(());
         };
-        confirmation.is_last = edit == Some(Edit::KeepOnly);
+        confirmation.is_last = edit == Some(KeyEdit::RemoveOthers);
         match (edit, control) {
-            (Some(edit), _) => self.change(cx, Request::Step(edit, key), Receipt::Step(confirmation)),
+            (Some(edit), _) => self.queue_change(cx, Request::Step(edit, key), Receipt::Step(confirmation)),
             (None, Some(Control::Note(note))) => {
                 let leader = leader.to_owned();
                 let note = note.to_owned();
                 let job = cx.shared.start_job(Job::Store { leader, note });
-                self.jobs.insert(job, Waiting::Store(confirmation));
+                self.jobs.insert(job, PendingJob::Store(confirmation));
             }
-            (None, _) => self.confirm(cx, confirmation, Ok(())),
+            (None, _) => self.send_confirmation(cx, confirmation, Ok(())),
         }
         Ok(())
     }
 
-    /// Claims the lease for a step. If another rotation has it, the leader is told so, and the result is `None`.
-    fn claim(
+    /// Claims the lease for a step. If another rotation holds it, replies "busy" and returns `None`.
+    fn claim_lease(
         &mut self,
         cx: &mut Context<'_>,
         owner: Owner,
         leader: &str,
         step: Confirmation,
     ) -> Option<Confirmation> {
-        let was_own = self.lease.is_own();
-        let claimed = self.lease.claim(cx, owner, leader, step.to.is_own());
-        if was_own && !self.lease.is_own() {
+        let was_own = self.lease.is_held_locally();
+        let claimed = self.lease.claim(cx, owner, leader, step.reply_to.is_local());
+        if was_own && !self.lease.is_held_locally() {
             self.interference = Some(Interference::Takeover);
         }
         match claimed {
             Ok(()) => return Some(step),
-            Err(busy) => self.confirm(cx, step, Err(busy.to_string())),
+            Err(busy) => self.send_confirmation(cx, step, Err(busy.to_string())),
         }
         None
     }
 
-    fn change(&mut self, cx: &mut Context<'_>, request: Request, receipt: Receipt) {
+    fn queue_change(&mut self, cx: &mut Context<'_>, request: Request, receipt: Receipt) {
         self.changes.add(request, receipt);
-        self.answer_ended(cx);
+        self.send_results(cx);
     }
 
-    fn answer_ended(&mut self, cx: &mut Context<'_>) {
+    /// Advances the queue of changes, and sends the result of each finished one.
+    fn send_results(&mut self, cx: &mut Context<'_>) {
         while let Some((receipt, result)) = self.changes.poll(cx) {
             match receipt {
                 Receipt::Operator(id) => cx.shared.outputs.push_back(Output::Changed { id, result }),
                 Receipt::Query(source, claim) => {
-                    // The requests of a rotation are not gossiped.
+                    // Only a gossiped query can arrive again after a crash. A rotation's are sent directly.
                     if claim.is_none() {
                         cx.node.remember_handled_queries();
                     }
                     self.answer_query(cx, source, claim, result.map(|()| KeyList::default()));
                 }
-                Receipt::Step(confirmation) => self.confirm(cx, confirmation, result),
+                Receipt::Step(confirmation) => self.send_confirmation(cx, confirmation, result),
             }
         }
     }
@@ -400,17 +428,17 @@ impl Follower {
     ) {
         let remark = match &claim {
             Some(_) => Reply::Done(self.status(cx)).to_string(),
-            None => cx.ring.as_ref().map(held_keys).unwrap_or_default(),
+            None => cx.ring.as_ref().map(describe_held_back_keys).unwrap_or_default(),
         };
         if let Some(claim) = claim.filter(|claim| claim.term == Term::Last && result.is_ok()) {
-            self.lease.release(&owner(&claim));
+            self.lease.release(&lease_owner(&claim));
         }
         let number = match source {
             Source::Peer(id) => {
                 cx.node.answer_key_query(cx.now, id, &result, &remark);
                 return;
             }
-            Source::Own(number) => number,
+            Source::Local(number) => number,
         };
         let keys: Vec<&str> = result
             .iter()
@@ -420,7 +448,7 @@ impl Follower {
         let response = KeyResponse {
             result: result.is_ok(),
             message: result.as_ref().err().unwrap_or(&remark),
-            primary_key: if holds_back(cx) {
+            primary_key: if has_held_back_key(cx) {
                 ""
             } else {
                 keys.first().copied().unwrap_or_default()
@@ -428,11 +456,12 @@ impl Follower {
             keys,
         };
         cx.shared
-            .own_answers
+            .local_responses
             .push_back((number, keyring::encode_response(response)));
     }
 
-    fn confirm(&mut self, cx: &mut Context<'_>, step: Confirmation, result: Result<(), String>) {
+    /// Sends the result of a step to the leader, encrypted with the rotation's key.
+    fn send_confirmation(&mut self, cx: &mut Context<'_>, step: Confirmation, result: Result<(), String>) {
         if step.is_last && result.is_ok() {
             self.lease.release(&Owner::Exclusive(step.key.clone()));
         }
@@ -443,64 +472,65 @@ impl Follower {
             }
             Err(reason) => reason,
         };
-        match messages::seal(cx, &step.key, &step.context, &text) {
-            Ok(sealed) => answer(cx, step.to, &sealed),
-            Err(reason) => refuse(cx, step.to, &reason),
+        match messages::encrypt(cx, &step.key, &step.context, &text) {
+            Ok(sealed) => answer(cx, step.reply_to, &sealed),
+            Err(reason) => refuse(cx, step.reply_to, &reason),
         }
     }
 
     fn status(&mut self, cx: &mut Context<'_>) -> Option<Status> {
-        if self.run.is_none() {
-            self.run = Some(u64::from(u32::from_be_bytes(*(cx.random)().ok()?.first_chunk()?)));
+        if self.run_id.is_none() {
+            self.run_id = Some(u64::from(u32::from_be_bytes(*(cx.random)().ok()?.first_chunk()?)));
         }
         Some(Status {
-            run: self.run?,
-            holds_back: holds_back(cx),
+            run_id: self.run_id?,
+            has_held_back_key: has_held_back_key(cx),
             is_unsaved: self.is_unsaved,
         })
     }
 }
 
-const USED_UP: &str = "the challenge is used up or has expired";
+const STALE_CHALLENGE: &str = "the challenge is used up or has expired";
 
-/// Finds the key and the step that an order was sealed with. Returns them with its text. Only a key that is held back
-/// counts, or the only key of the ring.
+/// Decrypts an order by trying each step name with each held-back key, or with the keyring's only key.
+/// Returns the key, the step name and the plaintext.
 fn authenticate(
     cx: &Context<'_>,
     leader: &str,
     challenge: &[u8],
     sealed: &[u8],
 ) -> Result<(Key, &'static str, String), String> {
-    let steps = [Step::Use.as_str(), Step::Remove.as_str(), CONTROL];
-    let contexts = steps.map(|step| (step, context(cx, "order", step, leader, challenge)));
+    let steps = [Step::Use.as_str(), Step::Remove.as_str(), CONTROL_STEP];
+    let contexts = steps.map(|step| (step, associated_data(cx, "order", step, leader, challenge)));
     let ring = cx.ring.as_ref();
     let only = ring.filter(|ring| ring.len() == 1).map(Keyring::primary);
     let mut keys = ring.into_iter().flat_map(Keyring::held).chain(only);
     let found = keys.find_map(|key| {
         let mut contexts = contexts.iter();
-        contexts.find_map(|(step, context)| Some((key.clone(), *step, messages::open(key, context, sealed)?)))
+        contexts
+            .find_map(|(step, context)| Some((key.clone(), *step, messages::decrypt(key, context, sealed)?)))
     });
-    found.ok_or_else(|| LACKS_KEY[usize::from(holds_back(cx))].to_owned())
+    found.ok_or_else(|| MISSING_KEY_REASONS[usize::from(has_held_back_key(cx))].to_owned())
 }
 
-fn context(cx: &Context<'_>, kind: &str, step: &str, leader: &str, challenge: &[u8]) -> Vec<u8> {
+fn associated_data(cx: &Context<'_>, kind: &str, step: &str, leader: &str, challenge: &[u8]) -> Vec<u8> {
     Binding::new(&cx.shared.label, step, (leader, cx.node.local_name()), challenge).context(kind)
 }
 
-fn owner(claim: &Claim) -> Owner {
+fn lease_owner(claim: &Claim) -> Owner {
     Owner::Ordinary {
         rotation: claim.rotation,
         is_firm: claim.term != Term::Open,
     }
 }
 
-fn holds_back(cx: &Context<'_>) -> bool {
+fn has_held_back_key(cx: &Context<'_>) -> bool {
     cx.ring.as_ref().is_some_and(Keyring::holds_back)
 }
 
-/// The remark of a key list that omits held-back keys.
-fn held_keys(ring: &Keyring) -> String {
-    let named = ring.held().take(NAMED_KEYS_MAX);
+/// The message of a key response that gives the fingerprints of the held-back keys; empty if there are none.
+fn describe_held_back_keys(ring: &Keyring) -> String {
+    let named = ring.held().take(LISTED_FINGERPRINTS_MAX);
     let named: String = named.map(|key| format!(" {}", key.fingerprint())).collect();
     match (named.is_empty(), ring.is_locked()) {
         (true, _) => String::new(),
@@ -512,14 +542,17 @@ fn held_keys(ring: &Keyring) -> String {
 fn answer(cx: &mut Context<'_>, to: Source<QueryKey>, payload: &[u8]) {
     match to {
         Source::Peer(query) => cx.node.answer_leader(cx.now, query, payload),
-        Source::Own(number) => cx.shared.own_answers.push_back((number, payload.to_vec().into())),
+        Source::Local(number) => cx
+            .shared
+            .local_responses
+            .push_back((number, payload.to_vec().into())),
     }
 }
 
 fn refuse(cx: &mut Context<'_>, to: Source<QueryKey>, reason: &str) {
     debug!(target: "agent", "Refused a step of a key rotation: {reason}");
-    let mut payload = [REFUSAL, reason.as_bytes()].concat();
-    // An answer of this length would be taken for a challenge.
+    let mut payload = [REFUSAL_PREFIX, reason.as_bytes()].concat();
+    // The leader would mistake a response of exactly this length for a challenge.
     if payload.len() == size_of::<Challenge>() {
         payload.push(b'.');
     }

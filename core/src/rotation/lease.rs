@@ -1,8 +1,9 @@
 //! Gives one rotation at a time permission to change this node's keyring.
 //!
-//! A rotation removes keys only after every member has granted it a lease, so of two that overlap at most one gets that
-//! far. A leader's lease on its own node never expires. So two leaders that include each other exclude each other
-//! whatever the clocks do; the timeout only frees the members of a leader that has died.
+//! A rotation removes keys only after every member has granted it a lease, so of two concurrent rotations at
+//! most one removes a key. A leader's lease on its own node never expires. Two leaders that are members of
+//! each other's rotation therefore exclude each other regardless of clocks; the timeout only frees the
+//! members of a leader that has died.
 
 use std::time::Duration;
 
@@ -13,21 +14,23 @@ use super::messages::Reply;
 use crate::serf::MemberStatus;
 use crate::time::Time;
 
-/// The time after the last request of a rotation at which a member accepts another one.
+/// How long a lease lasts after the rotation's last request. The member then accepts another rotation.
 pub const LEASE: Duration = Duration::from_secs(15);
 
+/// The rotation that holds or requests a lease.
 #[derive(Clone, Debug)]
 pub(super) enum Owner {
     Ordinary {
         rotation: u64,
+        /// True if it is about to remove keys. Another leader's exclusive rotation cannot preempt it then.
         is_firm: bool,
     },
-    /// An exclusive rotation is identified by its key, so no other member can speak for it.
+    /// An exclusive rotation is identified by its key, so a member without that key cannot impersonate it.
     Exclusive(Key),
 }
 
 impl Owner {
-    fn is(&self, other: &Owner) -> bool {
+    fn is_same_rotation(&self, other: &Owner) -> bool {
         match (self, other) {
             (Owner::Ordinary { rotation, .. }, Owner::Ordinary { rotation: other, .. }) => rotation == other,
             (Owner::Exclusive(key), Owner::Exclusive(other)) => key == other,
@@ -43,33 +46,38 @@ pub(super) struct Lease(Option<Grant>);
 struct Grant {
     owner: Owner,
     leader: String,
-    is_own: bool,
-    /// The lease ends early if the leader fails or restarts.
+    is_local_leader: bool,
+    /// The leader's status and incarnation at the last renewal. The lease ends early if either changes.
     leader_state: LeaderState,
-    renewed: Time,
+    renewed_at: Time,
 }
 
 type LeaderState = (Option<MemberStatus>, Option<u32>);
 
 impl Lease {
-    /// Grants or renews the lease. `is_own` is true if this node is the leader. The error is a [`Reply::Busy`].
+    /// Grants or renews the lease, or fails with [`Reply::Busy`]. `is_own` is true if this node is the
+    /// leader.
     pub fn claim(&mut self, cx: &Context<'_>, owner: Owner, leader: &str, is_own: bool) -> Result<(), Reply> {
         let mut is_own = is_own;
-        if let Some(grant) = self.live(cx) {
-            // An agent leads one rotation at a time, so its last one is over.
-            let is_successor = grant.leader == leader && !grant.is_own;
+        if let Some(grant) = self.valid_grant(cx) {
+            // An agent leads one rotation at a time, so a new claim means that its previous one has ended.
+            let is_successor = grant.leader == leader && !grant.is_local_leader;
             let takes_over = match (&grant.owner, &owner) {
-                (granted, _) if granted.is(&owner) => {
-                    is_own |= grant.is_own;
+                (granted, _) if granted.is_same_rotation(&owner) => {
+                    is_own |= grant.is_local_leader;
                     true
                 }
-                // Any member can claim an ordinary rotation, including the one that is to be excluded.
+                // Exclusion has priority, because even the host to exclude can start an ordinary rotation.
                 (Owner::Ordinary { is_firm, .. }, Owner::Exclusive(_)) => !is_firm || is_successor,
                 (Owner::Exclusive(_), Owner::Ordinary { .. }) => false,
                 _ => is_successor,
             };
             if !takes_over {
-                let since = if grant.is_own { cx.now } else { grant.renewed };
+                let since = if grant.is_local_leader {
+                    cx.now
+                } else {
+                    grant.renewed_at
+                };
                 return Err(Reply::Busy {
                     leader: grant.leader.clone(),
                     idle: cx.now.since(since),
@@ -79,41 +87,42 @@ impl Lease {
         self.0 = Some(Grant {
             owner,
             leader: leader.to_owned(),
-            is_own,
-            leader_state: state_of(cx, leader),
-            renewed: cx.now,
+            is_local_leader: is_own,
+            leader_state: leader_state(cx, leader),
+            renewed_at: cx.now,
         });
         Ok(())
     }
 
-    /// The leader that has the lease.
+    /// The name of the leader whose rotation holds the lease, if any.
     pub fn holder(&self, cx: &Context<'_>) -> Option<&str> {
-        self.live(cx).map(|grant| grant.leader.as_str())
+        self.valid_grant(cx).map(|grant| grant.leader.as_str())
     }
 
     /// Returns true if this node's own rotation has the lease.
-    pub fn is_own(&self) -> bool {
-        self.0.as_ref().is_some_and(|grant| grant.is_own)
+    pub fn is_held_locally(&self) -> bool {
+        self.0.as_ref().is_some_and(|grant| grant.is_local_leader)
     }
 
-    /// Ends the lease of a leader on another node.
+    /// Ends the lease if `owner` holds it, unless this node is its leader.
     pub fn release(&mut self, owner: &Owner) {
-        self.0.take_if(|grant| grant.owner.is(owner) && !grant.is_own);
+        self.0
+            .take_if(|grant| grant.owner.is_same_rotation(owner) && !grant.is_local_leader);
     }
 
-    pub fn release_own(&mut self) {
-        self.0.take_if(|grant| grant.is_own);
+    pub fn release_local(&mut self) {
+        self.0.take_if(|grant| grant.is_local_leader);
     }
 
-    fn live(&self, cx: &Context<'_>) -> Option<&Grant> {
+    fn valid_grant(&self, cx: &Context<'_>) -> Option<&Grant> {
         self.0.as_ref().filter(|grant| {
-            grant.is_own
-                || cx.now < grant.renewed + LEASE && grant.leader_state == state_of(cx, &grant.leader)
+            grant.is_local_leader
+                || cx.now < grant.renewed_at + LEASE && grant.leader_state == leader_state(cx, &grant.leader)
         })
     }
 }
 
-fn state_of(cx: &Context<'_>, leader: &str) -> LeaderState {
+fn leader_state(cx: &Context<'_>, leader: &str) -> LeaderState {
     (cx.node.status_of(leader), cx.node.incarnation_of(leader))
 }
 
@@ -127,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_passes_only_to_the_next_rotation_of_its_leader_or_to_an_exclusion_in_time() {
+    fn only_the_same_leader_or_an_exclusive_rotation_can_preempt_a_lease() {
         let exclusive = || Owner::Exclusive(key(NEW));
-        // The node itself is "a", so the second claim in its name is forged.
+        // The local node is "a", so a second claim that arrives from a peer under that name is forged.
         for (first, is_firm, second, owner, is_granted) in [
             ("b", false, "b", ordinary(2, false), true),
             ("b", false, "c", ordinary(2, false), false),
@@ -139,7 +148,7 @@ mod tests {
             ("b", true, "b", exclusive(), true),
         ] {
             let (mut lease, case) = (Lease::default(), format!("{first} {is_firm} {second} {owner:?}"));
-            Cluster::new().a.with(|_, cx| {
+            Cluster::new().a.with_manager(|_, cx| {
                 lease
                     .claim(cx, ordinary(1, is_firm), first, first == "a")
                     .unwrap();
@@ -153,10 +162,10 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_releases_only_the_lease_of_its_own_rotation() {
+    fn a_peer_can_release_only_the_lease_of_its_own_rotation() {
         for (leader, released, holder) in [("b", 1, None), ("b", 2, Some("b")), ("a", 1, Some("a"))] {
             let mut lease = Lease::default();
-            Cluster::new().a.with(|_, cx| {
+            Cluster::new().a.with_manager(|_, cx| {
                 lease
                     .claim(cx, ordinary(1, false), leader, leader == "a")
                     .unwrap();
@@ -167,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_of_another_node_ends_when_it_expires_or_its_leader_restarts() {
+    fn a_remote_leaders_lease_ends_on_expiry_or_leader_restart() {
         for (leader, later, incarnation, is_held) in [
             ("b", LEASE / 2, 1, true),
             ("b", LEASE, 1, false),
@@ -175,11 +184,11 @@ mod tests {
             ("a", LEASE * 2, 1, true),
         ] {
             let (mut lease, mut host) = (Lease::default(), Cluster::new().a);
-            host.with(|_, cx| lease.claim(cx, ordinary(1, false), leader, leader == "a"))
+            host.with_manager(|_, cx| lease.claim(cx, ordinary(1, false), leader, leader == "a"))
                 .unwrap();
             host.now += later;
-            host.hear_alive("b", 1, incarnation);
-            let holder = host.with(|_, cx| lease.holder(cx));
+            host.receive_alive("b", 1, incarnation);
+            let holder = host.with_manager(|_, cx| lease.holder(cx));
             assert_eq!(holder.is_some(), is_held, "{leader} {later:?} {incarnation}");
         }
     }
@@ -189,7 +198,7 @@ mod tests {
         let mut lease = Lease::default();
         let mut host = Cluster::new().a;
         for is_own in [true, false] {
-            host.with(|_, cx| lease.claim(cx, ordinary(1, false), "a", is_own))
+            host.with_manager(|_, cx| lease.claim(cx, ordinary(1, false), "a", is_own))
                 .unwrap();
         }
         host.now += LEASE * 2;
@@ -199,7 +208,7 @@ mod tests {
             idle: Duration::ZERO,
         };
         assert_eq!(
-            host.with(|_, cx| lease.claim(cx, ordinary(2, false), "b", false)),
+            host.with_manager(|_, cx| lease.claim(cx, ordinary(2, false), "b", false)),
             Err(busy)
         );
     }
@@ -208,11 +217,11 @@ mod tests {
     fn the_end_of_a_local_rotation_releases_no_lease_of_another_leader() {
         for (leader, holder) in [("a", None), ("b", Some("b"))] {
             let mut lease = Lease::default();
-            Cluster::new().a.with(|_, cx| {
+            Cluster::new().a.with_manager(|_, cx| {
                 lease
                     .claim(cx, ordinary(1, false), leader, leader == "a")
                     .unwrap();
-                lease.release_own();
+                lease.release_local();
                 assert_eq!(lease.holder(cx), holder);
             });
         }

@@ -7,32 +7,37 @@ use fyrd_keys::{Key, Keyring};
 
 use super::Context;
 
-/// The longest note in bytes. With it, a request stays below the default limit for queries.
+/// The maximum size of a [note](super::Command::Store) in bytes. It keeps the request below the default size
+/// limit for queries.
 pub const NOTE_MAX: usize = 512;
 
-/// Begins an answer that is not sealed, because the member has no key to seal it with. A reason follows.
-pub(super) const REFUSAL: &[u8] = b"no ";
+/// The prefix of an unencrypted refusal, which a member sends if it lacks the rotation's key. The reason
+/// follows.
+pub(super) const REFUSAL_PREFIX: &[u8] = b"no ";
 
-/// The refusals of an order whose key the member does not have: if it holds no key back, and if it holds another one.
-pub(super) const LACKS_KEY: [&str; 2] = ["this agent has no new key", "the request is for a different key"];
+/// The reasons with which a member refuses an order that it cannot decrypt: the first if it has no held-back
+/// key, the second if it has a different one.
+pub(super) const MISSING_KEY_REASONS: [&str; 2] =
+    ["this agent has no new key", "the request is for a different key"];
 
-/// Begins the challenges of this version. The challenge is part of what a confirmation authenticates, so the leader
-/// learns reliably which followers run an older release.
-pub(super) const CHALLENGE_MARK: &[u8; 4] = b"fyr2";
+/// The prefix of the challenges that this version generates. A confirmation authenticates the challenge, so
+/// the leader can tell reliably which followers run an older release.
+pub(super) const CHALLENGE_PREFIX: &[u8; 4] = b"fyr2";
 
+/// A random value to which an encrypted message is bound, so that it cannot be replayed.
 pub(super) type Challenge = [u8; 16];
 
-/// The context of orders that older releases do not know. Their text names the [`Control`].
-pub(super) const CONTROL: &str = "control";
+/// The step name under which a [`Control`] order is authenticated. Older releases do not support it.
+pub(super) const CONTROL_STEP: &str = "control";
 
-/// The text of the orders `use` and `remove`. It asks for a [`Reply::Done`] with a status.
-pub(super) const WANTS_STATUS: &str = "status";
+/// The plaintext of the `use` and `remove` orders. It requests a [`Status`] in the [`Reply::Done`].
+pub(super) const STATUS_REQUEST: &str = "status";
 
 /// A step of an exclusive rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
-    /// Install the new key, and hold it back.
+    /// Install the new key as held back, so that key lists omit it.
     Install,
     /// Encrypt with the new key.
     Use,
@@ -50,14 +55,15 @@ impl Step {
         }
     }
 
-    /// The step with this name.
+    /// Parses a name that [`Step::as_str`] returns.
     pub fn parse(name: &str) -> Option<Step> {
         let steps = [Step::Install, Step::Use, Step::Remove];
         steps.into_iter().find(|step| step.as_str() == name)
     }
 }
 
-/// What a sealed message is bound to. A recorded message fits no other step, host, cluster or challenge.
+/// The associated data of an encrypted rotation message. It prevents a replay for another step, host, cluster
+/// or challenge.
 #[derive(Clone, Copy, Debug)]
 pub struct Binding<'a> {
     label: &'a [u8],
@@ -84,7 +90,7 @@ impl<'a> Binding<'a> {
         }
     }
 
-    /// The context to authenticate with a message of this kind.
+    /// Encodes the associated data for a message of this kind, such as `key`, `order` or `done`.
     pub fn context(&self, kind: &str) -> Vec<u8> {
         let mut bytes = b"fyrd rotation\0".to_vec();
         let [kind, step, leader, member] = [kind, self.step, self.leader, self.member].map(str::as_bytes);
@@ -96,36 +102,44 @@ impl<'a> Binding<'a> {
     }
 }
 
-pub(super) fn draw_challenge(cx: &mut Context<'_>) -> Result<Challenge, String> {
+pub(super) fn generate_challenge(cx: &mut Context<'_>) -> Result<Challenge, String> {
     let mut challenge = Challenge::default();
-    let (mark, random) = challenge.split_at_mut(CHALLENGE_MARK.len());
-    mark.copy_from_slice(CHALLENGE_MARK);
+    let (mark, random) = challenge.split_at_mut(CHALLENGE_PREFIX.len());
+    mark.copy_from_slice(CHALLENGE_PREFIX);
     random.copy_from_slice(&(cx.random)()?);
     Ok(challenge)
 }
 
-/// Seals a text with the key of a rotation.
-pub(super) fn seal(cx: &mut Context<'_>, key: &Key, context: &[u8], text: &str) -> Result<Vec<u8>, String> {
+/// Encrypts `text` with the rotation's key, and authenticates `context` with it.
+pub(super) fn encrypt(
+    cx: &mut Context<'_>,
+    key: &Key,
+    context: &[u8],
+    text: &str,
+) -> Result<Vec<u8>, String> {
     let mut sealed = text.as_bytes().to_vec();
     Keyring::new(key.clone()).seal_datagram(&(cx.random)()?, context, &mut sealed);
     Ok(sealed)
 }
 
-/// Opens a text that was sealed with the key of a rotation.
-pub(super) fn open(key: &Key, context: &[u8], sealed: &[u8]) -> Option<String> {
+/// Decrypts the output of [`encrypt`]. Returns `None` if the key or the context differs.
+pub(super) fn decrypt(key: &Key, context: &[u8], sealed: &[u8]) -> Option<String> {
     let mut sealed = sealed.to_vec();
     let ring = Keyring::new(key.clone());
     let (text, _) = ring.open_datagram(context, &mut sealed, None).ok()?;
     Some(String::from_utf8_lossy(text).into_owned())
 }
 
-/// An order with the context [`CONTROL`].
+/// A request from the leader that is not one of the three [`Step`]s. It is authenticated as [`CONTROL_STEP`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Control<'a> {
+    /// Extend the rotation's lease.
     Renew,
+    /// End the rotation's lease.
     Release,
+    /// Store this text durably.
     Note(&'a str),
-    /// The two steps of a withdrawal, with the identity under which it has claimed the ring.
+    /// The two steps that withdraw a held-back key. The number is the rotation id that holds the lease.
     StopUsing(u64),
     Withdraw(u64),
 }
@@ -158,9 +172,9 @@ impl fmt::Display for Control<'_> {
 /// A follower's reply: the text of a confirmation, or the message of a key response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
-    /// Serf and older releases send no status, and their leaders take none.
+    /// Success. Serf and older releases send no status, and their leaders accept none.
     Done(Option<Status>),
-    /// Another rotation has the lease, and last used it this long ago.
+    /// Another rotation holds the lease, and sent its last request `idle` ago.
     Busy {
         leader: String,
         idle: Duration,
@@ -168,11 +182,12 @@ pub(super) enum Reply {
     Failed(String),
 }
 
+/// The state that a follower reports with a successful reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Status {
-    /// Random for each run of the follower.
-    pub run: u64,
-    pub holds_back: bool,
+    /// A random number that changes when the follower restarts.
+    pub run_id: u64,
+    pub has_held_back_key: bool,
     /// True if a restart would undo the last change of the keyring.
     pub is_unsaved: bool,
 }
@@ -182,8 +197,8 @@ impl Reply {
         let done = || {
             let mut words = text.strip_prefix("ok run=")?.split(' ');
             Some(Reply::Done(Some(Status {
-                run: words.next()?.parse().ok()?,
-                holds_back: words.clone().any(|word| word == "held"),
+                run_id: words.next()?.parse().ok()?,
+                has_held_back_key: words.clone().any(|word| word == "held"),
                 is_unsaved: words.any(|word| word == "unsaved"),
             })))
         };
@@ -208,9 +223,9 @@ impl fmt::Display for Reply {
         match self {
             Reply::Done(None) => Ok(()),
             Reply::Done(Some(status)) => {
-                let held = if status.holds_back { " held" } else { "" };
+                let held = if status.has_held_back_key { " held" } else { "" };
                 let unsaved = if status.is_unsaved { " unsaved" } else { "" };
-                write!(f, "ok run={}{held}{unsaved}", status.run)
+                write!(f, "ok run={}{held}{unsaved}", status.run_id)
             }
             Reply::Busy { leader, idle } => write!(f, "busy idle_ms={} leader={leader}", idle.as_millis()),
             Reply::Failed(reason) => f.write_str(reason),
@@ -223,11 +238,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_and_orders_are_read_as_they_are_written() {
+    fn replies_and_control_orders_round_trip() {
         let status = |holds_back, is_unsaved| {
             Reply::Done(Some(Status {
-                run: 7,
-                holds_back,
+                run_id: 7,
+                has_held_back_key: holds_back,
                 is_unsaved,
             }))
         };

@@ -1,12 +1,25 @@
-//! Changes of the keyring, and key rotations (docs/internals/keyring.md#key-rotation).
+//! Keyring changes and cluster-wide key rotations (docs/internals/keyring.md#key-rotation).
 //!
-//! An endpoint [with key management](crate::endpoint::Config::with_key_management) decides every change of its keyring.
-//! The caller saves keyrings, uses the host's key pair, and passes on the operator's commands.
+//! An endpoint [with key management](crate::endpoint::Config::with_key_management) decides every change of
+//! its keyring. Its caller does the I/O: it saves keyrings, performs the operations that need the host's key
+//! pair ([`Job`]), and forwards the operator's commands.
 //!
-//! | file | part |
+//! | term | meaning |
 //! | --- | --- |
-//! | `changes` | the queue of changes: each takes effect once it is saved |
-//! | `follower`, `lease` | which requests of other members are obeyed, and which rotation may change the ring |
+//! | leader | the node on which the operator has started a rotation |
+//! | follower | the part of each node, including the leader, that executes key requests |
+//! | ordinary rotation | replaces the key on all members, using Serf's key queries |
+//! | exclusive rotation | sends the new key only to selected hosts, to lock out a stolen one |
+//! | stepwise rotation | an exclusive rotation whose caller requests each step separately |
+//! | held-back key | an installed key that the node omits from key lists; meanwhile it refuses key queries |
+//! | withdrawal | removes the held-back key of an unfinished exclusive rotation from all members |
+//! | lease | a member's permission for one rotation at a time to change its keyring |
+//! | order | a request that is encrypted with the held-back key, which authenticates it |
+//!
+//! | file | subject |
+//! | --- | --- |
+//! | `changes` | the queue of keyring changes, each of which takes effect once it is saved |
+//! | `follower`, `lease` | which key requests are accepted, and which rotation may change the keyring |
 //! | `leader` | drives all members through the steps of a rotation |
 //! | `messages` | the messages between a leader and its followers |
 
@@ -34,18 +47,18 @@ use crate::outbox::Outbox;
 use crate::serf::Event;
 use crate::time::Time;
 use follower::{Follower, Source};
-use leader::{Leader, Ticket};
+use leader::{Leader, RequestId};
 
-/// The longest time for which a key change waits for a member that has just left, and may be restarting.
+/// How long a key change waits for a member that has just left, in case that member is restarting.
 #[doc(hidden)]
 pub const RETURN_WAIT: Duration = Duration::from_secs(30);
 
-/// What the parts of this module work on.
+/// The parts of the endpoint that the leader and the follower borrow while they handle an input.
 pub(crate) struct Context<'a> {
     pub now: Time,
     pub node: &'a mut Node,
     pub ring: &'a mut Option<Keyring>,
-    /// Draws bytes that no peer can predict.
+    /// Returns cryptographically secure random bytes.
     pub random: &'a mut dyn FnMut() -> Drawn,
     pub shared: &'a mut Shared,
 }
@@ -53,11 +66,12 @@ pub(crate) struct Context<'a> {
 /// The state that leader and follower share.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
+    /// The cluster's label, which is authenticated with every encrypted rotation message.
     label: Vec<u8>,
     pub outputs: Outbox<Output>,
-    /// The follower's answers to the leader on the same node.
-    own_answers: VecDeque<(u64, zeroize::Zeroizing<Vec<u8>>)>,
-    last_number: u64,
+    /// The local follower's responses to the local leader, each with the id of its request.
+    local_responses: VecDeque<(u64, zeroize::Zeroizing<Vec<u8>>)>,
+    last_id: u64,
 }
 
 impl Shared {
@@ -68,41 +82,43 @@ impl Shared {
         }
     }
 
-    fn number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+    /// Returns a new id for a job or a local request.
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
     fn start_job(&mut self, job: Job) -> JobId {
-        let id = JobId(self.number());
+        let id = JobId(self.next_id());
         self.outputs.push_back(Output::Job { id, job });
         id
     }
 }
 
-/// The key management of one endpoint.
+/// The key management of one endpoint: routes inputs to the follower, and to the leader if there is one.
 #[derive(Debug, Default)]
 pub(crate) struct Manager {
-    /// Inputs wait for the next poll, which has random numbers.
+    /// Inputs are queued until the next poll, because only a poll supplies random numbers.
     inputs: VecDeque<Input>,
     follower: Follower,
     leader: Option<Leader>,
-    next: Option<Next>,
+    queued_rotation: Option<QueuedRotation>,
 }
 
-/// A rotation that was started while this node led another one.
+/// A rotation that was requested while this node was leading another one. It may start when that one ends.
 #[derive(Debug)]
-struct Next {
+struct QueuedRotation {
     id: RotationId,
     plan: Plan,
     timeout: Duration,
-    /// It is refused unless the other one is cancelled by then. `None` if the other one was ending already.
-    until: Option<Time>,
+    /// When this rotation is refused, unless the running one has been cancelled by then. `None` if the
+    /// running one is already ending.
+    refuse_at: Option<Time>,
 }
 
-/// The time within which the caller notices that the client of a rotation is gone. An operator may start the next one
-/// sooner.
-const CANCEL_TIME: Duration = Duration::from_millis(500);
+/// How long a second rotation waits for the running one to be cancelled. The caller needs this long to notice
+/// that a rotation's client has disconnected, and an operator may start the next rotation sooner.
+const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 impl Manager {
     pub fn push(&mut self, input: Input) {
@@ -117,28 +133,28 @@ impl Manager {
         !self.inputs.is_empty() || self.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// Handles the waiting inputs, and the leader's timer.
-    pub fn work(&mut self, cx: &mut Context<'_>) {
+    /// Handles the queued inputs, and runs the leader if its deadline has passed.
+    pub fn run_pending(&mut self, cx: &mut Context<'_>) {
         while let Some(input) = self.inputs.pop_front() {
             self.handle_input(cx, input);
             self.check_interference(cx);
         }
         if let Some(leader) = &mut self.leader
             && leader.next_deadline() <= cx.now
-            && let Some(result) = leader.work(cx, &mut self.follower)
+            && let Some(result) = leader.run_pass(cx, &mut self.follower)
         {
             self.end_rotation(cx, result);
         }
         if let Some(next) = self
-            .next
-            .take_if(|next| next.until.is_some_and(|until| until <= cx.now))
+            .queued_rotation
+            .take_if(|next| next.refuse_at.is_some_and(|until| until <= cx.now))
         {
-            refuse_second(cx, next.id);
+            refuse_concurrent_rotation(cx, next.id);
         }
-        self.pass_own_answers(cx);
+        self.deliver_local_responses(cx);
     }
 
-    /// Handles an effect that the node has addressed to the key management.
+    /// Handles a key query, a rotation request or a query response that the node has received.
     pub fn handle_effect(&mut self, cx: &mut Context<'_>, effect: Effect) {
         match effect {
             Effect::Keyring { id, op, key } => {
@@ -147,7 +163,7 @@ impl Manager {
             }
             Effect::QueryUpdate(update) => {
                 if let Some(leader) = &mut self.leader {
-                    leader.handle_update(cx, (update.ltime, update.id), update.kind);
+                    leader.handle_query_update(cx, (update.ltime, update.id), update.kind);
                 }
             }
             Effect::Event(event) => {
@@ -166,9 +182,10 @@ impl Manager {
             _ => {}
         }
         self.check_interference(cx);
-        self.pass_own_answers(cx);
+        self.deliver_local_responses(cx);
     }
 
+    /// Ends the local leader's rotation if something else has changed the keyring or taken the lease.
     fn check_interference(&mut self, cx: &mut Context<'_>) {
         if let Some(interference) = self.follower.interference.take()
             && let Some(leader) = &mut self.leader
@@ -180,23 +197,25 @@ impl Manager {
 
     fn end_rotation(&mut self, cx: &mut Context<'_>, result: Progress) {
         if let Some(leader) = self.leader.take() {
-            report(cx, leader.id(), result);
+            report_progress(cx, leader.id(), result);
         }
-        self.follower.release_own();
-        match self.next.take() {
-            Some(next) if next.until.is_none() => self.start(cx, next.id, next.plan, next.timeout),
-            Some(next) => refuse_second(cx, next.id),
+        self.follower.release_local_lease();
+        match self.queued_rotation.take() {
+            Some(next) if next.refuse_at.is_none() => self.start(cx, next.id, next.plan, next.timeout),
+            Some(next) => refuse_concurrent_rotation(cx, next.id),
             None => {}
         }
     }
 
     fn handle_input(&mut self, cx: &mut Context<'_>, input: Input) {
         match input {
-            Input::Change { id, change } => self.follower.handle_operator(cx, id, change),
+            Input::Change { id, change } => self.follower.handle_operator_change(cx, id, change),
             Input::Saved(result) => self.follower.handle_saved(cx, result),
             Input::Unsaved => self.follower.handle_unsaved(cx),
             Input::JobDone { id, result } => match &mut self.leader {
-                Some(leader) if leader.awaits(Ticket::Job(id)) => leader.handle_sealed(cx, id, result),
+                Some(leader) if leader.is_in_flight(RequestId::Job(id)) => {
+                    leader.handle_encrypted_key(cx, id, result)
+                }
                 _ => self.follower.handle_job(cx, id, result),
             },
             Input::Start { id, plan, timeout } => self.start(cx, id, plan, timeout),
@@ -205,13 +224,17 @@ impl Manager {
                 if let Some(leader) = self.leader.as_mut().filter(|leader| leader.id() == id) {
                     if is_cancel
                         && !leader.is_ending()
-                        && let Some(next) = &mut self.next
+                        && let Some(next) = &mut self.queued_rotation
                     {
-                        next.until = None;
+                        next.refuse_at = None;
                     }
                     leader.handle_command(cx, command);
-                } else if self.next.take_if(|next| is_cancel && next.id == id).is_some() {
-                    report(cx, id, Progress::Stopped(Stop::at_start(Cause::Cancelled)));
+                } else if self
+                    .queued_rotation
+                    .take_if(|next| is_cancel && next.id == id)
+                    .is_some()
+                {
+                    report_progress(cx, id, Progress::Stopped(Stop::at_start(Cause::Cancelled)));
                 }
             }
         }
@@ -219,38 +242,38 @@ impl Manager {
 
     fn start(&mut self, cx: &mut Context<'_>, id: RotationId, plan: Plan, timeout: Duration) {
         match &self.leader {
-            Some(_) if self.next.is_some() => refuse_second(cx, id),
+            Some(_) if self.queued_rotation.is_some() => refuse_concurrent_rotation(cx, id),
             Some(leader) => {
-                let until = (!leader.is_ending()).then(|| cx.now + CANCEL_TIME);
-                self.next = Some(Next {
+                let until = (!leader.is_ending()).then(|| cx.now + CANCEL_GRACE_PERIOD);
+                self.queued_rotation = Some(QueuedRotation {
                     id,
                     plan,
                     timeout,
-                    until,
+                    refuse_at: until,
                 });
             }
             None => match Leader::new(cx, id, plan, timeout) {
                 Ok(leader) => self.leader = Some(leader),
-                Err(cause) => report(cx, id, Progress::Stopped(Stop::at_start(cause))),
+                Err(cause) => report_progress(cx, id, Progress::Stopped(Stop::at_start(cause))),
             },
         }
     }
 
-    fn pass_own_answers(&mut self, cx: &mut Context<'_>) {
-        while let Some((number, answer)) = cx.shared.own_answers.pop_front() {
+    fn deliver_local_responses(&mut self, cx: &mut Context<'_>) {
+        while let Some((number, answer)) = cx.shared.local_responses.pop_front() {
             if let Some(leader) = &mut self.leader {
-                leader.handle_answer(cx, Ticket::Own(number), &answer);
+                leader.handle_answer(cx, RequestId::Local(number), &answer);
             }
         }
     }
 }
 
-fn refuse_second(cx: &mut Context<'_>, id: RotationId) {
+fn refuse_concurrent_rotation(cx: &mut Context<'_>, id: RotationId) {
     let cause = Cause::Rival(cx.node.local_name().to_owned());
-    report(cx, id, Progress::Stopped(Stop::at_start(cause)));
+    report_progress(cx, id, Progress::Stopped(Stop::at_start(cause)));
 }
 
-fn report(cx: &mut Context<'_>, id: RotationId, progress: Progress) {
+fn report_progress(cx: &mut Context<'_>, id: RotationId, progress: Progress) {
     cx.shared.outputs.push_back(Output::Progress { id, progress });
 }
 
@@ -258,11 +281,11 @@ fn report(cx: &mut Context<'_>, id: RotationId, progress: Progress) {
 mod tests {
     use super::*;
 
-    /// Jobs can end in any order, and a result must not be taken for that of another job.
+    /// Jobs can finish in any order, so only its id matches a result to its job.
     #[test]
-    fn no_job_number_is_used_twice() {
+    fn job_ids_are_unique() {
         let mut shared = Shared::default();
-        let numbers: std::collections::BTreeSet<_> = (0..3).map(|_| shared.number()).collect();
+        let numbers: std::collections::BTreeSet<_> = (0..3).map(|_| shared.next_id()).collect();
         assert_eq!(numbers.len(), 3);
     }
 }

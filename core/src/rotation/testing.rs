@@ -1,5 +1,5 @@
-//! A few hosts with key management, for tests. Nothing is encrypted or probed, and a host learns of a failure only when
-//! the test says so.
+//! A test cluster of three hosts with key management. Datagrams are not encrypted and probing is off, so a
+//! host learns of a failure only when the test injects it.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -15,7 +15,7 @@ use crate::wire::message::{Alive, Dead};
 use crate::wire::rotation::Term;
 use crate::wire::{KeyResponse, Message, Scratch, SerfMessage, decode_datagram, ext};
 
-/// The numbers of the key that all hosts start with, of the key of the rotation, and of a third one.
+/// Arguments for [`key`]: the key that all hosts start with, the rotation's new key, and an unrelated one.
 pub const OLD: u8 = 1;
 pub const NEW: u8 = 2;
 pub const OTHER: u8 = 3;
@@ -29,25 +29,25 @@ pub fn ring(numbers: &[u8]) -> Keyring {
     Keyring::from_keys(numbers.iter().copied().map(key).collect()).unwrap()
 }
 
-/// A keyring with the old key, which holds this one back.
-pub fn holding(number: u8) -> Keyring {
+/// A keyring with the old key as its primary, and the test key `number` held back.
+pub fn ring_with_held_back(number: u8) -> Keyring {
     let mut ring = ring(&[OLD]);
     ring.hold(key(number)).unwrap();
     ring
 }
 
-pub fn id(number: u64) -> RotationId {
+pub fn rotation_id(number: u64) -> RotationId {
     RotationId(NonZeroU64::new(number).unwrap())
 }
 
-/// What happens to a keyring that is to be saved.
+/// How a host's simulated disk responds when a keyring is saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
     Works,
     Fails,
-    /// The keyring applies, but only in memory.
+    /// The save reports [`Input::Unsaved`]: the keyring takes effect, but only in memory.
     IsFull,
-    /// The save ends when the disk gets another state.
+    /// The save stays pending until the test sets another state.
     Hangs,
 }
 
@@ -58,15 +58,16 @@ pub struct Host {
     pub shared: Shared,
     pub manager: Manager,
     pub disk: Disk,
-    /// True if it receives no datagram.
-    pub is_silent: bool,
-    /// True if it acknowledges key requests, but never answers them.
+    /// True if all datagrams to this host are dropped.
+    pub is_unreachable: bool,
+    /// True if the host acknowledges key requests, but never responds to them.
     pub ignores_requests: bool,
-    /// Makes its key responses those of another version.
+    /// Modifies the host's key responses, for example to imitate Serf or an older release.
     pub edit_response: fn(&mut KeyResponse<'_>),
-    /// The requests of peers, such as `install` or `order`. The one that ends a lease is marked `last`.
+    /// The requests received from peers, such as `install`. One that releases the lease has the prefix
+    /// `last`.
     pub requests: Vec<String>,
-    /// The times at which it began to save a keyring.
+    /// The start time of each keyring save.
     pub saves: Vec<Time>,
     pub progress: Vec<(RotationId, Progress)>,
     is_saving: bool,
@@ -90,7 +91,7 @@ impl Host {
             shared: Shared::default(),
             manager: Manager::default(),
             disk: Disk::Works,
-            is_silent: false,
+            is_unreachable: false,
             ignores_requests: false,
             edit_response: |_| {},
             requests: Vec::new(),
@@ -101,7 +102,8 @@ impl Host {
         }
     }
 
-    pub fn with<T>(&mut self, work: impl FnOnce(&mut Manager, &mut Context<'_>) -> T) -> T {
+    /// Calls `work` with the host's key manager and a context for it.
+    pub fn with_manager<T>(&mut self, work: impl FnOnce(&mut Manager, &mut Context<'_>) -> T) -> T {
         let mut random = || {
             self.nonces += 1;
             let mut nonce = [0; 12];
@@ -118,21 +120,21 @@ impl Host {
         work(&mut self.manager, &mut cx)
     }
 
-    /// The numbers of its keys, the primary first.
+    /// The numbers of the host's test keys, the primary first.
     pub fn keys(&self) -> Vec<u8> {
         let keys = self.ring.iter().flat_map(Keyring::keys);
         keys.map(|key| key.to_wire()[0]).collect()
     }
 
-    /// Replaces its keyring without the knowledge of any rotation.
+    /// Replaces the keyring directly, bypassing the key manager.
     pub fn set_ring(&mut self, ring: Keyring) {
         self.node
             .set_holding(self.now, KeyRestriction::for_keyring(Some(&ring)));
         self.ring = Some(ring);
     }
 
-    /// Lists a member as alive in this incarnation.
-    pub fn hear_alive(&mut self, node: &str, place: usize, incarnation: u32) {
+    /// Delivers an alive message about `node`, which has the address with the index `place`.
+    pub fn receive_alive(&mut self, node: &str, place: usize, incarnation: u32) {
         self.receive(&[Message::Alive(Alive {
             incarnation,
             node,
@@ -144,8 +146,8 @@ impl Host {
         })]);
     }
 
-    /// Lists a member as failed, or as left if `from` is the member itself.
-    pub fn hear_dead(&mut self, node: &str, from: &str) {
+    /// Delivers a dead message about `node`. It has left if `from` is the node itself, and failed otherwise.
+    pub fn receive_dead(&mut self, node: &str, from: &str) {
         let incarnation = self.node.incarnation_of(node).unwrap();
         self.receive(&[Message::Dead(Dead {
             incarnation,
@@ -160,8 +162,8 @@ impl Host {
             .handle(self.now, node::Input::Datagram { from, len, messages });
     }
 
-    /// Does the work of the key management's caller. The key of a rotation travels as plaintext.
-    fn work(&mut self) {
+    /// Runs the key manager, and performs its saves and jobs. The HPKE jobs pass the key on as plaintext.
+    fn drive_manager(&mut self) {
         loop {
             if self.disk != Disk::Hangs && std::mem::take(&mut self.is_saving) {
                 self.manager.push(match self.disk {
@@ -171,7 +173,7 @@ impl Host {
                 });
             }
             if self.manager.has_work(self.now) {
-                self.with(Manager::work);
+                self.with_manager(Manager::run_pending);
             }
             match self.shared.outputs.pop_front() {
                 None => return,
@@ -194,7 +196,7 @@ impl Host {
         }
     }
 
-    fn note_request(&mut self, effect: &Effect) {
+    fn record_request(&mut self, effect: &Effect) {
         let request = match effect {
             Effect::Keyring { id, op, .. } => {
                 let op = format!("{op:?}").to_lowercase();
@@ -231,7 +233,7 @@ impl Cluster {
         let [a, b, c] = std::array::from_fn(|place| {
             let mut host = Host::new(NAMES[place], place);
             for other in (0..NAMES.len()).filter(|other| *other != place) {
-                host.hear_alive(NAMES[other], other, 1);
+                host.receive_alive(NAMES[other], other, 1);
             }
             host
         });
@@ -242,7 +244,7 @@ impl Cluster {
         [&mut self.a, &mut self.b, &mut self.c]
     }
 
-    /// Lets this number of milliseconds pass.
+    /// Runs the cluster for `millis` milliseconds of simulated time.
     pub fn run(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             while (0..NAMES.len()).any(|place| self.step(place)) {}
@@ -258,7 +260,7 @@ impl Cluster {
     /// Handles one output of a host's node. Returns false if there is none.
     fn step(&mut self, place: usize) -> bool {
         let hosts = self.hosts();
-        hosts[place].work();
+        hosts[place].drive_manager();
         match hosts[place].node.poll_outgoing() {
             None => return false,
             Some(Outgoing::Effect(Effect::Send { to, plain, .. })) => {
@@ -266,7 +268,7 @@ impl Cluster {
                 let mut messages = decode_datagram(&plain, &mut scratch).unwrap().messages;
                 messages.retain(|message| matches!(message, Message::User(_)));
                 let target = (0..NAMES.len()).find(|other| addr(*other) == to);
-                if let Some(target) = target.filter(|target| !hosts[*target].is_silent) {
+                if let Some(target) = target.filter(|target| !hosts[*target].is_unreachable) {
                     hosts[target].receive(&messages);
                 }
             }
@@ -280,35 +282,39 @@ impl Cluster {
                     (sender.unwrap().edit_response)(&mut response);
                     *payload = keyring::encode_response(response).to_vec();
                 }
-                hosts[place].note_request(&effect);
-                hosts[place].with(|manager, cx| manager.handle_effect(cx, effect));
+                hosts[place].record_request(&effect);
+                hosts[place].with_manager(|manager, cx| manager.handle_effect(cx, effect));
             }
             Some(_) => {}
         }
         true
     }
 
-    /// Makes "a" lead rotation 1, whose steps time out after this number of seconds.
+    /// Starts rotation 1 on "a", with a step timeout of `seconds`, and runs the cluster for 300 ms.
     pub fn start(&mut self, plan: Plan, seconds: u64) {
-        let (id, timeout) = (id(1), Duration::from_secs(seconds));
+        let (id, timeout) = (rotation_id(1), Duration::from_secs(seconds));
         self.a.manager.push(Input::Start { id, plan, timeout });
         self.run(300);
     }
 
-    /// Passes a command to rotation 1, and lets this number of milliseconds pass.
+    /// Sends a command to rotation 1, and runs the cluster for `millis` milliseconds.
     pub fn command(&mut self, command: Command, millis: u64) {
-        self.a.manager.push(Input::Command { id: id(1), command });
+        self.a.manager.push(Input::Command {
+            id: rotation_id(1),
+            command,
+        });
         self.run(millis);
     }
 
-    /// The last report of a rotation that "a" leads.
-    pub fn last(&self) -> &Progress {
+    /// The latest progress report on "a".
+    pub fn last_progress(&self) -> &Progress {
         &self.a.progress.last().expect("a report").1
     }
 
+    /// The details of the latest progress report, which must be [`Progress::Stopped`].
     #[track_caller]
-    pub fn stop(&self) -> &Stop {
-        match self.last() {
+    pub fn expect_stopped(&self) -> &Stop {
+        match self.last_progress() {
             Progress::Stopped(stop) => stop,
             other => panic!("{other:?}"),
         }
@@ -316,24 +322,28 @@ impl Cluster {
 
     #[track_caller]
     pub fn assert_done(&self) {
-        assert!(matches!(self.last(), Progress::Done { .. }), "{:?}", self.last());
+        assert!(
+            matches!(self.last_progress(), Progress::Done { .. }),
+            "{:?}",
+            self.last_progress()
+        );
         assert_eq!([self.a.keys(), self.b.keys(), self.c.keys()], [[NEW]; 3]);
     }
 }
 
-pub fn ordinary() -> Plan {
+pub fn ordinary_plan() -> Plan {
     let skip = Default::default();
     Plan::Ordinary { skip }
 }
 
-/// An exclusive rotation of all three hosts.
-pub fn exclusive(number: u8) -> Plan {
+/// The plan for an exclusive rotation of all three hosts to the test key `number`.
+pub fn exclusive_plan(number: u8) -> Plan {
     let (key, hosts) = (key(number), NAMES.map(str::to_owned).into());
     Plan::Exclusive { key, hosts }
 }
 
-/// The command that replaces these keys. The first is the fallback.
-pub fn switch(old: &[u8]) -> Command {
+/// The command to switch from the keys `old` to [`NEW`]. The first old key is the fallback.
+pub fn switch_command(old: &[u8]) -> Command {
     Command::Switch {
         new: key(NEW),
         old: old.iter().copied().map(key).collect(),

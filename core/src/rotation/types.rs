@@ -10,7 +10,7 @@ use super::Step;
 use crate::serf::keyring::KeyBytes;
 use crate::serf::{KeyReport, MemberStatus};
 
-/// The identity of a rotation in the whole cluster. The caller draws it at random.
+/// Identifies a rotation across the cluster. The caller generates it at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RotationId(pub NonZeroU64);
 
@@ -22,39 +22,39 @@ pub struct JobId(pub(super) u64);
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Input {
-    /// An operator changes the keys of this host alone. [`Output::Changed`] follows.
+    /// Changes the keyring of this host only, at the operator's request. [`Output::Changed`] follows.
     Change {
-        /// The id of the result, which the caller chooses.
+        /// An id chosen by the caller, which [`Output::Changed`] repeats.
         id: u64,
-        /// The change.
+        /// The change to apply to the keyring.
         change: Change,
     },
     /// The result of an [`Output::Save`].
     Saved(Result<(), String>),
-    /// The result of an [`Output::Save`] whose keyring applies although it is not on the disk yet.
+    /// The result of an [`Output::Save`] that has not reached the disk yet. The keyring is used anyway.
     #[doc(hidden)]
     Unsaved,
     /// The result of an [`Output::Job`].
     JobDone {
         /// The id of the job.
         id: JobId,
-        /// The bytes that the job asks for, or an error for the operator of the rotation.
+        /// The job's output, or an error message for the operator who runs the rotation.
         result: Result<KeyBytes, String>,
     },
     /// Makes this node lead a rotation. Its last [`Progress`] is `Done` or `Stopped`.
     Start {
         /// The identity of the rotation.
         id: RotationId,
-        /// What to do.
+        /// The kind of rotation, and its parameters.
         plan: Plan,
         /// How long each step waits for missing members.
         timeout: Duration,
     },
     /// Continues or cancels a rotation.
     Command {
-        /// The rotation.
+        /// The rotation that the command is for.
         id: RotationId,
-        /// The command.
+        /// How to continue, or [`Command::Cancel`].
         command: Command,
     },
 }
@@ -63,41 +63,41 @@ pub enum Input {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Output {
-    /// Save this keyring, and report [`Input::Saved`]. It replaces the endpoint's keyring only after a success.
+    /// Save this keyring, and report [`Input::Saved`]. The endpoint uses it only after a successful save.
     Save {
         /// The changed keyring.
         ring: Box<Keyring>,
         /// A description of the change, for the log.
         what: String,
     },
-    /// An [`Input::Change`] has ended.
+    /// The result of an [`Input::Change`].
     Changed {
         /// The id of the input.
         id: u64,
-        /// The reason why the keyring is unchanged, if it is.
+        /// An error says why the keyring was left unchanged.
         result: Result<(), String>,
     },
-    /// Do a job with the keys of hosts, and report [`Input::JobDone`].
+    /// Perform an operation that needs host keys, and report [`Input::JobDone`].
     Job {
-        /// The id to report.
+        /// The id to pass to [`Input::JobDone`].
         id: JobId,
-        /// The job.
+        /// The operation to perform.
         job: Job,
     },
     /// An update about a rotation that this node leads.
     Progress {
-        /// The rotation.
+        /// The rotation that the update is about.
         id: RotationId,
-        /// The update.
+        /// What has happened.
         progress: Progress,
     },
 }
 
-/// A change of the keys of one host, by its operator. No rotation or request of a peer can prevent it.
+/// A change that the operator makes to one host's keyring. No rotation or peer request can block it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Change {
-    /// Installs a key, holds it back, and locks the ring against all peers.
+    /// Installs a key as held back (omitted from key lists), and locks the keyring against changes by peers.
     Install(Key),
     /// Makes a held-back key the primary. The fingerprint may be empty if there is only one such key.
     Use(String),
@@ -105,42 +105,42 @@ pub enum Change {
     RemoveOthers,
     /// Removes the held-back key with this fingerprint.
     Withdraw(String),
-    /// Makes this key the only one, for a host that has missed a rotation.
+    /// Replaces the whole keyring with this key, on a host that has missed a rotation.
     Replace(Key),
     /// Like [`Change::Replace`], for a key that came from the network. It fails if a key is held back, or if the primary
     /// key is no longer the one with this fingerprint.
     Recover(Key, Fingerprint),
 }
 
-/// Work that needs the key pair of this host, or its list of trusted hosts.
+/// An operation that the caller performs, because it needs this host's key pair or its list of trusted hosts.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Job {
-    /// Seal a key, in base64, for a host (HPKE, RFC 9180). The result is the sealed message.
+    /// Encrypt the base64 form of a key for a host (HPKE seal, RFC 9180). The result is the ciphertext.
     Seal {
-        /// The rotation.
+        /// The rotation that distributes the key.
         rotation: RotationId,
-        /// The host.
+        /// The name of the recipient.
         member: String,
-        /// The context to authenticate.
+        /// The HPKE `info` string, which binds the ciphertext to this request.
         context: Vec<u8>,
         /// The new key.
         key: Key,
     },
-    /// Open a message if a trusted host has sealed it. The result is its plaintext.
+    /// Decrypt a message (HPKE open) if its sender is a trusted host. The result is the plaintext.
     Open {
         /// The host that claims to be the sender.
         leader: String,
-        /// The context to authenticate.
+        /// The HPKE `info` string that the sender must have used.
         context: Vec<u8>,
-        /// The message.
+        /// The ciphertext.
         sealed: Vec<u8>,
     },
-    /// Store a [note](Command::Store) durably. The same note may come again. The result is empty.
+    /// Store a [note](Command::Store) durably. A note may be delivered more than once. The result is empty.
     Store {
         /// The leader of the rotation.
         leader: String,
-        /// The note.
+        /// The text to store, such as the revocation of a host key.
         note: String,
     },
 }
@@ -149,35 +149,36 @@ pub enum Job {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Plan {
-    /// Replaces the key of all members by key queries, which Serf understands. Pauses at [`Progress::Surveyed`] and
-    /// [`Progress::Switched`].
+    /// Replaces the key on all members, using key queries that Serf understands too. Pauses at
+    /// [`Progress::Surveyed`] and [`Progress::Switched`].
     Ordinary {
         /// Members that the rotation does not wait for while they are not alive.
         skip: BTreeSet<String>,
     },
-    /// Gives chosen hosts a key that no other member learns, and removes all their other keys. Pauses at
-    /// [`Progress::Switched`].
+    /// Sends a new key to selected hosts only, and removes all their other keys, which locks out every other
+    /// member. Pauses at [`Progress::Switched`].
     Exclusive {
         /// The new key.
         key: Key,
-        /// The chosen hosts. This node is always one of them.
+        /// The hosts that receive the key. This node is always included.
         hosts: BTreeSet<String>,
     },
-    /// Like `Exclusive`, but the caller names each step and its hosts by [`Command::Step`].
+    /// Like `Exclusive`, but the caller requests each step and selects its hosts with [`Command::Step`].
     Stepwise {
         /// The new key.
         key: Key,
     },
-    /// Takes back the key of an exclusive rotation that has stopped. This node must hold that key back.
+    /// Removes the key of an unfinished exclusive rotation from all members. This node must still have that
+    /// key as a held-back key.
     Withdrawal {
         /// The fingerprint of the key.
         fingerprint: String,
-        /// True to go on without members that are not alive.
+        /// True to proceed without the members that are not alive.
         is_forced: bool,
     },
 }
 
-/// What an operator tells a running rotation.
+/// An operator's command to a running rotation.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Command {
@@ -187,22 +188,23 @@ pub enum Command {
         new: Key,
         /// The keys to remove at the end.
         old: Vec<Key>,
-        /// A key that all members have. They return to it while one of them is missing.
+        /// A key that all members have. They revert to it while one of them is unreachable.
         fallback: Option<Key>,
     },
-    /// After [`Progress::Switched`] of an exclusive rotation: make each chosen host store these notes, which only it can
-    /// read. Each has at most [`NOTE_MAX`](super::NOTE_MAX) bytes. `Switched` follows again.
+    /// After [`Progress::Switched`] of an exclusive rotation: make each selected host store these strings,
+    /// such as revocations of host keys. They are sent encrypted with the new key, and each has at most
+    /// [`NOTE_MAX`](super::NOTE_MAX) bytes. `Switched` follows again.
     Store(Vec<String>),
     /// After [`Progress::Switched`]: remove the old keys.
     Finish,
-    /// Takes one step of a [`Plan::Stepwise`]. [`Progress::Stepped`] follows.
+    /// Runs one step of a [`Plan::Stepwise`]. [`Progress::Stepped`] follows.
     Step {
-        /// The step.
+        /// The step to run.
         step: Step,
-        /// The hosts that take it.
+        /// The hosts on which to run it.
         members: BTreeSet<String>,
     },
-    /// Stops the rotation where it is.
+    /// Stops the rotation without undoing its completed steps.
     Cancel,
 }
 
@@ -212,23 +214,23 @@ pub enum Command {
 pub enum Progress {
     /// A stage has begun.
     Began(Stage),
-    /// The rotation waits for these members.
+    /// The rotation is waiting for these members to confirm the current step.
     Waiting(Doubts),
     /// All members have listed their keys.
     Surveyed(KeyReport),
     /// All members encrypt with the new key, and no key has been removed.
     Switched,
-    /// A [`Command::Step`] has ended, with the hosts that have not confirmed it.
+    /// A [`Command::Step`] has finished. Lists the hosts that have not confirmed it.
     Stepped(Doubts),
     /// All members have confirmed the last step.
     Done {
-        /// The number of members.
+        /// The number of members that took part.
         members: usize,
-        /// Those that run Serf or an older release. They do not support leases, and are not protected against an active
-        /// attacker.
+        /// The members that run Serf or an older release. They do not support leases, and are not protected
+        /// against an active attacker.
         older: BTreeSet<String>,
     },
-    /// The rotation has stopped before its end.
+    /// The rotation has stopped without completing.
     Stopped(Stop),
 }
 
@@ -242,29 +244,29 @@ pub enum Stage {
     Install,
     /// Members make the new key their primary.
     Use,
-    /// Members remove this key, or all keys but the new one.
+    /// Members remove the key with this fingerprint, or with `None` all keys but the new one.
     Remove(Option<Fingerprint>),
-    /// Members give up a held-back key.
+    /// Members remove the held-back key of an unfinished exclusive rotation.
     Withdraw,
 }
 
 /// The members that have not confirmed a step, by name.
 pub type Doubts = BTreeMap<String, Doubt>;
 
-/// Why a member has not confirmed a step. It may have taken the step all the same.
+/// Why a member has not confirmed a step. It may have executed the step nevertheless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Doubt {
-    /// The member is listed as alive.
+    /// The member is listed as alive, but has not responded.
     #[error("no answer")]
     Silent,
     /// The member is not alive; `None` if it is not listed at all.
     #[error("{}", .0.map_or("not a member", MemberStatus::as_str))]
     Absent(Option<MemberStatus>),
-    /// The member acknowledges the request, but does not know it.
+    /// The member acknowledges the request, but does not support it.
     #[error("cannot take part")]
     Unable,
-    /// The member follows the rotation of this leader.
+    /// The member has granted its lease to another rotation, whose leader this names.
     #[error("takes part in a rotation led by {0}")]
     Busy(String),
     /// The member has refused for this reason.
@@ -279,17 +281,17 @@ pub enum Doubt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stop {
-    /// Why it has stopped.
+    /// Why the rotation has stopped.
     pub cause: Cause,
     /// The stage that was not completed; `None` if the rotation has not begun.
     pub stage: Option<Stage>,
-    /// The members that have not confirmed it.
+    /// The members that have not confirmed that stage.
     pub doubts: Doubts,
     /// The number of live members in the rotation.
     pub members: usize,
-    /// The number of those that have confirmed the new key.
+    /// The number of live members that have confirmed installing the new key.
     pub holders: usize,
-    /// The primary key of the live members.
+    /// Which key the live members now encrypt with.
     pub primary: Primary,
 }
 
@@ -310,13 +312,13 @@ impl Stop {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Primary {
-    /// The new key was not put to use.
+    /// No member was asked to switch to the new key.
     Unchanged,
-    /// All have returned to the fallback.
+    /// All members have reverted to the fallback key.
     Restored,
-    /// Some may use the new key. All have the old key and the new one.
+    /// Some members may encrypt with the new key. All have both the old key and the new one.
     Mixed,
-    /// All use the new key, and some may have removed the old one.
+    /// All members encrypt with the new key, and some may have removed the old one.
     New,
 }
 
@@ -328,11 +330,11 @@ pub enum Cause {
     Timeout,
     /// Members have refused a step.
     Refused,
-    /// Another rotation runs at the same time. The name of its leader is empty if it is unknown.
+    /// Another rotation is running. Holds the name of its leader, or an empty string if that is unknown.
     Rival(String),
     /// The operator has cancelled the rotation, or has not continued it in time.
     Cancelled,
-    /// The plan cannot work, for this reason.
+    /// The plan or a command is invalid, for this reason.
     Invalid(String),
     /// Another rotation has taken over this node's lease, or something else has changed its keyring. The rotation must
     /// not be resumed: its key may be known to a host that has been locked out since.

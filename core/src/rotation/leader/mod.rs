@@ -1,8 +1,9 @@
-//! Leads a rotation of any kind.
+//! The leader: the state machine that drives all members through a key rotation of any kind.
 //!
-//! A rotation is a list of tasks, and each member has its own position in that list. The leader opens the next task
-//! when all members have confirmed the current one. Confirmations accumulate, and only the members that are behind are
-//! asked. A member that restarts, fails or lets its lease expire starts again at the first task.
+//! A rotation is a list of *tasks*, such as install, use and remove, and each member has its own position in
+//! that list. The leader *opens* the next task when all members have confirmed the current one. In each
+//! *pass* it goes over the members, and sends a request to those that have not confirmed all open tasks. A
+//! member that restarts, fails or lets its lease expire starts again at the first task.
 
 mod requests;
 mod roster;
@@ -16,35 +17,38 @@ use fyrd_keys::{Key, Keyring};
 use super::follower::{Follower, Interference};
 use super::{
     Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RotationId, Stage,
-    Step, Stop, report,
+    Step, Stop, report_progress,
 };
 use crate::serf::{KeyReport, QueryKey};
 use crate::time::Time;
-use requests::Ask;
+use requests::RequestKind;
 use roster::{Peer, Scope};
 
-/// The shortest time between two passes over the members, and the longest.
-const PASS_INTERVAL: Duration = Duration::from_millis(10);
-const IDLE_INTERVAL: Duration = Duration::from_millis(200);
+/// The minimum and the maximum interval between two passes, in which the leader sends the requests that are
+/// due.
+const PASS_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const PASS_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
-/// The requests that one pass sends, and those that may be unanswered. The answers must fit the socket's receive buffer,
-/// and other queries need room as well.
+/// The limits on the requests sent in one pass, and on those in flight. The responses must fit into the
+/// socket's receive buffer, with room left for other queries.
 const REQUESTS_PER_PASS: usize = 64;
-const OPEN_REQUESTS_MAX: usize = 512;
+const REQUESTS_IN_FLIGHT_MAX: usize = 512;
 
-/// The time after which a paused rotation stops, so that a suspended client blocks no other rotation.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How long a paused rotation waits for a command before it stops, so that a suspended client cannot block
+/// other rotations.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time after which a [`Command::Step`] reports the hosts that have not confirmed it.
-const STEP_TIME: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time for which a task may take before the operator is told who is missing.
-const QUIET_TIME: Duration = Duration::from_millis(500);
+/// How long a task may take before the leader reports which members it is waiting for.
+const WAITING_REPORT_DELAY: Duration = Duration::from_millis(500);
 
-/// The least time between the last packet under an old key and the removal of that key, for packets in flight.
+/// The minimum delay between the last use of an old key and its removal, so that packets in flight still
+/// decrypt.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
 
-/// The kinds of rotations.
+/// The kind of a rotation: a [`Plan`] without its parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Ordinary,
@@ -54,103 +58,113 @@ enum Kind {
 }
 
 impl Kind {
-    /// Returns true if the key is sealed for each host, and authenticates all later requests.
-    fn is_sealed(self) -> bool {
+    /// Returns true if the new key is encrypted separately for each host, and authenticates all later
+    /// requests.
+    fn is_exclusive(self) -> bool {
         matches!(self, Kind::Exclusive | Kind::Stepwise)
     }
 }
 
-/// What each member has to confirm.
+/// A step that every member must execute and confirm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
+    /// List the installed keys.
     Survey,
     Install,
     Use,
-    /// List the keys again, in answer to a request under the new key.
+    /// List the keys again, to prove that the member decrypts a request encrypted with the new key.
     Verify,
-    /// Remove the old key at this place.
+    /// Remove the key at this index of `Leader::old_keys`.
     Remove(usize),
-    /// Store the note at this place.
-    Note(usize),
-    KeepOnly,
+    /// Store the text at this index of `Leader::notes`.
+    StoreNote(usize),
+    RemoveOthers,
     StopUsing,
     Withdraw,
 }
 
 impl Task {
-    /// Returns true if the leader takes this task before all others. So it disturbs no member while it does not have
-    /// its own lease.
+    /// Returns true if the leader runs this task on its own node before any other. A leader that cannot get
+    /// its local lease thus sends no request at all.
     fn is_leader_first(self) -> bool {
         matches!(self, Task::Survey | Task::Install)
     }
 
-    /// Returns true if the leader takes this task last. So it can still talk to a member that has lost the new key.
+    /// Returns true if the leader runs this task on its own node last, so that it can still reach a member
+    /// that has lost the new key.
     fn is_leader_last(self) -> bool {
         matches!(
             self,
-            Task::Use | Task::Remove(_) | Task::KeepOnly | Task::Withdraw
+            Task::Use | Task::Remove(_) | Task::RemoveOthers | Task::Withdraw
         )
     }
 }
 
+/// What the leader's requests currently aim at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
+    /// Members work through the open tasks.
     Forward,
-    /// Members return to the fallback, because one of them may have no other key.
-    Back,
-    /// Members are told that the rotation has ended.
+    /// Members revert to the fallback key, because an unreachable member may have no other key.
+    Rollback,
+    /// The rotation has ended, and members are asked to release its lease.
     Release,
 }
 
-/// Matches a result with the request that it belongs to.
+/// Identifies a request in flight, so that its result can be matched to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Ticket {
+pub(super) enum RequestId {
     Query(QueryKey),
     Job(JobId),
-    Own(u64),
+    Local(u64),
 }
 
 #[derive(Debug)]
 pub(super) struct Leader {
     id: RotationId,
     kind: Kind,
-    own: Arc<str>,
+    local_name: Arc<str>,
     scope: Scope,
-    /// The new key, or the one to withdraw. An ordinary rotation gets it after its survey.
+    /// The new key, or the key to withdraw. In an ordinary rotation it is `None` until [`Command::Switch`].
     key: Option<Key>,
-    old: Vec<Key>,
+    old_keys: Vec<Key>,
     fallback: Option<Key>,
     notes: Vec<String>,
-    /// The keys that members had at the survey.
+    /// The keys that the members listed in [`Task::Survey`].
     surveyed: KeyReport,
     tasks: Vec<Task>,
-    /// The number of tasks that are open to members, and the highest number so far.
-    open: usize,
-    furthest: usize,
-    /// True once `tasks` is complete.
-    is_final: bool,
-    /// True while the next tasks wait for a command.
+    /// The number of tasks, from the start of `tasks`, that members may execute. A rollback lowers it.
+    open_tasks: usize,
+    /// The highest value that `open_tasks` has reached.
+    open_tasks_max: usize,
+    /// True once no command will append further tasks.
+    has_all_tasks: bool,
+    /// True while the rotation waits for the operator's next command.
     is_paused: bool,
     mode: Mode,
     primary: Primary,
     peers: BTreeMap<Arc<str>, Peer>,
-    tickets: BTreeMap<Ticket, Arc<str>>,
-    /// The members that have left and are still waited for, and the end of each member's one wait.
+    /// The member to which each request in flight was sent.
+    in_flight: BTreeMap<RequestId, Arc<str>>,
+    /// The members that have left, and that the rotation waits for in case they are restarting.
     restarting: BTreeSet<Arc<str>>,
-    return_by: BTreeMap<Arc<str>, Time>,
-    /// The version of the member list that `peers` follows.
-    version: Option<u64>,
+    /// When the wait for each member that has left ends. Entries stay, so no member is waited for twice.
+    rejoin_deadlines: BTreeMap<Arc<str>, Time>,
+    /// The version of the member list from which `peers` was last updated.
+    members_version: Option<u64>,
     timeout: Duration,
-    started: Time,
-    /// When the current task was opened, and when the rotation gives up.
-    opened: Time,
+    started_at: Time,
+    /// When the current task was opened.
+    task_opened_at: Time,
+    /// When the current task or pause times out.
     deadline: Time,
     last_pass: Time,
     next_pass: Time,
-    /// The leader of another rotation that has turned out to be alive.
+    /// The leader of a competing rotation that is known to be active; empty if its name is unknown.
     rival: Option<String>,
-    told: Doubts,
-    /// The last report, once the rotation is ending.
+    /// The members in the last [`Progress::Waiting`] for the current task, to avoid repeating that report.
+    reported_doubts: Doubts,
+    /// The final progress report. It is set when the rotation begins to end, and emitted after the releases.
     result: Option<Progress>,
 }
 
@@ -198,41 +212,41 @@ impl Leader {
                 )
             }
         };
-        // The other kinds do not reach all members, so they must not move the clock that all share.
-        if !kind.is_sealed() {
+        // Exclusive rotations do not reach all members, so they must not advance the shared query clock.
+        if !kind.is_exclusive() {
             cx.node.advance_query_clock();
         }
         let is_paused = kind == Kind::Stepwise;
         Ok(Leader {
             id,
             kind,
-            own: cx.node.local_name().into(),
+            local_name: cx.node.local_name().into(),
             scope,
             key,
-            old: Vec::new(),
+            old_keys: Vec::new(),
             fallback: None,
             notes: Vec::new(),
             surveyed: KeyReport::default(),
             tasks,
-            open: 0,
-            furthest: 0,
-            is_final: kind == Kind::Withdrawal,
+            open_tasks: 0,
+            open_tasks_max: 0,
+            has_all_tasks: kind == Kind::Withdrawal,
             is_paused,
             mode: Mode::Forward,
             primary: Primary::Unchanged,
             peers: BTreeMap::new(),
-            tickets: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             restarting: BTreeSet::new(),
-            return_by: BTreeMap::new(),
-            version: None,
+            rejoin_deadlines: BTreeMap::new(),
+            members_version: None,
             timeout,
-            started: cx.now,
-            opened: cx.now,
-            deadline: cx.now + if is_paused { PAUSE_MAX } else { timeout },
+            started_at: cx.now,
+            task_opened_at: cx.now,
+            deadline: cx.now + if is_paused { PAUSE_TIMEOUT } else { timeout },
             last_pass: cx.now,
             next_pass: cx.now,
             rival: None,
-            told: Doubts::new(),
+            reported_doubts: Doubts::new(),
             result: None,
         })
     }
@@ -249,11 +263,11 @@ impl Leader {
         self.result.is_some()
     }
 
-    pub fn awaits(&self, ticket: Ticket) -> bool {
-        self.tickets.contains_key(&ticket)
+    pub fn is_in_flight(&self, ticket: RequestId) -> bool {
+        self.in_flight.contains_key(&ticket)
     }
 
-    /// A command that does not fit the state of the rotation is ignored.
+    /// Continues or cancels the rotation. A command that is not valid in the current state is ignored.
     pub fn handle_command(&mut self, cx: &mut Context<'_>, command: Command) {
         self.next_pass = cx.now;
         let mut time = self.timeout;
@@ -266,13 +280,13 @@ impl Leader {
             _ if !self.is_paused => return,
             (Command::Switch { new, old, fallback }, Kind::Ordinary) if self.key.is_none() => {
                 self.key = Some(new);
-                self.old = old;
+                self.old_keys = old;
                 self.fallback = fallback;
                 self.tasks.extend([Task::Install, Task::Use, Task::Verify]);
             }
             (Command::Finish, Kind::Ordinary) if self.key.is_some() => {
-                self.tasks.extend((0..self.old.len()).map(Task::Remove));
-                self.is_final = true;
+                self.tasks.extend((0..self.old_keys.len()).map(Task::Remove));
+                self.has_all_tasks = true;
             }
             (Command::Store(notes), Kind::Exclusive) => {
                 if notes.iter().any(|note| note.len() > NOTE_MAX) {
@@ -283,22 +297,22 @@ impl Leader {
                     return;
                 }
                 self.tasks
-                    .extend((self.notes.len()..).take(notes.len()).map(Task::Note));
+                    .extend((self.notes.len()..).take(notes.len()).map(Task::StoreNote));
                 self.notes.extend(notes);
             }
             (Command::Finish, Kind::Exclusive) => {
-                self.tasks.push(Task::KeepOnly);
-                self.is_final = true;
+                self.tasks.push(Task::RemoveOthers);
+                self.has_all_tasks = true;
             }
             (Command::Step { step, members }, Kind::Stepwise) => {
                 self.tasks = vec![match step {
                     Step::Install => Task::Install,
                     Step::Use => Task::Use,
-                    Step::Remove => Task::KeepOnly,
+                    Step::Remove => Task::RemoveOthers,
                 }];
-                self.choose(cx, members);
-                self.open = 1;
-                time = STEP_TIME;
+                self.select_step_hosts(cx, members);
+                self.open_tasks = 1;
+                time = STEP_TIMEOUT;
             }
             _ => return,
         }
@@ -306,11 +320,16 @@ impl Leader {
         self.deadline = cx.now + time;
     }
 
-    /// Returns the last report if the rotation must end at once. It sends nothing more, not even a release: a request
-    /// would leave under the newer key, and could bring back a key that an excluded host knows.
-    pub fn handle_interference(&mut self, cx: &mut Context<'_>, what: Interference) -> Option<Progress> {
-        // Such a query was accepted before the key was held back, and may come from the host that is to be excluded.
-        if what == Interference::Query && self.kind.is_sealed() {
+    /// Handles a keyring or lease change that this rotation did not request. Returns the final report if the
+    /// rotation must end at once. The leader then sends nothing more, not even a release: a request would be
+    /// encrypted with the newer key, and could reinstall a key that an excluded host knows.
+    pub fn handle_interference(
+        &mut self,
+        cx: &mut Context<'_>,
+        interference: Interference,
+    ) -> Option<Progress> {
+        // The query was accepted before the key was held back, and may come from the host to exclude.
+        if interference == Interference::Query && self.kind.is_exclusive() {
             return None;
         }
         if !matches!(self.result, Some(Progress::Done { .. })) {
@@ -320,38 +339,38 @@ impl Leader {
         self.result.take()
     }
 
-    /// Makes one pass over the members. Returns the last report when the rotation has ended.
-    pub fn work(&mut self, cx: &mut Context<'_>, follower: &mut Follower) -> Option<Progress> {
+    /// Advances the rotation and sends the requests that are due. Returns the final report once it has ended.
+    pub fn run_pass(&mut self, cx: &mut Context<'_>, follower: &mut Follower) -> Option<Progress> {
         self.last_pass = cx.now;
-        self.next_pass = cx.now + IDLE_INTERVAL;
+        self.next_pass = cx.now + PASS_INTERVAL_MAX;
         if self.mode == Mode::Forward {
-            self.follow_members(cx);
+            self.sync_with_member_list(cx);
             self.advance(cx);
         }
         let is_idle = self.send_requests(cx, follower);
         match self.mode {
-            Mode::Forward if is_idle && self.peers.values().any(Peer::has_refused) => {
+            Mode::Forward if is_idle && self.peers.values().any(Peer::has_reached_refusal_limit) => {
                 self.stop(cx, Cause::Refused);
             }
-            Mode::Back if is_idle => self.end_going_back(cx),
+            Mode::Rollback if is_idle => self.finish_rollback(cx),
             Mode::Release if is_idle => return self.result.take(),
             _ => {}
         }
         None
     }
 
-    /// Opens the next task, pauses, or ends the rotation, if the time has come.
+    /// Makes the state transition that is due, if any: opens the next task, pauses, rolls back or ends.
     fn advance(&mut self, cx: &mut Context<'_>) {
         if let Some(rival) = self.rival.take() {
             self.stop(cx, Cause::Rival(rival));
             return;
         }
-        if self.is_confirmed() {
-            self.check_restarts(cx);
-            self.repeat_unsaved(cx);
+        if self.all_have_confirmed() {
+            self.reset_restarted_members(cx);
+            self.retry_unsaved_installs(cx);
         }
         let is_late = cx.now >= self.deadline;
-        let is_confirmed = self.is_confirmed();
+        let is_confirmed = self.all_have_confirmed();
         if self.is_paused && is_late {
             self.stop(cx, Cause::Cancelled);
         } else if self.kind == Kind::Stepwise {
@@ -362,76 +381,79 @@ impl Leader {
             self.go_on_after_confirmation(cx);
         } else if is_late {
             self.stop(cx, Cause::Timeout);
-        } else if self.may_go_back() && self.peers.values().any(Peer::is_missing) {
-            self.set_mode(cx, Mode::Back);
+        } else if self.can_roll_back() && self.peers.values().any(Peer::is_unreachable) {
+            self.set_mode(cx, Mode::Rollback);
         } else {
-            self.tell_who_is_missing(cx);
+            self.report_waiting(cx);
         }
     }
 
     /// Opens the next task, or succeeds or pauses after the last one. The first removal waits for [`DRAIN_TIME`].
     fn go_on_after_confirmation(&mut self, cx: &mut Context<'_>) {
-        let is_first_removal = matches!(self.tasks.get(self.open), Some(Task::Remove(0)));
-        if is_first_removal && cx.now < self.opened + DRAIN_TIME {
+        let is_first_removal = matches!(self.tasks.get(self.open_tasks), Some(Task::Remove(0)));
+        if is_first_removal && cx.now < self.task_opened_at + DRAIN_TIME {
             return;
         }
-        if self.open < self.tasks.len() {
+        if self.open_tasks < self.tasks.len() {
             self.open_next_task(cx);
-        } else if self.is_final {
+        } else if self.has_all_tasks {
             self.succeed(cx);
         } else if !self.is_paused {
             self.pause(cx);
         }
     }
 
-    fn is_confirmed(&self) -> bool {
-        self.peers.values().all(|peer| peer.done >= self.open)
+    fn all_have_confirmed(&self) -> bool {
+        self.peers
+            .values()
+            .all(|peer| peer.confirmed_tasks >= self.open_tasks)
     }
 
     fn open_next_task(&mut self, cx: &mut Context<'_>) {
         let before = self.stage();
-        self.open += 1;
-        self.opened = cx.now;
-        self.told.clear();
-        // Going back and forth does not extend the timeout.
-        if self.open > self.furthest {
-            self.furthest = self.open;
+        self.open_tasks += 1;
+        self.task_opened_at = cx.now;
+        self.reported_doubts.clear();
+        // Reopening a task after a rollback does not extend the timeout.
+        if self.open_tasks > self.open_tasks_max {
+            self.open_tasks_max = self.open_tasks;
             self.deadline = cx.now + self.timeout;
         }
         if let Some(stage) = self.stage().filter(|stage| before != Some(*stage)) {
-            report(cx, self.id, Progress::Began(stage));
+            report_progress(cx, self.id, Progress::Began(stage));
         }
     }
 
     fn pause(&mut self, cx: &mut Context<'_>) {
         self.is_paused = true;
-        self.deadline = cx.now + PAUSE_MAX;
+        self.deadline = cx.now + PAUSE_TIMEOUT;
         let progress = if self.key.is_some() {
             Progress::Switched
         } else {
             self.surveyed = self.key_report();
             Progress::Surveyed(self.surveyed.clone())
         };
-        report(cx, self.id, progress);
+        report_progress(cx, self.id, progress);
     }
 
+    /// Reports the result of a [`Command::Step`]. Then ends the rotation if it is complete, or pauses it.
     fn end_step(&mut self, cx: &mut Context<'_>) {
         let doubts = self.doubts();
-        let has_own_turn = matches!(&self.scope, Scope::Chosen(hosts) if hosts.contains(&*self.own));
-        let is_complete = self.tasks == [Task::KeepOnly] && has_own_turn && doubts.is_empty();
-        report(cx, self.id, Progress::Stepped(doubts));
+        let has_own_turn = matches!(&self.scope, Scope::Chosen(hosts) if hosts.contains(&*self.local_name));
+        let is_complete = self.tasks == [Task::RemoveOthers] && has_own_turn && doubts.is_empty();
+        report_progress(cx, self.id, Progress::Stepped(doubts));
         if is_complete {
             self.succeed(cx);
             return;
         }
         self.abandon_requests(cx);
-        self.open = 0;
+        self.open_tasks = 0;
         self.is_paused = true;
-        self.deadline = cx.now + PAUSE_MAX;
+        self.deadline = cx.now + PAUSE_TIMEOUT;
     }
 
     fn succeed(&mut self, cx: &mut Context<'_>) {
-        let older = self.peers.iter().filter(|(_, peer)| !peer.is_current);
+        let older = self.peers.iter().filter(|(_, peer)| !peer.supports_leases);
         self.result = Some(Progress::Done {
             members: self.peers.len(),
             older: older.map(|(name, _)| name.to_string()).collect(),
@@ -440,7 +462,7 @@ impl Leader {
     }
 
     fn stop(&mut self, cx: &mut Context<'_>, cause: Cause) {
-        let goes_back = self.may_go_back() && matches!(cause, Cause::Timeout | Cause::Refused);
+        let goes_back = self.can_roll_back() && matches!(cause, Cause::Timeout | Cause::Refused);
         let mut doubts = self.doubts();
         if matches!(cause, Cause::Rival(_) | Cause::Cancelled | Cause::Superseded) {
             doubts.retain(|_, doubt| *doubt != Doubt::Silent);
@@ -451,18 +473,22 @@ impl Leader {
             stage: self.stage(),
             doubts,
             members: live().count(),
-            holders: live().filter(|peer| peer.has_key).count(),
+            holders: live().filter(|peer| peer.has_installed_key).count(),
             primary: self.primary,
         }));
-        self.set_mode(cx, if goes_back { Mode::Back } else { Mode::Release });
+        self.set_mode(cx, if goes_back { Mode::Rollback } else { Mode::Release });
     }
 
-    fn may_go_back(&self) -> bool {
-        self.primary == Primary::Mixed && self.fallback.is_some() && self.open > self.place_of(Task::Use)
+    fn can_roll_back(&self) -> bool {
+        self.primary == Primary::Mixed
+            && self.fallback.is_some()
+            && self.open_tasks > self.index_of(Task::Use)
     }
 
-    fn end_going_back(&mut self, cx: &mut Context<'_>) {
-        let is_back = |peer: &Peer| !peer.may_use_new || peer.is_missing();
+    /// Finishes a rollback. A stopped rotation goes on to release its leases; a running one retries the
+    /// switch.
+    fn finish_rollback(&mut self, cx: &mut Context<'_>) {
+        let is_back = |peer: &Peer| !peer.may_use_new_key || peer.is_unreachable();
         if self.peers.values().all(is_back) {
             self.primary = Primary::Restored;
         }
@@ -471,12 +497,12 @@ impl Leader {
             self.set_mode(cx, Mode::Release);
             return;
         }
-        self.open = self.place_of(Task::Use);
+        self.open_tasks = self.index_of(Task::Use);
         for peer in self.peers.values_mut() {
-            peer.done = if peer.is_missing() {
+            peer.confirmed_tasks = if peer.is_unreachable() {
                 0
             } else {
-                peer.done.min(self.open)
+                peer.confirmed_tasks.min(self.open_tasks)
             };
         }
         self.set_mode(cx, Mode::Forward);
@@ -485,93 +511,122 @@ impl Leader {
     fn set_mode(&mut self, cx: &mut Context<'_>, mode: Mode) {
         self.abandon_requests(cx);
         for peer in self.peers.values_mut() {
-            peer.was_told = false;
+            peer.was_sent_cleanup = false;
         }
         self.mode = mode;
-        self.hurry();
+        self.schedule_next_pass();
     }
 
-    /// Schedules the next pass as soon as it may run.
-    fn hurry(&mut self) {
-        self.next_pass = self.next_pass.min(self.last_pass + PASS_INTERVAL);
+    /// Moves the next pass forward to the earliest time that the minimum interval allows.
+    fn schedule_next_pass(&mut self) {
+        self.next_pass = self.next_pass.min(self.last_pass + PASS_INTERVAL_MIN);
     }
 
-    /// Sends the requests that are due. Returns true if the leader waits for no member that is likely to answer.
+    /// Sends the requests that are due. Returns true if none is left to send, and no response is worth
+    /// waiting for.
     fn send_requests(&mut self, cx: &mut Context<'_>, follower: &mut Follower) -> bool {
-        let room = REQUESTS_PER_PASS.min(OPEN_REQUESTS_MAX.saturating_sub(self.tickets.len()));
-        let gate = self.gate();
+        let room = REQUESTS_PER_PASS.min(REQUESTS_IN_FLIGHT_MAX.saturating_sub(self.in_flight.len()));
+        let gate = self.confirmed_counts();
         let due = self.peers.iter().filter_map(|(name, peer)| {
-            let ask = self.next_request(cx.now, peer, *name == self.own, gate)?;
+            let ask = self.next_request(cx.now, peer, *name == self.local_name, gate)?;
             Some((Arc::clone(name), ask))
         });
-        let mut due: Vec<(Arc<str>, Ask)> = due.collect();
-        // Silent members fill the window for seconds, so they come last.
-        due.sort_by_key(|(name, _)| (*name != self.own, self.peers[name].is_missing()));
+        let mut due: Vec<(Arc<str>, RequestKind)> = due.collect();
+        // Requests to unresponsive members stay in flight for seconds, so they are sent last.
+        due.sort_by_key(|(name, _)| (*name != self.local_name, self.peers[name].is_unreachable()));
         let is_backlog = due.len() > room;
         for (name, ask) in due.into_iter().take(room) {
-            self.send(cx, follower, &name, ask);
+            self.send_request(cx, follower, &name, ask);
         }
         if is_backlog {
-            self.hurry();
+            self.schedule_next_pass();
         }
-        let is_awaited = |peer: &Peer| peer.is_asked() && (self.mode == Mode::Release || !peer.is_missing());
+        let is_awaited = |peer: &Peer| {
+            peer.has_pending_request() && (self.mode == Mode::Release || !peer.is_unreachable())
+        };
         !is_backlog && !self.peers.values().any(is_awaited)
     }
 
-    fn gate(&self) -> Gate {
-        let own = self.peers.get(&self.own).map_or(usize::MAX, |own| own.done);
-        let others = self.peers.iter().filter(|(name, _)| **name != self.own);
-        Gate {
-            own,
-            others: others.map(|(_, peer)| peer.done).min().unwrap_or(usize::MAX),
+    fn confirmed_counts(&self) -> ConfirmedCounts {
+        let own = self
+            .peers
+            .get(&self.local_name)
+            .map_or(usize::MAX, |own| own.confirmed_tasks);
+        let others = self.peers.iter().filter(|(name, _)| **name != self.local_name);
+        ConfirmedCounts {
+            local: own,
+            others_min: others
+                .map(|(_, peer)| peer.confirmed_tasks)
+                .min()
+                .unwrap_or(usize::MAX),
         }
     }
 
-    fn next_request(&self, now: Time, peer: &Peer, is_own: bool, gate: Gate) -> Option<Ask> {
-        if peer.is_asked() || peer.absence.is_some() {
+    /// The request to send to `peer` now, if any.
+    fn next_request(
+        &self,
+        now: Time,
+        peer: &Peer,
+        is_own: bool,
+        confirmed: ConfirmedCounts,
+    ) -> Option<RequestKind> {
+        if peer.has_pending_request() || peer.absence.is_some() {
             return None;
         }
         match self.mode {
-            Mode::Back => return (peer.may_use_new && !peer.was_told).then_some(Ask::GoBack),
-            Mode::Release => {
-                return (peer.may_have_lease && !peer.was_told && !is_own).then_some(Ask::Release);
+            Mode::Rollback => {
+                return (peer.may_use_new_key && !peer.was_sent_cleanup)
+                    .then_some(RequestKind::UseFallbackKey);
             }
-            Mode::Forward if now < peer.not_before || peer.has_refused() => return None,
+            Mode::Release => {
+                return (peer.may_have_lease && !peer.was_sent_cleanup && !is_own)
+                    .then_some(RequestKind::ReleaseLease);
+            }
+            Mode::Forward if now < peer.retry_at || peer.has_reached_refusal_limit() => return None,
             Mode::Forward => {}
         }
-        let task = self.tasks[..self.open].get(peer.done).filter(|task| match task {
-            _ if task.is_leader_first() && !is_own => gate.own > peer.done,
-            _ if task.is_leader_last() && is_own && gate.others <= peer.done => false,
-            // A member that has had to start again may still need the old key.
-            Task::Remove(_) => gate.own.min(gate.others) > self.place_of(Task::Verify),
-            Task::KeepOnly => gate.own.min(gate.others) >= peer.done,
-            _ => true,
-        });
+        let task = self.tasks[..self.open_tasks]
+            .get(peer.confirmed_tasks)
+            .filter(|task| match task {
+                _ if task.is_leader_first() && !is_own => confirmed.local > peer.confirmed_tasks,
+                _ if task.is_leader_last() && is_own && confirmed.others_min <= peer.confirmed_tasks => false,
+                // A member that was reset to the first task may still need the old key.
+                Task::Remove(_) => confirmed.local.min(confirmed.others_min) > self.index_of(Task::Verify),
+                Task::RemoveOthers => confirmed.local.min(confirmed.others_min) >= peer.confirmed_tasks,
+                _ => true,
+            });
         match task {
-            Some(task) => Some(Ask::Task(*task)),
-            None => (self.needs_renewals(peer, is_own) && peer.is_due_for_renewal(now)).then_some(Ask::Renew),
+            Some(task) => Some(RequestKind::Task(*task)),
+            None => (self.needs_renewals(peer, is_own) && peer.is_due_for_renewal(now))
+                .then_some(RequestKind::RenewLease),
         }
     }
 
-    fn tell_who_is_missing(&mut self, cx: &mut Context<'_>) {
-        if cx.now.since(self.opened) < QUIET_TIME {
+    fn report_waiting(&mut self, cx: &mut Context<'_>) {
+        if cx.now.since(self.task_opened_at) < WAITING_REPORT_DELAY {
             return;
         }
-        let troubled = self.peers.iter().filter(|(_, peer)| peer.done < self.open);
-        let troubled = troubled.filter_map(|(name, peer)| Some((name.to_string(), peer.trouble()?)));
+        let troubled = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.confirmed_tasks < self.open_tasks);
+        let troubled = troubled.filter_map(|(name, peer)| Some((name.to_string(), peer.blocking_reason()?)));
         let doubts: Doubts = troubled.collect();
-        if !doubts.is_empty() && doubts != self.told {
-            self.told.clone_from(&doubts);
-            report(cx, self.id, Progress::Waiting(doubts));
+        if !doubts.is_empty() && doubts != self.reported_doubts {
+            self.reported_doubts.clone_from(&doubts);
+            report_progress(cx, self.id, Progress::Waiting(doubts));
         }
     }
 
-    /// The members that keep the current task from being completed. Those that only wait for their turn are omitted.
+    /// The members that block the current task, with the reasons. Omits those that have not been asked yet.
     fn doubts(&self) -> Doubts {
-        let behind = self.peers.iter().filter(|(_, peer)| peer.done < self.open);
+        let behind = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.confirmed_tasks < self.open_tasks);
         let doubt = |peer: &Peer| {
-            let is_unconfirmed = peer.is_asked() || self.kind == Kind::Stepwise;
-            peer.trouble().or(is_unconfirmed.then_some(Doubt::Silent))
+            let is_unconfirmed = peer.has_pending_request() || self.kind == Kind::Stepwise;
+            peer.blocking_reason().or(is_unconfirmed.then_some(Doubt::Silent))
         };
         behind
             .filter_map(|(name, peer)| Some((name.to_string(), doubt(peer)?)))
@@ -579,18 +634,18 @@ impl Leader {
     }
 
     fn stage(&self) -> Option<Stage> {
-        Some(match *self.tasks[..self.open].last()? {
+        Some(match *self.tasks[..self.open_tasks].last()? {
             Task::Survey => Stage::Survey,
             Task::Install => Stage::Install,
-            Task::Use | Task::Verify | Task::Note(_) => Stage::Use,
-            Task::Remove(place) => Stage::Remove(Some(self.old[place].fingerprint())),
-            Task::KeepOnly => Stage::Remove(None),
+            Task::Use | Task::Verify | Task::StoreNote(_) => Stage::Use,
+            Task::Remove(place) => Stage::Remove(Some(self.old_keys[place].fingerprint())),
+            Task::RemoveOthers => Stage::Remove(None),
             Task::StopUsing | Task::Withdraw => Stage::Withdraw,
         })
     }
 
-    /// The place of a task in the list; beyond all others if the list does not have it.
-    fn place_of(&self, task: Task) -> usize {
+    /// The index of a task in `tasks`, or `usize::MAX` if it is not there.
+    fn index_of(&self, task: Task) -> usize {
         self.tasks
             .iter()
             .position(|other| *other == task)
@@ -598,11 +653,11 @@ impl Leader {
     }
 }
 
-/// The number of tasks that the leader has confirmed, and the least number among the other members.
+/// The number of tasks that the leader's own node has confirmed, and the minimum among the other members.
 #[derive(Clone, Copy)]
-struct Gate {
-    own: usize,
-    others: usize,
+struct ConfirmedCounts {
+    local: usize,
+    others_min: usize,
 }
 
 #[cfg(test)]

@@ -1,17 +1,18 @@
 //! Sends the leader's requests, and evaluates the responses.
 //!
-//! Each request is a query to one member, which the Serf layer repeats on other paths until its timeout. The leader's
-//! own node gets the same bytes without the network.
+//! Each request is a query to one member, which the Serf layer retries over other paths until it times out.
+//! Requests to the leader's own node go directly to the local follower, with the same content.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fyrd_keys::Key;
 
-use super::{Kind, Leader, Mode, Task, Ticket};
+use super::{Kind, Leader, Mode, RequestId, Task};
 use crate::rotation::follower::{Follower, Source};
 use crate::rotation::messages::{
-    self, Binding, CHALLENGE_MARK, CONTROL, Challenge, Control, REFUSAL, Reply, Step, WANTS_STATUS,
+    self, Binding, CHALLENGE_PREFIX, CONTROL_STEP, Challenge, Control, REFUSAL_PREFIX, Reply, STATUS_REQUEST,
+    Step,
 };
 use crate::rotation::{Context, Doubt, Job, JobId, Primary};
 use crate::serf::keyring::{KeyBytes, KeyOp, KeyText};
@@ -20,211 +21,234 @@ use crate::time::Time;
 use crate::wire::rotation::{Claim, RotationRequest, Term};
 use crate::wire::{KeyResponse, SerfMessage, ext};
 
-/// The timeout of a request. It has room for a disk that hangs, which a member waits for 2 s.
-const ANSWER_TIME: Duration = Duration::from_secs(3);
+/// The timeout of a request. It exceeds the 2 s for which a member waits for a hanging disk.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout of a release. A lease that is not released expires.
-const RELEASE_TIME: Duration = Duration::from_secs(1);
+/// The timeout of a lease release. It can be short, because a lease that is not released expires anyway.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause before a member that has not confirmed is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The delay before a failed request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// What the leader wants from a member.
+/// What a request asks a member to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum RequestKind {
     Task(Task),
-    Renew,
-    GoBack,
-    Release,
+    RenewLease,
+    UseFallbackKey,
+    ReleaseLease,
 }
 
-/// A request that is not answered yet.
+/// A request that awaits its response.
 #[derive(Debug)]
-pub(super) struct Asked {
-    ask: Ask,
-    ticket: Ticket,
-    sent: Time,
-    expects: Expects,
+pub(super) struct PendingRequest {
+    kind: RequestKind,
+    id: RequestId,
+    sent_at: Time,
+    expects: ExpectedResponse,
     is_acknowledged: bool,
 }
 
+/// The kind of response that a pending request waits for.
 #[derive(Debug)]
-enum Expects {
+enum ExpectedResponse {
     KeyResponse,
     Challenge,
     /// The result of [`Job::Seal`] for this challenge.
     SealedKey(Challenge),
-    /// The confirmation of the key, which was sealed for this challenge.
+    /// The member's confirmation that it has installed the key that was encrypted for this challenge.
     KeyConfirmation(Challenge),
-    /// The confirmation of an order, with this context.
+    /// The member's confirmation of an order, authenticated with this associated data.
     Confirmation(Vec<u8>),
 }
 
 impl Leader {
-    pub(super) fn send(&mut self, cx: &mut Context<'_>, follower: &mut Follower, name: &Arc<str>, ask: Ask) {
-        let is_last = matches!(ask, Ask::Task(task) if self.tasks.last() == Some(&task));
+    /// Sends a request to the member `name`, or skips a task that does not apply to that member.
+    pub(super) fn send_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        follower: &mut Follower,
+        name: &Arc<str>,
+        ask: RequestKind,
+    ) {
+        let is_last = matches!(ask, RequestKind::Task(task) if self.tasks.last() == Some(&task));
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
-        peer.was_told = matches!(ask, Ask::GoBack | Ask::Release);
-        peer.may_have_lease |= !self.kind.is_sealed();
+        peer.was_sent_cleanup = matches!(ask, RequestKind::UseFallbackKey | RequestKind::ReleaseLease);
+        peer.may_have_lease |= !self.kind.is_exclusive();
         let is_needless = match ask {
-            Ask::Task(Task::Note(_)) => !peer.is_current,
-            Ask::Task(Task::StopUsing | Task::Withdraw) => !peer.holds_back,
+            RequestKind::Task(Task::StoreNote(_)) => !peer.supports_leases,
+            RequestKind::Task(Task::StopUsing | Task::Withdraw) => !peer.has_held_back_key,
             _ => false,
         };
         if is_needless {
-            peer.done += 1;
-            self.hurry();
+            peer.confirmed_tasks += 1;
+            self.schedule_next_pass();
             return;
         }
         match ask {
-            Ask::Task(Task::Use) => {
-                peer.may_use_new = true;
+            RequestKind::Task(Task::Use) => {
+                peer.may_use_new_key = true;
                 if self.primary != Primary::New {
                     self.primary = Primary::Mixed;
                 }
             }
-            Ask::Task(Task::Remove(_) | Task::KeepOnly) => self.primary = Primary::New,
+            RequestKind::Task(Task::Remove(_) | Task::RemoveOthers) => self.primary = Primary::New,
             _ => {}
         }
-        // A host that starts again, for example after a refutation, proves by a renewal that it still has the key.
-        // Members that already encrypt with the new key would not relay the key to it.
-        let can_prove_key = self.kind == Kind::Exclusive && peer.has_key && peer.is_current;
-        let needs_key =
-            ask == Ask::Task(Task::Install) && !can_prove_key || peer.lacks_key && ask != Ask::Release;
+        // A host that was reset, for example after a refutation, proves by a lease renewal that it still has
+        // the key. Resending the key could fail: members that already encrypt with it would not relay it.
+        let can_prove_key = self.kind == Kind::Exclusive && peer.has_installed_key && peer.supports_leases;
+        let needs_key = ask == RequestKind::Task(Task::Install) && !can_prove_key
+            || peer.needs_key_resent && ask != RequestKind::ReleaseLease;
         let rotation = self.id.0.get();
         let (step, text) = match ask {
-            _ if self.kind.is_sealed() && needs_key => {
-                self.offer_key(cx, follower, name, ask);
+            _ if self.kind.is_exclusive() && needs_key => {
+                self.start_key_transfer(cx, follower, name, ask);
                 return;
             }
-            Ask::Task(Task::StopUsing) => (CONTROL, Control::StopUsing(rotation).to_string()),
-            Ask::Task(Task::Withdraw) => (CONTROL, Control::Withdraw(rotation).to_string()),
-            _ if !self.kind.is_sealed() => {
+            RequestKind::Task(Task::StopUsing) => (CONTROL_STEP, Control::StopUsing(rotation).to_string()),
+            RequestKind::Task(Task::Withdraw) => (CONTROL_STEP, Control::Withdraw(rotation).to_string()),
+            _ if !self.kind.is_exclusive() => {
                 self.send_key_query(cx, follower, name, ask, is_last);
                 return;
             }
-            Ask::Task(Task::Use) => (Step::Use.as_str(), WANTS_STATUS.to_owned()),
-            Ask::Task(Task::KeepOnly) => (Step::Remove.as_str(), WANTS_STATUS.to_owned()),
-            Ask::Task(Task::Note(place)) => (CONTROL, Control::Note(&self.notes[place]).to_string()),
-            Ask::Release => (CONTROL, Control::Release.to_string()),
-            _ => (CONTROL, Control::Renew.to_string()),
-        };
-        match self.order(cx, name, step, &text) {
-            Ok((payload, expects)) if *name == self.own => {
-                let number = self.ask_own(cx, ask, expects);
-                follower.handle_request(cx, Source::Own(number), name, &payload);
+            RequestKind::Task(Task::Use) => (Step::Use.as_str(), STATUS_REQUEST.to_owned()),
+            RequestKind::Task(Task::RemoveOthers) => (Step::Remove.as_str(), STATUS_REQUEST.to_owned()),
+            RequestKind::Task(Task::StoreNote(place)) => {
+                (CONTROL_STEP, Control::Note(&self.notes[place]).to_string())
             }
-            Ok((payload, expects)) => self.query(cx, name, ask, expects, PING_QUERY.to_owned(), payload),
-            Err(reason) => self.note_doubt(cx, name, Doubt::Refused(reason)),
+            RequestKind::ReleaseLease => (CONTROL_STEP, Control::Release.to_string()),
+            _ => (CONTROL_STEP, Control::Renew.to_string()),
+        };
+        match self.build_order(cx, name, step, &text) {
+            Ok((payload, expects)) if *name == self.local_name => {
+                let number = self.register_local_request(cx, ask, expects);
+                follower.handle_request(cx, Source::Local(number), name, &payload);
+            }
+            Ok((payload, expects)) => self.send_query(cx, name, ask, expects, PING_QUERY.to_owned(), payload),
+            Err(reason) => self.record_failure(cx, name, Doubt::Refused(reason)),
         }
     }
 
-    pub fn handle_update(&mut self, cx: &mut Context<'_>, query: QueryKey, update: QueryUpdateKind) {
-        let ticket = Ticket::Query(query);
+    pub fn handle_query_update(&mut self, cx: &mut Context<'_>, query: QueryKey, update: QueryUpdateKind) {
+        let ticket = RequestId::Query(query);
         match update {
             QueryUpdateKind::Response { from, payload } => {
-                if self.tickets.get(&ticket).is_some_and(|name| **name == *from) {
+                if self.in_flight.get(&ticket).is_some_and(|name| **name == *from) {
                     self.handle_answer(cx, ticket, &KeyBytes(payload.into()).0);
                 }
             }
             QueryUpdateKind::Ack { .. } => {
                 let peer = self
-                    .tickets
+                    .in_flight
                     .get(&ticket)
                     .and_then(|name| self.peers.get_mut(name));
-                if let Some(asked) = peer.and_then(|peer| peer.asked.as_mut()) {
+                if let Some(asked) = peer.and_then(|peer| peer.pending_request.as_mut()) {
                     asked.is_acknowledged = true;
                 }
             }
             QueryUpdateKind::Done => {
-                if let Some((name, asked)) = self.take_asked(ticket) {
-                    let is_unable = asked.is_acknowledged && matches!(asked.expects, Expects::Challenge);
-                    self.note_doubt(cx, &name, if is_unable { Doubt::Unable } else { Doubt::Silent });
+                if let Some((name, asked)) = self.take_pending_request(ticket) {
+                    let is_unable =
+                        asked.is_acknowledged && matches!(asked.expects, ExpectedResponse::Challenge);
+                    self.record_failure(cx, &name, if is_unable { Doubt::Unable } else { Doubt::Silent });
                 }
             }
         }
     }
 
-    pub fn handle_sealed(&mut self, cx: &mut Context<'_>, job: JobId, result: Result<KeyBytes, String>) {
+    /// Handles the result of a [`Job::Seal`]: sends the encrypted key to its member.
+    pub fn handle_encrypted_key(
+        &mut self,
+        cx: &mut Context<'_>,
+        job: JobId,
+        result: Result<KeyBytes, String>,
+    ) {
         let Some((
             name,
-            Asked {
-                ask,
-                expects: Expects::SealedKey(challenge),
+            PendingRequest {
+                kind: ask,
+                expects: ExpectedResponse::SealedKey(challenge),
                 ..
             },
-        )) = self.take_asked(Ticket::Job(job))
+        )) = self.take_pending_request(RequestId::Job(job))
         else {
             return;
         };
         match result {
             Ok(sealed) => {
-                let expects = Expects::KeyConfirmation(challenge);
+                let expects = ExpectedResponse::KeyConfirmation(challenge);
                 let payload = ext::Request::Key(&sealed.0).encode();
-                self.query(cx, &name, ask, expects, PING_QUERY.to_owned(), payload);
+                self.send_query(cx, &name, ask, expects, PING_QUERY.to_owned(), payload);
             }
-            Err(reason) => self.note_doubt(cx, &name, Doubt::Refused(reason)),
+            Err(reason) => self.record_failure(cx, &name, Doubt::Refused(reason)),
         }
     }
 
-    pub fn handle_answer(&mut self, cx: &mut Context<'_>, ticket: Ticket, answer: &[u8]) {
-        let Some((name, asked)) = self.take_asked(ticket) else {
+    pub fn handle_answer(&mut self, cx: &mut Context<'_>, ticket: RequestId, answer: &[u8]) {
+        let Some((name, asked)) = self.take_pending_request(ticket) else {
             return;
         };
         let reply = match &asked.expects {
-            Expects::KeyResponse => self.judge_response(&name, asked.ask, answer),
-            Expects::Challenge => match Challenge::try_from(answer) {
+            ExpectedResponse::KeyResponse => self.evaluate_key_response(&name, asked.kind, answer),
+            ExpectedResponse::Challenge => match Challenge::try_from(answer) {
                 Ok(challenge) => {
-                    self.seal_key(cx, &name, asked.ask, challenge);
+                    self.start_key_encryption(cx, &name, asked.kind, challenge);
                     return;
                 }
-                Err(_) => refusal(answer),
+                Err(_) => parse_refusal(answer),
             },
-            Expects::KeyConfirmation(challenge) => {
+            ExpectedResponse::KeyConfirmation(challenge) => {
                 let context = self
                     .binding(cx, Step::Install.as_str(), &name, challenge)
                     .context("done");
-                let reply = self.open(&context, answer).unwrap_or_else(|| refusal(answer));
+                let reply = self
+                    .decrypt_reply(&context, answer)
+                    .unwrap_or_else(|| parse_refusal(answer));
                 if let (Reply::Done(_), Some(peer)) = (&reply, self.peers.get_mut(&name)) {
-                    peer.is_current = challenge.starts_with(CHALLENGE_MARK);
-                    peer.has_key = true;
-                    peer.lacks_key = false;
-                    peer.may_have_lease = peer.is_current;
-                    // The key was sent again for a later task, which is still to do.
-                    if asked.ask != Ask::Task(Task::Install) {
+                    peer.supports_leases = challenge.starts_with(CHALLENGE_PREFIX);
+                    peer.has_installed_key = true;
+                    peer.needs_key_resent = false;
+                    peer.may_have_lease = peer.supports_leases;
+                    // The key was resent for a later task, which the member has yet to confirm.
+                    if asked.kind != RequestKind::Task(Task::Install) {
                         return;
                     }
                 }
                 reply
             }
-            Expects::Confirmation(context) => match (self.open(context, answer), self.peers.get_mut(&name)) {
-                (Some(reply), _) => reply,
-                (None, Some(peer)) if self.kind.is_sealed() => {
-                    peer.lacks_key = true;
-                    refusal(answer)
-                }
-                (None, _) => match refusal(answer) {
-                    Reply::Failed(reason) if !messages::LACKS_KEY.contains(&reason.as_str()) => {
-                        Reply::Failed(reason)
+            ExpectedResponse::Confirmation(context) => {
+                match (self.decrypt_reply(context, answer), self.peers.get_mut(&name)) {
+                    (Some(reply), _) => reply,
+                    (None, Some(peer)) if self.kind.is_exclusive() => {
+                        peer.needs_key_resent = true;
+                        parse_refusal(answer)
                     }
-                    _ => Reply::Done(None),
-                },
-            },
-            Expects::SealedKey(_) => return,
+                    (None, _) => match parse_refusal(answer) {
+                        Reply::Failed(reason)
+                            if !messages::MISSING_KEY_REASONS.contains(&reason.as_str()) =>
+                        {
+                            Reply::Failed(reason)
+                        }
+                        _ => Reply::Done(None),
+                    },
+                }
+            }
+            ExpectedResponse::SealedKey(_) => return,
         };
         self.handle_reply(cx, &name, &asked, reply);
     }
 
-    /// The key lists of the survey, added up.
+    /// Aggregates the key lists that the members returned in the survey.
     pub(super) fn key_report(&self) -> KeyReport {
         let mut report = KeyReport {
             nodes: self.peers.len(),
             ..KeyReport::default()
         };
         for (name, peer) in &self.peers {
-            report.add_response(name, &peer.listing.0);
+            report.add_response(name, &peer.survey_response.0);
         }
         report
             .messages
@@ -232,18 +256,22 @@ impl Leader {
         report
     }
 
-    /// Ends all queries, so that no request is repeated after the leader has changed its mind.
+    /// Cancels all requests in flight, so that the Serf layer does not retry one that is obsolete.
     pub(super) fn abandon_requests(&mut self, cx: &mut Context<'_>) {
-        let asked: Vec<Arc<str>> = self.tickets.values().cloned().collect();
+        let asked: Vec<Arc<str>> = self.in_flight.values().cloned().collect();
         for name in &asked {
             self.abandon_request(cx, name);
         }
     }
 
     pub(super) fn abandon_request(&mut self, cx: &mut Context<'_>, name: &str) {
-        if let Some(asked) = self.peers.get_mut(name).and_then(|peer| peer.asked.take()) {
-            self.tickets.remove(&asked.ticket);
-            if let Ticket::Query(query) = asked.ticket {
+        if let Some(asked) = self
+            .peers
+            .get_mut(name)
+            .and_then(|peer| peer.pending_request.take())
+        {
+            self.in_flight.remove(&asked.id);
+            if let RequestId::Query(query) = asked.id {
                 cx.node.end_query(query);
             }
         }
@@ -254,55 +282,77 @@ impl Leader {
         cx: &mut Context<'_>,
         follower: &mut Follower,
         name: &Arc<str>,
-        ask: Ask,
+        ask: RequestKind,
         is_last: bool,
     ) {
         let (op, key) = match ask {
-            Ask::Task(Task::Install) => (KeyOp::Install, self.key.as_ref()),
-            Ask::Task(Task::Use) => (KeyOp::Use, self.key.as_ref()),
-            Ask::Task(Task::Remove(place)) => (KeyOp::Remove, self.old.get(place)),
-            Ask::GoBack => (KeyOp::Use, self.fallback.as_ref()),
+            RequestKind::Task(Task::Install) => (KeyOp::Install, self.key.as_ref()),
+            RequestKind::Task(Task::Use) => (KeyOp::Use, self.key.as_ref()),
+            RequestKind::Task(Task::Remove(place)) => (KeyOp::Remove, self.old_keys.get(place)),
+            RequestKind::UseFallbackKey => (KeyOp::Use, self.fallback.as_ref()),
             _ => (KeyOp::List, None),
         };
         let key = KeyBytes(key.map(Key::to_wire).unwrap_or_default());
-        let is_firm = self.open > self.place_of(Task::Verify).min(self.place_of(Task::StopUsing));
+        let is_firm = self.open_tasks > self.index_of(Task::Verify).min(self.index_of(Task::StopUsing));
         let claim = Claim {
             rotation: self.id.0.get(),
-            leader: self.own.to_string(),
+            leader: self.local_name.to_string(),
             term: match ask {
-                Ask::Release => Term::Last,
+                RequestKind::ReleaseLease => Term::Last,
                 _ if is_last && op == KeyOp::Remove => Term::Last,
                 _ if is_firm => Term::Firm,
                 _ => Term::Open,
             },
         };
-        if *name == self.own {
-            let number = self.ask_own(cx, ask, Expects::KeyResponse);
-            follower.handle_query(cx, Source::Own(number), op, key, Some(claim));
+        if *name == self.local_name {
+            let number = self.register_local_request(cx, ask, ExpectedResponse::KeyResponse);
+            follower.handle_query(cx, Source::Local(number), op, key, Some(claim));
             return;
         }
         let mut payload = Vec::with_capacity(512);
         RotationRequest::new(&key.0, &claim).encode(&mut payload);
         let query = format!("{INTERNAL_PREFIX}{}", op.query_name());
-        self.query(cx, name, ask, Expects::KeyResponse, query, payload);
+        self.send_query(cx, name, ask, ExpectedResponse::KeyResponse, query, payload);
     }
 
-    fn offer_key(&mut self, cx: &mut Context<'_>, follower: &mut Follower, name: &Arc<str>, ask: Ask) {
-        if *name != self.own {
+    /// Starts sending the new key to a host by requesting its challenge. The local node gets the key
+    /// directly.
+    fn start_key_transfer(
+        &mut self,
+        cx: &mut Context<'_>,
+        follower: &mut Follower,
+        name: &Arc<str>,
+        ask: RequestKind,
+    ) {
+        if *name != self.local_name {
             let payload = ext::Request::Challenge.encode();
-            self.query(cx, name, ask, Expects::Challenge, PING_QUERY.to_owned(), payload);
+            self.send_query(
+                cx,
+                name,
+                ask,
+                ExpectedResponse::Challenge,
+                PING_QUERY.to_owned(),
+                payload,
+            );
             return;
         }
-        match (messages::draw_challenge(cx), self.key.clone()) {
+        match (messages::generate_challenge(cx), self.key.clone()) {
             (Ok(challenge), Some(key)) => {
-                let number = self.ask_own(cx, ask, Expects::KeyConfirmation(challenge));
-                follower.install(cx, Source::Own(number), name, &challenge, key);
+                let number =
+                    self.register_local_request(cx, ask, ExpectedResponse::KeyConfirmation(challenge));
+                follower.install(cx, Source::Local(number), name, &challenge, key);
             }
-            (drawn, _) => self.note_doubt(cx, name, Doubt::Refused(drawn.err().unwrap_or_default())),
+            (drawn, _) => self.record_failure(cx, name, Doubt::Refused(drawn.err().unwrap_or_default())),
         }
     }
 
-    fn seal_key(&mut self, cx: &mut Context<'_>, name: &Arc<str>, ask: Ask, challenge: Challenge) {
+    fn start_key_encryption(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &Arc<str>,
+        ask: RequestKind,
+        challenge: Challenge,
+    ) {
         let Some(key) = self.key.clone() else {
             return;
         };
@@ -316,24 +366,31 @@ impl Leader {
             context,
             key,
         });
-        self.note_asked(cx, name, ask, Ticket::Job(job), Expects::SealedKey(challenge));
+        self.register_request(
+            cx,
+            name,
+            ask,
+            RequestId::Job(job),
+            ExpectedResponse::SealedKey(challenge),
+        );
     }
 
-    /// An order that is sealed with the key of the rotation.
-    fn order(
+    /// Builds an order: a request that is encrypted with the rotation's key. Also returns the response to
+    /// expect.
+    fn build_order(
         &self,
         cx: &mut Context<'_>,
         name: &str,
         step: &str,
         text: &str,
-    ) -> Result<(Vec<u8>, Expects), String> {
-        let challenge = messages::draw_challenge(cx)?;
+    ) -> Result<(Vec<u8>, ExpectedResponse), String> {
+        let challenge = messages::generate_challenge(cx)?;
         let binding = self.binding(cx, step, name, &challenge);
         let order = binding.context("order");
         let done = binding.context("done");
-        let sealed = messages::seal(cx, self.key.as_ref().ok_or("there is no key")?, &order, text)?;
+        let sealed = messages::encrypt(cx, self.key.as_ref().ok_or("there is no key")?, &order, text)?;
         let payload = ext::Request::Step(&[&challenge[..], &sealed].concat()).encode();
-        Ok((payload, Expects::Confirmation(done)))
+        Ok((payload, ExpectedResponse::Confirmation(done)))
     }
 
     fn binding<'b>(
@@ -343,71 +400,84 @@ impl Leader {
         name: &'b str,
         challenge: &'b [u8],
     ) -> Binding<'b> {
-        Binding::new(&cx.shared.label, step, (&self.own, name), challenge)
+        Binding::new(&cx.shared.label, step, (&self.local_name, name), challenge)
     }
 
-    fn open(&self, context: &[u8], answer: &[u8]) -> Option<Reply> {
-        messages::open(self.key.as_ref()?, context, answer).map(|text| Reply::parse(&text))
+    fn decrypt_reply(&self, context: &[u8], answer: &[u8]) -> Option<Reply> {
+        messages::decrypt(self.key.as_ref()?, context, answer).map(|text| Reply::parse(&text))
     }
 
-    fn query(
+    fn send_query(
         &mut self,
         cx: &mut Context<'_>,
         member: &Arc<str>,
-        ask: Ask,
-        expects: Expects,
+        ask: RequestKind,
+        expects: ExpectedResponse,
         name: String,
         payload: Vec<u8>,
     ) {
         let params = QueryParams {
             name,
             payload,
-            request_ack: matches!(expects, Expects::Challenge),
-            timeout: Some(if ask == Ask::Release {
-                RELEASE_TIME
+            request_ack: matches!(expects, ExpectedResponse::Challenge),
+            timeout: Some(if ask == RequestKind::ReleaseLease {
+                RELEASE_TIMEOUT
             } else {
-                ANSWER_TIME
+                REQUEST_TIMEOUT
             }),
             ..QueryParams::default()
         };
         match cx.node.ask_for_rotation(cx.now, member, params) {
-            Ok(query) => self.note_asked(cx, member, ask, Ticket::Query(query), expects),
-            Err(reason) => self.note_doubt(cx, member, Doubt::Refused(reason)),
+            Ok(query) => self.register_request(cx, member, ask, RequestId::Query(query), expects),
+            Err(reason) => self.record_failure(cx, member, Doubt::Refused(reason)),
         }
     }
 
-    fn ask_own(&mut self, cx: &mut Context<'_>, ask: Ask, expects: Expects) -> u64 {
-        let number = cx.shared.number();
-        let own = Arc::clone(&self.own);
-        self.note_asked(cx, &own, ask, Ticket::Own(number), expects);
+    fn register_local_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        ask: RequestKind,
+        expects: ExpectedResponse,
+    ) -> u64 {
+        let number = cx.shared.next_id();
+        let own = Arc::clone(&self.local_name);
+        self.register_request(cx, &own, ask, RequestId::Local(number), expects);
         number
     }
 
-    fn note_asked(&mut self, cx: &Context<'_>, name: &Arc<str>, ask: Ask, ticket: Ticket, expects: Expects) {
+    fn register_request(
+        &mut self,
+        cx: &Context<'_>,
+        name: &Arc<str>,
+        ask: RequestKind,
+        ticket: RequestId,
+        expects: ExpectedResponse,
+    ) {
         if let Some(peer) = self.peers.get_mut(name) {
-            self.tickets.insert(ticket, Arc::clone(name));
-            if peer.done == 0 {
+            self.in_flight.insert(ticket, Arc::clone(name));
+            if peer.confirmed_tasks == 0 {
                 peer.incarnation = cx.node.incarnation_of(name);
             }
-            peer.asked = Some(Asked {
-                ask,
-                ticket,
-                sent: cx.now,
+            peer.pending_request = Some(PendingRequest {
+                kind: ask,
+                id: ticket,
+                sent_at: cx.now,
                 expects,
                 is_acknowledged: false,
             });
         }
     }
 
-    fn take_asked(&mut self, ticket: Ticket) -> Option<(Arc<str>, Asked)> {
-        let name = self.tickets.remove(&ticket)?;
-        let asked = self.peers.get_mut(&name)?.asked.take()?;
-        self.hurry();
+    fn take_pending_request(&mut self, ticket: RequestId) -> Option<(Arc<str>, PendingRequest)> {
+        let name = self.in_flight.remove(&ticket)?;
+        let asked = self.peers.get_mut(&name)?.pending_request.take()?;
+        self.schedule_next_pass();
         Some((name, asked))
     }
 
-    /// Turns the answer to a key query into a reply. A list fails if it contradicts what the member has confirmed.
-    fn judge_response(&mut self, name: &str, ask: Ask, answer: &[u8]) -> Reply {
+    /// Converts the response to a key query into a [`Reply`]. A key list that contradicts the member's
+    /// earlier confirmations is a failure.
+    fn evaluate_key_response(&mut self, name: &str, ask: RequestKind, answer: &[u8]) -> Reply {
         let Ok(SerfMessage::KeyResponse(response)) = SerfMessage::decode(answer) else {
             return Reply::Failed("Invalid key query response type".to_owned());
         };
@@ -415,29 +485,38 @@ impl Leader {
             Reply::Done(_) if !response.result => return Reply::Failed("refused".to_owned()),
             refused if !response.result => return refused,
             Reply::Done(status) => status,
-            // The remark says that the list is truncated.
+            // Any other message in a successful response says that the key list is truncated.
             _ => None,
         };
-        if !matches!(ask, Ask::Task(Task::Survey | Task::Verify) | Ask::Renew) {
+        if !matches!(
+            ask,
+            RequestKind::Task(Task::Survey | Task::Verify) | RequestKind::RenewLease
+        ) {
             return Reply::Done(status);
         }
-        // An older Fyrd omits its primary key while it holds one back. Serf has reported it since 0.9.4.
-        let holds_back = status.map_or(response.primary_key.is_empty(), |status| status.holds_back);
+        // An older Fyrd reports no primary key while it has a held-back key. Serf reports one since 0.9.4.
+        let holds_back = status.map_or(response.primary_key.is_empty(), |status| status.has_held_back_key);
         let objection = match self.kind {
-            Kind::Withdrawal => self.objection_to_withdrawal(&response, holds_back && status.is_none()),
-            _ if holds_back && status.is_some() => Some(HOLDS_A_KEY_BACK),
-            _ => self.objection_to_list(name, ask, &response),
+            Kind::Withdrawal => self.find_withdrawal_conflict(&response, holds_back && status.is_none()),
+            _ if holds_back && status.is_some() => Some(HELD_BACK_KEY_ERROR),
+            _ => self.find_list_conflict(name, ask, &response),
         };
-        if ask == Ask::Task(Task::Survey)
+        if ask == RequestKind::Task(Task::Survey)
             && let Some(peer) = self.peers.get_mut(name)
         {
-            peer.listing = KeyBytes(answer.to_vec().into());
-            peer.holds_back = holds_back;
+            peer.survey_response = KeyBytes(answer.to_vec().into());
+            peer.has_held_back_key = holds_back;
         }
         objection.map_or(Reply::Done(status), |reason| Reply::Failed(reason.to_owned()))
     }
 
-    fn objection_to_list(&mut self, name: &str, ask: Ask, list: &KeyResponse<'_>) -> Option<&'static str> {
+    /// Checks a member's key list against its confirmations, and returns the contradiction, if any.
+    fn find_list_conflict(
+        &mut self,
+        name: &str,
+        ask: RequestKind,
+        list: &KeyResponse<'_>,
+    ) -> Option<&'static str> {
         let new = self.key.as_ref()?.to_text();
         let peer = self.peers.get(name)?;
         if self.has_confirmed(peer, Task::Install) && !list.keys.contains(&new.as_str()) {
@@ -446,35 +525,41 @@ impl Leader {
         if self.has_confirmed(peer, Task::Use) && ![new.as_str(), ""].contains(&list.primary_key) {
             return Some("does not encrypt with the new key");
         }
-        // Serf and older releases grant no leases, so another rotation shows only in its key.
+        // Serf and older releases grant no leases, so only an unknown key reveals a competing rotation.
         let is_foreign =
             |key: &&str| *key != new.as_str() && !self.surveyed.keys.contains_key(&KeyText::new(key));
-        if ask == Ask::Task(Task::Verify) && list.keys.iter().any(is_foreign) {
+        if ask == RequestKind::Task(Task::Verify) && list.keys.iter().any(is_foreign) {
             self.rival = Some(String::new());
         }
         None
     }
 
-    fn objection_to_withdrawal(&self, list: &KeyResponse<'_>, is_older_holder: bool) -> Option<&'static str> {
+    /// Returns the reason why a member with this key list prevents a withdrawal, if any.
+    fn find_withdrawal_conflict(
+        &self,
+        list: &KeyResponse<'_>,
+        is_older_holder: bool,
+    ) -> Option<&'static str> {
         if list.keys.contains(&self.key.as_ref()?.to_text().as_str()) {
             return Some("has completed that rotation, so the key cannot be withdrawn");
         }
         is_older_holder.then_some("holds a key back, and runs an older version that cannot withdraw it")
     }
 
-    fn handle_reply(&mut self, cx: &mut Context<'_>, name: &Arc<str>, asked: &Asked, reply: Reply) {
+    fn handle_reply(&mut self, cx: &mut Context<'_>, name: &Arc<str>, asked: &PendingRequest, reply: Reply) {
         let status = match reply {
             Reply::Done(status) => status,
             Reply::Failed(reason) => {
-                self.note_doubt(cx, name, Doubt::Refused(reason));
+                self.record_failure(cx, name, Doubt::Refused(reason));
                 return;
             }
             Reply::Busy { leader, idle } => {
-                // A leader that has died leaves a lease that expires. One that is alive renews it.
-                if asked.sent.since(self.started) >= idle {
+                // The competing leader is alive if it has renewed its lease since this rotation started.
+                // Otherwise it may have died, and its lease will expire.
+                if asked.sent_at.since(self.started_at) >= idle {
                     self.rival = Some(leader.clone());
                 }
-                self.note_doubt(cx, name, Doubt::Busy(leader));
+                self.record_failure(cx, name, Doubt::Busy(leader));
                 return;
             }
         };
@@ -483,38 +568,40 @@ impl Leader {
             return;
         };
         peer.doubt = is_unsaved.then_some(Doubt::Unsaved);
-        if matches!(asked.expects, Expects::KeyResponse) {
-            peer.is_current = status.is_some();
+        if matches!(asked.expects, ExpectedResponse::KeyResponse) {
+            peer.supports_leases = status.is_some();
         }
-        let run = status.map(|status| status.run);
-        let has_restarted = peer.run.zip(run).is_some_and(|(before, now)| before != now);
-        peer.run = run.or(peer.run);
-        peer.confirmed = asked.sent;
-        match asked.ask {
-            Ask::Task(task) => {
-                peer.done += 1;
-                peer.has_key |= task == Task::Install;
-                let is_removal = matches!(task, Task::Remove(_) | Task::KeepOnly);
+        let run = status.map(|status| status.run_id);
+        let has_restarted = peer.run_id.zip(run).is_some_and(|(before, now)| before != now);
+        peer.run_id = run.or(peer.run_id);
+        peer.lease_renewed_at = asked.sent_at;
+        match asked.kind {
+            RequestKind::Task(task) => {
+                peer.confirmed_tasks += 1;
+                peer.has_installed_key |= task == Task::Install;
+                let is_removal = matches!(task, Task::Remove(_) | Task::RemoveOthers);
                 peer.may_have_lease &= !(is_removal && self.tasks.last() == Some(&task));
             }
-            Ask::GoBack => peer.may_use_new = false,
-            Ask::Renew | Ask::Release => {}
+            RequestKind::UseFallbackKey => peer.may_use_new_key = false,
+            RequestKind::RenewLease | RequestKind::ReleaseLease => {}
         }
         if has_restarted {
-            self.void(cx, name);
+            self.reset_member(cx, name);
         }
     }
 
-    /// Returns true if the next task would lock out a member that restarts without the new key. That is too late to prevent
-    /// once members use the key, and an exclusive rotation accepts it, so that a full disk does not protect a stolen host.
+    /// Returns true if members must have saved the new key before the rotation continues, because the switch
+    /// would lock out one that restarts without it. Once members use the key, waiting no longer helps. An
+    /// exclusive rotation accepts the risk, so that a full disk cannot protect a stolen host.
     fn needs_stored_key(&self) -> bool {
         let is_used = |key: &Key| self.surveyed.primary_keys.contains_key(&KeyText(key.to_text()));
         self.kind == Kind::Ordinary
-            && self.open == self.place_of(Task::Use)
+            && self.open_tasks == self.index_of(Task::Use)
             && !self.key.as_ref().is_some_and(is_used)
     }
 
-    fn note_doubt(&mut self, cx: &mut Context<'_>, name: &str, doubt: Doubt) {
+    /// Records why a member's request has failed, and decides whether to retry it or to reset the member.
+    fn record_failure(&mut self, cx: &mut Context<'_>, name: &str, doubt: Doubt) {
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
@@ -524,24 +611,24 @@ impl Leader {
         if self.mode != Mode::Forward {
             return;
         }
-        // Refusals of an exclusive rotation may be forged, so they end it only by the timeout.
-        if is_refusal && !self.kind.is_sealed() {
+        // In an exclusive rotation a refusal may be forged, so the request is retried until the timeout.
+        if is_refusal && !self.kind.is_exclusive() {
             peer.refusals += 1;
         } else {
-            peer.not_before = cx.now + RETRY_PAUSE;
+            peer.retry_at = cx.now + RETRY_DELAY;
         }
-        if !is_silence && (!self.kind.is_sealed() || !is_refusal) {
-            self.void(cx, name);
+        if !is_silence && (!self.kind.is_exclusive() || !is_refusal) {
+            self.reset_member(cx, name);
         }
     }
 }
 
-const HOLDS_A_KEY_BACK: &str =
+const HELD_BACK_KEY_ERROR: &str =
     "holds a key back: finish that rotation, or withdraw the key (see 'fyrd keys list')";
 
-fn refusal(answer: &[u8]) -> Reply {
+fn parse_refusal(answer: &[u8]) -> Reply {
     let reason = answer
-        .strip_prefix(REFUSAL)
+        .strip_prefix(REFUSAL_PREFIX)
         .unwrap_or(b"its answer is not authentic");
     Reply::Failed(String::from_utf8_lossy(reason).into_owned())
 }

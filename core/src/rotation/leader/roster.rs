@@ -1,103 +1,110 @@
-//! The members of a rotation, and which of their confirmations still count.
+//! Tracks which members take part in a rotation, and which of their confirmations are still valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::requests::Asked;
+use super::requests::PendingRequest;
 use super::{Kind, Leader, Task};
 use crate::rotation::{Context, Doubt, LEASE, Primary, RETURN_WAIT};
 use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
 use crate::time::Time;
 
-/// The age at which a confirmation is renewed. It leaves time for two more attempts before the lease expires.
+/// The age of a member's last confirmation at which the leader renews the lease. It leaves time for two more
+/// attempts before the lease expires.
 const RENEWAL_AGE: Duration = Duration::from_secs(LEASE.as_secs() / 3);
 
 /// The number of refusals after which a member is not asked again. The first may be due to a restart.
 const REFUSALS_MAX: u32 = 2;
 
-/// The time after the start of a rotation from which it waits for no further member that leaves. Otherwise it would
-/// never end in a fleet that shrinks all the time.
-const LAST_RETURN_WAIT: Duration = Duration::from_secs(60);
+/// A member that leaves later than this after the start of a rotation is not waited for. Otherwise a rotation
+/// would never finish in a cluster that keeps shrinking.
+const REJOIN_WAIT_CUTOFF: Duration = Duration::from_secs(60);
 
-/// The pause before a member that could not store the new key tries again.
-const STORE_PAUSE: Duration = Duration::from_secs(1);
+/// The delay before the installation is repeated on a member that could not save the new key.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Who takes part.
+/// Which members take part in a rotation.
 #[derive(Debug)]
 pub(super) enum Scope {
-    /// All members that have not left, or may be restarting. The named ones count only while they are alive.
+    /// All members that have not left, or may be restarting. The named ones take part only while they are
+    /// alive.
     AllBut(BTreeSet<String>),
+    /// Only the members that are alive.
     Live,
+    /// Exactly the named members, whatever their status.
     Chosen(BTreeSet<String>),
 }
 
-/// What the leader knows about a member.
+/// The leader's record of one member's progress in the rotation.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     /// The number of tasks that the member has confirmed.
-    pub done: usize,
-    /// When the last request that it has confirmed was sent.
-    pub confirmed: Time,
-    /// Its incarnation at the first confirmation, and the run that it has reported.
+    pub confirmed_tasks: usize,
+    /// When the leader sent the last request that the member has confirmed. The lease is timed from then.
+    pub lease_renewed_at: Time,
+    /// The member's incarnation when it was sent the first task. A change may mean that it has restarted.
     pub incarnation: Option<u32>,
-    pub run: Option<u64>,
-    /// True if it runs a version that has leases.
-    pub is_current: bool,
+    /// The random id that the member reports for its current process. A change means that it has restarted.
+    pub run_id: Option<u64>,
+    /// False if the member runs Serf or an older release.
+    pub supports_leases: bool,
     pub may_have_lease: bool,
-    pub has_key: bool,
-    /// True if it has refused a sealed order, so that it gets the key again.
-    pub lacks_key: bool,
-    pub may_use_new: bool,
-    pub holds_back: bool,
-    /// Its answer to the survey.
-    pub listing: KeyBytes,
-    pub asked: Option<Asked>,
-    /// True once it was asked to go back, or to release the lease.
-    pub was_told: bool,
-    pub not_before: Time,
+    pub has_installed_key: bool,
+    /// True if the member could not authenticate an order, so the new key must be sent to it again.
+    pub needs_key_resent: bool,
+    pub may_use_new_key: bool,
+    pub has_held_back_key: bool,
+    /// The member's encoded key response to [`Task::Survey`].
+    pub survey_response: KeyBytes,
+    pub pending_request: Option<PendingRequest>,
+    /// True once the member has been sent the current rollback or lease release, which is not retried.
+    pub was_sent_cleanup: bool,
+    pub retry_at: Time,
     pub refusals: u32,
-    /// What went wrong with its last request.
+    /// Why the member's last request failed, if it did.
     pub doubt: Option<Doubt>,
-    /// A [`Doubt::Absent`] while it is not alive.
+    /// A [`Doubt::Absent`] while the member is not alive.
     pub absence: Option<Doubt>,
 }
 
 impl Peer {
-    pub fn is_asked(&self) -> bool {
-        self.asked.is_some()
+    pub fn has_pending_request(&self) -> bool {
+        self.pending_request.is_some()
     }
 
-    pub fn is_missing(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         self.absence.is_some() || self.doubt == Some(Doubt::Silent)
     }
 
-    pub fn has_refused(&self) -> bool {
+    pub fn has_reached_refusal_limit(&self) -> bool {
         self.refusals >= REFUSALS_MAX
     }
 
-    pub fn trouble(&self) -> Option<Doubt> {
+    pub fn blocking_reason(&self) -> Option<Doubt> {
         self.absence.as_ref().or(self.doubt.as_ref()).cloned()
     }
 
     pub fn is_due_for_renewal(&self, now: Time) -> bool {
-        now.since(self.confirmed) >= RENEWAL_AGE
+        now.since(self.lease_renewed_at) >= RENEWAL_AGE
     }
 }
 
 impl Leader {
-    /// Follows the member list, and voids the confirmations of members that are gone or whose lease has expired.
-    pub(super) fn follow_members(&mut self, cx: &mut Context<'_>) {
+    /// Updates `peers` from the member list, and resets the members that are not alive or whose lease has
+    /// expired.
+    pub(super) fn sync_with_member_list(&mut self, cx: &mut Context<'_>) {
         let version = Some(cx.node.members_version());
-        let has_changed = std::mem::replace(&mut self.version, version) != version;
-        if self.follow_departures(cx) || has_changed {
+        let has_changed = std::mem::replace(&mut self.members_version, version) != version;
+        if self.update_restarting(cx) || has_changed {
             self.update_peers(cx);
         }
         let is_void = |(name, peer): &(&Arc<str>, &Peer)| {
-            let is_expired = cx.now.since(peer.confirmed) >= LEASE;
-            peer.done > 0
-                && (peer.absence.is_some() || is_expired && self.needs_renewals(peer, **name == self.own))
+            let is_expired = cx.now.since(peer.lease_renewed_at) >= LEASE;
+            peer.confirmed_tasks > 0
+                && (peer.absence.is_some()
+                    || is_expired && self.needs_renewals(peer, **name == self.local_name))
         };
         let void: Vec<Arc<str>> = self
             .peers
@@ -106,14 +113,17 @@ impl Leader {
             .map(|(name, _)| Arc::clone(name))
             .collect();
         for name in &void {
-            self.void(cx, name);
+            self.reset_member(cx, name);
         }
     }
 
-    /// Voids the confirmations of members that may have restarted since. Call this before a task counts as confirmed.
-    pub(super) fn check_restarts(&mut self, cx: &mut Context<'_>) {
+    /// Resets the members whose incarnation has changed, because they may have restarted and lost a key. Call
+    /// this before treating a task as confirmed.
+    pub(super) fn reset_restarted_members(&mut self, cx: &mut Context<'_>) {
         let has_changed = |(name, peer): &(&Arc<str>, &Peer)| {
-            peer.done > 0 && **name != self.own && peer.incarnation != cx.node.incarnation_of(name)
+            peer.confirmed_tasks > 0
+                && **name != self.local_name
+                && peer.incarnation != cx.node.incarnation_of(name)
         };
         let changed: Vec<Arc<str>> = self
             .peers
@@ -122,85 +132,95 @@ impl Leader {
             .map(|(name, _)| Arc::clone(name))
             .collect();
         for name in &changed {
-            self.void(cx, name);
+            self.reset_member(cx, name);
         }
     }
 
-    /// Repeats the installation on members that could not store the key. Call this only when all have confirmed it, so
-    /// that all have the key even if the leader is among those members.
-    pub(super) fn repeat_unsaved(&mut self, cx: &Context<'_>) {
-        let install = self.place_of(Task::Install);
+    /// Schedules another installation on the members that could not save the new key. Call this only after
+    /// all have confirmed the task, so that all get the key even if the leader is among those members.
+    pub(super) fn retry_unsaved_installs(&mut self, cx: &Context<'_>) {
+        let install = self.index_of(Task::Install);
         for peer in self
             .peers
             .values_mut()
             .filter(|peer| peer.doubt == Some(Doubt::Unsaved))
         {
-            peer.done = peer.done.min(install);
-            peer.not_before = cx.now + STORE_PAUSE;
+            peer.confirmed_tasks = peer.confirmed_tasks.min(install);
+            peer.retry_at = cx.now + SAVE_RETRY_DELAY;
         }
     }
 
-    /// Makes a member start again at the first task.
-    pub(super) fn void(&mut self, cx: &mut Context<'_>, name: &str) {
-        // The hosts of an exclusive rotation have keyring files. Once one of them may have removed its old keys, the
-        // others must follow at once, and must not be ordered to use this key if a later rotation has taken over.
-        let is_committed = self.kind.is_sealed() && self.primary == Primary::New;
+    /// Discards a member's confirmations, so that it starts again at the first task.
+    pub(super) fn reset_member(&mut self, cx: &mut Context<'_>, name: &str) {
+        // An exclusive rotation resets no host once one may have removed its old keys. Its hosts have keyring
+        // files, so a restart loses nothing. They must remove their old keys at once too, and must not be
+        // told to use this key again if a later rotation has taken over.
+        let is_committed = self.kind.is_exclusive() && self.primary == Primary::New;
         if self.kind == Kind::Stepwise
             || is_committed
-            || self.peers.get(name).is_none_or(|peer| self.is_through(peer))
+            || self
+                .peers
+                .get(name)
+                .is_none_or(|peer| self.has_confirmed_all(peer))
         {
             return;
         }
         self.abandon_request(cx, name);
         if let Some(peer) = self.peers.get_mut(name) {
-            peer.done = 0;
-            peer.run = None;
+            peer.confirmed_tasks = 0;
+            peer.run_id = None;
         }
     }
 
-    /// Returns true if the confirmations of a member expire. Older releases understand no renewal of a sealed order.
+    /// Returns true if the leader must keep renewing a member's lease. In an exclusive rotation, older
+    /// releases do not support renewals.
     pub(super) fn needs_renewals(&self, peer: &Peer, is_own: bool) -> bool {
         let can_renew = match self.kind {
             Kind::Ordinary | Kind::Withdrawal => true,
-            Kind::Exclusive => peer.is_current,
+            Kind::Exclusive => peer.supports_leases,
             Kind::Stepwise => false,
         };
-        can_renew && !is_own && peer.done > 0 && !self.is_through(peer)
+        can_renew && !is_own && peer.confirmed_tasks > 0 && !self.has_confirmed_all(peer)
     }
 
     /// Sets the hosts for the next step of a stepwise rotation.
-    pub(super) fn choose(&mut self, cx: &mut Context<'_>, members: BTreeSet<String>) {
+    pub(super) fn select_step_hosts(&mut self, cx: &mut Context<'_>, members: BTreeSet<String>) {
         for peer in self.peers.values_mut() {
-            peer.done = 1;
+            peer.confirmed_tasks = 1;
             peer.doubt = None;
         }
         for name in &members {
-            self.peers.entry(name.as_str().into()).or_default().done = 0;
+            self.peers
+                .entry(name.as_str().into())
+                .or_default()
+                .confirmed_tasks = 0;
         }
         self.scope = Scope::Chosen(members);
         self.update_peers(cx);
     }
 
     pub(super) fn has_confirmed(&self, peer: &Peer, task: Task) -> bool {
-        peer.done > self.place_of(task)
+        peer.confirmed_tasks > self.index_of(task)
     }
 
-    fn is_through(&self, peer: &Peer) -> bool {
-        self.is_final && peer.done >= self.tasks.len()
+    fn has_confirmed_all(&self, peer: &Peer) -> bool {
+        self.has_all_tasks && peer.confirmed_tasks >= self.tasks.len()
     }
 
-    /// Finds the members that have left and get time to return. Returns true if they have changed.
-    fn follow_departures(&mut self, cx: &Context<'_>) -> bool {
+    /// Updates `restarting`, the members that have left and get time to rejoin. Returns true if it has
+    /// changed.
+    fn update_restarting(&mut self, cx: &Context<'_>) -> bool {
         if self.kind != Kind::Ordinary {
             return false;
         }
         let mut restarting = BTreeSet::new();
         for name in cx.node.recently_left(cx.now) {
-            if !self.return_by.contains_key(name) && cx.now.since(self.started) < LAST_RETURN_WAIT {
-                self.return_by
+            if !self.rejoin_deadlines.contains_key(name) && cx.now.since(self.started_at) < REJOIN_WAIT_CUTOFF
+            {
+                self.rejoin_deadlines
                     .insert(Arc::clone(name), cx.now + RETURN_WAIT.min(self.timeout));
             }
-            if self.return_by.get(name).is_some_and(|end| cx.now < *end) {
+            if self.rejoin_deadlines.get(name).is_some_and(|end| cx.now < *end) {
                 restarting.insert(Arc::clone(name));
             }
         }
@@ -222,7 +242,7 @@ impl Leader {
             Scope::Chosen(names) => names.iter().map(|name| name.as_str().into()).collect(),
             scope => {
                 let members = statuses.iter().filter(|(name, status)| match (status, scope) {
-                    _ if **name == self.own => true,
+                    _ if **name == self.local_name => true,
                     (MemberStatus::Alive, _) => true,
                     (MemberStatus::Left, _) if !self.restarting.contains(*name) => false,
                     (_, Scope::AllBut(skip)) => !skip.contains(&***name),
@@ -245,8 +265,8 @@ impl Leader {
         }
         for name in names {
             let status = statuses.get(&name).copied();
-            let absence =
-                (status != Some(MemberStatus::Alive) && name != self.own).then_some(Doubt::Absent(status));
+            let absence = (status != Some(MemberStatus::Alive) && name != self.local_name)
+                .then_some(Doubt::Absent(status));
             self.peers.entry(name).or_default().absence = absence;
         }
     }

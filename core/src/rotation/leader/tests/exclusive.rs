@@ -1,12 +1,12 @@
-//! Rotations whose key is held back: exclusive ones, stepwise ones, and their withdrawal.
+//! Tests of exclusive and stepwise rotations, and of withdrawing their held-back key.
 
 use super::*;
 
-/// An exclusive rotation whose hosts use the new key.
-fn switched() -> Cluster {
+/// A cluster in an exclusive rotation that is paused after all hosts have switched to the new key.
+fn switched_cluster() -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.start(exclusive(NEW), 10);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    cluster.start(exclusive_plan(NEW), 10);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
     assert_eq!(
         std::mem::take(&mut cluster.b.requests),
         ["challenge", "key", "order"]
@@ -17,11 +17,12 @@ fn switched() -> Cluster {
 #[test]
 fn an_exclusive_rotation_succeeds_despite_a_full_disk() {
     let mut cluster = Cluster::new();
-    // A host reports a full disk in the answers to orders, and a repeated installation is one.
+    // A host reports a full disk only in replies to orders. Its new incarnation makes the leader repeat the
+    // installation, as an order.
     cluster.b.disk = Disk::IsFull;
     cluster.c.disk = Disk::Hangs;
-    cluster.start(exclusive(NEW), 10);
-    cluster.a.hear_alive("b", 1, 2);
+    cluster.start(exclusive_plan(NEW), 10);
+    cluster.a.receive_alive("b", 1, 2);
     cluster.c.disk = Disk::Works;
     cluster.run(300);
     cluster.command(Command::Finish, 300);
@@ -29,78 +30,78 @@ fn an_exclusive_rotation_succeeds_despite_a_full_disk() {
 }
 
 #[test]
-fn a_host_that_cannot_take_part_is_told_from_a_silent_one() {
+fn the_leader_distinguishes_unsupported_hosts_from_unreachable_ones() {
     let mut cluster = Cluster::new();
-    (cluster.b.ignores_requests, cluster.c.is_silent) = (true, true);
-    cluster.start(exclusive(NEW), 5);
+    (cluster.b.ignores_requests, cluster.c.is_unreachable) = (true, true);
+    cluster.start(exclusive_plan(NEW), 5);
     cluster.run(6000);
     let expected = doubts(&[("b", Doubt::Unable), ("c", Doubt::Silent)]);
-    assert_eq!(cluster.stop().doubts, expected);
+    assert_eq!(cluster.expect_stopped().doubts, expected);
 }
 
 #[test]
-fn refusals_may_be_forged_so_the_step_is_repeated_with_pauses() {
+fn an_exclusive_rotation_retries_a_refused_step_with_a_delay() {
     let mut cluster = Cluster::new();
     cluster.c.disk = Disk::Hangs;
-    cluster.start(exclusive(NEW), 10);
+    cluster.start(exclusive_plan(NEW), 10);
     (cluster.b.disk, cluster.c.disk) = (Disk::Fails, Disk::Works);
     cluster.b.saves.clear();
     cluster.b.requests.clear();
     cluster.run(2000);
     cluster.b.disk = Disk::Works;
     cluster.run(500);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
     let (saves, requests) = (cluster.b.saves.len(), cluster.b.requests.len());
     assert!((3..=12).contains(&saves), "{saves}");
     assert_eq!(requests, saves, "it does not start again");
 }
 
-fn make_b_older(cluster: &mut Cluster) {
+fn mark_b_as_older_release(cluster: &mut Cluster) {
     let leader = cluster.a.manager.leader.as_mut().unwrap();
-    leader.peers.get_mut("b").unwrap().is_current = false;
+    leader.peers.get_mut("b").unwrap().supports_leases = false;
 }
 
 #[test]
-fn after_a_refutation_a_host_proves_its_key_and_an_older_release_gets_it_again() {
+fn after_a_refutation_the_key_is_resent_only_to_an_older_release() {
     for (is_older, again) in [(false, &["order"; 2][..]), (true, &["challenge", "key", "order"])] {
-        let mut cluster = switched();
+        let mut cluster = switched_cluster();
         if is_older {
-            make_b_older(&mut cluster);
+            mark_b_as_older_release(&mut cluster);
         }
-        cluster.a.hear_alive("b", 1, 2);
+        cluster.a.receive_alive("b", 1, 2);
         cluster.run(500);
         assert_eq!(cluster.b.requests, again);
     }
 }
 
 #[test]
-fn an_older_release_gets_no_renewals_and_its_confirmations_do_not_expire() {
-    let mut cluster = switched();
-    make_b_older(&mut cluster);
+fn an_exclusive_rotation_sends_no_lease_renewals_to_an_older_release() {
+    let mut cluster = switched_cluster();
+    mark_b_as_older_release(&mut cluster);
     cluster.run(20_000);
     assert_eq!(cluster.b.requests, [""; 0]);
 }
 
 #[test]
-fn once_a_host_may_have_removed_its_old_keys_no_other_starts_again() {
-    let mut cluster = switched();
-    cluster.b.is_silent = true;
+fn no_host_repeats_earlier_steps_once_key_removal_has_begun() {
+    let mut cluster = switched_cluster();
+    cluster.b.is_unreachable = true;
     cluster.command(Command::Finish, 100);
-    cluster.a.hear_dead("b", "c");
+    cluster.a.receive_dead("b", "c");
     cluster.run(4000);
-    cluster.b.is_silent = false;
-    cluster.a.hear_alive("b", 1, 2);
+    cluster.b.is_unreachable = false;
+    cluster.a.receive_alive("b", 1, 2);
     cluster.run(1000);
     cluster.assert_done();
     assert_eq!(cluster.b.requests, ["order"]);
 }
 
 #[test]
-fn a_host_that_has_lost_the_key_gets_it_again_unless_the_rotation_is_cancelled() {
+fn a_lost_key_is_resent_unless_the_rotation_is_cancelled() {
     for is_cancelled in [false, true] {
-        let mut cluster = switched();
+        let mut cluster = switched_cluster();
         cluster.b.set_ring(ring(&[OLD]));
-        // The next renewal reveals the loss.
+        // Run until the next lease renewal, which shows the leader that "b" has lost the key.
         for _ in 0..600 {
             if cluster.b.requests.is_empty() {
                 cluster.run(10);
@@ -114,14 +115,14 @@ fn a_host_that_has_lost_the_key_gets_it_again_unless_the_rotation_is_cancelled()
     }
 }
 
-fn stepwise() -> Cluster {
+fn stepwise_cluster() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.start(Plan::Stepwise { key: key(NEW) }, 10);
     cluster
 }
 
-/// Takes a step on these hosts. Returns the reports that follow within this number of milliseconds.
-fn step(cluster: &mut Cluster, step: Step, hosts: &[&str], millis: u64) -> Vec<Progress> {
+/// Runs a step on `hosts`, and returns the progress reports of the next `millis` milliseconds.
+fn run_step(cluster: &mut Cluster, step: Step, hosts: &[&str], millis: u64) -> Vec<Progress> {
     let members = hosts.iter().map(ToString::to_string).collect();
     cluster.command(Command::Step { step, members }, millis);
     cluster
@@ -134,17 +135,17 @@ fn step(cluster: &mut Cluster, step: Step, hosts: &[&str], millis: u64) -> Vec<P
 
 #[test]
 fn a_stepwise_rotation_is_done_when_the_leader_has_removed_its_old_keys() {
-    let (mut cluster, all) = (stepwise(), &["a", "b", "c"][..]);
+    let (mut cluster, all) = (stepwise_cluster(), &["a", "b", "c"][..]);
     for (next, hosts) in [(Step::Install, all), (Step::Use, all), (Step::Remove, &["b"])] {
-        let reports = step(&mut cluster, next, hosts, 300);
+        let reports = run_step(&mut cluster, next, hosts, 300);
         assert_eq!(reports, [Progress::Stepped(Doubts::new())], "{next:?}");
     }
-    // The leader waits for its turn, so it has not confirmed the step either.
-    cluster.c.is_silent = true;
+    // The leader removes its keys last, so it is reported as unconfirmed too while "c" is unreachable.
+    cluster.c.is_unreachable = true;
     let silent = doubts(&[("a", Doubt::Silent), ("c", Doubt::Silent)]);
-    let reports = step(&mut cluster, Step::Remove, &["a", "c"], 5000);
+    let reports = run_step(&mut cluster, Step::Remove, &["a", "c"], 5000);
     assert_eq!(reports, [Progress::Stepped(silent)]);
-    cluster.c.is_silent = false;
+    cluster.c.is_unreachable = false;
     let members = ["a", "c"].map(str::to_owned).into();
     let step = Step::Remove;
     cluster.command(Command::Step { step, members }, 300);
@@ -152,28 +153,28 @@ fn a_stepwise_rotation_is_done_when_the_leader_has_removed_its_old_keys() {
 }
 
 #[test]
-fn a_step_concerns_only_the_hosts_that_it_names() {
-    let mut cluster = stepwise();
-    step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
-    cluster.a.hear_dead("b", "c");
+fn a_step_ignores_a_failed_host_that_it_does_not_select() {
+    let mut cluster = stepwise_cluster();
+    run_step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
+    cluster.a.receive_dead("b", "c");
     cluster.run(300);
-    let reports = step(&mut cluster, Step::Use, &["c"], 300);
+    let reports = run_step(&mut cluster, Step::Use, &["c"], 300);
     assert_eq!(reports, [Progress::Stepped(Doubts::new())]);
 }
 
 #[test]
-fn a_repeated_installation_step_sends_the_key_at_once() {
-    let mut cluster = stepwise();
+fn a_repeated_install_step_resends_the_key() {
+    let mut cluster = stepwise_cluster();
     for _ in 0..2 {
         cluster.b.set_ring(ring(&[OLD]));
-        step(&mut cluster, Step::Install, &["a", "b"], 300);
+        run_step(&mut cluster, Step::Install, &["a", "b"], 300);
     }
     assert_eq!(cluster.b.requests, ["challenge", "key", "challenge", "key"]);
 }
 
-/// Withdraws the new key, which "a" holds back.
+/// Gives "a" the new key as a held-back key, and starts its withdrawal.
 fn withdraw(cluster: &mut Cluster) {
-    cluster.a.set_ring(holding(NEW));
+    cluster.a.set_ring(ring_with_held_back(NEW));
     let plan = Plan::Withdrawal {
         fingerprint: key(NEW).fingerprint().to_string(),
         is_forced: false,
@@ -182,13 +183,13 @@ fn withdraw(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_withdrawal_passes_over_serf_and_over_hosts_that_hold_another_key() {
+fn a_withdrawal_skips_serf_members_and_hosts_with_another_held_back_key() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| response.message = "";
-    cluster.c.set_ring(holding(OTHER));
+    cluster.c.set_ring(ring_with_held_back(OTHER));
     withdraw(&mut cluster);
     let (members, older) = (3, ["b".to_owned()].into());
-    assert_eq!(*cluster.last(), Progress::Done { members, older });
+    assert_eq!(*cluster.last_progress(), Progress::Done { members, older });
     assert_eq!(
         (cluster.a.keys(), cluster.c.keys()),
         (vec![OLD], vec![OLD, OTHER])
@@ -196,20 +197,20 @@ fn a_withdrawal_passes_over_serf_and_over_hosts_that_hold_another_key() {
 }
 
 #[test]
-fn a_withdrawal_stops_at_an_older_release_that_holds_a_key_back() {
+fn a_withdrawal_fails_if_an_older_release_has_a_held_back_key() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| (response.message, response.primary_key) = ("", "");
     withdraw(&mut cluster);
-    assert_eq!(cluster.stop().cause, Cause::Refused);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Refused);
     assert_eq!(cluster.a.keys(), [OLD, NEW]);
 }
 
 #[test]
-fn only_a_forced_withdrawal_goes_on_without_a_failed_member() {
+fn only_a_forced_withdrawal_proceeds_without_a_failed_member() {
     for is_forced in [false, true] {
         let mut cluster = Cluster::new();
-        cluster.a.set_ring(holding(NEW));
-        cluster.a.hear_dead("b", "c");
+        cluster.a.set_ring(ring_with_held_back(NEW));
+        cluster.a.receive_dead("b", "c");
         let fingerprint = key(NEW).fingerprint().to_string();
         cluster.start(
             Plan::Withdrawal {
@@ -224,71 +225,71 @@ fn only_a_forced_withdrawal_goes_on_without_a_failed_member() {
 
 #[test]
 fn a_note_beyond_the_size_limit_stops_the_rotation() {
-    let mut cluster = switched();
+    let mut cluster = switched_cluster();
     cluster.command(Command::Store(vec!["x".repeat(NOTE_MAX)]), 300);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
     assert_eq!(cluster.b.requests, ["order"]);
     cluster.command(Command::Store(vec![String::new(), "x".repeat(NOTE_MAX + 1)]), 300);
-    assert!(matches!(cluster.stop().cause, Cause::Invalid(_)));
+    assert!(matches!(cluster.expect_stopped().cause, Cause::Invalid(_)));
 }
 
 #[test]
 fn a_host_that_gets_a_lost_key_again_still_has_to_switch_to_it() {
     let mut cluster = Cluster::new();
     cluster.c.disk = Disk::Hangs;
-    cluster.start(exclusive(NEW), 10);
+    cluster.start(exclusive_plan(NEW), 10);
     cluster.b.set_ring(ring(&[OLD]));
     cluster.c.disk = Disk::Works;
     cluster.run(1000);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
     assert_eq!(cluster.b.keys(), [NEW, OLD]);
 }
 
 #[test]
 fn a_leader_stops_and_names_the_hosts_that_another_rotation_has_taken_over() {
-    let mut cluster = switched();
+    let mut cluster = switched_cluster();
     // "a" seems to have restarted, which ends its leases.
-    cluster.b.hear_alive("a", 0, 2);
-    cluster.c.hear_alive("a", 0, 2);
+    cluster.b.receive_alive("a", 0, 2);
+    cluster.c.receive_alive("a", 0, 2);
     let plan = Plan::Exclusive {
         key: key(OTHER),
         hosts: ["b".to_owned()].into(),
     };
     cluster.c.manager.push(Input::Start {
-        id: id(2),
+        id: rotation_id(2),
         plan,
         timeout: Duration::from_secs(10),
     });
     cluster.run(6000);
-    let stop = cluster.stop();
+    let stop = cluster.expect_stopped();
     assert_eq!(stop.cause, Cause::Rival("c".to_owned()));
     assert_eq!(stop.doubts.get("b"), Some(&Doubt::Busy("c".to_owned())));
 }
 
 #[test]
 fn a_stepwise_rotation_waits_a_minute_for_its_first_step_whatever_its_timeout() {
-    let mut cluster = stepwise();
+    let mut cluster = stepwise_cluster();
     cluster.run(59_000);
     assert_eq!(cluster.a.progress, []);
     cluster.run(2000);
-    assert_eq!(cluster.stop().cause, Cause::Cancelled);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Cancelled);
 }
 
 #[test]
 fn a_step_reports_only_its_own_hosts_and_the_end_counts_those_of_all_steps() {
-    let mut cluster = stepwise();
-    step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
-    cluster.b.is_silent = true;
+    let mut cluster = stepwise_cluster();
+    run_step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
+    cluster.b.is_unreachable = true;
     let missing = doubts(&[("b", Doubt::Silent), ("typo", Doubt::Absent(None))]);
     assert_eq!(
-        step(&mut cluster, Step::Use, &["b", "typo"], 3500),
+        run_step(&mut cluster, Step::Use, &["b", "typo"], 3500),
         [Progress::Stepped(missing)]
     );
     assert_eq!(
-        step(&mut cluster, Step::Use, &["a"], 300),
+        run_step(&mut cluster, Step::Use, &["a"], 300),
         [Progress::Stepped(Doubts::new())]
     );
-    let reports = step(&mut cluster, Step::Remove, &["a"], 2000);
+    let reports = run_step(&mut cluster, Step::Remove, &["a"], 2000);
     assert!(
         matches!(reports[..], [_, Progress::Done { members: 4, .. }]),
         "{reports:?}"
@@ -297,14 +298,14 @@ fn a_step_reports_only_its_own_hosts_and_the_end_counts_those_of_all_steps() {
 
 #[test]
 fn a_step_that_has_timed_out_is_not_taken_later() {
-    let mut cluster = stepwise();
+    let mut cluster = stepwise_cluster();
     // The leader installs first, so its slow disk delays the request to "b" until just before the timeout.
     cluster.a.disk = Disk::Hangs;
-    cluster.b.is_silent = true;
-    step(&mut cluster, Step::Install, &["a", "b"], 2900);
+    cluster.b.is_unreachable = true;
+    run_step(&mut cluster, Step::Install, &["a", "b"], 2900);
     cluster.a.disk = Disk::Works;
     run_until(&mut cluster, |cluster| !cluster.a.progress.is_empty());
-    cluster.b.is_silent = false;
+    cluster.b.is_unreachable = false;
     cluster.run(3000);
     assert_eq!(cluster.b.requests, [""; 0]);
 }
@@ -320,7 +321,7 @@ fn a_withdrawal_stops_at_a_host_that_keeps_the_key() {
         let mut cluster = Cluster::new();
         cluster.b.set_ring(keys);
         withdraw(&mut cluster);
-        let stop = cluster.stop();
+        let stop = cluster.expect_stopped();
         assert!(stop.doubts["b"].to_string().contains(reason), "{stop:?}");
         assert_eq!(cluster.a.keys(), [OLD, NEW]);
     }
@@ -329,15 +330,18 @@ fn a_withdrawal_stops_at_a_host_that_keeps_the_key() {
 #[test]
 fn a_withdrawal_does_not_wait_for_a_member_that_has_just_left() {
     let mut cluster = Cluster::new();
-    cluster.a.hear_dead("b", "b");
+    cluster.a.receive_dead("b", "b");
     withdraw(&mut cluster);
-    assert!(matches!(cluster.last(), Progress::Done { members: 2, .. }));
+    assert!(matches!(
+        cluster.last_progress(),
+        Progress::Done { members: 2, .. }
+    ));
 }
 
 #[test]
 fn a_forced_withdrawal_includes_a_leader_that_has_begun_to_leave() {
     let mut cluster = Cluster::new();
-    cluster.a.set_ring(holding(NEW));
+    cluster.a.set_ring(ring_with_held_back(NEW));
     let leave = crate::node::Input::Command {
         id: crate::node::CommandId(1),
         command: crate::serf::Command::Leave,
@@ -356,15 +360,15 @@ fn a_key_change_while_the_leases_are_released_does_not_turn_a_success_into_a_fai
     let mut cluster = Cluster::new();
     cluster.a.disk = Disk::Hangs;
     withdraw(&mut cluster);
-    cluster.b.is_silent = true;
+    cluster.b.is_unreachable = true;
     cluster.a.disk = Disk::Works;
     cluster.run(300);
-    assert_eq!(*cluster.last(), Progress::Began(Stage::Withdraw));
+    assert_eq!(*cluster.last_progress(), Progress::Began(Stage::Withdraw));
     replace_leaders_key(&mut cluster);
     cluster.run(10);
     assert!(
-        matches!(cluster.last(), Progress::Done { .. }),
+        matches!(cluster.last_progress(), Progress::Done { .. }),
         "{:?}",
-        cluster.last()
+        cluster.last_progress()
     );
 }

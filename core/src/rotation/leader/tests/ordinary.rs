@@ -1,32 +1,32 @@
-//! Rotations by key queries.
+//! Tests of ordinary rotations, which use Serf's key queries.
 
 use super::*;
 use crate::node::{self, CommandId};
 use crate::serf::{self, QueryUpdateKind};
 
-/// A rotation with this timeout in seconds that has finished its survey.
-fn surveyed(seconds: u64) -> Cluster {
+/// A cluster whose rotation is paused after listing the members' keys. `seconds` is the step timeout.
+fn surveyed_cluster(seconds: u64) -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.start(ordinary(), seconds);
-    assert!(matches!(cluster.last(), Progress::Surveyed(_)));
+    cluster.start(ordinary_plan(), seconds);
+    assert!(matches!(cluster.last_progress(), Progress::Surveyed(_)));
     cluster
 }
 
-/// A rotation with this timeout in seconds whose members use the new key, and still have these.
-fn switched(old: &[u8], seconds: u64) -> Cluster {
+/// A cluster whose members have switched to the new key, and still have `old`. `seconds` is the step timeout.
+fn switched_cluster(old: &[u8], seconds: u64) -> Cluster {
     let mut cluster = Cluster::new();
     for host in cluster.hosts() {
         host.set_ring(ring(old));
     }
-    cluster.start(ordinary(), seconds);
-    cluster.command(switch(old), 300);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    cluster.start(ordinary_plan(), seconds);
+    cluster.command(switch_command(old), 300);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
     cluster
 }
 
-/// A rotation whose members have installed the new key, and are about to be told to use it.
-fn installed(command: Command, seconds: u64) -> Cluster {
-    let mut cluster = surveyed(seconds);
+/// A cluster whose members have installed the new key, just before the leader asks them to use it.
+fn cluster_with_key_installed(command: Command, seconds: u64) -> Cluster {
+    let mut cluster = surveyed_cluster(seconds);
     cluster.command(command, 10);
     cluster.run(10);
     assert_eq!([cluster.b.keys(), cluster.c.keys()], [[OLD, NEW]; 2]);
@@ -34,8 +34,8 @@ fn installed(command: Command, seconds: u64) -> Cluster {
 }
 
 #[test]
-fn each_member_gets_each_request_once_and_the_last_removal_ends_its_lease() {
-    let mut cluster = switched(&[OLD, OTHER], 10);
+fn a_successful_rotation_sends_each_request_once_per_member() {
+    let mut cluster = switched_cluster(&[OLD, OTHER], 10);
     cluster.command(Command::Finish, 1000);
     cluster.assert_done();
     let requests = ["list", "install", "use", "list", "remove", "last remove"];
@@ -43,8 +43,8 @@ fn each_member_gets_each_request_once_and_the_last_removal_ends_its_lease() {
 }
 
 #[test]
-fn the_leader_installs_first_and_switches_and_removes_last() {
-    let mut cluster = switched(&[OLD], 10);
+fn the_leader_is_first_to_install_and_last_to_switch_and_remove() {
+    let mut cluster = switched_cluster(&[OLD], 10);
     cluster.command(Command::Finish, 1000);
     let (leader, member) = (&cluster.a.saves, &cluster.b.saves);
     assert!(leader[0] < member[0] && leader[1] > member[1] && leader[2] > member[2]);
@@ -52,26 +52,26 @@ fn the_leader_installs_first_and_switches_and_removes_last() {
 }
 
 #[test]
-fn a_paused_rotation_keeps_its_leases_for_a_minute_and_then_releases_them() {
-    let mut cluster = surveyed(10);
+fn a_paused_rotation_releases_its_leases_after_a_minute() {
+    let mut cluster = surveyed_cluster(10);
     cluster.run(58_000);
-    assert!(matches!(cluster.last(), Progress::Surveyed(_)));
+    assert!(matches!(cluster.last_progress(), Progress::Surveyed(_)));
     assert_eq!(cluster.b.requests, ["list"; 12]);
     cluster.run(3000);
-    assert_eq!(cluster.stop().cause, Cause::Cancelled);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Cancelled);
     assert_eq!(cluster.b.requests.last().unwrap(), "last list");
 }
 
 #[test]
-fn a_rotation_that_is_cancelled_after_its_survey_releases_its_members() {
-    let mut cluster = surveyed(10);
+fn a_cancelled_rotation_releases_its_leases() {
+    let mut cluster = surveyed_cluster(10);
     cluster.command(Command::Cancel, 100);
     assert_eq!(cluster.b.requests, ["list", "last list"]);
 }
 
 #[test]
-fn a_leader_that_was_suspended_beyond_its_leases_removes_no_key_on_old_confirmations() {
-    let mut cluster = switched(&[OLD], 10);
+fn a_leader_repeats_all_steps_after_its_leases_have_expired() {
+    let mut cluster = switched_cluster(&[OLD], 10);
     for host in cluster.hosts() {
         host.now += crate::rotation::LEASE;
     }
@@ -85,64 +85,64 @@ fn a_leader_that_was_suspended_beyond_its_leases_removes_no_key_on_old_confirmat
 }
 
 #[test]
-fn a_leader_without_its_own_lease_disturbs_no_member() {
+fn a_leader_that_fails_its_local_survey_sends_no_requests() {
     let mut cluster = Cluster::new();
     cluster.run(10_000);
-    cluster.a.set_ring(holding(OTHER));
-    cluster.start(ordinary(), 10);
-    assert_eq!(cluster.stop().cause, Cause::Refused);
+    cluster.a.set_ring(ring_with_held_back(OTHER));
+    cluster.start(ordinary_plan(), 10);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Refused);
     assert_eq!(cluster.b.requests, [""; 0]);
 }
 
 #[test]
 fn a_refusal_stops_the_rotation_once_slower_members_have_answered() {
-    let mut cluster = surveyed(10);
+    let mut cluster = surveyed_cluster(10);
     (cluster.b.disk, cluster.c.disk) = (Disk::Fails, Disk::Hangs);
-    cluster.command(switch(&[OLD]), 1000);
+    cluster.command(switch_command(&[OLD]), 1000);
     cluster.c.disk = Disk::Works;
     cluster.run(300);
-    let stop = cluster.stop();
+    let stop = cluster.expect_stopped();
     assert_eq!((&stop.cause, stop.holders), (&Cause::Refused, 2));
     assert!(stop.doubts.keys().eq(["b"]), "{stop:?}");
     assert_eq!((stop.primary, cluster.b.saves.len()), (Primary::Unchanged, 2));
 }
 
 #[test]
-fn a_member_that_does_not_answer_is_named_and_waited_for_until_the_timeout() {
-    // The first timeout is shorter than that of a request, and the second allows three requests.
+fn an_unresponsive_member_is_reported_when_the_rotation_times_out() {
+    // A step timeout of 1 s is shorter than the timeout of a request; one of 10 s allows three requests.
     for (seconds, is_silent) in [(1, true), (10, true), (10, false)] {
         let mut cluster = Cluster::new();
-        (cluster.b.is_silent, cluster.b.ignores_requests) = (is_silent, true);
-        cluster.start(ordinary(), seconds);
+        (cluster.b.is_unreachable, cluster.b.ignores_requests) = (is_silent, true);
+        cluster.start(ordinary_plan(), seconds);
         cluster.run(seconds * 1000 + 1500);
-        let stop = cluster.stop();
+        let stop = cluster.expect_stopped();
         assert_eq!(stop.cause, Cause::Timeout);
         assert_eq!(stop.doubts, doubts(&[("b", Doubt::Silent)]));
     }
 }
 
 #[test]
-fn a_stopped_rotation_ends_only_after_it_has_tried_to_release_a_silent_member() {
+fn a_stopped_rotation_tries_to_release_the_lease_of_an_unresponsive_member() {
     let mut cluster = Cluster::new();
-    cluster.b.is_silent = true;
-    cluster.start(ordinary(), 4);
+    cluster.b.is_unreachable = true;
+    cluster.start(ordinary_plan(), 4);
     cluster.run(4200);
-    assert!(matches!(cluster.last(), Progress::Waiting(_)));
-    cluster.b.is_silent = false;
+    assert!(matches!(cluster.last_progress(), Progress::Waiting(_)));
+    cluster.b.is_unreachable = false;
     cluster.run(1000);
-    assert_eq!(cluster.stop().cause, Cause::Timeout);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Timeout);
     assert_eq!(cluster.b.requests, ["last list"]);
 }
 
 #[test]
-fn a_failed_member_is_reported_once_and_blocks_the_removal() {
-    let mut cluster = switched(&[OLD], 5);
-    cluster.a.hear_dead("b", "c");
+fn a_failed_member_is_reported_once_and_blocks_key_removal() {
+    let mut cluster = switched_cluster(&[OLD], 5);
+    cluster.a.receive_dead("b", "c");
     cluster.a.progress.clear();
     cluster.command(Command::Finish, 2000);
-    // It is back, but has not confirmed anything yet.
-    cluster.a.hear_alive("b", 1, 2);
-    cluster.b.is_silent = true;
+    // "b" is alive again, but has not confirmed any task yet.
+    cluster.a.receive_alive("b", 1, 2);
+    cluster.b.is_unreachable = true;
     cluster.run(1000);
     let failed = doubts(&[("b", Doubt::Absent(Some(MemberStatus::Failed)))]);
     let waits = cluster
@@ -158,105 +158,108 @@ fn a_failed_member_is_reported_once_and_blocks_the_removal() {
 }
 
 #[test]
-fn members_return_to_the_old_key_while_one_is_missing_and_go_on_when_it_is_back() {
+fn members_revert_to_the_old_key_while_one_is_unreachable() {
     for has_failed in [true, false] {
-        let mut cluster = installed(switch(&[OLD]), 20);
-        cluster.b.is_silent = true;
+        let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 20);
+        cluster.b.is_unreachable = true;
         cluster.run(100);
         assert_eq!(cluster.c.keys(), [NEW, OLD]);
         if has_failed {
-            cluster.a.hear_dead("b", "c");
+            cluster.a.receive_dead("b", "c");
         }
         cluster.run(if has_failed { 500 } else { 3500 });
         assert_eq!(cluster.c.keys(), [OLD, NEW], "{has_failed}");
-        cluster.b.is_silent = false;
-        cluster.a.hear_alive("b", 1, 2);
+        cluster.b.is_unreachable = false;
+        cluster.a.receive_alive("b", 1, 2);
         cluster.run(1500);
-        assert_eq!(*cluster.last(), Progress::Switched, "{has_failed}");
+        assert_eq!(*cluster.last_progress(), Progress::Switched, "{has_failed}");
     }
 }
 
 #[test]
-fn a_switch_is_undone_after_a_timeout_if_there_is_a_fallback() {
+fn a_timeout_reverts_the_primary_key_if_there_is_a_fallback() {
     let without_fallback = Command::Switch {
         new: key(NEW),
         old: vec![key(OLD)],
         fallback: None,
     };
     for (command, is_cancelled, primary, keys) in [
-        (switch(&[OLD]), false, Primary::Restored, [OLD, NEW]),
-        (switch(&[OLD]), true, Primary::Mixed, [NEW, OLD]),
+        (switch_command(&[OLD]), false, Primary::Restored, [OLD, NEW]),
+        (switch_command(&[OLD]), true, Primary::Mixed, [NEW, OLD]),
         (without_fallback, false, Primary::Mixed, [NEW, OLD]),
     ] {
-        let mut cluster = installed(command, 1);
-        cluster.b.is_silent = true;
+        let mut cluster = cluster_with_key_installed(command, 1);
+        cluster.b.is_unreachable = true;
         cluster.run(100);
         if is_cancelled {
             cluster.command(Command::Cancel, 0);
         }
         cluster.run(6000);
-        assert_eq!((cluster.stop().primary, cluster.c.keys()), (primary, keys.into()));
+        assert_eq!(
+            (cluster.expect_stopped().primary, cluster.c.keys()),
+            (primary, keys.into())
+        );
         let asked = cluster.c.requests.iter().filter(|request| *request == "use");
         assert_eq!(asked.count(), if primary == Primary::Restored { 2 } else { 1 });
     }
 }
 
 #[test]
-fn a_member_that_cannot_return_to_the_old_key_is_asked_once_and_the_stop_says_so() {
-    let mut cluster = installed(switch(&[OLD]), 5);
+fn a_failed_rollback_is_not_retried_and_reports_mixed_primary_keys() {
+    let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 5);
     cluster.run(10);
     (cluster.c.disk, cluster.c.saves) = (Disk::Fails, Vec::new());
-    cluster.a.hear_dead("b", "c");
+    cluster.a.receive_dead("b", "c");
     cluster.run(6000);
     assert_eq!(
-        (cluster.stop().primary, cluster.c.saves.len()),
+        (cluster.expect_stopped().primary, cluster.c.saves.len()),
         (Primary::Mixed, 1)
     );
 }
 
 #[test]
-fn after_the_first_removal_no_member_returns_and_all_are_released() {
-    let mut cluster = switched(&[OLD, OTHER], 2);
-    cluster.b.is_silent = true;
+fn a_timeout_during_key_removal_releases_leases_without_a_rollback() {
+    let mut cluster = switched_cluster(&[OLD, OTHER], 2);
+    cluster.b.is_unreachable = true;
     cluster.c.requests.clear();
     cluster.command(Command::Finish, 8000);
-    assert_eq!(cluster.stop().primary, Primary::New);
+    assert_eq!(cluster.expect_stopped().primary, Primary::New);
     assert_eq!(cluster.c.requests, ["remove", "last list"]);
 }
 
 #[test]
 fn a_lost_request_is_repeated_without_the_earlier_steps() {
-    let mut cluster = switched(&[OLD], 10);
-    cluster.b.is_silent = true;
+    let mut cluster = switched_cluster(&[OLD], 10);
+    cluster.b.is_unreachable = true;
     cluster.b.requests.clear();
     cluster.command(Command::Finish, 4000);
-    cluster.b.is_silent = false;
+    cluster.b.is_unreachable = false;
     cluster.run(3000);
     cluster.assert_done();
     assert_eq!(cluster.b.requests, ["last remove"]);
 }
 
 #[test]
-fn a_member_that_has_confirmed_the_last_step_is_left_alone_even_if_it_fails() {
-    let mut cluster = switched(&[OLD], 20);
-    cluster.b.is_silent = true;
+fn a_member_that_fails_after_its_last_step_does_not_block_the_rotation() {
+    let mut cluster = switched_cluster(&[OLD], 20);
+    cluster.b.is_unreachable = true;
     cluster.c.requests.clear();
     cluster.command(Command::Finish, 7000);
-    cluster.a.hear_dead("c", "b");
-    cluster.b.is_silent = false;
+    cluster.a.receive_dead("c", "b");
+    cluster.b.is_unreachable = false;
     cluster.run(3000);
     cluster.assert_done();
     assert_eq!(cluster.c.requests, ["last remove"]);
 }
 
 #[test]
-fn a_member_that_has_lost_the_new_key_gets_it_again() {
-    // Without a new incarnation, the loss shows in the refusal to remove the primary key.
+fn the_new_key_is_reinstalled_on_a_member_that_lost_it() {
+    // Without a new incarnation, the leader notices the loss when "b" refuses to remove its primary key.
     for has_restarted in [true, false] {
-        let mut cluster = switched(&[OLD], 10);
+        let mut cluster = switched_cluster(&[OLD], 10);
         cluster.b.set_ring(ring(&[OLD]));
         if has_restarted {
-            cluster.a.hear_alive("b", 1, 2);
+            cluster.a.receive_alive("b", 1, 2);
         }
         cluster.command(Command::Finish, 1500);
         cluster.assert_done();
@@ -264,7 +267,7 @@ fn a_member_that_has_lost_the_new_key_gets_it_again() {
 }
 
 #[test]
-fn a_list_that_contradicts_a_confirmation_prevents_the_removal() {
+fn a_key_list_that_contradicts_earlier_confirmations_stops_the_rotation() {
     type Edit = fn(&mut crate::wire::KeyResponse<'_>);
     let refused = |reason: &str| {
         (
@@ -284,75 +287,83 @@ fn a_list_that_contradicts_a_confirmation_prevents_the_removal() {
         ),
     ];
     for (edit, expected) in table {
-        let mut cluster = surveyed(10);
+        let mut cluster = surveyed_cluster(10);
         cluster.b.edit_response = edit;
-        cluster.command(switch(&[OLD]), 1000);
-        let stop = cluster.stop().clone();
+        cluster.command(switch_command(&[OLD]), 1000);
+        let stop = cluster.expect_stopped().clone();
         assert_eq!((stop.cause, stop.doubts), expected);
     }
 }
 
 #[test]
-fn an_old_serf_that_names_no_primary_key_takes_part_and_is_reported_as_older() {
+fn a_serf_member_that_reports_no_primary_key_completes_the_rotation() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| (response.message, response.primary_key) = ("", "");
-    cluster.start(ordinary(), 10);
-    cluster.command(switch(&[OLD]), 300);
+    cluster.start(ordinary_plan(), 10);
+    cluster.command(switch_command(&[OLD]), 300);
     cluster.command(Command::Finish, 1000);
     let (members, older) = (3, ["b".to_owned()].into());
-    assert_eq!(*cluster.last(), Progress::Done { members, older });
+    assert_eq!(*cluster.last_progress(), Progress::Done { members, older });
 }
 
 #[test]
 fn a_full_disk_stops_a_rotation_only_while_no_member_uses_the_new_key() {
-    let mut cluster = surveyed(3);
+    let mut cluster = surveyed_cluster(3);
     cluster.b.disk = Disk::IsFull;
-    cluster.command(switch(&[OLD]), 4000);
-    assert_eq!(cluster.stop().doubts, doubts(&[("b", Doubt::Unsaved)]));
+    cluster.command(switch_command(&[OLD]), 4000);
+    assert_eq!(cluster.expect_stopped().doubts, doubts(&[("b", Doubt::Unsaved)]));
     assert_eq!(cluster.c.keys(), [OLD, NEW]);
 
-    let mut cluster = installed(switch(&[OLD]), 3);
+    let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 3);
     cluster.b.disk = Disk::IsFull;
     cluster.run(300);
-    assert_eq!(*cluster.last(), Progress::Switched, "it has stored the key");
+    assert_eq!(
+        *cluster.last_progress(),
+        Progress::Switched,
+        "it has stored the key"
+    );
 
     let mut cluster = Cluster::new();
     cluster.b.disk = Disk::IsFull;
     cluster.c.set_ring(ring(&[NEW, OLD]));
-    cluster.start(ordinary(), 3);
-    cluster.command(switch(&[OLD]), 300);
-    assert_eq!(*cluster.last(), Progress::Switched, "the rotation is resumed");
+    cluster.start(ordinary_plan(), 3);
+    cluster.command(switch_command(&[OLD]), 300);
+    assert_eq!(
+        *cluster.last_progress(),
+        Progress::Switched,
+        "the rotation is resumed"
+    );
 }
 
 #[test]
-fn a_member_that_leaves_is_waited_for_once_and_only_early_in_the_rotation() {
+fn a_rotation_waits_for_a_departed_member_only_in_its_first_minute() {
     for (pause, waits) in [(0, true), (31_000, false)] {
-        let mut cluster = surveyed(5);
+        let mut cluster = surveyed_cluster(5);
         cluster.run(pause);
-        cluster.command(switch(&[OLD]), 300 + pause);
-        cluster.a.hear_dead("b", "b");
+        cluster.command(switch_command(&[OLD]), 300 + pause);
+        cluster.a.receive_dead("b", "b");
         cluster.command(Command::Finish, 4000);
         assert_eq!(cluster.c.keys().contains(&OLD), waits, "{pause}");
         cluster.run(3000);
         assert!(
-            matches!(cluster.last(), Progress::Done { members: 2, .. }),
+            matches!(cluster.last_progress(), Progress::Done { members: 2, .. }),
             "{pause}"
         );
     }
 }
 
 #[test]
-fn a_member_that_leaves_does_not_shorten_a_pause() {
-    let mut cluster = surveyed(2);
-    cluster.a.hear_dead("b", "b");
+fn a_departing_member_does_not_shorten_the_pause_timeout() {
+    let mut cluster = surveyed_cluster(2);
+    cluster.a.receive_dead("b", "b");
     cluster.run(10_000);
-    cluster.command(switch(&[OLD]), 300);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    cluster.command(switch_command(&[OLD]), 300);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
 }
 
 #[test]
-fn a_leader_that_has_begun_to_leave_does_not_wait_for_itself() {
-    let mut cluster = switched(&[OLD], 10);
+fn a_leader_that_is_leaving_still_completes_its_rotation() {
+    let mut cluster = switched_cluster(&[OLD], 10);
     let (id, command) = (CommandId(1), serf::Command::Leave);
     let leader = &mut cluster.a;
     leader
@@ -377,10 +388,10 @@ fn last_request_is(host: &Host, request: &str) -> bool {
 
 #[test]
 fn each_stage_is_reported_once_and_commands_out_of_turn_are_ignored() {
-    let mut cluster = surveyed(10);
+    let mut cluster = surveyed_cluster(10);
     cluster.a.progress.clear();
     cluster.command(Command::Finish, 300);
-    cluster.command(switch(&[OLD]), 0);
+    cluster.command(switch_command(&[OLD]), 0);
     cluster.command(Command::Finish, 1000);
     let other_switch = Command::Switch {
         new: key(OTHER),
@@ -403,9 +414,9 @@ fn each_stage_is_reported_once_and_commands_out_of_turn_are_ignored() {
 fn a_survey_reports_the_remarks_of_members_but_not_their_status() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| response.message = "truncated key list";
-    cluster.start(ordinary(), 10);
-    let Progress::Surveyed(report) = cluster.last() else {
-        panic!("{:?}", cluster.last());
+    cluster.start(ordinary_plan(), 10);
+    let Progress::Surveyed(report) = cluster.last_progress() else {
+        panic!("{:?}", cluster.last_progress());
     };
     assert_eq!(
         report.messages,
@@ -420,9 +431,9 @@ fn a_failure_without_a_message_counts_as_a_refusal() {
         response.result = false;
         response.message = "";
     };
-    cluster.start(ordinary(), 10);
+    cluster.start(ordinary_plan(), 10);
     assert_eq!(
-        cluster.stop().doubts,
+        cluster.expect_stopped().doubts,
         doubts(&[("b", Doubt::Refused("refused".to_owned()))])
     );
 }
@@ -430,23 +441,23 @@ fn a_failure_without_a_message_counts_as_a_refusal() {
 #[test]
 fn neither_an_ack_nor_the_response_of_another_member_counts_as_an_answer() {
     let mut cluster = Cluster::new();
-    cluster.b.is_silent = true;
-    cluster.start(ordinary(), 10);
-    cluster.a.with(|manager, cx| {
+    cluster.b.is_unreachable = true;
+    cluster.start(ordinary_plan(), 10);
+    cluster.a.with_manager(|manager, cx| {
         let leader = manager.leader.as_mut().unwrap();
-        let Some(&Ticket::Query(query)) = leader.tickets.keys().next() else {
+        let Some(&RequestId::Query(query)) = leader.in_flight.keys().next() else {
             panic!("no request is open");
         };
         let forged = QueryUpdateKind::Response {
             from: "c".to_owned(),
-            payload: leader.peers["c"].listing.0.to_vec(),
+            payload: leader.peers["c"].survey_response.0.to_vec(),
         };
-        leader.handle_update(cx, query, forged);
-        leader.handle_update(cx, query, QueryUpdateKind::Ack { from: "b".to_owned() });
+        leader.handle_query_update(cx, query, forged);
+        leader.handle_query_update(cx, query, QueryUpdateKind::Ack { from: "b".to_owned() });
     });
     cluster.run(3000);
     assert_eq!(
-        *cluster.last(),
+        *cluster.last_progress(),
         Progress::Waiting(doubts(&[("b", Doubt::Silent)]))
     );
 }
@@ -454,27 +465,27 @@ fn neither_an_ack_nor_the_response_of_another_member_counts_as_an_answer() {
 #[test]
 fn a_missing_member_is_reported_in_each_stage_but_not_at_once() {
     let mut cluster = Cluster::new();
-    cluster.a.hear_dead("b", "c");
-    cluster.start(ordinary(), 10);
+    cluster.a.receive_dead("b", "c");
+    cluster.start(ordinary_plan(), 10);
     assert_eq!(reports(&cluster), [Progress::Began(Stage::Survey)]);
     cluster.run(500);
     let waiting = Progress::Waiting(doubts(&[("b", Doubt::Absent(Some(MemberStatus::Failed)))]));
-    assert_eq!(*cluster.last(), waiting);
+    assert_eq!(*cluster.last_progress(), waiting);
 
-    cluster.a.hear_alive("b", 1, 2);
+    cluster.a.receive_alive("b", 1, 2);
     cluster.run(300);
-    cluster.command(switch(&[OLD]), 10);
-    cluster.a.hear_dead("b", "c");
+    cluster.command(switch_command(&[OLD]), 10);
+    cluster.a.receive_dead("b", "c");
     cluster.run(1000);
-    assert_eq!(*cluster.last(), waiting);
+    assert_eq!(*cluster.last_progress(), waiting);
 }
 
 #[test]
 fn a_cancelled_rotation_names_failed_members_but_none_that_has_merely_not_answered_yet() {
     let mut cluster = Cluster::new();
-    cluster.b.is_silent = true;
-    cluster.a.hear_dead("c", "b");
-    cluster.start(ordinary(), 10);
+    cluster.b.is_unreachable = true;
+    cluster.a.receive_dead("c", "b");
+    cluster.start(ordinary_plan(), 10);
     cluster.command(Command::Cancel, 1500);
     let expected = Stop {
         cause: Cause::Cancelled,
@@ -484,57 +495,57 @@ fn a_cancelled_rotation_names_failed_members_but_none_that_has_merely_not_answer
         holders: 0,
         primary: Primary::Unchanged,
     };
-    assert_eq!(*cluster.stop(), expected);
+    assert_eq!(*cluster.expect_stopped(), expected);
 }
 
 #[test]
 fn a_late_cancellation_does_not_hide_why_a_rotation_has_stopped() {
     let mut cluster = Cluster::new();
-    cluster.b.is_silent = true;
-    cluster.start(ordinary(), 1);
+    cluster.b.is_unreachable = true;
+    cluster.start(ordinary_plan(), 1);
     cluster.run(1000);
     cluster.command(Command::Cancel, 2000);
-    assert_eq!(cluster.stop().cause, Cause::Timeout);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Timeout);
 }
 
 #[test]
 fn each_step_has_the_whole_timeout() {
-    let mut cluster = surveyed(3);
+    let mut cluster = surveyed_cluster(3);
     cluster.b.disk = Disk::Hangs;
-    cluster.command(switch(&[OLD]), 2000);
+    cluster.command(switch_command(&[OLD]), 2000);
     cluster.b.disk = Disk::Works;
     cluster.c.disk = Disk::Hangs;
     cluster.run(2000);
     cluster.c.disk = Disk::Works;
     cluster.run(300);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
 }
 
 #[test]
 fn a_member_that_keeps_vanishing_at_the_switch_does_not_extend_the_timeout() {
-    let mut cluster = installed(switch(&[OLD]), 20);
-    cluster.b.is_silent = true;
+    let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 20);
+    cluster.b.is_unreachable = true;
     cluster.run(15_000);
-    cluster.b.is_silent = false;
+    cluster.b.is_unreachable = false;
     cluster.b.requests.clear();
     run_until(&mut cluster, |cluster| last_request_is(&cluster.b, "install"));
-    cluster.b.is_silent = true;
+    cluster.b.is_unreachable = true;
     cluster.run(12_000);
-    assert_eq!(cluster.stop().cause, Cause::Timeout);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Timeout);
 }
 
 #[test]
 fn after_a_return_to_the_old_key_only_the_missing_member_starts_again() {
     for disk in [Disk::Works, Disk::Fails] {
-        let mut cluster = installed(switch(&[OLD]), 20);
-        cluster.b.is_silent = true;
+        let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 20);
+        cluster.b.is_unreachable = true;
         cluster.run(100);
         cluster.c.disk = disk;
         cluster.run(3500);
         cluster.c.disk = Disk::Works;
-        cluster.b.is_silent = false;
+        cluster.b.is_unreachable = false;
         cluster.run(1200);
-        assert_eq!(*cluster.last(), Progress::Switched);
+        assert_eq!(*cluster.last_progress(), Progress::Switched);
         assert_eq!(
             cluster.b.requests,
             ["list", "install", "list", "install", "use", "list"]
@@ -551,36 +562,36 @@ fn after_a_return_to_the_old_key_only_the_missing_member_starts_again() {
 fn a_timeout_undoes_the_switch_only_where_it_was_ordered_and_then_releases_the_members() {
     let mut cluster = Cluster::new();
     cluster.a.set_ring(ring(&[OTHER, OLD]));
-    cluster.start(ordinary(), 1);
-    cluster.command(switch(&[OLD, OTHER]), 20);
-    cluster.b.is_silent = true;
+    cluster.start(ordinary_plan(), 1);
+    cluster.command(switch_command(&[OLD, OTHER]), 20);
+    cluster.b.is_unreachable = true;
     cluster.run(6000);
-    assert_eq!(cluster.stop().primary, Primary::Restored);
+    assert_eq!(cluster.expect_stopped().primary, Primary::Restored);
     assert_eq!(cluster.a.keys(), [OTHER, OLD, NEW]);
     assert_eq!(cluster.c.requests, ["list", "install", "use", "use", "last list"]);
 }
 
 #[test]
 fn no_member_removes_the_old_key_before_a_restarted_one_has_proved_the_new_key_again() {
-    let mut cluster = switched(&[OLD], 10);
-    cluster.b.is_silent = true;
-    cluster.c.is_silent = true;
+    let mut cluster = switched_cluster(&[OLD], 10);
+    cluster.b.is_unreachable = true;
+    cluster.c.is_unreachable = true;
     cluster.command(Command::Finish, 1000);
-    cluster.a.hear_dead("b", "other");
-    cluster.a.hear_dead("c", "other");
+    cluster.a.receive_dead("b", "other");
+    cluster.a.receive_dead("c", "other");
     cluster.run(300);
 
     cluster.b.requests.clear();
-    cluster.b.is_silent = false;
-    cluster.c.is_silent = false;
-    cluster.a.hear_alive("b", 1, 2);
-    cluster.a.hear_alive("c", 2, 2);
+    cluster.b.is_unreachable = false;
+    cluster.c.is_unreachable = false;
+    cluster.a.receive_alive("b", 1, 2);
+    cluster.a.receive_alive("c", 2, 2);
     run_until(&mut cluster, |cluster| last_request_is(&cluster.b, "use"));
-    cluster.b.is_silent = true;
+    cluster.b.is_unreachable = true;
     cluster.run(12_000);
     assert_eq!(cluster.c.keys(), [NEW, OLD]);
     assert_eq!(
-        cluster.stop().primary,
+        cluster.expect_stopped().primary,
         Primary::New,
         "a removal may have arrived earlier"
     );
@@ -588,23 +599,23 @@ fn no_member_removes_the_old_key_before_a_restarted_one_has_proved_the_new_key_a
 
 #[test]
 fn a_member_that_has_confirmed_the_last_step_is_not_reported_as_missing() {
-    let mut cluster = switched(&[OLD], 20);
-    cluster.b.is_silent = true;
+    let mut cluster = switched_cluster(&[OLD], 20);
+    cluster.b.is_unreachable = true;
     cluster.command(Command::Finish, 1000);
-    cluster.a.hear_dead("c", "b");
+    cluster.a.receive_dead("c", "b");
     cluster.run(4000);
     assert_eq!(
-        *cluster.last(),
+        *cluster.last_progress(),
         Progress::Waiting(doubts(&[("b", Doubt::Silent)]))
     );
 }
 
 #[test]
 fn an_exclusive_rotation_cannot_take_over_once_all_members_use_the_new_key() {
-    let mut cluster = switched(&[OLD], 10);
+    let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.manager.push(Input::Start {
-        id: id(2),
-        plan: exclusive(OTHER),
+        id: rotation_id(2),
+        plan: exclusive_plan(OTHER),
         timeout: Duration::from_secs(1),
     });
     cluster.run(2000);
@@ -614,10 +625,10 @@ fn an_exclusive_rotation_cannot_take_over_once_all_members_use_the_new_key() {
 
 #[test]
 fn a_member_that_restarts_just_before_its_next_request_starts_again() {
-    let mut cluster = surveyed(10);
+    let mut cluster = surveyed_cluster(10);
     cluster.a.disk = Disk::Hangs;
-    cluster.command(switch(&[OLD]), 100);
-    cluster.a.hear_alive("b", 1, 2);
+    cluster.command(switch_command(&[OLD]), 100);
+    cluster.a.receive_alive("b", 1, 2);
     cluster.a.disk = Disk::Works;
     cluster.run(500);
     assert_eq!(
@@ -628,7 +639,7 @@ fn a_member_that_restarts_just_before_its_next_request_starts_again() {
 
 #[test]
 fn a_restart_that_only_the_members_answer_reveals_makes_it_start_again() {
-    let mut cluster = switched(&[OLD], 10);
+    let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.manager = Manager::default();
     cluster.b.requests.clear();
     cluster.run(6000);
@@ -637,12 +648,12 @@ fn a_restart_that_only_the_members_answer_reveals_makes_it_start_again() {
 
 #[test]
 fn an_answer_from_before_a_members_failure_confirms_no_other_step() {
-    let mut cluster = surveyed(10);
+    let mut cluster = surveyed_cluster(10);
     cluster.b.disk = Disk::Hangs;
-    cluster.command(switch(&[OLD]), 100);
-    cluster.a.hear_dead("b", "c");
+    cluster.command(switch_command(&[OLD]), 100);
+    cluster.a.receive_dead("b", "c");
     cluster.run(300);
-    cluster.a.hear_alive("b", 1, 2);
+    cluster.a.receive_alive("b", 1, 2);
     cluster.b.requests.clear();
     cluster.b.disk = Disk::Works;
     cluster.run(600);
@@ -651,20 +662,20 @@ fn an_answer_from_before_a_members_failure_confirms_no_other_step() {
 
 #[test]
 fn a_foreign_key_that_appears_after_the_verification_does_not_stop_the_rotation() {
-    let mut cluster = switched(&[OLD], 10);
+    let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.set_ring(ring(&[NEW, OLD, OTHER]));
     cluster.run(6000);
-    assert_eq!(*cluster.last(), Progress::Switched);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
 }
 
 #[test]
 fn a_skipped_member_that_fails_is_dropped_together_with_its_open_request() {
     let mut cluster = Cluster::new();
-    cluster.b.is_silent = true;
+    cluster.b.is_unreachable = true;
     let skip = ["b".to_owned()].into();
     cluster.start(Plan::Ordinary { skip }, 10);
-    cluster.a.hear_dead("b", "c");
+    cluster.a.receive_dead("b", "c");
     cluster.run(300);
-    assert!(matches!(cluster.last(), Progress::Surveyed(report) if report.nodes == 2));
-    assert!(cluster.a.manager.leader.unwrap().tickets.is_empty());
+    assert!(matches!(cluster.last_progress(), Progress::Surveyed(report) if report.nodes == 2));
+    assert!(cluster.a.manager.leader.unwrap().in_flight.is_empty());
 }
