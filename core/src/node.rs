@@ -1,9 +1,18 @@
-//! The state machine of one member: [`Input`] in, [`Effect`] out. It connects the SWIM layer and the Serf
-//! layer.
+//! The state machine of one member: [`Input`] in, [`Effect`] out. It connects the SWIM layer (failure
+//! detection and gossip) and the Serf layer (events, queries and tags).
 //!
-//! A node performs no I/O, reads no clock, and draws all random numbers from its seed. Its driver (the tokio
-//! driver or the simulator) calls [`Node::handle`], then [`Node::poll_effect`] until that returns `None`. At
-//! [`Node::next_deadline`] the driver calls [`Node::handle`] with [`Input::Tick`].
+//! A node performs no I/O, reads no clock, and derives all random numbers from its seed. Its driver (the
+//! tokio driver or the simulator) calls [`Node::handle`], then [`Node::poll_effect`] until that returns
+//! `None`. At [`Node::next_deadline`] the driver calls [`Node::handle`] with [`Input::Tick`].
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | store | the driver's persistent storage for the node's state, usually the snapshot |
+//! | record, commit | one change to that state; the end of a batch of records that is stored atomically |
+//! | marks, clocks | the node's incarnation and its three Lamport clocks, which must survive a restart |
+//! | exchange | a request and its reply over a TCP stream, such as a push/pull |
+//! | gateway, guest | a relay, and a host behind NAT that members reach through a port of that relay |
+//! | site | the members that share the value of a configured tag, such as a data centre |
 
 mod address;
 mod commands;
@@ -26,8 +35,8 @@ mod targets;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::node::commands::Wait;
-use crate::node::hold::Hold;
+use crate::node::commands::BroadcastWait;
+use crate::node::hold::OutputHold;
 use crate::node::leave::Leave;
 use crate::serf::memory::{MemberRecord, Record};
 use crate::serf::{Ask, Serf, Tags, tags};
@@ -51,36 +60,37 @@ pub use input::{Input, StoreNews};
 pub use preformed::Company;
 pub use sites::Site;
 
-/// One member of a cluster, without I/O. The description of the module shows how to use it.
+/// One member of a cluster, without I/O. The [module documentation](self) describes how to drive it.
 #[derive(Debug)]
 pub struct Node {
     /// The tags that the user has set.
     tags: Tags,
     /// The tags that the node itself sets: [`tags::GUEST`], [`tags::GATEWAY`] and [`tags::INSIDE`].
     own_tags: BTreeMap<&'static str, String>,
-    /// The content of [`tags::GUEST`].
+    /// The value of [`tags::GUEST`] while this node uses a gateway: its local address, and an id of its
+    /// network.
     guest_tag: Option<(SocketAddr, u32)>,
     shared: Shared,
     swim: Swim,
     serf: Serf,
-    hold: Hold,
-    /// The messages that wait while the SWIM layer finds the address at which their member answers.
+    output_hold: OutputHold,
+    /// Outgoing messages that wait until the SWIM layer has found out which address of their target works.
     unrouted: Vec<Effect>,
     relayed_acks: relayed_acks::RelayedAcks,
     /// The time of the last input.
     now: Time,
-    waits: Vec<Wait>,
-    tokens: u64,
+    broadcast_waits: Vec<BroadcastWait>,
+    last_token: u64,
     leave: Option<Leave>,
 }
 
 impl Node {
-    /// Handles a message of a datagram without decoding it. This works if the message repeats known facts
-    /// about a member, or changes only the incarnation to a higher one.
+    /// Handles one message of a datagram without decoding it, as a fast path for alive messages that repeat
+    /// what the node knows about a member, apart from a possibly higher incarnation.
     ///
     /// Returns true if the message was handled. Pass this method to
-    /// [`decode_news`](crate::wire::decode_news), which then leaves the message out. Call [`Node::handle`]
-    /// with the other messages of the datagram, as an [`Input::Datagram`], right afterwards.
+    /// [`decode_news`](crate::key_bytes::decode_news), which then skips the message. Right afterwards, call
+    /// [`Node::handle`] with the other messages of the datagram, as an [`Input::Datagram`].
     pub fn recognise(&mut self, now: Time, message: &[u8]) -> bool {
         self.swim
             .recognise(&mut self.shared.at(now, &mut self.serf), message)
@@ -94,9 +104,9 @@ impl Node {
             Input::Tick => {
                 swim.handle_tick(&mut self.shared.at(now, serf));
                 serf.handle_tick(now);
-                self.collect(now);
-                // The Serf layer may have news. This second call sends the news at once, without another
-                // wake-up.
+                self.finish_input(now);
+                // The Serf layer may have queued broadcasts. Tick again to send them now, without another
+                // wakeup.
                 self.swim.handle_tick(&mut self.shared.at(now, &mut self.serf));
             }
             Input::Datagram { from, len, messages } => {
@@ -106,7 +116,7 @@ impl Node {
                     swim.handle_message(cx, from, message);
                 }
                 for message in messages {
-                    self.note_path(from, message);
+                    self.record_ack_relay(from, message);
                 }
             }
             Input::Stream { from, id, message } => {
@@ -156,44 +166,44 @@ impl Node {
             }
             Input::Site(settings) => swim.settle(&mut self.shared.at(now, serf), settings),
             Input::Store(news) => {
-                self.hold.handle_store(news);
+                self.output_hold.handle_store(news);
                 if news == StoreNews::WantsEverything {
                     serf.record_everything();
                 }
             }
             Input::Command { id, command } => self.handle_command(now, id, command),
         }
-        self.collect(now);
+        self.finish_input(now);
     }
 
     /// The time at which the driver must call [`Node::handle`] with [`Input::Tick`].
     pub fn next_deadline(&self) -> Option<Time> {
-        let waits = self.waits.iter().map(|wait| wait.deadline).min();
+        let waits = self.broadcast_waits.iter().map(|wait| wait.deadline).min();
         let leave = self.leave.as_ref().and_then(Leave::deadline);
         let swim = self.shared.next_deadline();
         let serf = self.serf.next_deadline();
-        [swim, serf, waits, leave, self.hold.deadline()]
+        [swim, serf, waits, leave, self.output_hold.deadline()]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// Tells the node whether the keyring has a key that no other member may learn. While `is_held` is true,
-    /// the node passes on no messages about keys, and starts no change of the cluster's keys.
+    /// Tells the node whether the keyring has a held-back key, which no other member may learn. While
+    /// `is_held` is true, the node forwards no key messages, and starts no cluster-wide key change.
     pub fn hold_key_back(&mut self, is_held: bool) {
         self.serf.hold_key_back(is_held);
     }
 
-    /// Handles the broadcasts that have ended, and passes the requests of the Serf layer on to the SWIM
-    /// layer. Call this after each input.
-    fn collect(&mut self, now: Time) {
+    /// Does the work that follows each input: completes the commands whose broadcasts have been sent, passes
+    /// the Serf layer's requests to the SWIM layer, and reports the current clocks to the output hold.
+    fn finish_input(&mut self, now: Time) {
         self.now = now;
         self.serf.send_early_events(now);
         let mut finished = self.swim.take_finished();
         finished.extend(self.serf.take_finished());
-        self.end_waits(now, &finished);
+        self.finish_broadcast_waits(now, &finished);
         self.continue_leave(now, &finished);
-        self.follow_address(now);
+        self.announce_address_change(now);
         while let Some(ask) = self.serf.poll_ask() {
             match ask {
                 Ask::Join {
@@ -222,12 +232,13 @@ impl Node {
         if self.serf.config().records {
             let marks = self.marks();
             let announced = self.announced();
-            self.hold.observe(now, marks, announced, self.serf.live_count());
+            self.output_hold
+                .observe(now, marks, announced, self.serf.live_count());
         }
     }
 
-    /// The record of a member for the store. The SWIM layer knows the incarnation, the Serf layer all other
-    /// fields.
+    /// Builds a member's record for the store. The incarnation comes from the SWIM layer, and the rest from
+    /// Serf.
     fn member_record(&self, now: Time, name: &str) -> Option<Record> {
         let record = self.serf.member_record(now, name)?;
         let incarnation = self
@@ -242,7 +253,8 @@ impl Node {
     }
 }
 
-/// The messages of a datagram without repeated pings. One ack answers all pings with the same number.
+/// The messages of a datagram without duplicate pings. One ack answers all pings with the same sequence
+/// number.
 fn without_repeated_pings<'m, 'b>(messages: &'m [Message<'b>]) -> impl Iterator<Item = &'m Message<'b>> {
     let ping = |message: &'m Message<'b>| match message {
         Message::Ping(ping) => Some((ping.seq_no, ping.source_addr, ping.source_port)),

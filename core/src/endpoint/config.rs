@@ -216,7 +216,7 @@ impl Config {
         let mut node =
             Node::sharing(config, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
-        node.note_last_run(now, self.last_run);
+        node.set_last_run(now, self.last_run);
         let settings = [
             self.inside.map(|(addr, tag)| Input::Inside { addr, tag }),
             match self.nat_mode {

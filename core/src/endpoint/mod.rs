@@ -180,7 +180,7 @@ impl Endpoint {
     /// while the interface lacks that.
     #[doc(hidden)]
     pub fn choose_socket(&mut self, now: Time, addresses: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
-        self.node.choose_socket(now, addresses, bound)
+        self.node.choose_bind_address(now, addresses, bound)
     }
 
     /// Passes on an input that does not come from the network: the result of an [`Output::Node`], such as
@@ -259,7 +259,7 @@ impl Endpoint {
         if holding != KeyRestriction::Unrestricted {
             self.node.drop_key_messages();
         }
-        self.node.set_holding(self.now, holding);
+        self.node.set_key_restriction(self.now, holding);
         self.node.set_encrypted(self.keyring().is_some());
         result
     }

@@ -233,7 +233,7 @@ impl Endpoint {
             is_encrypted: self.keyring().is_some(),
             udp: None,
             full_udp: None,
-            full_size: node.datagram_size(),
+            full_size: node.max_datagram_size(),
             tcp: TcpResult::Failed(Cause::Local),
             through: None,
             unreached: None,

@@ -1,4 +1,4 @@
-//! The node's own address: the host's addresses go in, and each move changes what the node announces.
+//! The node's own address: takes the host's addresses as input, and announces each change of the chosen one.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,40 +12,40 @@ impl Node {
         self.serf.config().socket()
     }
 
-    /// The same, but for a guest its address in its own network.
+    /// This node's address in its own network. It differs from [`Node::address`] only for a host behind NAT.
     pub fn local_address(&self) -> SocketAddr {
         self.guest_tag.map_or_else(|| self.address(), |(own, _)| own)
     }
 
-    /// How members reach this node.
+    /// Whether members reach this node directly, through a gateway, or not at all.
     pub fn reachability(&self) -> Reachability {
         self.swim.address().status(self.address(), self.swim.members())
     }
 
-    /// Returns true while this node has yet to get the first address or port that it can announce.
+    /// Returns true while this node is still waiting for an address, or a gateway port, that it can announce.
     #[doc(hidden)]
     pub fn awaits_first_address(&self) -> bool {
         self.swim.is_waiting()
     }
 
-    /// Makes this node notice when members stop reaching its address.
+    /// Starts monitoring whether members can still reach this node's address.
     pub(crate) fn watch_address(&mut self, now: Time) {
         self.swim
             .address_mut()
             .begin_watch(&mut self.shared.at(now, &mut self.serf));
     }
 
-    /// Takes the current addresses of the host.
+    /// Handles the current list of the host's addresses.
     pub(crate) fn handle_addresses(&mut self, now: Time, list: Vec<LocalAddress>, is_encrypted: bool) {
         let cx = &mut self.shared.at(now, &mut self.serf);
         if self.swim.handle_addresses(cx, list, is_encrypted) {
             self.serf.retry_seeds_now(now);
         }
-        self.collect(now);
+        self.finish_input(now);
     }
 
-    /// The address to which sockets that are confined to one interface belong.
-    pub(crate) fn choose_socket(
+    /// For sockets that are restricted to one interface: chooses which of its addresses to bind.
+    pub(crate) fn choose_bind_address(
         &mut self,
         now: Time,
         list: &[LocalAddress],
@@ -54,16 +54,17 @@ impl Node {
         self.swim.address_mut().choose_socket(now, list, bound)
     }
 
-    /// The peer for whose route the caller must report the source address.
+    /// The peer for which the caller must look up the route, and report its source address.
     pub(crate) fn route_target(&self) -> Option<SocketAddr> {
         self.swim.address().route_target()
     }
 
-    /// Announces a new address, or the new place of a guest that has kept its port.
-    pub(super) fn follow_address(&mut self, now: Time) {
+    /// Announces this node's address if it has changed. A host behind NAT that keeps its gateway port
+    /// announces only its new local address, in a tag.
+    pub(super) fn announce_address_change(&mut self, now: Time) {
         if let Some((addr, port)) = self.swim.take_home() {
             self.update_guest_tag();
-            let meta = self.write_tags(&self.tags);
+            let meta = self.encode_tags(&self.tags);
             self.shared.move_to((addr, port));
             self.serf.move_to(addr, port);
             self.swim
@@ -77,7 +78,7 @@ impl Node {
         }
     }
 
-    /// Returns true if the tag has changed.
+    /// Updates the tag that holds the local address of a host behind NAT. Returns true if it has changed.
     fn update_guest_tag(&mut self) -> bool {
         let tag = self.swim.address().guest_tag();
         if std::mem::replace(&mut self.guest_tag, tag) == tag {

@@ -1,4 +1,4 @@
-//! Carries out the commands of a user. Some of them are answered only when their broadcast has been sent.
+//! Executes user commands. Some of them complete only once their broadcast has been sent.
 
 use super::leave::{Broadcast, Leave, Step};
 use super::{CommandId, Node};
@@ -7,28 +7,28 @@ use crate::swim::queue::Token;
 use crate::time::Time;
 
 /// The first version of the Serf protocol that has queries.
-const QUERY_PROTOCOL: u8 = 4;
+const MIN_PROTOCOL_WITH_QUERIES: u8 = 4;
 
 /// A command that waits for a broadcast. The command is answered when the broadcast has been sent, or at the
 /// deadline.
 #[derive(Debug)]
-pub(super) struct Wait {
+pub(super) struct BroadcastWait {
     token: Token,
     pub deadline: Time,
     command: CommandId,
-    timed_out: &'static str,
+    timeout_error: &'static str,
 }
 
 impl Node {
-    /// Reports that all handlers of a query have finished. If none has answered, the asker is told, and stops
-    /// asking this node. Without this call it asks until its timeout, which costs a few datagrams.
+    /// Reports that all handlers of a query have finished. If none has responded, the query's sender is told
+    /// so, and stops retrying. Without this call it retries until its timeout, which costs a few datagrams.
     pub fn finish_query(&mut self, now: Time, query: QueryKey) {
         self.decline_query(now, query, NoAnswer::Silent, true);
     }
 
     pub(crate) fn decline_query(&mut self, now: Time, query: QueryKey, reason: NoAnswer, is_final: bool) {
         self.serf.decline_query(query, reason, is_final);
-        self.collect(now);
+        self.finish_input(now);
     }
 
     pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
@@ -38,12 +38,12 @@ impl Node {
     pub(crate) fn flush_early_events(&mut self, now: Time) {
         self.serf.flush_early_events(now);
         self.swim.flush_events(&mut self.shared.at(now, &mut self.serf));
-        self.collect(now);
+        self.finish_input(now);
     }
 
-    /// The number of this node's user events that wait for its join.
+    /// The number of this node's user events that are queued until it has joined the cluster.
     #[doc(hidden)]
-    pub fn early_events(&self) -> usize {
+    pub fn early_event_count(&self) -> usize {
         self.serf.early_event_count()
     }
 
@@ -51,11 +51,11 @@ impl Node {
         match command {
             Command::Join { targets, ignore_old } => self.serf.join(id, targets, ignore_old),
             Command::Leave => self.begin_leave(now, id),
-            Command::Settle => self.hold.settle(id),
+            Command::Settle => self.output_hold.complete_when_stored(id),
             Command::ForceLeave { name, prune } => {
-                let token = self.token();
+                let token = self.next_token();
                 let heard = self.serf.force_leave(now, &name, prune, token);
-                self.wait(
+                self.complete_after_broadcast(
                     now,
                     id,
                     heard.then_some(token),
@@ -73,7 +73,7 @@ impl Node {
                 self.answer(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
             }
             Command::Query(_) | Command::Ask { .. } | Command::Keys { .. }
-                if self.serf.config().protocol < QUERY_PROTOCOL =>
+                if self.serf.config().protocol < MIN_PROTOCOL_WITH_QUERIES =>
             {
                 self.answer(id, Answer::Failed("Feature not supported".to_owned()));
             }
@@ -99,12 +99,12 @@ impl Node {
 
     fn set_tags(&mut self, now: Time, id: CommandId, new: Tags) {
         let timed_out = "timeout waiting for update broadcast";
-        // An alive message with new tags would bring back a node that has announced its leave.
+        // An alive message with new tags would resurrect a node that has announced its leave.
         if self.serf.is_leaving() {
             self.answer(id, Answer::Failed(timed_out.to_owned()));
             return;
         }
-        match self.write_tags(&new) {
+        match self.encode_tags(&new) {
             Ok(meta) => {
                 self.tags = new;
                 // Nothing has changed, so there is nothing to announce.
@@ -112,12 +112,13 @@ impl Node {
                     self.answer(id, Answer::Done);
                     return;
                 }
-                let token = self.token();
+                let token = self.next_token();
                 self.swim
                     .set_meta(&mut self.shared.at(now, &mut self.serf), meta, token);
-                // A node that no member reaches announces its tags when it is back.
+                // Do not wait if no member can reach this node. It announces its tags once it is reachable
+                // again.
                 let heard = self.swim.has_peers() && !self.swim.members().is_withdrawn;
-                self.wait(now, id, heard.then_some(token), timed_out);
+                self.complete_after_broadcast(now, id, heard.then_some(token), timed_out);
             }
             Err(reason) => self.answer(id, Answer::Failed(reason)),
         }
@@ -125,18 +126,18 @@ impl Node {
 
     fn begin_leave(&mut self, now: Time, command: CommandId) {
         if let Some(leave) = &mut self.leave {
-            if !leave.add(command) {
+            if !leave.add_command(command) {
                 self.answer(command, Answer::Done);
             }
             return;
         }
-        self.hold.leave();
+        self.output_hold.begin_leave();
         self.swim
             .send_guests_away(&mut self.shared.at(now, &mut self.serf), true);
         self.swim.hurry(&mut self.shared.at(now, &mut self.serf));
-        let token = self.token();
+        let token = self.next_token();
         let heard = self.serf.begin_leave(now, token);
-        let intent = self.broadcast(now, heard.then_some(token));
+        let intent = self.pending_broadcast(now, heard.then_some(token));
         self.leave = Some(Leave::new(command, intent));
     }
 
@@ -144,23 +145,25 @@ impl Node {
         if self.leave.is_none() {
             return;
         }
-        // If all other members leave at the same time, no member is left to receive a broadcast.
+        // If all other members leave at the same time, none can receive a broadcast, so do not wait for it.
         let is_alone = !self.swim.has_peers();
         let has_ended = |token| is_alone || finished.contains(&token);
         while let Some(leave) = &mut self.leave
-            && let Some(step) = leave.step(now, has_ended)
+            && let Some(step) = leave.next_step(now, has_ended)
         {
             match step {
-                Step::DeclareDeath => {
-                    let token = self.token();
+                Step::BroadcastDead => {
+                    let token = self.next_token();
                     let heard = self.swim.has_peers();
                     self.swim.leave(&mut self.shared.at(now, &mut self.serf), token);
-                    let death = self.broadcast(now, heard.then_some(token));
+                    let death = self.pending_broadcast(now, heard.then_some(token));
                     if let Some(leave) = &mut self.leave {
-                        leave.die(death);
+                        leave.await_dead_message(death);
                     }
                 }
-                Step::Spread => leave.spread(now + self.serf.config().profile.serf.leave_propagate_delay),
+                Step::Propagate => {
+                    leave.await_propagation(now + self.serf.config().profile.serf.leave_propagate_delay)
+                }
                 Step::End(commands) => {
                     self.serf.end_leave();
                     for command in commands {
@@ -171,34 +174,41 @@ impl Node {
         }
     }
 
-    /// Describes a broadcast that has begun, with its deadline.
-    fn broadcast(&self, now: Time, token: Option<Token>) -> Broadcast {
+    /// Pairs the token of a broadcast that has just been queued with its deadline.
+    fn pending_broadcast(&self, now: Time, token: Option<Token>) -> Broadcast {
         let deadline = now + self.serf.config().profile.serf.broadcast_timeout;
         Broadcast { token, deadline }
     }
 
-    /// Answers a command once its broadcast has been sent. Without a token there is no other member, and the
-    /// command is answered at once.
-    fn wait(&mut self, now: Time, command: CommandId, token: Option<Token>, timed_out: &'static str) {
+    /// Completes a command once the broadcast with `token` has been sent, or fails it with `timeout_error`.
+    /// Without a token there is no peer to send to, and the command completes at once.
+    fn complete_after_broadcast(
+        &mut self,
+        now: Time,
+        command: CommandId,
+        token: Option<Token>,
+        timed_out: &'static str,
+    ) {
         let deadline = now + self.serf.config().profile.serf.broadcast_timeout;
         match token {
-            Some(token) => self.waits.push(Wait {
+            Some(token) => self.broadcast_waits.push(BroadcastWait {
                 token,
                 deadline,
                 command,
-                timed_out,
+                timeout_error: timed_out,
             }),
             None => self.answer(command, Answer::Done),
         }
     }
 
-    pub(super) fn end_waits(&mut self, now: Time, finished: &[Token]) {
+    /// Completes the commands whose broadcast is in `finished`, and fails those whose deadline has passed.
+    pub(super) fn finish_broadcast_waits(&mut self, now: Time, finished: &[Token]) {
         let mut answers = Vec::new();
-        self.waits.retain(|wait| {
+        self.broadcast_waits.retain(|wait| {
             let answer = if finished.contains(&wait.token) {
                 Answer::Done
             } else if wait.deadline <= now {
-                Answer::Failed(wait.timed_out.to_owned())
+                Answer::Failed(wait.timeout_error.to_owned())
             } else {
                 return true;
             };
@@ -210,9 +220,10 @@ impl Node {
         }
     }
 
-    pub(super) fn token(&mut self) -> Token {
-        self.tokens += 1;
-        Token(self.tokens)
+    /// Returns a new token, by which the broadcast queue reports that a broadcast has been sent.
+    pub(super) fn next_token(&mut self) -> Token {
+        self.last_token += 1;
+        Token(self.last_token)
     }
 
     fn answer(&mut self, id: CommandId, answer: Answer) {

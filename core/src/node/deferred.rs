@@ -1,7 +1,8 @@
-//! Decides when changes are committed to the store if no output waits for them.
+//! Decides when changes are committed to the store (the snapshot) if no output waits for them.
 //!
-//! What the node has announced or handled is committed at once. Changes to other members are collected first, because
-//! a large cluster changes all the time, and a restarted node learns them again from any peer.
+//! The node's own clocks, and the events and queries that it has handled, are committed at once. Changes to
+//! other members are batched, because a large cluster changes constantly, and a restarted node relearns them
+//! from any peer.
 
 use std::time::Duration;
 
@@ -9,18 +10,19 @@ use crate::outbox::Outbox;
 use crate::serf::memory::{Marks, Record};
 use crate::time::Time;
 
-/// The longest delay of a change to another member.
-pub(super) const MEMBER_DELAY: Duration = Duration::from_secs(5);
+/// The maximum delay before a change to another member is committed.
+pub(super) const MEMBER_COMMIT_DELAY: Duration = Duration::from_secs(5);
 
-/// Nothing is delayed while the store lists at most this many live members. A restarted node needs them to rejoin.
-pub(super) const FIRST_PEERS: usize = 8;
+/// Changes are not deferred while the store has at most this many live members, which a restarted node needs
+/// to rejoin.
+pub(super) const MIN_STORED_PEERS: usize = 8;
 
-/// The number of collected records that is committed without further delay.
-pub(super) const DEFERRED_RECORDS: usize = 4096;
+/// The number of deferred records at which they are committed without further delay.
+pub(super) const DEFERRED_RECORDS_MAX: usize = 4096;
 
-/// The changes since the last commit.
+/// The records that are deferred to the next commit, and when that commit is due.
 #[derive(Debug, Default)]
-pub(super) struct Deferred {
+pub(super) struct DeferredCommit {
     /// Records about other members, which the store has not received yet.
     records: Outbox<Record>,
     /// The time of the next commit; `None` if nothing has changed.
@@ -29,26 +31,27 @@ pub(super) struct Deferred {
     stored_peers: usize,
 }
 
-impl Deferred {
-    /// Notes a change that is committed at once.
-    pub fn note_urgent(&mut self, now: Time) {
+impl DeferredCommit {
+    /// Makes the next commit due now.
+    pub fn commit_now(&mut self, now: Time) {
         self.commit_by(now);
     }
 
-    /// Notes a change of the clocks. Other members advance the member clock whenever they join or leave.
-    pub fn note_marks(&mut self, now: Time, old: Marks, new: Marks) {
+    /// Schedules a commit for changed clocks. It may be deferred if only the member clock has changed, which
+    /// every join and leave of another member advances.
+    pub fn schedule_for_clocks(&mut self, now: Time, old: Marks, new: Marks) {
         let member = new.member;
         if new == (Marks { member, ..old }) {
-            self.note_member_change(now);
+            self.schedule_for_member_change(now);
         } else {
-            self.note_urgent(now);
+            self.commit_now(now);
         }
     }
 
-    /// Keeps a record about another member for the next commit.
+    /// Defers a record about another member to the next commit.
     pub fn push(&mut self, now: Time, record: Record) {
         self.records.push_back(record);
-        self.note_member_change(now);
+        self.schedule_for_member_change(now);
     }
 
     /// Takes the oldest record.
@@ -60,15 +63,16 @@ impl Deferred {
         self.due
     }
 
-    /// Call this once all records are taken. `live` is the number of live members.
-    pub fn note_commit(&mut self, live: usize) {
+    /// Resets the schedule once all records have been taken for a commit. `live` is the number of live
+    /// members.
+    pub fn mark_committed(&mut self, live: usize) {
         self.due = None;
         self.stored_peers = live;
     }
 
-    fn note_member_change(&mut self, now: Time) {
-        let may_wait = self.stored_peers > FIRST_PEERS && self.records.len() < DEFERRED_RECORDS;
-        self.commit_by(if may_wait { now + MEMBER_DELAY } else { now });
+    fn schedule_for_member_change(&mut self, now: Time) {
+        let may_wait = self.stored_peers > MIN_STORED_PEERS && self.records.len() < DEFERRED_RECORDS_MAX;
+        self.commit_by(if may_wait { now + MEMBER_COMMIT_DELAY } else { now });
     }
 
     fn commit_by(&mut self, at: Time) {

@@ -1,24 +1,23 @@
-//! Holds back output until the clocks in it are on disk, so that after a crash no clock is lower than the value that
-//! peers have seen.
+//! Delays outgoing messages until the clocks in them are on disk, so that after a crash no clock is lower
+//! than a value that peers have seen. The clocks (`Marks`) are the incarnation and the Lamport clocks.
 //!
-//! After a restart, a node must continue above all clocks that it has shown to other members. The node could
-//! store higher clocks in advance, but then a crash would leave a gap. Members that join through the
-//! restarted node ignore events older than its clock, so they would lose every event within the gap. Gaps
-//! would also use up the window in which repeated events are recognised. So the node stores its exact clocks,
-//! and messages that show them wait for the disk. Such waits are rare and short: datagrams wait only for
-//! clocks that this node itself has broadcast, and streams (push/pulls) also for clocks that this node has
-//! received.
+//! After a restart, a node must continue above all clock values that it has sent. It could store higher
+//! values in advance, but then a crash would leave a gap. Members that join through the restarted node ignore
+//! events older than its clock, so they would lose every event within the gap. Gaps would also use up the
+//! window in which duplicate events are recognised. So the node stores its exact clocks, and messages that
+//! contain them wait for the disk. Such waits are rare and short: datagrams wait only for clock values that
+//! this node has broadcast itself, and streams (push/pulls) also for values that it has received.
 //!
-//! The node gives its store numbered commits, from 1. A commit closes the records since the last commit, and
-//! carries the clocks of that moment. Each output that waits has the number of the commit that it needs. A
-//! disk that is slow or fails delays the output only once, for [`HOLD_MAX`].
+//! The node sends its store (the snapshot) commits, numbered from 1. A commit covers the records since the
+//! last commit, and carries the current clocks. Each held output has the number of the commit that it waits
+//! for. A disk that is slow or fails delays the output only once, for [`HOLD_MAX`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tracing::warn;
 
-use super::deferred::Deferred;
+use super::deferred::DeferredCommit;
 use super::{CommandId, Effect, StoreNews, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::Answer;
@@ -29,282 +28,287 @@ use crate::time::Time;
 /// disk does not make this node look failed.
 const HOLD_MAX: Duration = Duration::from_millis(250);
 
-/// The number of datagrams and stream messages that may wait for the disk. If there are more, all are sent at
-/// once.
+/// The maximum number of datagrams and stream messages that may wait for the disk. If it is exceeded, all are
+/// sent at once.
 pub const HELD_OUTPUT: usize = 4096;
 
 /// The shortest time between two warnings about a slow disk.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const SLOW_DISK_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decides which output waits for the store, and when the store gets a commit.
+/// Holds back output until its clocks are stored, and decides when to send the store a commit.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct OutputHold {
     /// True if the node has a store. Without a store no output waits, and there are no commits.
     has_store: bool,
     now: Time,
     /// The number of the last commit.
-    commit: u64,
-    /// The current clocks, and the number of the commit that stores them: the last commit or the next.
+    last_commit: u64,
+    /// The current clocks.
     marks: Marks,
-    marks_in: u64,
-    /// The highest clocks that this node has broadcast, and the number of the commit that stores them.
+    /// The number of the commit that stores `marks`: the last commit or the next.
+    marks_commit: u64,
+    /// The highest clock values that this node has broadcast.
     announced: Marks,
-    announced_in: u64,
+    /// The number of the commit that stores `announced`. Datagrams wait for it.
+    announced_commit: u64,
     /// True if anything was recorded since the last commit.
-    recorded: bool,
-    deferred: Deferred,
+    has_uncommitted_records: bool,
+    deferred: DeferredCommit,
     /// The number of live members.
-    live: usize,
-    /// True if the node is recording its whole state again, and not only changes.
-    everything: bool,
+    live_members: usize,
+    /// True if the node is recording its full state for a rebuilt store, and not only changes.
+    is_recording_full_state: bool,
     /// True if this node is leaving.
-    leaves: bool,
+    is_leaving: bool,
     /// True if a commit has told the store that this node is leaving.
-    leave_told: bool,
-    /// The store was asked to hurry with all commits up to this number.
-    hurried: u64,
+    is_leave_committed: bool,
+    /// The store has been asked to flush all commits up to this number without delay.
+    last_urgent_commit: u64,
     /// All commits up to this number are on the disk.
-    stored: u64,
-    /// The last commit with clocks that output has shown without waiting, because the disk was slow.
-    shown_in: u64,
-    disk: Disk,
+    last_stored_commit: u64,
+    /// The highest commit whose clocks were sent before they were stored, because the disk was slow.
+    last_exposed_commit: u64,
+    disk: DiskState,
     datagrams: VecDeque<Held<Effect>>,
     streams: VecDeque<Held<Effect>>,
-    /// The commands that are answered once the store has everything.
+    /// The commands that complete once the node's state has been stored.
     commands: VecDeque<Held<CommandId>>,
-    /// Output that no longer waits, for the driver to carry out.
-    free: Outbox<Effect>,
+    /// Output that has been released, and is ready for the driver.
+    released: Outbox<Effect>,
     last_warning: Option<Time>,
 }
 
-/// The state of the disk. Output waits only for a disk that keeps up.
+/// The health of the store's disk. Output is held only while the disk keeps up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Disk {
+enum DiskState {
     KeepsUp,
-    /// The disk was too slow. Output does not wait until the disk has stored this commit.
+    /// The disk was too slow. Output is not held until the disk has stored this commit.
     Behind(u64),
-    /// The store records nothing. Once it works again, it asks for everything.
+    /// The store accepts no records. Once it works again, it requests the node's full state.
     Fails,
 }
 
-/// Something that waits for a commit: the commit's number, and the time when the wait began.
+/// An output or command that waits for a commit to be stored.
 #[derive(Debug)]
 struct Held<T> {
-    needs: u64,
+    commit: u64,
     since: Time,
-    what: T,
+    item: T,
 }
 
-impl Hold {
-    /// Starts with the clocks `stored`, which the store has.
+impl OutputHold {
+    /// Creates a hold for a node whose store already has the clocks `stored`.
     pub fn new(has_store: bool, stored: Marks, now: Time) -> Self {
-        Hold {
+        OutputHold {
             has_store,
             now,
-            commit: 0,
+            last_commit: 0,
             marks: stored,
-            marks_in: 0,
+            marks_commit: 0,
             announced: Marks::default(),
-            announced_in: 0,
-            recorded: false,
-            deferred: Deferred::default(),
-            live: 0,
-            everything: false,
-            leaves: false,
-            leave_told: false,
-            hurried: 0,
-            stored: 0,
-            shown_in: 0,
-            disk: Disk::KeepsUp,
+            announced_commit: 0,
+            has_uncommitted_records: false,
+            deferred: DeferredCommit::default(),
+            live_members: 0,
+            is_recording_full_state: false,
+            is_leaving: false,
+            is_leave_committed: false,
+            last_urgent_commit: 0,
+            last_stored_commit: 0,
+            last_exposed_commit: 0,
+            disk: DiskState::KeepsUp,
             datagrams: VecDeque::new(),
             streams: VecDeque::new(),
             commands: VecDeque::new(),
-            free: Outbox::default(),
+            released: Outbox::default(),
             last_warning: None,
         }
     }
 
-    /// Notes the time, the clocks and the number of live members after an input. Call this before the effects of the
-    /// input go through [`Hold::pass`].
+    /// Records the time, the clocks and the number of live members after an input. Call this before passing
+    /// the input's effects to [`OutputHold::filter_effect`].
     pub fn observe(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
         self.now = now;
-        self.live = live;
+        self.live_members = live;
         if marks != self.marks {
-            self.deferred.note_marks(now, self.marks, marks);
+            self.deferred.schedule_for_clocks(now, self.marks, marks);
             self.marks = marks;
-            self.marks_in = self.commit + 1;
+            self.marks_commit = self.last_commit + 1;
         }
         if announced != self.announced {
             self.announced = announced;
-            self.announced_in = self.marks_in;
-            self.deferred.note_urgent(now);
+            self.announced_commit = self.marks_commit;
+            self.deferred.commit_now(now);
         }
         if self.hold_deadline().is_some_and(|deadline| deadline <= now) {
-            self.end_hold();
+            self.give_up_on_slow_disk();
         }
     }
 
-    /// Decides about one effect. An effect that need not wait is returned, to be carried out at once. A
-    /// record that the store does not need is dropped, and one about another member comes with its commit.
-    pub fn pass(&mut self, effect: Effect) -> Option<Effect> {
+    /// Returns `effect` if it can be executed at once, and otherwise holds it. A record that the store does
+    /// not need is dropped, and one about another member is deferred until its commit.
+    pub fn filter_effect(&mut self, effect: Effect) -> Option<Effect> {
         let (queue, needs) = match effect {
-            Effect::Record(record) => return self.pass_record(record).map(Effect::Record),
-            Effect::Send { .. } => (&mut self.datagrams, self.announced_in),
-            Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.marks_in),
+            Effect::Record(record) => return self.filter_record(record).map(Effect::Record),
+            Effect::Send { .. } => (&mut self.datagrams, self.announced_commit),
+            Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.marks_commit),
             _ => return Some(effect),
         };
-        if !self.has_store || needs <= self.stored {
+        if !self.has_store || needs <= self.last_stored_commit {
             return Some(effect);
         }
-        if self.disk != Disk::KeepsUp {
-            // A clock that peers have seen must not wait with the changes to other members.
-            self.deferred.note_urgent(self.now);
-            self.shown_in = self.shown_in.max(needs);
+        if self.disk != DiskState::KeepsUp {
+            // Peers are about to see this clock, so do not defer its commit like changes to other members.
+            self.deferred.commit_now(self.now);
+            self.last_exposed_commit = self.last_exposed_commit.max(needs);
             return Some(effect);
         }
         queue.push_back(Held {
-            needs,
+            commit: needs,
             since: self.now,
-            what: effect,
+            item: effect,
         });
-        if self.waiting() > HELD_OUTPUT {
-            self.end_hold();
+        if self.held_count() > HELD_OUTPUT {
+            self.give_up_on_slow_disk();
         }
         None
     }
 
-    /// Takes back messages that have passed before, and have waited for something else since.
-    pub fn resume(&mut self, messages: Vec<Effect>) {
-        self.free.extend(messages);
+    /// Requeues messages that were already released once, and have since waited for a route.
+    pub fn requeue_released(&mut self, messages: Vec<Effect>) {
+        self.released.extend(messages);
     }
 
-    /// The next output that no longer waits.
-    pub fn poll_free(&mut self) -> Option<Effect> {
-        self.free.pop_front()
+    /// The next output that has been released.
+    pub fn poll_released(&mut self) -> Option<Effect> {
+        self.released.pop_front()
     }
 
-    /// The next commit for the store, preceded by its deferred records. Call this after all effects have gone through
-    /// [`Hold::pass`].
+    /// The next commit for the store, preceded by its deferred records. Call this after all effects have gone
+    /// through [`OutputHold::filter_effect`].
     ///
-    /// A commit closes the records since the last commit. Without new records, a commit only asks the store
-    /// to hurry, because output has begun to wait for an earlier commit.
+    /// A commit covers the records since the last commit. Without new records, it repeats the last number and
+    /// only requests an immediate flush, because output has begun to wait for that commit.
     pub fn poll_commit(&mut self) -> Option<Effect> {
-        if !self.has_store || self.disk == Disk::Fails {
+        if !self.has_store || self.disk == DiskState::Fails {
             return None;
         }
-        let hurry = self.awaited() > self.hurried || self.leaves != self.leave_told;
+        let hurry = self.last_awaited_commit() > self.last_urgent_commit
+            || self.is_leaving != self.is_leave_committed;
         if !hurry && self.deferred.due().is_none_or(|due| due > self.now) {
             return None;
         }
         if let Some(record) = self.deferred.pop() {
             return Some(Effect::Record(record));
         }
-        self.deferred.note_commit(self.live);
-        if !hurry && self.next_commit() == self.commit {
+        self.deferred.mark_committed(self.live_members);
+        if !hurry && self.next_commit() == self.last_commit {
             return None;
         }
-        self.commit = self.next_commit();
+        self.last_commit = self.next_commit();
         if hurry {
-            self.hurried = self.commit;
+            self.last_urgent_commit = self.last_commit;
         }
-        self.recorded = false;
-        self.everything = false;
-        self.leave_told = self.leaves;
+        self.has_uncommitted_records = false;
+        self.is_recording_full_state = false;
+        self.is_leave_committed = self.is_leaving;
         Some(Effect::Commit(Commit {
-            number: self.commit,
+            number: self.last_commit,
             marks: self.marks,
-            left: self.leaves,
+            left: self.is_leaving,
             hurry,
         }))
     }
 
-    /// Handles an update from the store. On [`StoreNews::WantsEverything`], the caller must record the node's whole
-    /// state.
+    /// Handles a status report from the store. On [`StoreNews::WantsEverything`], the caller must record the
+    /// node's full state.
     pub fn handle_store(&mut self, news: StoreNews) {
         match news {
             StoreNews::Stored(commit) => {
-                self.stored = self.stored.max(commit);
-                if matches!(self.disk, Disk::Behind(until) if until <= self.stored) {
-                    self.disk = Disk::KeepsUp;
+                self.last_stored_commit = self.last_stored_commit.max(commit);
+                if matches!(self.disk, DiskState::Behind(until) if until <= self.last_stored_commit) {
+                    self.disk = DiskState::KeepsUp;
                 }
-                let stored = self.stored;
+                let stored = self.last_stored_commit;
                 for queue in [&mut self.datagrams, &mut self.streams] {
-                    while let Some(held) = queue.pop_front_if(|held| held.needs <= stored) {
-                        self.free.push_back(held.what);
+                    while let Some(held) = queue.pop_front_if(|held| held.commit <= stored) {
+                        self.released.push_back(held.item);
                     }
                 }
-                while let Some(held) = self.commands.pop_front_if(|held| held.needs <= stored) {
-                    self.free.push_back(done(held.what));
+                while let Some(held) = self.commands.pop_front_if(|held| held.commit <= stored) {
+                    self.released.push_back(done(held.item));
                 }
             }
             StoreNews::Fails => {
-                self.disk = Disk::Fails;
+                self.disk = DiskState::Fails;
                 self.release_all();
             }
             StoreNews::WantsEverything => {
-                self.everything = true;
-                self.deferred = Deferred::default();
-                self.deferred.note_urgent(self.now);
-                self.disk = Disk::Behind(self.next_commit());
+                self.is_recording_full_state = true;
+                self.deferred = DeferredCommit::default();
+                self.deferred.commit_now(self.now);
+                self.disk = DiskState::Behind(self.next_commit());
                 self.release_all();
             }
         }
     }
 
-    /// Answers this command once the store has everything that the node knows at this time. If output does
-    /// not have to wait, the command is answered at once.
-    pub fn settle(&mut self, command: CommandId) {
+    /// Completes `command` once the node's current state has been stored. If it already is, or the store is
+    /// missing, slow or failing, the command completes at once.
+    pub fn complete_when_stored(&mut self, command: CommandId) {
         let needs = self.next_commit();
-        self.deferred.note_urgent(self.now);
-        if !self.has_store || self.disk != Disk::KeepsUp || needs <= self.stored {
-            self.free.push_back(done(command));
+        self.deferred.commit_now(self.now);
+        if !self.has_store || self.disk != DiskState::KeepsUp || needs <= self.last_stored_commit {
+            self.released.push_back(done(command));
             return;
         }
         self.commands.push_back(Held {
-            needs,
+            commit: needs,
             since: self.now,
-            what: command,
+            item: command,
         });
     }
 
-    /// Makes the next datagrams wait until the store has everything that the node knows at this time.
-    pub fn await_store(&mut self) {
-        self.announced_in = self.next_commit();
+    /// Holds the next datagrams until the node's current state has been stored.
+    pub fn hold_datagrams_until_stored(&mut self) {
+        self.announced_commit = self.next_commit();
     }
 
-    /// Notes that the node leaves for good. From then on, changes of other members are not recorded. If the
-    /// node rejoins after a restart, it needs the members that it had before the leave.
-    pub fn leave(&mut self) {
-        self.leaves = true;
+    /// Records that the node is leaving gracefully. From then on, changes to other members are not stored,
+    /// because a rejoin after a restart needs the members from before the leave.
+    pub fn begin_leave(&mut self) {
+        self.is_leaving = true;
     }
 
-    /// Drops the waiting messages for which `stays` returns false.
+    /// Drops the held messages for which `stays` returns false.
     pub fn retain(&mut self, stays: impl Fn(&Effect) -> bool) {
         for queue in [&mut self.datagrams, &mut self.streams] {
-            queue.retain(|held| stays(&held.what));
+            queue.retain(|held| stays(&held.item));
         }
     }
 
-    /// Returns true if a reply on this stream is waiting.
+    /// Returns true if a reply on this stream is being held.
     pub fn holds_reply(&self, stream: StreamId) -> bool {
-        let is_it = |held: &Held<Effect>| matches!(held.what, Effect::Reply { id, .. } if id == stream);
+        let is_it = |held: &Held<Effect>| matches!(held.item, Effect::Reply { id, .. } if id == stream);
         self.streams.iter().any(is_it)
     }
 
-    /// Returns true if output waits for the store. Then everything that was sent is in the store, and so
-    /// holds after a restart.
-    pub fn vouches(&self) -> bool {
-        self.has_store && self.disk == Disk::KeepsUp && self.shown_in <= self.stored
+    /// Returns true if the disk keeps up and every clock value that was sent is stored, so a restart cannot
+    /// lose one.
+    pub fn are_sent_clocks_stored(&self) -> bool {
+        self.has_store
+            && self.disk == DiskState::KeepsUp
+            && self.last_exposed_commit <= self.last_stored_commit
     }
 
-    /// The time when [`Hold::observe`] must be called again.
+    /// The time when [`OutputHold::observe`] must be called again.
     pub fn deadline(&self) -> Option<Time> {
-        let can_commit = self.has_store && self.disk != Disk::Fails;
+        let can_commit = self.has_store && self.disk != DiskState::Fails;
         let commit = if can_commit { self.deferred.due() } else { None };
         commit.into_iter().chain(self.hold_deadline()).min()
     }
 
-    /// The time when the oldest waiting entry has waited for [`HOLD_MAX`].
+    /// The time when the oldest held entry will have waited for [`HOLD_MAX`].
     fn hold_deadline(&self) -> Option<Time> {
         let firsts = [
             self.datagrams.front().map(|held| held.since),
@@ -314,48 +318,53 @@ impl Hold {
         firsts.into_iter().flatten().min().map(|since| since + HOLD_MAX)
     }
 
-    /// The number of entries that wait.
-    pub fn waiting(&self) -> usize {
+    /// The number of held datagrams, stream messages and commands.
+    pub fn held_count(&self) -> usize {
         self.datagrams.len() + self.streams.len() + self.commands.len()
     }
 
-    /// The number of the commit that will store everything that the node knows at this time.
+    /// The number of the commit that covers the node's current state: the last one if nothing has changed
+    /// since.
     fn next_commit(&self) -> u64 {
-        let is_open = self.recorded || self.everything || self.leaves != self.leave_told;
-        self.marks_in.max(self.commit + u64::from(is_open))
+        let is_open = self.has_uncommitted_records
+            || self.is_recording_full_state
+            || self.is_leaving != self.is_leave_committed;
+        self.marks_commit.max(self.last_commit + u64::from(is_open))
     }
 
-    /// The last commit that any entry waits for.
-    fn awaited(&self) -> u64 {
+    /// The highest commit that any held entry waits for.
+    fn last_awaited_commit(&self) -> u64 {
         let lasts = [
-            self.datagrams.back().map(|held| held.needs),
-            self.streams.back().map(|held| held.needs),
-            self.commands.back().map(|held| held.needs),
+            self.datagrams.back().map(|held| held.commit),
+            self.streams.back().map(|held| held.commit),
+            self.commands.back().map(|held| held.commit),
         ];
         lasts.into_iter().flatten().max().unwrap_or(0)
     }
 
     /// Adds a record to the next commit if the store needs it. Returns the record unless it is dropped or deferred.
-    fn pass_record(&mut self, record: Record) -> Option<Record> {
+    fn filter_record(&mut self, record: Record) -> Option<Record> {
         let of_member = matches!(record, Record::Member(_) | Record::ForgetMember(_));
-        let is_deferred = of_member && !self.everything;
-        if self.disk == Disk::Fails || (is_deferred && self.leaves) {
+        let is_deferred = of_member && !self.is_recording_full_state;
+        if self.disk == DiskState::Fails || (is_deferred && self.is_leaving) {
             return None;
         }
-        self.recorded = true;
+        self.has_uncommitted_records = true;
         if is_deferred {
             self.deferred.push(self.now, record);
             return None;
         }
-        self.deferred.note_urgent(self.now);
+        self.deferred.commit_now(self.now);
         Some(record)
     }
 
-    fn end_hold(&mut self) {
-        self.disk = Disk::Behind(self.next_commit());
-        self.deferred.note_urgent(self.now);
+    /// Gives up waiting for a slow disk: releases all held output, and holds none until the disk has caught
+    /// up.
+    fn give_up_on_slow_disk(&mut self) {
+        self.disk = DiskState::Behind(self.next_commit());
+        self.deferred.commit_now(self.now);
         self.release_all();
-        let is_due = |last: Time| self.now.since(last) >= WARNING_INTERVAL;
+        let is_due = |last: Time| self.now.since(last) >= SLOW_DISK_WARNING_INTERVAL;
         if self.last_warning.is_none_or(is_due) {
             self.last_warning = Some(self.now);
             warn!(target: "memberlist", "the snapshot's disk is slow: sending messages before their clocks are stored");
@@ -364,9 +373,9 @@ impl Hold {
 
     fn release_all(&mut self) {
         let effects = self.datagrams.drain(..).chain(self.streams.drain(..));
-        self.free.extend(effects.map(|held| held.what));
-        self.free
-            .extend(self.commands.drain(..).map(|held| done(held.what)));
+        self.released.extend(effects.map(|held| held.item));
+        self.released
+            .extend(self.commands.drain(..).map(|held| done(held.item)));
     }
 }
 
@@ -383,11 +392,11 @@ mod tests {
 
     use super::*;
     use crate::node::ExchangeId;
-    use crate::node::deferred::{DEFERRED_RECORDS, FIRST_PEERS};
+    use crate::node::deferred::{DEFERRED_RECORDS_MAX, MIN_STORED_PEERS};
 
-    /// A node with an event clock and nothing else, and the hold behind it.
-    struct Scene {
-        hold: Hold,
+    /// An output hold, and the clocks of a minimal node that feeds it.
+    struct Fixture {
+        hold: OutputHold,
         now: Time,
         clock: u64,
         announced: u64,
@@ -397,10 +406,10 @@ mod tests {
         commit: Commit,
     }
 
-    impl Scene {
+    impl Fixture {
         fn new() -> Self {
-            Scene {
-                hold: Hold::new(true, Marks::default(), Time::ZERO),
+            Fixture {
+                hold: OutputHold::new(true, Marks::default(), Time::ZERO),
                 now: Time::ZERO,
                 clock: 0,
                 announced: 0,
@@ -410,7 +419,8 @@ mod tests {
             }
         }
 
-        /// What comes out after an input that has brought these effects about, in short.
+        /// Passes the effects of one input through the hold. Returns a short description of each one that
+        /// comes out.
         fn step(&mut self, effects: Vec<Effect>) -> Vec<String> {
             let event = |event| Marks {
                 event,
@@ -424,9 +434,9 @@ mod tests {
                 .observe(self.now, marks, event(self.announced), self.live);
             let mut out = Vec::new();
             for effect in effects {
-                out.extend(self.hold.pass(effect));
+                out.extend(self.hold.filter_effect(effect));
             }
-            out.splice(0..0, std::iter::from_fn(|| self.hold.poll_free()));
+            out.splice(0..0, std::iter::from_fn(|| self.hold.poll_released()));
             out.extend(std::iter::from_fn(|| self.hold.poll_commit()));
             let mut shown = Vec::new();
             for effect in out {
@@ -443,7 +453,8 @@ mod tests {
             shown
         }
 
-        fn say(&mut self, text: &str) -> Vec<String> {
+        /// Sends a datagram with a new clock value of this node.
+        fn broadcast(&mut self, text: &str) -> Vec<String> {
             self.clock += 1;
             self.announced = self.clock;
             self.step(vec![send(text)])
@@ -460,7 +471,7 @@ mod tests {
         }
 
         fn settle(&mut self, id: u64) -> Vec<String> {
-            self.hold.settle(CommandId(id));
+            self.hold.complete_when_stored(CommandId(id));
             self.step(Vec::new())
         }
 
@@ -495,27 +506,27 @@ mod tests {
         }
     }
 
-    fn forget(name: &str) -> Effect {
+    fn forget_member(name: &str) -> Effect {
         Effect::Record(Record::ForgetMember(name.into()))
     }
 
     const NOTHING: [&str; 0] = [];
 
-    /// A node that has just stored the members of a large cluster.
-    fn joined() -> Scene {
-        let mut scene = Scene::new();
+    /// A node that has just stored the members of a large cluster, so that it defers further member changes.
+    fn in_large_cluster() -> Fixture {
+        let mut scene = Fixture::new();
         scene.live = 400;
-        assert_eq!(scene.step(vec![forget("first")]), ["record"]);
+        assert_eq!(scene.step(vec![forget_member("first")]), ["record"]);
         scene.handle_store(StoreNews::Stored(1));
         scene
     }
 
     #[test]
     fn changes_to_other_members_share_one_commit_within_five_seconds() {
-        let mut scene = joined();
+        let mut scene = in_large_cluster();
         for name in ["a", "b", "c", "d", "e"] {
             scene.member_clock += 1;
-            assert_eq!(scene.step(vec![forget(name)]), NOTHING);
+            assert_eq!(scene.step(vec![forget_member(name)]), NOTHING);
             assert_eq!(scene.pass_time(999), NOTHING);
         }
         assert_eq!(scene.hold.deadline(), Some(Time::ZERO + Duration::from_secs(5)));
@@ -525,75 +536,75 @@ mod tests {
     }
 
     #[test]
-    fn deferred_members_go_with_any_commit_that_cannot_wait() {
-        let causes: [fn(&mut Scene) -> Vec<String>; 6] = [
-            |scene| scene.say("own"),
-            Scene::receive_and_forward,
+    fn deferred_member_records_are_included_in_any_urgent_commit() {
+        let causes: [fn(&mut Fixture) -> Vec<String>; 6] = [
+            |scene| scene.broadcast("own"),
+            Fixture::receive_and_forward,
             |scene| scene.settle(1),
             |scene| scene.step(vec![reply(1)]),
             |scene| scene.step(vec![Effect::Record(Record::Query((1, 1)))]),
             |scene| {
-                scene.hold.leave();
+                scene.hold.begin_leave();
                 scene.step(Vec::new())
             },
         ];
         for cause in causes {
-            let mut scene = joined();
+            let mut scene = in_large_cluster();
             scene.member_clock += 1;
-            assert_eq!(scene.step(vec![forget("a")]), NOTHING);
+            assert_eq!(scene.step(vec![forget_member("a")]), NOTHING);
             assert_eq!(cause(&mut scene).last().unwrap(), "record");
             assert_eq!((scene.commit.number, scene.commit.marks.member), (2, 1));
         }
     }
 
     #[test]
-    fn a_member_clock_that_was_shown_past_a_slow_disk_is_committed_at_once() {
-        let mut scene = joined();
-        scene.say("own");
+    fn a_member_clock_sent_ahead_of_a_slow_disk_is_committed_at_once() {
+        let mut scene = in_large_cluster();
+        scene.broadcast("own");
         assert_eq!(scene.pass_time(250), ["own"]);
         scene.member_clock += 1;
         assert_eq!(scene.step(vec![reply(1)]), ["reply 1"]);
         assert_eq!((scene.commit.number, scene.commit.marks.member), (3, 1));
         scene.handle_store(StoreNews::Stored(2));
-        assert!(!scene.hold.vouches());
+        assert!(!scene.hold.are_sent_clocks_stored());
         scene.handle_store(StoreNews::Stored(3));
-        assert!(scene.hold.vouches());
+        assert!(scene.hold.are_sent_clocks_stored());
     }
 
     #[test]
-    fn a_node_that_has_lost_its_peers_stores_new_ones_at_once() {
-        let mut scene = joined();
-        scene.live = FIRST_PEERS;
-        assert_eq!(scene.step(vec![forget("most")]), NOTHING);
+    fn a_node_with_few_stored_peers_commits_new_members_at_once() {
+        let mut scene = in_large_cluster();
+        scene.live = MIN_STORED_PEERS;
+        assert_eq!(scene.step(vec![forget_member("most")]), NOTHING);
         assert_eq!(scene.pass_time(5000), ["record"]);
         scene.live = 400;
-        assert_eq!(scene.step(vec![forget("new")]), ["record"]);
+        assert_eq!(scene.step(vec![forget_member("new")]), ["record"]);
     }
 
     #[test]
     fn deferred_records_are_bounded() {
-        let mut scene = joined();
-        let records = (1..DEFERRED_RECORDS).map(|_| forget("a"));
+        let mut scene = in_large_cluster();
+        let records = (1..DEFERRED_RECORDS_MAX).map(|_| forget_member("a"));
         assert_eq!(scene.step(records.collect()), NOTHING);
-        assert_eq!(scene.step(vec![forget("b")]).len(), DEFERRED_RECORDS);
+        assert_eq!(scene.step(vec![forget_member("b")]).len(), DEFERRED_RECORDS_MAX);
     }
 
     #[test]
-    fn a_new_store_gets_no_record_from_before_the_failure() {
-        let mut scene = joined();
-        scene.step(vec![forget("outdated")]);
+    fn a_rebuilt_store_gets_no_deferred_records_from_before_the_failure() {
+        let mut scene = in_large_cluster();
+        scene.step(vec![forget_member("outdated")]);
         scene.handle_store(StoreNews::Fails);
         assert_eq!(scene.hold.deadline(), None);
         scene.hold.handle_store(StoreNews::WantsEverything);
-        assert_eq!(scene.step(vec![forget("current")]), ["record"]);
+        assert_eq!(scene.step(vec![forget_member("current")]), ["record"]);
         assert_eq!(scene.commit.number, 2);
     }
 
     #[test]
-    fn datagrams_wait_for_what_this_node_has_said_and_go_in_order() {
-        let mut scene = Scene::new();
+    fn datagrams_wait_only_for_locally_broadcast_clocks_and_stay_in_order() {
+        let mut scene = Fixture::new();
         for (text, number) in [("one", 1), ("two", 2), ("three", 3)] {
-            assert_eq!(scene.say(text), NOTHING);
+            assert_eq!(scene.broadcast(text), NOTHING);
             assert!(scene.commit.hurry, "somebody waits, and the store is told");
             assert_eq!((scene.commit.number, scene.commit.marks.event), (number, number));
         }
@@ -601,12 +612,12 @@ mod tests {
         assert_eq!(scene.handle_store(StoreNews::Stored(3)), ["two", "three"]);
         assert_eq!(scene.receive_and_forward(), ["heard"], "others have said it");
         assert!(!scene.commit.hurry, "nobody waits");
-        assert!(scene.hold.vouches());
+        assert!(scene.hold.are_sent_clocks_stored());
     }
 
     #[test]
-    fn replies_and_dialled_streams_wait_for_what_was_heard_as_well() {
-        let mut scene = Scene::new();
+    fn stream_messages_also_wait_for_received_clocks() {
+        let mut scene = Fixture::new();
         assert_eq!(scene.receive_and_forward(), ["heard"]);
         let told = scene.commit;
         assert_eq!((told.number, told.hurry), (1, false));
@@ -619,22 +630,22 @@ mod tests {
         assert_eq!(scene.step(vec![reply(9)]), ["reply 9"]);
     }
 
-    /// A member that failed was on the disk only after the next flush, though `info` had been answered.
+    /// Otherwise `fyrd info` could report a failed member before that failure is on the disk.
     #[test]
-    fn settling_waits_for_records_that_move_no_clock() {
-        let mut scene = Scene::new();
-        assert_eq!(scene.step(vec![forget("somebody")]), ["record"]);
+    fn the_settle_command_waits_for_records_that_change_no_clock() {
+        let mut scene = Fixture::new();
+        assert_eq!(scene.step(vec![forget_member("somebody")]), ["record"]);
         assert_eq!(scene.settle(1), NOTHING);
         assert!(scene.commit.hurry);
         assert_eq!(scene.handle_store(StoreNews::Stored(1)), ["done 1"]);
         assert_eq!(scene.settle(2), ["done 2"], "nothing is new");
     }
 
-    /// A disk that hangs says nothing, so there is nothing but the time to tell.
+    /// A hanging disk reports nothing, so only a timer can end the wait.
     #[test]
-    fn settling_times_out_even_if_nothing_else_happens() {
-        let mut scene = Scene::new();
-        scene.step(vec![forget("somebody")]);
+    fn the_settle_command_times_out_without_further_input() {
+        let mut scene = Fixture::new();
+        scene.step(vec![forget_member("somebody")]);
         assert_eq!(scene.settle(1), NOTHING);
         assert_eq!(scene.hold.deadline(), Some(Time::ZERO + HOLD_MAX));
         assert_eq!(scene.pass_time(249), NOTHING);
@@ -643,13 +654,13 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_is_waited_for_once() {
-        let mut scene = Scene::new();
-        scene.say("one");
+    fn a_slow_disk_delays_output_only_once_until_it_catches_up() {
+        let mut scene = Fixture::new();
+        scene.broadcast("one");
         assert_eq!(scene.pass_time(250), ["one"]);
-        assert!(!scene.hold.vouches());
-        // It is still behind; even these would otherwise wait.
-        assert_eq!(scene.say("two"), ["two"]);
+        assert!(!scene.hold.are_sent_clocks_stored());
+        // The disk is still behind, so output that would normally be held goes out at once.
+        assert_eq!(scene.broadcast("two"), ["two"]);
         assert_eq!(scene.step(vec![reply(1)]), ["reply 1"]);
         assert_eq!(scene.settle(1), ["done 1"]);
         scene.handle_store(StoreNews::Stored(1));
@@ -659,78 +670,80 @@ mod tests {
             "it has caught up, and counts again"
         );
         assert_eq!(scene.handle_store(StoreNews::Stored(2)), ["reply 2"]);
-        assert_eq!(scene.say("three"), NOTHING);
+        assert_eq!(scene.broadcast("three"), NOTHING);
         let told = scene.hold.last_warning;
         assert_eq!(scene.pass_time(250), ["three"]);
         assert_eq!(scene.hold.last_warning, told, "users are told once in a while");
     }
 
     #[test]
-    fn nothing_waits_for_a_disk_in_trouble() {
-        let mut scene = Scene::new();
-        scene.say("one");
+    fn no_output_is_held_while_the_store_is_failing() {
+        let mut scene = Fixture::new();
+        scene.broadcast("one");
         assert_eq!(scene.step(vec![reply(1)]), NOTHING);
         assert_eq!(scene.handle_store(StoreNews::Fails), ["one", "reply 1"]);
         let last = scene.commit;
-        assert_eq!(scene.say("two"), ["two"]);
+        assert_eq!(scene.broadcast("two"), ["two"]);
         assert_eq!(
-            scene.step(vec![forget("somebody")]),
+            scene.step(vec![forget_member("somebody")]),
             NOTHING,
             "nobody would keep it"
         );
         assert_eq!(scene.settle(1), ["done 1"]);
         assert_eq!(scene.commit, last);
-        // It works again, but what was sent meanwhile is not stored yet.
+        // The store works again, but has not stored the clocks that were sent meanwhile.
         scene.handle_store(StoreNews::WantsEverything);
         assert_eq!(scene.commit.number, 2);
-        assert_eq!(scene.say("three"), ["three"]);
-        assert!(!scene.hold.vouches());
+        assert_eq!(scene.broadcast("three"), ["three"]);
+        assert!(!scene.hold.are_sent_clocks_stored());
         assert_eq!(scene.handle_store(StoreNews::Stored(2)), NOTHING);
-        assert!(!scene.hold.vouches(), "the clock of the third is not stored yet");
-        assert_eq!(scene.say("four"), NOTHING);
+        assert!(
+            !scene.hold.are_sent_clocks_stored(),
+            "the clock of the third is not stored yet"
+        );
+        assert_eq!(scene.broadcast("four"), NOTHING);
         assert_eq!(scene.handle_store(StoreNews::Stored(4)), ["four"]);
-        assert!(scene.hold.vouches());
+        assert!(scene.hold.are_sent_clocks_stored());
     }
 
     #[test]
-    fn a_store_that_starts_again_is_told_everything_with_one_commit() {
-        let mut scene = Scene::new();
-        scene.say("one");
+    fn a_rebuilt_store_gets_the_full_state_in_one_commit() {
+        let mut scene = Fixture::new();
+        scene.broadcast("one");
         scene.handle_store(StoreNews::Stored(1));
         scene.hold.handle_store(StoreNews::WantsEverything);
-        assert_eq!(scene.step(vec![forget("everybody")]), ["record"]);
+        assert_eq!(scene.step(vec![forget_member("everybody")]), ["record"]);
         assert_eq!((scene.commit.number, scene.commit.marks.event), (2, 1));
         assert_eq!(scene.step(Vec::new()), NOTHING);
         assert_eq!(scene.commit.number, 2);
     }
 
     #[test]
-    fn after_a_leave_what_happens_to_members_is_not_recorded() {
-        let mut scene = Scene::new();
-        scene.hold.leave();
-        assert_eq!(scene.step(vec![forget("b")]), NOTHING);
+    fn member_changes_are_not_recorded_after_a_leave() {
+        let mut scene = Fixture::new();
+        scene.hold.begin_leave();
+        assert_eq!(scene.step(vec![forget_member("b")]), NOTHING);
         let left = scene.commit;
         assert!(
             (left.number, left.left, left.hurry) == (1, true, true),
             "{left:?}"
         );
         let query = Effect::Record(Record::Query((1, 1)));
-        assert_eq!(scene.step(vec![query, forget("c")]), ["record"]);
+        assert_eq!(scene.step(vec![query, forget_member("c")]), ["record"]);
         assert!(scene.commit.number == 2 && scene.commit.left);
-        // A store that starts again must hold the members, for the node may want to rejoin after a restart.
+        // A rebuilt store still gets the members, because the node may rejoin them after a restart.
         scene.hold.handle_store(StoreNews::WantsEverything);
-        assert_eq!(scene.step(vec![forget("c")]), ["record"]);
+        assert_eq!(scene.step(vec![forget_member("c")]), ["record"]);
         assert!(scene.commit.left);
     }
 
-    /// When something always waits, because more is broadcast before the last is stored, the timeout must
-    /// not end.
+    /// Under steady load some output is always held. That must not be mistaken for a slow disk.
     #[test]
-    fn the_timeout_counts_for_each_output_by_itself() {
-        let mut scene = Scene::new();
-        scene.say("one");
+    fn the_hold_timeout_runs_separately_for_each_output() {
+        let mut scene = Fixture::new();
+        scene.broadcast("one");
         scene.pass_time(200);
-        scene.say("two");
+        scene.broadcast("two");
         scene.handle_store(StoreNews::Stored(1));
         assert_eq!(scene.pass_time(100), NOTHING);
         assert_eq!(
@@ -742,33 +755,33 @@ mod tests {
     }
 
     #[test]
-    fn too_much_output_does_not_wait() {
-        let mut scene = Scene::new();
-        scene.say("first");
+    fn all_held_output_is_released_when_the_limit_is_exceeded() {
+        let mut scene = Fixture::new();
+        scene.broadcast("first");
         for _ in 1..HELD_OUTPUT {
             assert_eq!(scene.step(vec![send("more")]), NOTHING);
         }
-        assert_eq!(scene.hold.waiting(), HELD_OUTPUT);
+        assert_eq!(scene.hold.held_count(), HELD_OUTPUT);
         let all = scene.step(vec![send("last")]);
         assert_eq!(
             (all.len(), &*all[0], &*all[HELD_OUTPUT]),
             (HELD_OUTPUT + 1, "first", "last")
         );
-        assert_eq!(scene.say("next"), ["next"]);
+        assert_eq!(scene.broadcast("next"), ["next"]);
     }
 
     #[test]
-    fn without_a_store_nothing_waits_and_nothing_is_told() {
-        let mut scene = Scene::new();
-        scene.hold = Hold::new(false, Marks::default(), Time::ZERO);
-        assert_eq!(scene.say("one"), ["one"]);
+    fn without_a_store_no_output_is_held_and_no_commit_is_emitted() {
+        let mut scene = Fixture::new();
+        scene.hold = OutputHold::new(false, Marks::default(), Time::ZERO);
+        assert_eq!(scene.broadcast("one"), ["one"]);
         assert_eq!(scene.settle(1), ["done 1"]);
         assert_eq!(scene.commit, Commit::default());
     }
 
     #[test]
     fn a_member_clock_that_this_node_has_broadcast_is_committed_at_once() {
-        let mut scene = joined();
+        let mut scene = in_large_cluster();
         let marks = Marks {
             member: 1,
             ..Marks::default()
@@ -779,30 +792,30 @@ mod tests {
 
     #[test]
     fn output_bypasses_a_slow_disk_until_it_has_stored_everything_from_before_the_timeout() {
-        let mut scene = joined();
-        scene.say("one");
-        scene.step(vec![forget("deferred")]);
+        let mut scene = in_large_cluster();
+        scene.broadcast("one");
+        scene.step(vec![forget_member("deferred")]);
         assert_eq!(scene.pass_time(250), ["one", "record"]);
         scene.handle_store(StoreNews::Stored(2));
-        assert_eq!(scene.say("two"), ["two"]);
-        scene.step(vec![forget("deferred")]);
+        assert_eq!(scene.broadcast("two"), ["two"]);
+        scene.step(vec![forget_member("deferred")]);
         assert_eq!(scene.settle(1), ["done 1", "record"]);
     }
 
     #[test]
     fn a_store_that_starts_again_releases_all_output_and_gets_a_commit_even_without_records() {
-        let mut scene = joined();
-        scene.say("one");
+        let mut scene = in_large_cluster();
+        scene.broadcast("one");
         assert_eq!(scene.handle_store(StoreNews::WantsEverything), ["one"]);
         assert_eq!(scene.commit.number, 3);
     }
 
     #[test]
     fn neither_a_failed_store_nor_a_missing_one_counts_as_durable() {
-        let mut scene = joined();
+        let mut scene = in_large_cluster();
         scene.handle_store(StoreNews::Fails);
         assert_eq!(scene.step(vec![Effect::Record(Record::Query((1, 1)))]), NOTHING);
-        assert!(!scene.hold.vouches());
-        assert!(!Hold::new(false, Marks::default(), Time::ZERO).vouches());
+        assert!(!scene.hold.are_sent_clocks_stored());
+        assert!(!OutputHold::new(false, Marks::default(), Time::ZERO).are_sent_clocks_stored());
     }
 }

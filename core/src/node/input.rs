@@ -15,13 +15,14 @@ use crate::wire::message::{Message, StreamMessage};
 pub enum Input<'a> {
     /// A deadline may have passed.
     Tick,
-    /// A datagram arrived. The driver has opened and decoded it.
+    /// A datagram has arrived, and the driver has decrypted and decoded it.
     Datagram {
         /// The sender's UDP address. It is never used to identify a peer.
         from: SocketAddr,
         /// The number of bytes that the datagram had on the wire.
         len: usize,
-        /// The messages of the datagram, without those that were [recognised](crate::node::Node::recognise).
+        /// The datagram's messages, without those that [`recognise`](crate::node::Node::recognise) has
+        /// handled.
         messages: &'a [Message<'a>],
     },
     /// A peer opened a stream, and its message has arrived.
@@ -32,12 +33,12 @@ pub enum Input<'a> {
     Stream {
         /// The address of the peer that opened the stream.
         from: SocketAddr,
-        /// The id by which the reply names the stream.
+        /// Identifies the stream in the reply.
         id: StreamId,
         /// The message of the stream.
         message: &'a StreamMessage<'a>,
     },
-    /// An exchange that the node asked for has ended.
+    /// An outbound TCP exchange that the node has requested, such as a push/pull, has finished.
     Exchange {
         /// The id of the exchange.
         id: ExchangeId,
@@ -51,89 +52,88 @@ pub enum Input<'a> {
         /// The reason, as a message for users (for example `network is unreachable`).
         reason: &'a str,
     },
-    /// The driver has changed or listed the keyring, or refused to, as
-    /// [`Effect::Keyring`](crate::serf::Effect::Keyring) asked.
+    /// The result of an [`Effect::Keyring`](crate::serf::Effect::Keyring), which asked the driver to change
+    /// or list the keyring.
     Keyring {
         /// The id from the effect.
         id: KeyringId,
         /// The result of the change.
         result: KeyringResult,
     },
-    /// The node's first join is over. The node must keep in touch with these seeds from now on.
+    /// The initial join has finished. From now on, the node keeps reconnecting to these seeds when necessary.
     Seeds(Seeds),
     /// The driver has resolved the names of seeds, as [`Effect::LookUp`](crate::serf::Effect::LookUp) asked.
     LookedUp(Vec<LookedUp>),
     /// Discovery on the local network has found agents of this cluster at these addresses.
     Discovered(Vec<SocketAddr>),
-    /// Makes this node a gateway: it keeps ports for hosts that no other host reaches
+    /// Makes this node a gateway: a relay that allocates ports to hosts behind NAT
     /// ([`Node::allocated_ports`](super::Node::allocated_ports)).
     Gateway(GatewayLimits),
-    /// True if this gateway is about to end, or should not be used: its guests go to other gateways, if they know one.
-    /// A leave does the same.
+    /// True if this gateway is shutting down or draining. Its guests then move to another gateway, if they
+    /// know one. A leave has the same effect.
     GatewayEnds(bool),
-    /// The driver listens at a guest's port, or the reason why it cannot.
+    /// The result of opening the sockets at a port that this gateway has allocated to a guest.
     Opened {
-        /// The port.
+        /// The guest's port.
         port: u16,
-        /// The result.
+        /// The error message, if the port could not be bound.
         result: Result<(), String>,
     },
     /// A stream to a guest's port has delivered its message. The driver keeps the stream as it does with
     /// [`Input::Stream`].
     StreamToGuest {
-        /// The port.
+        /// The guest's port, at which the stream has arrived.
         port: u16,
         /// The address of the peer that opened the stream.
         from: SocketAddr,
-        /// The id by which the reply names the stream.
+        /// Identifies the stream in the reply.
         id: StreamId,
         /// The message of the stream.
         message: &'a StreamMessage<'a>,
     },
-    /// Makes this node the guest of the gateway at this address. The address is `None` while the driver still
-    /// looks it up. The first such input must come before all other inputs. Until the gateway has a port for
-    /// this node, it joins no member.
+    /// Makes this node a guest (a relayed host) of the gateway at this address, which is `None` while the
+    /// driver is still resolving it. The first such input must come before all other inputs. The node joins
+    /// no member until the gateway has allocated a port for it.
     Via(Option<SocketAddr>),
-    /// The TCP tunnel to a gateway of this node is open, or has ended.
+    /// The TCP tunnel to one of this node's gateways has been opened or closed.
     Carrier {
-        /// The gateway.
+        /// The address of the gateway.
         gateway: SocketAddr,
         /// True if the connection is open.
         is_open: bool,
     },
-    /// Lets this node find out at its first join whether other members reach it. If a gateway cannot reach the
-    /// node, the node becomes the gateway's guest. This input comes before all others.
+    /// Makes this node test at its first join whether other members can reach it. If a gateway cannot, the
+    /// node becomes that gateway's guest. This input must come before all others.
     MayNeedGateway,
-    /// Tells this node its site. The driver gives this input at the start, if there is a tag for sites.
+    /// Configures this node's site. The driver gives this input at the start, if a tag that names sites is
+    /// set.
     Site(SiteSettings),
-    /// Hosts of this node's site reach it at another address, too. The tag `tag` names the site. The driver gives this
-    /// input before all others.
+    /// Gives this node a second address, for hosts in the same site. This input must come before all others.
     Inside {
-        /// The address.
+        /// The address at which hosts in the same site reach this node.
         addr: SocketAddr,
-        /// The tag.
+        /// The name of the tag whose value identifies a host's site.
         tag: String,
     },
-    /// The store reports about its commits.
+    /// A status report from the store, which persists the node's state.
     Store(StoreNews),
     /// A user gives a command.
     Command {
-        /// The id by which the answer names the command.
+        /// An id chosen by the driver, which the answer repeats.
         id: CommandId,
-        /// The command.
+        /// The command to execute.
         command: Command,
     },
 }
 
-/// A report of the store to its node.
+/// A status report from the store, which persists the node's state, to the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreNews {
     /// All commits up to this number are on the disk.
     Stored(u64),
-    /// The store has lost the records that were not on the disk, and takes no more records for the time
-    /// being.
+    /// The store has failed. It has dropped the records that were not on the disk, and accepts none for now.
     Fails,
-    /// The store starts again and needs the node's whole state. It has lost the records that were not on the
-    /// disk.
+    /// The store is being rebuilt, and needs the node's full state. It has dropped the records that were not
+    /// on the disk.
     WantsEverything,
 }

@@ -1,5 +1,5 @@
-//! The node's part in key changes: what it must not forward while a key is held back, and the requests and answers of
-//! a [rotation](crate::rotation).
+//! The node's part in key changes: sends the requests and responses of a [rotation](crate::rotation), and
+//! keeps key messages from being forwarded while the keyring has a key that other members must not learn.
 
 use std::sync::Arc;
 
@@ -11,40 +11,44 @@ use crate::wire::rotation::Claim;
 use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
 
 impl Node {
-    pub(crate) fn set_holding(&mut self, now: Time, holding: KeyRestriction) {
+    /// Sets which key messages the node may handle, and pauses the host key exchange while it accepts
+    /// plaintext.
+    pub(crate) fn set_key_restriction(&mut self, now: Time, holding: KeyRestriction) {
         self.serf.set_key_restriction(holding);
-        self.serf.pause_host_keys(now, self.is_unencrypted());
+        self.serf.pause_host_keys(now, self.is_enabling_encryption());
     }
 
-    /// Says whether the endpoint accepts only encrypted messages.
+    /// Tells the node whether the endpoint accepts only encrypted messages.
     pub(crate) fn set_encrypted(&mut self, is_encrypted: bool) {
         self.serf.set_encrypted(is_encrypted);
     }
 
-    /// Returns true if the node has a keyring, but has not finished turning encryption on.
-    pub(crate) fn is_unencrypted(&self) -> bool {
+    /// Returns true if the node has a keyring, but still accepts plaintext because encryption is being
+    /// enabled.
+    pub(crate) fn is_enabling_encryption(&self) -> bool {
         self.serf.key_restriction() == KeyRestriction::AcceptsPlaintext
     }
 
-    /// Drops the key messages that are queued anywhere. Call this when stolen keys are being replaced: such a message
-    /// would leave under a newer key than it arrived with.
+    /// Drops all queued key messages. Call this when stolen keys are being replaced, because such a message
+    /// would be forwarded under a newer key than the one that it arrived with.
     pub(crate) fn drop_key_messages(&mut self) {
         self.serf.drop_key_broadcasts();
         self.swim
             .retain_repeats(|message| !KeyRestriction::PrimaryHeldBack.blocks(message));
         let stays = |effect: &Effect| !may_carry_keys(effect);
-        self.hold.retain(stays);
+        self.output_hold.retain(stays);
         self.unrouted.retain(stays);
         self.swim.gateway_mut().drop_streams();
     }
 
     /// Stops the retries of this node's key changes, because the keyring has changed since they began. `cause` is the
     /// query that has changed it.
-    pub(crate) fn stop_repeating_key_changes(&mut self, cause: Option<KeyringId>) {
+    pub(crate) fn stop_key_change_retries(&mut self, cause: Option<KeyringId>) {
         self.serf.stop_key_change_retries(cause);
     }
 
-    pub(crate) fn key_claim(&self, id: KeyringId) -> Option<Claim> {
+    /// The lease claim in a key query, if the query is a step of a rotation.
+    pub(crate) fn rotation_claim(&self, id: KeyringId) -> Option<Claim> {
         self.serf.rotation_claim(id)
     }
 
@@ -56,19 +60,20 @@ impl Node {
         remark: &str,
     ) {
         self.serf.answer_key_query(id, result, remark);
-        self.collect(now);
+        self.finish_input(now);
     }
 
-    /// Answers the request of a rotation's leader. The leader repeats a request whose answer is not sent.
+    /// Responds to a request from a rotation's leader. A failure is ignored, because the leader retries.
     pub(crate) fn answer_leader(&mut self, now: Time, query: QueryKey, payload: &[u8]) {
         let _ = self.serf.respond(query, payload);
-        self.collect(now);
+        self.finish_input(now);
     }
 
-    /// Delays the next answer until the store knows that its query was handled. Gossip repeats a query for seconds, so
-    /// after a crash it could otherwise undo a later key change.
-    pub(crate) fn remember_handled_queries(&mut self) {
-        self.hold.await_store();
+    /// Holds the next datagrams, such as a key response, until the store has recorded the queries handled so
+    /// far. Gossip repeats a query for seconds, so after a crash it could otherwise be applied again and undo
+    /// a later key change.
+    pub(crate) fn persist_handled_queries(&mut self) {
+        self.output_hold.hold_datagrams_until_stored();
     }
 
     /// The members that are listed as left, but may be restarting.
@@ -77,18 +82,19 @@ impl Node {
         self.serf.recently_left(now)
     }
 
-    /// The sign that either this node or another member has missed a key change.
+    /// Evidence that this node or another member has missed a change of the primary key, if there is any.
     #[doc(hidden)]
     pub fn missed_switch(&self) -> Option<MissedSwitch> {
         self.serf.missed_switch()
     }
 
-    /// Returns the previous value.
+    /// Sets or clears the evidence of a missed key change, and returns the previous value.
     pub(crate) fn set_missed_switch(&mut self, missed: Option<MissedSwitch>) -> Option<MissedSwitch> {
         self.serf.set_missed_switch(missed)
     }
 
-    /// Returns true if this node is alone, or at least half of its members are missing.
+    /// Returns true if this node is alone or isolated, or at least half of its members have failed or are
+    /// missing.
     #[doc(hidden)]
     pub fn has_lost_cluster(&self) -> bool {
         let stats = self.stats();
@@ -96,14 +102,15 @@ impl Node {
         stats.isolated || stats.members.saturating_sub(stats.failed + stats.left) <= missing.max(1)
     }
 
-    pub(crate) fn ask_for_rotation(
+    /// Sends a query of a key rotation directly to one member.
+    pub(crate) fn send_rotation_query(
         &mut self,
         now: Time,
         member: &str,
         params: QueryParams,
     ) -> Result<QueryKey, String> {
         let query = self.serf.query_member(now, member, params, QueryOwner::Rotation);
-        self.collect(now);
+        self.finish_input(now);
         query
     }
 
@@ -115,7 +122,7 @@ impl Node {
         self.serf.end_query(query);
     }
 
-    /// A number that grows when a member restarts, and when it refutes a suspicion.
+    /// A member's incarnation, which grows when it restarts or refutes a suspicion.
     pub(crate) fn incarnation_of(&self, member: &str) -> Option<u32> {
         self.swim
             .members()

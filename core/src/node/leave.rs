@@ -1,8 +1,7 @@
-//! The steps of a graceful leave: broadcast the leave intent, declare this node gone, and wait for the broadcast to
-//! propagate (docs/internals/protocol.md#b6-intents).
+//! The steps of a graceful leave: broadcast Serf's leave intent, broadcast SWIM's dead message about this
+//! node, and wait for both to propagate (docs/internals/protocol.md#b6-intents).
 //!
-//! A leave always completes. If no member takes up a broadcast, the leave only waits for the broadcast's
-//! deadline.
+//! A leave always completes. If a broadcast cannot be sent, the leave continues at that broadcast's deadline.
 
 use tracing::warn;
 
@@ -10,7 +9,7 @@ use super::CommandId;
 use crate::swim::queue::Token;
 use crate::time::Time;
 
-/// A leave that has begun.
+/// A graceful leave in progress, and the commands that wait for it.
 #[derive(Debug)]
 pub(super) struct Leave {
     commands: Vec<CommandId>,
@@ -21,11 +20,11 @@ pub(super) struct Leave {
 enum Stage {
     /// The leave intent is being broadcast.
     Intent(Broadcast),
-    /// This node's own death is being broadcast.
-    Death(Broadcast),
-    /// Both broadcasts have been sent. The leave waits until members have passed them on.
-    Spreading { until: Time },
-    /// The leave is over; the process is about to end.
+    /// The dead message about this node is being broadcast.
+    DeadMessage(Broadcast),
+    /// Both broadcasts have been sent, and the leave waits while members gossip them on.
+    Propagating { until: Time },
+    /// The leave is complete, and the process is about to exit.
     Over,
 }
 
@@ -38,13 +37,13 @@ pub(super) struct Broadcast {
     pub deadline: Time,
 }
 
-/// The next step of a leave, which the node has to carry out.
+/// The next step of a leave, which the node has to execute.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Broadcast this node's death, then call [`Leave::die`].
-    DeclareDeath,
-    /// Let the dead message propagate: call [`Leave::spread`].
-    Spread,
+    /// Broadcast the dead message about this node, then call [`Leave::await_dead_message`].
+    BroadcastDead,
+    /// Let the dead message propagate: call [`Leave::await_propagation`].
+    Propagate,
     /// End the leave, and answer these commands.
     End(Vec<CommandId>),
 }
@@ -59,7 +58,7 @@ impl Leave {
     }
 
     /// Makes another command wait for the end of the leave. Returns false if the leave is already over.
-    pub fn add(&mut self, command: CommandId) -> bool {
+    pub fn add_command(&mut self, command: CommandId) -> bool {
         let is_over = matches!(self.stage, Stage::Over);
         if !is_over {
             self.commands.push(command);
@@ -67,34 +66,34 @@ impl Leave {
         !is_over
     }
 
-    /// Notes that this node's death is being broadcast.
-    pub fn die(&mut self, death: Broadcast) {
-        self.stage = Stage::Death(death);
+    /// Enters the stage in which the dead message about this node is being broadcast.
+    pub fn await_dead_message(&mut self, death: Broadcast) {
+        self.stage = Stage::DeadMessage(death);
     }
 
-    /// Notes that the broadcast propagates until this time.
-    pub fn spread(&mut self, until: Time) {
-        self.stage = Stage::Spreading { until };
+    /// Enters the last stage, which waits until `until` for the broadcasts to propagate.
+    pub fn await_propagation(&mut self, until: Time) {
+        self.stage = Stage::Propagating { until };
     }
 
     /// The next step, if it is due. `has_ended` must return true for a broadcast that has been sent, and for
     /// every broadcast if no other member is left.
-    pub fn step(&mut self, now: Time, has_ended: impl Fn(Token) -> bool) -> Option<Step> {
+    pub fn next_step(&mut self, now: Time, has_ended: impl Fn(Token) -> bool) -> Option<Step> {
         let is_sent = |broadcast: &Broadcast| broadcast.token.is_none_or(&has_ended);
         match &self.stage {
             Stage::Intent(intent) if is_sent(intent) || intent.deadline <= now => {
                 if !is_sent(intent) {
                     warn!(target: "serf", "timeout while waiting for graceful leave");
                 }
-                Some(Step::DeclareDeath)
+                Some(Step::BroadcastDead)
             }
-            Stage::Death(death) if is_sent(death) || death.deadline <= now => {
+            Stage::DeadMessage(death) if is_sent(death) || death.deadline <= now => {
                 if !is_sent(death) {
                     warn!(target: "serf", "timeout waiting for leave broadcast");
                 }
-                Some(Step::Spread)
+                Some(Step::Propagate)
             }
-            Stage::Spreading { until } if *until <= now => {
+            Stage::Propagating { until } if *until <= now => {
                 self.stage = Stage::Over;
                 Some(Step::End(std::mem::take(&mut self.commands)))
             }
@@ -105,10 +104,10 @@ impl Leave {
     /// The latest time for the next step.
     pub fn deadline(&self) -> Option<Time> {
         match self.stage {
-            Stage::Intent(Broadcast { deadline, .. }) | Stage::Death(Broadcast { deadline, .. }) => {
+            Stage::Intent(Broadcast { deadline, .. }) | Stage::DeadMessage(Broadcast { deadline, .. }) => {
                 Some(deadline)
             }
-            Stage::Spreading { until } => Some(until),
+            Stage::Propagating { until } => Some(until),
             Stage::Over => None,
         }
     }

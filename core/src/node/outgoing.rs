@@ -1,33 +1,35 @@
-//! The way out of the node: a message waits for the disk, and then gets the address at which its member answers.
+//! The node's output path: each message is held until its clocks are stored, and is then routed to the
+//! address at which its target can be reached.
 
 use super::{Effect, Node, StreamId};
 use crate::serf::Outgoing;
 use crate::swim::{Egress, PathTest};
 
-/// The number of messages that may wait for an address. Further ones go to the address that their member
-/// announces.
+/// The maximum number of messages that may wait for a route. Further ones go to their target's announced
+/// address.
 const UNROUTED_MAX: usize = 1024;
 
 impl Node {
-    /// The next effect for the driver to carry out, or `None` when there is none.
+    /// The next effect for the driver to execute, or `None` when there is none.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         std::iter::from_fn(|| self.poll_outgoing()).find_map(Outgoing::into_effect)
     }
 
-    /// The next piece of work. Path tests come first, because other messages may wait for their answers.
+    /// The next output. Pings that test a route come first, because other messages may wait for their acks.
     pub(crate) fn poll_outgoing(&mut self) -> Option<Outgoing> {
         loop {
             if let Some(test) = self.shared.path_tests.pop_front() {
                 return Some(Outgoing::PathTest(test));
             }
             if self.swim.nearby_mut().take_decided() {
-                self.hold.resume(std::mem::take(&mut self.unrouted));
+                self.output_hold
+                    .requeue_released(std::mem::take(&mut self.unrouted));
             }
-            let stored = match self.hold.poll_free() {
+            let stored = match self.output_hold.poll_released() {
                 None => match self.serf.poll_outgoing() {
-                    Some(Outgoing::Effect(effect)) => self.hold.pass(effect),
+                    Some(Outgoing::Effect(effect)) => self.output_hold.filter_effect(effect),
                     Some(other) => return Some(other),
-                    None => return self.hold.poll_commit().map(Outgoing::Effect),
+                    None => return self.output_hold.poll_commit().map(Outgoing::Effect),
                 },
                 free => free,
             };
@@ -37,15 +39,16 @@ impl Node {
         }
     }
 
-    /// A datagram that tests whether UDP reaches the gateway again. It is not among the other path tests, because a
-    /// caller of [`Node::poll_effect`] would send it through its tunnel.
+    /// The next datagram that tests whether UDP reaches the gateway again. It is kept apart from the other
+    /// route tests, because a caller of [`Node::poll_effect`] would send it through the TCP tunnel.
     pub(crate) fn poll_udp_test(&mut self) -> Option<PathTest> {
         let (to, plain) = self.swim.via_mut()?.take_udp_visit()?;
         let by = Egress::Udp;
         Some(PathTest { by, to, plain })
     }
 
-    /// Gives a message its next hop. Returns `None` if the message has to wait until the SWIM layer has found that.
+    /// Sets a message's next hop. Queues the message and returns `None` if the SWIM layer has yet to find
+    /// that hop.
     fn route(&mut self, mut effect: Effect) -> Option<Effect> {
         match &mut effect {
             Effect::Send { to, .. } | Effect::Exchange { to, .. } => {
@@ -61,7 +64,7 @@ impl Node {
                     }
                 }
             }
-            // The reply on a stream that came through the gateway goes back that way.
+            // A request that was relayed by the gateway gets its reply through the gateway too.
             Effect::Reply { id, plain } => {
                 if let Some((id, to, plain)) = self.swim.send_back(&mut self.shared, *id, plain) {
                     return Some(Effect::Exchange {
@@ -78,16 +81,16 @@ impl Node {
         Some(effect)
     }
 
-    /// Returns true if everything that this node has sent is in the store, and so holds after a restart, too.
-    /// Returns false without a store. Also returns false after the store has failed or was too slow, until it
-    /// has caught up.
+    /// Returns true if every clock value that this node has sent is stored, so that a restart cannot lose it.
+    /// Returns false without a store, and after the store has failed or been too slow, until it has caught
+    /// up.
     pub fn vouches(&self) -> bool {
-        self.hold.vouches()
+        self.output_hold.are_sent_clocks_stored()
     }
 
-    /// Returns true while the reply on this stream is held back. It waits until the store has the clocks that
-    /// the reply shows, or until a guest of this gateway sends it.
+    /// Returns true while the reply on this stream is delayed: until the store has the clocks in it, or, on a
+    /// gateway, until the guest has sent it.
     pub fn holds_reply(&self, stream: StreamId) -> bool {
-        self.hold.holds_reply(stream) || self.swim.gateway().holds(stream)
+        self.output_hold.holds_reply(stream) || self.swim.gateway().holds(stream)
     }
 }

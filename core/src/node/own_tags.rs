@@ -1,4 +1,4 @@
-//! The tags that the node sets for itself.
+//! The internal tags that the node adds to the user's, such as those that mark it as a gateway.
 
 use tracing::warn;
 
@@ -7,8 +7,9 @@ use crate::serf::{Tags, tags};
 use crate::time::Time;
 
 impl Node {
-    /// Encodes these tags of the user, with those of the node itself.
-    pub(super) fn write_tags(&self, tags: &Tags) -> Result<Vec<u8>, String> {
+    /// Encodes the user's tags together with the internal ones. The internal ones are omitted if they do not
+    /// fit.
+    pub(super) fn encode_tags(&self, tags: &Tags) -> Result<Vec<u8>, String> {
         let protocol = self.serf.config().protocol;
         let plain = tags::write(tags, protocol)?;
         if self.own_tags.is_empty() {
@@ -32,15 +33,15 @@ impl Node {
         }))
     }
 
-    /// Announces a tag that the node itself sets.
+    /// Sets an internal tag, and announces it to the cluster.
     pub(super) fn set_own_tag(&mut self, now: Time, tag: &'static str, value: String) {
         self.own_tags.insert(tag, value);
         self.announce_own_tags(now);
     }
 
     pub(super) fn announce_own_tags(&mut self, now: Time) {
-        let token = self.token();
-        if let Ok(meta) = self.write_tags(&self.tags) {
+        let token = self.next_token();
+        if let Ok(meta) = self.encode_tags(&self.tags) {
             self.swim
                 .set_meta(&mut self.shared.at(now, &mut self.serf), meta, token);
         }

@@ -1,5 +1,4 @@
-//! Clusters whose nodes know each other from the start. Simulated clusters can be too large to form by
-//! joining.
+//! Prebuilt member lists for the simulator, whose clusters can be too large to form by joining.
 
 use std::sync::Arc;
 
@@ -9,8 +8,8 @@ use crate::serf::memory::MemberRecord;
 use crate::swim::members::Members;
 use crate::time::Time;
 
-/// The lists of members of a cluster in which all nodes know each other. Nodes that are
-/// [acquainted](crate::node::Node::acquaint) with it share its memory, except for later changes.
+/// A prebuilt member list for a simulated cluster in which all nodes know each other. Nodes that load it with
+/// [`Node::acquaint`](crate::node::Node::acquaint) share its memory, except for their later changes.
 #[derive(Debug)]
 pub struct Company {
     pub(super) swim: Members,
@@ -18,7 +17,7 @@ pub struct Company {
 }
 
 impl Company {
-    /// Makes the lists of members for a cluster of these nodes.
+    /// Builds the member list of a cluster that consists of these nodes.
     pub fn of<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Company {
         let mut swim = Members::new(0);
         let mut serf = serf::Members::new(0);
@@ -40,7 +39,7 @@ impl Company {
         Company { swim, serf }
     }
 
-    /// The members as the store of each node would have them, if the cluster had formed by joining.
+    /// The member records that each node would have stored if the cluster had formed by joining.
     pub fn records(&self) -> impl Iterator<Item = MemberRecord> {
         self.swim.iter().map(|record| MemberRecord {
             facts: Arc::clone(&record.facts),
@@ -60,7 +59,7 @@ mod tests {
     use crate::swim::profile::Profile;
 
     #[test]
-    fn all_know_all_without_a_word_and_each_changes_its_own_view_alone() {
+    fn a_prebuilt_member_list_loads_without_messages_and_is_copied_on_write() {
         let start = |(name, host): (&str, u8)| {
             let profile = Profile::builtin("lan").unwrap();
             let config = NodeConfig::new(name, ([10, 0, 0, host], 7946).into(), profile, 1);

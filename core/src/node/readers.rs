@@ -1,4 +1,4 @@
-//! What users and tests read from a node: members, health, clocks and statistics.
+//! The accessors of a node, for users and tests: members, health, clocks and statistics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,9 +17,9 @@ use crate::time::Time;
 use crate::wire::WireCoordinate;
 
 impl Node {
-    /// Returns true if members would receive another user event of this node in time. While this is false,
-    /// the driver lets the callers of [`Command::UserEvent`](crate::serf::Command::UserEvent) wait, because a node that gets the command sends
-    /// the event at once.
+    /// Returns true if the broadcast queue has room for another user event. While it has not, the driver
+    /// delays [`Command::UserEvent`](crate::serf::Command::UserEvent), because the node itself applies no
+    /// backpressure.
     pub fn takes_events(&self) -> bool {
         self.serf.has_room_for_event() || !self.swim.has_peers()
     }
@@ -39,63 +39,62 @@ impl Node {
         &self.tags
     }
 
-    /// All members, sorted by name, with the status that listeners were told last. A failed member that is
-    /// back but has not answered yet is listed as failed.
+    /// All members, sorted by name, with the status from their last member event. A failed member that has
+    /// announced its return but has not answered yet is still listed as failed.
     pub fn members(&self) -> Vec<Arc<Member>> {
         self.serf.members()
     }
 
-    /// The members that failed before this node met them, sorted by name, each with the time of its failure. Like
-    /// Serf, [`Node::members`] does not list them, but a quorum must count them.
+    /// The members that had already failed when this node learned of them, sorted by name, each with the time
+    /// of its failure. As in Serf, [`Node::members`] does not list them, but a quorum must count them.
     pub fn inherited_failures(&self) -> Vec<(Arc<Member>, Time)> {
         self.serf.inherited_failures()
     }
 
-    /// The members that quorums and key rotations must know although [`Node::members`] lacks them: the inherited
-    /// failures, and the members of the last run that have not been met yet, as failed or left.
+    /// The members that [`Node::members`] lacks, but that quorums and key rotations must count: the inherited
+    /// failures, and the members of the last run that have not been contacted yet, as failed or left.
     #[doc(hidden)]
     pub fn unlisted_members(&self) -> Vec<Arc<Member>> {
         let inherited = self.inherited_failures().into_iter().map(|(member, _)| member);
         inherited.chain(self.serf.presumed_gone()).collect()
     }
 
-    /// A counter that grows with each change of [`Node::members`], [`Node::inherited_failures`] and [`Node::nearby`],
-    /// and sometimes without one.
+    /// A counter that grows with each change of [`Node::members`], [`Node::inherited_failures`] and
+    /// [`Node::nearby`]. It may also grow without a change.
     pub fn members_version(&self) -> u64 {
         self.serf.members_version() + self.swim.nearby().changes()
     }
 
-    /// A counter that grows when a member changes without an event: it begins to leave, stays after all, or
-    /// [`Node::nearby`] has another address for it.
+    /// A counter that grows when a member changes without an event: it begins or cancels a leave, or its
+    /// address in [`Node::nearby`] changes.
     pub fn silent_changes(&self) -> u64 {
         self.serf.silent_changes() + self.swim.nearby().changes()
     }
 
-    /// The current status of a member, even if listeners were not told yet; `None` if the member is not
-    /// known.
+    /// The current status of a member, even if no event has reported it yet; `None` if the member is unknown.
     pub fn status_of(&self, name: &str) -> Option<MemberStatus> {
         self.serf.status_of(name)
     }
 
-    /// The time when a live member joined, to the second, or when a member that is gone failed or left. `None` if the
-    /// member is not known.
+    /// When a member joined, to the second, if it is live; otherwise when it failed or left. `None` if it is
+    /// unknown.
     pub fn since(&self, name: &str) -> Option<Time> {
         self.serf.since(name)
     }
 
-    /// The number of members that this node knows. It includes this node and members that are gone.
+    /// The number of known members, including this node and those that have failed or left.
     pub fn known(&self) -> usize {
         self.serf.known()
     }
 
-    /// The number of members that are alive, suspect, dead and left. The SWIM layer lists members that are
-    /// gone only for a while.
+    /// The numbers of alive, suspect, dead and left members in the SWIM layer, which keeps the last two kinds
+    /// only for a while.
     pub fn in_states(&self) -> [usize; 4] {
         self.swim.in_states()
     }
 
-    /// Returns true if all other live members run Fyrd, as far as their acks show. After a start, this takes an ack of
-    /// each member, or 64 acks in a larger cluster.
+    /// Returns true if all other live members run Fyrd rather than Serf, judging by their acks. After a
+    /// start, this needs an ack from each member, or 64 acks in a larger cluster.
     pub fn is_among_fyrd(&self) -> bool {
         self.swim.is_among_fyrd()
     }
@@ -112,14 +111,16 @@ impl Node {
         }
     }
 
-    /// Returns true if [`Stats::isolated`] holds, but this node is in contact with at least one other member.
+    /// Returns true if this node is [isolated](Stats::isolated) from most members, but still reaches at least
+    /// one.
     #[doc(hidden)]
     pub fn is_in_minority(&self, now: Time) -> bool {
         self.swim.is_in_minority(now, self.profile().probe_interval)
     }
 
-    /// The names of the members that were declared failed while this node was isolated, and may be alive on the other
-    /// side of a partition. After the isolation, only those that a peer reports as alive, until they answer or fail again.
+    /// The members that were declared failed while this node was isolated, and may be alive beyond the
+    /// partition. After the isolation, only those that a peer reports as alive remain, until they answer or
+    /// fail again.
     #[doc(hidden)]
     pub fn unconfirmed_failures(&self) -> BTreeSet<Arc<str>> {
         self.serf.unconfirmed_failures()
@@ -131,8 +132,8 @@ impl Node {
         self.shared.is_overloaded(now, self.swim.members())
     }
 
-    /// The node that refuses this node. There is a refusal only while this node is alone, and all nodes that
-    /// it reaches refuse it.
+    /// A peer that rejects this node's joins, and why. There is one only while this node is alone, and every
+    /// node that it reaches rejects it.
     pub fn refusal(&self) -> Option<&Refusal> {
         self.serf.refusal()
     }
@@ -145,39 +146,39 @@ impl Node {
         Some(Refusal { name, mismatch })
     }
 
-    /// Returns true if another node with this node's name has answered, and `None` while this node waits for
-    /// an answer.
+    /// Whether another node with this node's name has answered a ping; `None` while that check is pending.
     pub fn has_rival(&self) -> Option<bool> {
         self.swim.has_rival()
     }
 
-    /// The Lamport time of this node's last return after peers had taken it for gone. User events with an
-    /// earlier time that still arrive were sent during its absence.
+    /// The Lamport time at which this node last rejoined after peers had listed it as failed or left. A user
+    /// event with an earlier time that arrives now was sent during its absence.
     pub fn missed_before(&self) -> u64 {
         self.serf.missed_before()
     }
 
-    /// Returns true if peers have handled this user event while they took this node for gone. Ask when it is delivered.
+    /// Returns true if peers have handled this user event while they listed this node as failed or left. Call
+    /// this when the event is delivered.
     #[doc(hidden)]
     pub fn was_reassigned(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
         self.serf.was_reassigned(ltime, name, payload)
     }
 
-    /// The recent outages of other members after the one with this number, oldest first.
+    /// The recent outages of other members whose sequence number is above `number`, oldest first.
     #[doc(hidden)]
     pub fn outages_after(&self, number: u64) -> Vec<Outage> {
         self.swim.outages_after(number)
     }
 
-    /// User events before this Lamport time were fetched after the restart, so the last run may have handled them
-    /// without storing that.
+    /// User events before this Lamport time were fetched from peers after the restart. The last run may have
+    /// handled them without recording that.
     #[doc(hidden)]
     pub fn fetched_before(&self) -> u64 {
         self.serf.fetched_before()
     }
 
-    /// The number of user events of other members that did not arrive, and that no member sends any more. The
-    /// real number may be higher.
+    /// A lower bound on the number of other members' user events that were lost, and can no longer be
+    /// fetched.
     pub fn missed_events(&self) -> u64 {
         self.serf.missed_events()
     }
@@ -187,7 +188,7 @@ impl Node {
         self.serf.late_events()
     }
 
-    /// Returns true if the last run had other members, and this run has met none of them.
+    /// Returns true if the last run had other members, and this run has not reached any of them yet.
     pub fn misses_all(&self) -> bool {
         self.serf.misses_all()
     }
@@ -197,7 +198,7 @@ impl Node {
         self.serf.is_seed()
     }
 
-    /// Counts and measurements since the last call, for telemetry.
+    /// Returns and resets the statistics for telemetry.
     pub fn take_measures(&mut self) -> (SwimMeasures, SerfMeasures) {
         (self.shared.take_measures(), self.serf.take_measures())
     }
@@ -206,9 +207,9 @@ impl Node {
     /// bound.
     pub fn lengths(&self) -> Vec<(&'static str, usize)> {
         let own = [
-            ("effects held back", self.hold.waiting()),
+            ("effects held back", self.output_hold.held_count()),
             ("messages that wait for an address", self.unrouted.len()),
-            ("waits for broadcasts", self.waits.len()),
+            ("waits for broadcasts", self.broadcast_waits.len()),
         ];
         own.into_iter()
             .chain(self.shared.lengths())
@@ -222,8 +223,8 @@ impl Node {
         self.serf.coordinate(name)
     }
 
-    /// The members by site, which is the value of their tag `tag`. Call this when an operator asks: it looks at
-    /// all members.
+    /// Groups the members into sites by the value of the tag `tag`. It scans all members, so call it only on
+    /// an operator's request.
     pub fn sites(&self, tag: &str) -> Vec<Site> {
         let profile = &self.serf.config().profile;
         let own = self.coordinate(self.local_name());
@@ -262,9 +263,9 @@ impl Node {
         self.swim.sites().links.dead().cloned().collect()
     }
 
-    /// The members that programs on this host reach at another address than that of [`Node::members`], by name:
-    /// members of the same site, and guests of a gateway in the same network. Each has answered there.
-    /// This node is among them if it cannot reach its own announced address, for lack of hairpinning.
+    /// The members that this host should reach at an address other than their announced one, by name: members
+    /// of the same site, and hosts behind the same NAT. Each has answered a ping at that address. This node
+    /// is included if it cannot reach its own announced address because the NAT does no hairpinning.
     pub fn nearby(&self) -> BTreeMap<Arc<str>, SocketAddr> {
         let nearby = self.swim.nearby();
         let is_own_silent = nearby.is_silent(self.serf.config().socket());
@@ -280,14 +281,14 @@ impl Node {
         self.swim.misplaced()
     }
 
-    /// Returns true while the store must go on naming the primary key of the last run, so that the next run starts
-    /// [with another key](crate::endpoint::Config::with_other_key) as this one did.
+    /// Returns true while the store must keep the last run's primary key on record, so that the next run also
+    /// starts [with another key](crate::endpoint::Config::with_other_key).
     #[doc(hidden)]
     pub fn keeps_last_key(&self) -> bool {
         self.serf.keeps_last_key()
     }
 
-    /// The current clocks.
+    /// The current incarnation and Lamport clocks.
     pub fn marks(&self) -> Marks {
         Marks {
             incarnation: self.swim.incarnation(),
@@ -295,8 +296,8 @@ impl Node {
         }
     }
 
-    /// The lowest clocks with which this node may restart. With lower clocks, it would show a value twice.
-    /// They are lower than [`Node::marks`] while only messages of other members have raised the clocks.
+    /// The lowest clocks with which this node may restart without reusing a value that it has sent. They are
+    /// lower than [`Node::marks`] while only other members' messages have advanced the clocks.
     pub fn announced(&self) -> Marks {
         Marks {
             incarnation: self.swim.incarnation(),

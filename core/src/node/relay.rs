@@ -1,5 +1,5 @@
-//! The node's part in relaying: as a gateway, the ports that it has allocated to guests, and as a guest, the
-//! gateways that it uses.
+//! The node's part in NAT traversal: as a gateway (a relay), the ports that it has allocated to guests (hosts
+//! behind NAT), and as a guest, the gateways that it uses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use crate::swim::gateway::via::Via;
 use crate::time::Time;
 
 impl Node {
-    /// The present guests of this gateway, and their ports.
+    /// The guests that are currently connected to this gateway, and their ports.
     pub fn guests(&self, now: Time) -> impl Iterator<Item = (&Arc<str>, u16)> {
         self.swim.gateway().guests(now)
     }
 
-    /// The ports of this gateway, by their use.
+    /// The numbers of this gateway's ports that are in use, kept as spares, or reserved for departed guests.
     pub fn guest_counts(&self, now: Time) -> GuestCounts {
         self.swim
             .gateway()
@@ -38,14 +38,14 @@ impl Node {
         self.swim.gateway().changes()
     }
 
-    /// The guest's address for a datagram of `len` bytes that has arrived at its port. `None` if the guest is
-    /// offline or over its rate limit.
+    /// Returns the address to which to relay a datagram of `len` bytes that has arrived at a guest's port.
+    /// `None` if the guest is offline or over its rate limit.
     pub(crate) fn relay_to_guest(&mut self, now: Time, port: u16, len: usize) -> Option<SocketAddr> {
         self.swim.gateway_mut().pass(now, port, len)
     }
 
-    /// The source port for a datagram that the guest at `from` has tunnelled for `to`. `None` if it must be
-    /// dropped: a guest reaches only members and its own port.
+    /// Returns the port from which to send a datagram that the guest at `from` has tunnelled for `to`. `None`
+    /// if it must be dropped: a guest may only reach members and its own port.
     pub(crate) fn relay_from_guest(
         &mut self,
         now: Time,
@@ -64,18 +64,19 @@ impl Node {
         self.swim.gateway().is_guest(from)
     }
 
-    /// The guest at this address has lost its tunnel, and is unreachable until it refreshes its allocation.
+    /// Marks the guest at this address as unreachable, after its tunnel has closed, until it refreshes its
+    /// allocation.
     pub(crate) fn forget_guest_at(&mut self, from: SocketAddr) {
         self.swim.gateway_mut().note_ended(from);
     }
 
-    /// The gateways of this guest, the one in use first. A number asks for a tunnel to that gateway, and a
-    /// new number for a new tunnel.
+    /// The gateways of this guest, the active one first. Each has `Some(id)` if it needs a TCP tunnel; a
+    /// change of the id requests a new connection.
     pub(crate) fn wanted_tunnels(&self) -> impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone {
         self.swim.via().into_iter().flat_map(Via::carriers)
     }
 
-    /// Returns true if this guest accepts a datagram of `source` that the host `by` has relayed.
+    /// Returns true if this guest accepts a datagram from `source` that the host `by` has relayed.
     pub(crate) fn accept_relayed(&mut self, now: Time, by: SocketAddr, source: SocketAddr) -> bool {
         let via = self.swim.via_mut();
         via.is_some_and(|via| via.note_passed(now, by, source))

@@ -1,5 +1,5 @@
-//! Notes which members' acknowledgements come through another member, for `fyrd reachability`. A relay hides a broken
-//! path: the query succeeds, and nothing in the acknowledgement shows the detour.
+//! Tracks which members' query acks arrive through another member, for `fyrd reachability`. A relay hides a
+//! broken path: the query succeeds, and nothing in the ack itself shows the detour.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,17 +8,17 @@ use std::sync::Arc;
 use super::Node;
 use crate::wire::{FLAG_ACK, Message, SerfMessage, is_query_response};
 
-/// For each member whose last acknowledgement was relayed, the relay.
+/// Maps each member whose last query ack was relayed to the member that relayed it.
 pub(super) type RelayedAcks = BTreeMap<Arc<str>, Arc<str>>;
 
 impl Node {
-    /// The members whose last acknowledgement of a query has come through another member, each with that member.
+    /// Maps each member whose last query ack arrived through another member to that member.
     pub fn relayed_acks(&self) -> &BTreeMap<Arc<str>, Arc<str>> {
         &self.relayed_acks
     }
 
-    /// Call this for each message of a datagram.
-    pub(super) fn note_path(&mut self, from: SocketAddr, message: &Message<'_>) {
+    /// If `message` is a query ack, records whether it came from its member directly or through a relay.
+    pub(super) fn record_ack_relay(&mut self, from: SocketAddr, message: &Message<'_>) {
         if let Message::User(bytes) = message
             && is_query_response(bytes)
             && let Ok(SerfMessage::QueryResponse(response)) = SerfMessage::decode(bytes)

@@ -1,4 +1,4 @@
-//! Groups the members by site, for operators: which members are in which site, and which sites have gone silent.
+//! Groups the members by site for operators, and detects sites whose members have all failed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,27 +7,27 @@ use std::time::Duration;
 use crate::serf::{Member, MemberStatus};
 use crate::time::Time;
 
-/// The least number of hosts that fail together when a whole site becomes silent. A single host has a name of
-/// its own.
-const TOGETHER: usize = 2;
+/// The minimum number of hosts that must fail together for their site to be reported as silent. A single
+/// failure is reported under the host's own name.
+const MIN_FAILURES_FOR_OUTAGE: usize = 2;
 
-/// The members with the same value of the tag that names sites.
+/// A site: the members that have the same value of the tag that names sites.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Site {
     /// The value of the tag. Empty for the members without the tag, which form no site.
     pub name: String,
     /// The members, without those that have left.
     pub members: Vec<Arc<Member>>,
-    /// The usual round trip from this node to the live members. It is measured if the node has settings for this tag,
-    /// and otherwise estimated from coordinates.
+    /// The median round-trip time from this node to the live members. It is measured if the node has site
+    /// settings for this tag, and otherwise estimated from network coordinates.
     pub round_trip: Option<Duration>,
-    /// When the last member failed, if all have failed, and the last ones together.
+    /// When the site's last member failed, if all have failed and at least two did so at about that time.
     pub silent_since: Option<Time>,
 }
 
 impl Site {
-    /// Groups members by the value of `tag`. Members fail together if this takes no longer than `slow_time`.
-    /// `since` is the time of a member's failure, and `round_trip` the way to a living member.
+    /// Groups members by the value of `tag`. Failures within `slow_time` count as simultaneous. `since`
+    /// returns when a member failed, and `round_trip` the round-trip time to a live member.
     pub(super) fn group(
         members: Vec<Arc<Member>>,
         tag: &str,
@@ -54,7 +54,7 @@ impl Site {
             let failures: Vec<Time> = failed.iter().filter_map(|member| since(&member.name)).collect();
             let last = failures.iter().max().copied().filter(|last| {
                 let together = failures.iter().filter(|at| last.since(**at) <= slow_time);
-                living.is_empty() && !name.is_empty() && together.count() >= TOGETHER
+                living.is_empty() && !name.is_empty() && together.count() >= MIN_FAILURES_FOR_OUTAGE
             });
             Site {
                 round_trip: trips.get(trips.len() / 2).copied(),
@@ -73,10 +73,11 @@ mod tests {
     use crate::addr::RawAddr;
     use crate::serf::MemberStatus::{Alive, Failed, Left};
 
-    /// A member by its name, site and status, and the second in which it failed or the way to it in milliseconds.
-    type Known<'a> = (&'a str, &'a str, MemberStatus, u64);
+    /// A test member: name, site, status, and either the second at which it failed or its round-trip time in
+    /// ms.
+    type TestMember<'a> = (&'a str, &'a str, MemberStatus, u64);
 
-    fn sites(known: &[Known<'_>]) -> Vec<Site> {
+    fn sites(known: &[TestMember<'_>]) -> Vec<Site> {
         let members = known.iter().map(|(name, site, status, _)| {
             let tags = (!site.is_empty()).then(|| ("dc".to_owned(), (*site).to_owned()));
             Arc::new(Member {
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_has_its_members_and_their_usual_distance() {
+    fn a_site_lists_its_members_and_their_median_round_trip_time() {
         let sites = sites(&[
             ("a", "east", Alive, 1),
             ("b", "west", Alive, 80),

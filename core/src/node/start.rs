@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::hold::Hold;
+use super::hold::OutputHold;
 use super::{Company, Node, NodeConfig, limits};
 use crate::serf::memory::MemberRecord;
 use crate::serf::{LastRun, MemberStatus, Serf, tags};
@@ -16,26 +16,26 @@ use crate::swim::packet::PacketBuilder;
 use crate::swim::{self, Shared, Swim, SwimConfig};
 use crate::time::Time;
 
-/// The memberlist versions that this node speaks: minimum, maximum, current.
-const PROTOCOL: [u8; 3] = [1, 5, 2];
+/// The memberlist protocol versions that this node supports: minimum, maximum, current.
+const MEMBERLIST_PROTOCOL_VERSIONS: [u8; 3] = [1, 5, 2];
 
 impl Node {
-    /// Makes a node that is alive and alone. If the configuration has a memory, the node remembers the
-    /// members of its last run.
+    /// Creates a node that has not joined any cluster yet. It restores the clocks and members of its last run
+    /// from `config.memory`.
     ///
     /// # Errors
-    /// Returns an error if the configuration cannot work. If Serf has the same error, the text is Serf's.
+    /// Returns an error if the configuration is invalid. If Serf has the same error, the message is Serf's.
     pub fn new(config: NodeConfig, now: Time) -> Result<Node, String> {
         Node::sharing(config, now, FactsPool::default())
     }
 
     /// Like [`Node::new`], for one of many nodes in a process. All nodes with the same pool share one copy of
-    /// the facts that members announce.
+    /// each member's name, address and tags.
     ///
     /// # Errors
     /// The same as those of [`Node::new`].
     pub fn sharing(mut config: NodeConfig, now: Time, pool: FactsPool) -> Result<Node, String> {
-        let facts = check(&config)?;
+        let facts = validate_config(&config)?;
         let memory = std::mem::take(&mut config.memory);
         let overhead = config.seal_overhead + config.label_overhead;
         // A longer query would fit into no packet. The type byte does not count.
@@ -51,15 +51,15 @@ impl Node {
             profile: config.profile.clone(),
             overhead,
             compress: config.compress,
-            // Peers remember the incarnation from before the restart, and believe only a higher one.
+            // Peers remember the incarnation from before the restart, and accept only a higher one.
             incarnation: memory.marks.incarnation.saturating_add(1),
             pool,
             seed: rng.random(),
         });
         let tags = std::mem::take(&mut config.tags);
-        let hold = Hold::new(config.records, memory.marks, now);
+        let hold = OutputHold::new(config.records, memory.marks, now);
         let mut serf = Serf::new(config, facts, &memory, now);
-        let gone = memory.members.iter().filter_map(gone).collect();
+        let gone = memory.members.iter().filter_map(departed_swim_record).collect();
         let swim = Swim::new(&mut shared.at(now, &mut serf), gone);
         let mut node = Node {
             tags,
@@ -68,37 +68,39 @@ impl Node {
             shared,
             swim,
             serf,
-            hold,
+            output_hold: hold,
             unrouted: Vec::new(),
             relayed_acks: BTreeMap::new(),
             now,
-            waits: Vec::new(),
-            tokens: 0,
+            broadcast_waits: Vec::new(),
+            last_token: 0,
             leave: None,
         };
-        node.collect(now);
+        node.finish_input(now);
         Ok(node)
     }
 
-    /// Tells a node that has just started what its memory does not say about its last run.
-    pub(crate) fn note_last_run(&mut self, now: Time, last_run: LastRun) {
+    /// Tells a new node the facts about its last run that are not in its restored state, such as a changed
+    /// key.
+    pub(crate) fn set_last_run(&mut self, now: Time, last_run: LastRun) {
         self.serf.set_last_run(last_run);
-        self.collect(now);
+        self.finish_input(now);
     }
 
-    /// Tells a node that has just started which other nodes are in its cluster, without messages and without
-    /// events. A node that does not belong to `company` stays unchanged.
+    /// Loads a prebuilt member list into a new node, without sending messages or emitting events. Does
+    /// nothing if the node is not in that list.
     pub fn acquaint(&mut self, now: Time, company: &Company) {
         let cx = &mut self.shared.at(now, &mut self.serf);
         if self.swim.acquaint(cx, &company.swim) {
             self.serf.acquaint(&company.serf);
-            self.collect(now);
+            self.finish_input(now);
         }
     }
 }
 
-/// The SWIM layer's record of a stored member that was gone, or `None` for other members.
-fn gone(member: &MemberRecord) -> Option<swim::members::Record> {
+/// Converts a stored member that has failed or left into an entry for the SWIM layer; `None` for other
+/// members.
+fn departed_swim_record(member: &MemberRecord) -> Option<swim::members::Record> {
     let state = match member.status {
         MemberStatus::Failed => State::Dead,
         MemberStatus::Left => State::Left,
@@ -112,8 +114,9 @@ fn gone(member: &MemberRecord) -> Option<swim::members::Record> {
     })
 }
 
-/// Refuses values that would fail later, or at other members.
-fn check(config: &NodeConfig) -> Result<Facts, String> {
+/// Rejects settings that would fail later or on other members. Returns what this node will announce about
+/// itself.
+fn validate_config(config: &NodeConfig) -> Result<Facts, String> {
     limits::check_name(&config.name)?;
     limits::check_protocol(config.protocol.into())?;
     limits::check_user_event_size(config.user_event_size_limit)?;
@@ -130,7 +133,7 @@ fn check(config: &NodeConfig) -> Result<Facts, String> {
         }
     }
     let meta = tags::write(&config.tags, config.protocol)?;
-    let [pmin, pmax, pcur] = PROTOCOL;
+    let [pmin, pmax, pcur] = MEMBERLIST_PROTOCOL_VERSIONS;
     let (low, high) = limits::SERF_PROTOCOLS.into_inner();
     Ok(Facts {
         name: config.name.as_str().into(),

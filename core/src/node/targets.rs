@@ -1,4 +1,4 @@
-//! What the endpoint needs to know about members for a diagnostic ping.
+//! The member lookups that the endpoint needs for diagnostic pings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ impl Node {
         self.serf.own_facts().clone()
     }
 
-    /// The facts of a member in any state.
+    /// The name, address and tags that a member has announced, whatever its status.
     pub(crate) fn facts_of(&self, name: &str) -> Option<Arc<Facts>> {
         self.serf.member_record(self.now, name).map(|record| record.facts)
     }
 
-    /// The members that the failure detector probes, and this node.
+    /// The announced data of this node and of all alive or suspect members.
     pub(crate) fn live_facts(&self) -> impl Iterator<Item = &Arc<Facts>> {
         let live = self.swim.members().iter().filter(|record| is_live(record.state));
         live.map(|record| &record.facts)
@@ -37,7 +37,7 @@ impl Node {
         inside.map_or(facts.socket(), |(_, at)| at)
     }
 
-    pub(crate) fn datagram_size(&self) -> usize {
+    pub(crate) fn max_datagram_size(&self) -> usize {
         self.serf.config().profile.udp_buffer_size
     }
 }

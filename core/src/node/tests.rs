@@ -17,7 +17,7 @@ fn config() -> NodeConfig {
 }
 
 #[test]
-fn a_configuration_that_cannot_work_is_refused_at_start() {
+fn an_invalid_configuration_is_rejected_at_start() {
     type Change = fn(&mut NodeConfig);
     let table: [(Change, &str); 7] = [
         (|c| c.name.clear(), "node name is empty"),
@@ -55,10 +55,10 @@ fn a_configuration_that_cannot_work_is_refused_at_start() {
     }
 }
 
-/// A store that fails at the start and works later is told everything. Without the members that have not
-/// been met again, the run after the next restart would look for none.
+/// A store that is rebuilt after a failure gets the node's full state. If that lacked the members of the last
+/// run that have not been contacted yet, the node would not rejoin them after the next restart.
 #[test]
-fn everything_that_must_be_remembered_includes_members_that_were_not_met_again() {
+fn the_full_state_includes_restored_members_not_yet_contacted() {
     let member = |name: &str, status| MemberRecord {
         facts: Arc::new(Facts {
             name: name.into(),
@@ -94,8 +94,8 @@ fn everything_that_must_be_remembered_includes_members_that_were_not_met_again()
     assert_eq!(keeper.memory().members, members);
 }
 
-/// Runs a node by its own deadlines until it answers `command`, and says when that was.
-fn answered(node: &mut Node, mut now: Time, command: CommandId) -> (Time, Answer) {
+/// Runs a node from deadline to deadline until it answers `command`. Returns the time and the answer.
+fn run_until_answered(node: &mut Node, mut now: Time, command: CommandId) -> (Time, Answer) {
     for _ in 0..100_000 {
         while let Some(effect) = node.poll_effect() {
             match effect {
@@ -113,7 +113,7 @@ fn answered(node: &mut Node, mut now: Time, command: CommandId) -> (Time, Answer
 }
 
 #[test]
-fn news_that_a_tick_brings_leaves_with_it() {
+fn broadcasts_caused_by_a_tick_are_sent_in_the_same_tick() {
     let node = |name: String| {
         let config = NodeConfig { name, ..config() };
         Node::new(config, Time::ZERO).expect("the configuration is right")
@@ -132,7 +132,7 @@ fn news_that_a_tick_brings_leaves_with_it() {
             "due again at once"
         );
         while let Some(effect) = node.poll_effect() {
-            // Pings have 0 there.
+            // Count all datagrams except pings, whose type byte is 0.
             sent += usize::from(matches!(effect, Effect::Send { plain, .. } if plain[0] != 0));
         }
     }
@@ -140,7 +140,7 @@ fn news_that_a_tick_brings_leaves_with_it() {
 }
 
 #[test]
-fn every_command_is_answered_and_a_lone_leave_takes_the_time_to_spread_alone() {
+fn a_lone_node_answers_all_commands_and_only_its_leave_takes_time() {
     let mut node = Node::new(config(), Time::ZERO).expect("the configuration is right");
     let start = Time::ZERO + Duration::from_secs(7);
     let done = Answer::Done;
@@ -170,7 +170,7 @@ fn every_command_is_answered_and_a_lone_leave_takes_the_time_to_spread_alone() {
     {
         let id = CommandId(i as u64);
         node.handle(start, Input::Command { id, command });
-        let (at, answer) = answered(&mut node, start, id);
+        let (at, answer) = run_until_answered(&mut node, start, id);
         assert_eq!(
             (answer, at.since(start)),
             (expected, Duration::from_secs(seconds)),
@@ -180,7 +180,7 @@ fn every_command_is_answered_and_a_lone_leave_takes_the_time_to_spread_alone() {
 }
 
 #[test]
-fn a_query_that_fits_no_packet_is_refused_whatever_the_configured_limit() {
+fn a_query_larger_than_a_packet_is_refused_despite_a_higher_limit() {
     let config = NodeConfig {
         seal_overhead: 29,
         query_size_limit: 4096,
@@ -195,16 +195,16 @@ fn a_query_that_fits_no_packet_is_refused_whatever_the_configured_limit() {
         };
         let (id, command) = (CommandId(1), Command::Query(params));
         node.handle(Time::ZERO, Input::Command { id, command });
-        answered(&mut node, Time::ZERO, id).1
+        run_until_answered(&mut node, Time::ZERO, id).1
     };
     assert!(matches!(ask(1100), Answer::QueryStarted { .. }));
     let refused = "query exceeds limit of 1361 bytes".to_owned();
     assert_eq!(ask(1361), Answer::Failed(refused));
 }
 
-/// Between two connections to the gateway, a guest without UDP loses what it sends and what comes for it.
+/// While its tunnel to the gateway is down, a host without UDP loses messages in both directions.
 #[test]
-fn a_guest_exchanges_states_when_a_connection_to_its_gateway_is_open() {
+fn a_guest_starts_a_push_pull_when_its_tunnel_reopens() {
     let now = Time::ZERO;
     let node = |name: &str| {
         let name = name.to_owned();
@@ -293,7 +293,7 @@ fn submit(node: &mut Node, now: Time, id: u64, command: Command) {
 /// Submits a command at the start. Returns how long its answer has taken, and the answer.
 fn run_command(node: &mut Node, command: Command) -> (Duration, Answer) {
     submit(node, Time::ZERO, 1, command);
-    let (at, answer) = answered(node, Time::ZERO, CommandId(1));
+    let (at, answer) = run_until_answered(node, Time::ZERO, CommandId(1));
     (at.since(Time::ZERO), answer)
 }
 
@@ -390,7 +390,7 @@ fn the_end_of_one_broadcast_does_not_answer_the_command_of_another() {
     }
     // This update replaces the first in the queue, which ends the first broadcast.
     submit(&mut node, now, 2, Command::SetTags(Tags::new()));
-    assert!(answered(&mut node, now, CommandId(2)).0 > now);
+    assert!(run_until_answered(&mut node, now, CommandId(2)).0 > now);
 }
 
 #[test]
@@ -422,7 +422,7 @@ fn a_second_leave_ends_with_the_first_and_no_user_event_follows() {
     let end = Time::ZERO + first_takes;
     submit(&mut node, end, 3, user_event());
     assert!(matches!(
-        answered(&mut node, end, CommandId(3)).1,
+        run_until_answered(&mut node, end, CommandId(3)).1,
         Answer::Failed(_)
     ));
 }
@@ -432,7 +432,7 @@ fn a_leave_stops_waiting_for_its_broadcasts_when_the_last_peer_fails() {
     let mut node = with_peers(config(), 1);
     submit(&mut node, Time::ZERO, 1, Command::Leave);
     declare_failed(&mut node, "p1");
-    let (at, _) = answered(&mut node, Time::ZERO, CommandId(1));
+    let (at, _) = run_until_answered(&mut node, Time::ZERO, CommandId(1));
     assert_eq!(at.since(Time::ZERO), node.profile().serf.leave_propagate_delay);
 }
 
@@ -542,13 +542,13 @@ fn dropping_key_messages_also_removes_those_that_wait_for_the_disk_but_no_user_e
             2,
         );
         submit(&mut node, Time::ZERO, 1, command);
-        while node.hold.waiting() == 0 {
+        while node.output_hold.held_count() == 0 {
             node.handle(node.next_deadline().unwrap(), Input::Tick);
             while node.poll_effect().is_some() {}
         }
-        let before = node.hold.waiting();
+        let before = node.output_hold.held_count();
         node.drop_key_messages();
-        assert_eq!(node.hold.waiting() == before, stays);
+        assert_eq!(node.output_hold.held_count() == before, stays);
     }
 }
 
@@ -583,7 +583,7 @@ fn assert_only_key_change_is_dropped(mut node: Node, start: Time, is_queued: fn(
             break;
         }
     }
-    node.stop_repeating_key_changes(None);
+    node.stop_key_change_retries(None);
     node.drop_key_messages();
     let mut sent = Vec::new();
     while let (elapsed, bytes) = tick(&mut node)

@@ -82,7 +82,7 @@ impl<R> ChangeQueue<R> {
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Option<(R, Result<(), String>)> {
         while self.results.is_empty() && self.saving.is_none() {
             let (request, receipt) = self.waiting.pop_front()?;
-            let mut ring = if cx.node.is_unencrypted() {
+            let mut ring = if cx.node.is_enabling_encryption() {
                 None
             } else {
                 cx.ring.clone()
@@ -128,9 +128,9 @@ impl<R> ChangeQueue<R> {
         if distrusts_old_keys {
             cx.node.drop_key_messages();
         }
-        if !cx.node.is_unencrypted() {
+        if !cx.node.is_enabling_encryption() {
             cx.node
-                .set_holding(cx.now, KeyRestriction::for_keyring(Some(&ring)));
+                .set_key_restriction(cx.now, KeyRestriction::for_keyring(Some(&ring)));
         }
         *cx.ring = Some(ring);
         self.results.push_back((receipt, Ok(())));

@@ -124,7 +124,7 @@ impl Follower {
                 Receipt::Query(Source::Peer(id), _) => Some(*id),
                 _ => None,
             };
-            cx.node.stop_repeating_key_changes(query);
+            cx.node.stop_key_change_retries(query);
             cx.node.set_missed_switch(None);
             self.interference = match receipt {
                 Receipt::Query(Source::Local(_), _) => None,
@@ -410,7 +410,7 @@ impl Follower {
                 Receipt::Query(source, claim) => {
                     // Only a gossiped query can arrive again after a crash. A rotation's are sent directly.
                     if claim.is_none() {
-                        cx.node.remember_handled_queries();
+                        cx.node.persist_handled_queries();
                     }
                     self.answer_query(cx, source, claim, result.map(|()| KeyList::default()));
                 }

@@ -129,7 +129,7 @@ impl Host {
     /// Replaces the keyring directly, bypassing the key manager.
     pub fn set_ring(&mut self, ring: Keyring) {
         self.node
-            .set_holding(self.now, KeyRestriction::for_keyring(Some(&ring)));
+            .set_key_restriction(self.now, KeyRestriction::for_keyring(Some(&ring)));
         self.ring = Some(ring);
     }
 
@@ -200,7 +200,7 @@ impl Host {
         let request = match effect {
             Effect::Keyring { id, op, .. } => {
                 let op = format!("{op:?}").to_lowercase();
-                match self.node.key_claim(*id) {
+                match self.node.rotation_claim(*id) {
                     Some(claim) if claim.term == Term::Last => format!("last {op}"),
                     _ => op,
                 }

@@ -28,7 +28,7 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let Shared { driver, handlers, .. } = agent;
     let ports = agent.guest_ports;
     let read = driver.read_outlook(move |node| {
-        let groups = (gateway(node, ports), dead_links(node), node.early_events());
+        let groups = (gateway(node, ports), dead_links(node), node.early_event_count());
         let own = (node.stats(), Some(node.reachability()), node.missed_switch());
         let states = (restarting(node), node.is_overloaded(clock::now()));
         (own, node.tags().clone(), groups, states)

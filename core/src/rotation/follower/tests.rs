@@ -317,7 +317,7 @@ fn no_key_changes_and_no_rotation_starts_while_the_node_accepts_plaintext() {
     cluster
         .a
         .node
-        .set_holding(cluster.a.now, KeyRestriction::AcceptsPlaintext);
+        .set_key_restriction(cluster.a.now, KeyRestriction::AcceptsPlaintext);
     cluster.a.disk = Disk::Works;
     cluster.run(10);
 

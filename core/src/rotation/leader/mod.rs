@@ -170,7 +170,7 @@ pub(super) struct Leader {
 
 impl Leader {
     pub fn new(cx: &mut Context<'_>, id: RotationId, plan: Plan, timeout: Duration) -> Result<Leader, Cause> {
-        if cx.node.is_unencrypted() {
+        if cx.node.is_enabling_encryption() {
             return Err(Cause::Invalid(
                 crate::serf::keyring::NOT_FULLY_ENCRYPTED.to_owned(),
             ));

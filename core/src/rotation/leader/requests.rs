@@ -427,7 +427,7 @@ impl Leader {
             }),
             ..QueryParams::default()
         };
-        match cx.node.ask_for_rotation(cx.now, member, params) {
+        match cx.node.send_rotation_query(cx.now, member, params) {
             Ok(query) => self.register_request(cx, member, ask, RequestId::Query(query), expects),
             Err(reason) => self.record_failure(cx, member, Doubt::Refused(reason)),
         }
