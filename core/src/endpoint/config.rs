@@ -19,7 +19,7 @@ use crate::wire::LABEL_MAX;
 pub struct Config {
     node: NodeConfig,
     keyring: Option<Keyring>,
-    step: EncryptionStep,
+    encryption_step: EncryptionStep,
     manages_keys: bool,
     last_run: LastRun,
     label: Vec<u8>,
@@ -28,7 +28,7 @@ pub struct Config {
     addresses: Addresses,
     is_draining: bool,
     site: Option<SiteSettings>,
-    inside: Option<(SocketAddr, String)>,
+    inside_address: Option<(SocketAddr, String)>,
     pool: Option<FactsPool>,
 }
 
@@ -39,8 +39,8 @@ pub enum NatMode {
     /// The member announces its own address, whether or not others reach it there.
     #[default]
     Off,
-    /// The member tests its address at its first join and whenever it fails. It is a guest while members do not reach
-    /// it there.
+    /// The member tests whether others can reach its address, at its first join and whenever that seems to
+    /// fail. While they cannot, it uses a gateway.
     Auto,
     /// The member is a guest of this gateway, and joins no member until it has a port there. With `None`, the caller
     /// is still resolving the gateway's name, and passes the address later as an [`Input::Via`].
@@ -49,14 +49,15 @@ pub enum NatMode {
     Gateway(GatewayLimits),
 }
 
-/// What a member knows of its host's addresses.
+/// Which of its host's addresses a member may announce, and whether it monitors them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Addresses {
-    /// Only the configured address, which is not watched unless the [`NatMode`] needs that.
+    /// Only the configured address, which is not monitored unless the [`NatMode`] requires that.
     #[default]
     Static,
-    /// Only the configured address. The member notices when members stop reaching it, and then withdraws.
+    /// Only the configured address. If members can no longer reach it there, the member withdraws from the
+    /// cluster.
     Watched,
     /// These addresses, the preferred one first. The member moves to another one if the configured one fails, and waits
     /// for one if the configured one is unspecified. Report changes to
@@ -64,14 +65,14 @@ pub enum Addresses {
     Local(Vec<LocalAddress>),
 }
 
-/// The reason why a [`Config`] cannot work.
+/// The reason why a [`Config`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The label has this many bytes, more than its header can announce.
+    /// The label has this many bytes, more than its length field can hold.
     #[error("label is too long: {0} bytes, the limit is {LABEL_MAX}")]
     LabelTooLong(usize),
-    /// A value of the [`NodeConfig`] is wrong. If Serf has the same error, the text is Serf's.
+    /// A value of the [`NodeConfig`] is invalid. If Serf has the same error, the message is Serf's.
     #[error("{0}")]
     Node(String),
 }
@@ -83,7 +84,7 @@ impl Config {
         Config {
             node,
             keyring: None,
-            step: EncryptionStep::Done,
+            encryption_step: EncryptionStep::Done,
             manages_keys: false,
             last_run: LastRun::default(),
             label: Vec::new(),
@@ -92,7 +93,7 @@ impl Config {
             addresses: Addresses::Static,
             is_draining: false,
             site: None,
-            inside: None,
+            inside_address: None,
             pool: None,
         }
     }
@@ -103,10 +104,10 @@ impl Config {
         self
     }
 
-    /// Starts at this step of turning encryption on.
+    /// Starts at this step of enabling encryption on a running cluster.
     #[doc(hidden)]
     pub fn with_encryption_step(mut self, step: EncryptionStep) -> Config {
-        self.step = step;
+        self.encryption_step = step;
         self
     }
 
@@ -117,24 +118,24 @@ impl Config {
         self
     }
 
-    /// Says whether the keyring lacks the primary key of the last run, or only one of the two runs encrypts. The member
-    /// may then be in another cluster, so it passes on none of the user events in its memory.
+    /// Sets whether the keyring lacks the last run's primary key, or only one of the two runs is encrypted.
+    /// The member may then be in a different cluster, so it forwards none of its restored user events.
     #[doc(hidden)]
     pub fn with_other_key(mut self, has_other_key: bool) -> Config {
         self.last_run.has_other_key = has_other_key;
         self
     }
 
-    /// Says whether the memory is this member's own, and is known to come from a run with a key of this keyring. Only then
-    /// does a member that remembers nobody pass on its user events.
+    /// Sets whether the restored state is this member's own, and comes from a run whose key is in this
+    /// keyring. Only then does a member without restored peers forward its restored user events.
     #[doc(hidden)]
     pub fn with_same_key(mut self, has_same_key: bool) -> Config {
         self.last_run.has_same_key = has_same_key;
         self
     }
 
-    /// Names the members that are not in the memory because the last run has left them for good. If the member joins
-    /// them again, it passes on the user events that they have missed.
+    /// Names the members that were not restored, because the last run left their cluster gracefully. If the
+    /// member joins them again, it forwards the user events that they have missed.
     #[doc(hidden)]
     pub fn with_former_members(mut self, names: Vec<Arc<str>>) -> Config {
         self.last_run.former_members = names;
@@ -166,7 +167,7 @@ impl Config {
         self
     }
 
-    /// Starts a gateway drained: guests prefer other gateways until [`Input::GatewayEnds`] says otherwise.
+    /// Starts a gateway as draining: guests prefer other gateways until [`Input::GatewayEnds`] clears that.
     pub fn with_draining(mut self, is_draining: bool) -> Config {
         self.is_draining = is_draining;
         self
@@ -180,12 +181,12 @@ impl Config {
 
     /// Announces a second address, for members that have the same value of the tag `site_tag`.
     pub fn with_inside_address(mut self, addr: SocketAddr, site_tag: impl Into<String>) -> Config {
-        self.inside = Some((addr, site_tag.into()));
+        self.inside_address = Some((addr, site_tag.into()));
         self
     }
 
-    /// Saves memory in a process with many endpoints. Those with the same pool share one copy of what members
-    /// announce, and keep no buffers between packets.
+    /// Saves memory in a process with many endpoints. Those with the same pool share one copy of each
+    /// member's name, address and tags, and keep no buffers between packets.
     pub fn with_pool(mut self, pool: FactsPool) -> Config {
         self.pool = Some(pool);
         self
@@ -199,14 +200,14 @@ impl Config {
         self.pool.is_some()
     }
 
-    /// Creates the node and its envelope. Also returns the timeout of streams.
+    /// Creates the node, and the envelope that labels and encrypts its packets. Also returns the TCP timeout.
     pub(super) fn build(self, now: Time) -> Result<(Node, Envelope, Duration), ConfigError> {
         if self.label.len() > LABEL_MAX {
             return Err(ConfigError::LabelTooLong(self.label.len()));
         }
         let envelope = Envelope::new(self.keyring, self.label, self.node.compress);
         let mut envelope = envelope.with_replay_window(self.replay_window);
-        envelope.set_step(self.step);
+        envelope.set_step(self.encryption_step);
         let config = NodeConfig {
             seal_overhead: envelope.seal_overhead(),
             label_overhead: envelope.label_overhead(),
@@ -218,7 +219,7 @@ impl Config {
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
         node.set_last_run(now, self.last_run);
         let settings = [
-            self.inside.map(|(addr, tag)| Input::Inside { addr, tag }),
+            self.inside_address.map(|(addr, tag)| Input::Inside { addr, tag }),
             match self.nat_mode {
                 NatMode::Off => None,
                 NatMode::Auto => Some(Input::MayNeedGateway),

@@ -44,7 +44,8 @@ impl Endpoint {
         }
     }
 
-    /// Removes label and encryption. Returns `None` if the datagram is not of this cluster.
+    /// Removes the label and the encryption. Rejects the datagram and returns `None` if it is not from this
+    /// cluster.
     pub(super) fn decrypt<'b>(&mut self, from: SocketAddr, packet: &'b mut [u8]) -> Option<&'b [u8]> {
         let opened = self.envelope.open_datagram(from, packet);
         opened
@@ -52,7 +53,7 @@ impl Endpoint {
             .ok()
     }
 
-    /// Gives the messages of a decrypted datagram to the node. `len` is the size in which `from` has sent it.
+    /// Decodes a decrypted datagram, and passes its messages to the node. `len` is its size on the wire.
     pub(super) fn decode(&mut self, from: SocketAddr, len: usize, plain: &[u8]) {
         let now = self.now;
         let node = &mut self.node;
@@ -67,7 +68,7 @@ impl Endpoint {
         };
         let messages = &datagram.messages;
         let refusal = datagram.first_refusal;
-        if !self.pings.note_acks(now, messages) {
+        if !self.pings.record_acks(now, messages) {
             node.handle(now, Input::Datagram { from, len, messages });
         }
         let room = datagram.into_room();
@@ -78,8 +79,8 @@ impl Endpoint {
         }
     }
 
-    /// Relays a datagram to the guest at whose port it has arrived. It stays encrypted, but must be of this cluster, or
-    /// strangers could use up the guest's rate limit.
+    /// Relays a datagram to the guest (a host behind NAT) at whose port it has arrived. It is forwarded still
+    /// encrypted, but only if it decrypts, so that outsiders cannot use up the guest's rate limit.
     fn relay_to_guest(&mut self, port: u16, from: SocketAddr, packet: &mut [u8]) {
         let mut relayed = Vec::with_capacity(RELAY_HEADER_MAX + packet.len());
         put_source(from, &mut relayed);

@@ -1,21 +1,21 @@
-//! The framing of a tunnel (docs/internals/protocol.md#a25-gateways). The guest sends one byte as a preamble. Then each
-//! datagram, in either direction, follows its length in two bytes.
+//! The framing of a TCP tunnel (docs/internals/protocol.md#a25-gateways). The connecting side sends one byte
+//! as a preamble. After that, each datagram in either direction has a two-byte length prefix.
 
 use std::net::SocketAddr;
 
 use crate::wire::guest::put_source;
 
-const LENGTH: usize = size_of::<u16>();
+const LENGTH_PREFIX_BYTES: usize = size_of::<u16>();
 
-/// Frames a datagram. `beyond` is its destination if the gateway has to forward it. Returns `None` if the datagram is
-/// too long for a frame.
-pub(super) fn encode(beyond: Option<SocketAddr>, packet: &[u8]) -> Option<Vec<u8>> {
-    let mut frame = vec![0; LENGTH];
-    if let Some(to) = beyond {
+/// Frames a datagram. `forward_to` is its destination if the gateway has to forward it. Returns `None` if the
+/// datagram is too long for a frame.
+pub(super) fn encode(forward_to: Option<SocketAddr>, packet: &[u8]) -> Option<Vec<u8>> {
+    let mut frame = vec![0; LENGTH_PREFIX_BYTES];
+    if let Some(to) = forward_to {
         put_source(to, &mut frame);
     }
-    let len = u16::try_from(frame.len() - LENGTH + packet.len()).ok()?;
-    frame[..LENGTH].copy_from_slice(&len.to_be_bytes());
+    let len = u16::try_from(frame.len() - LENGTH_PREFIX_BYTES + packet.len()).ok()?;
+    frame[..LENGTH_PREFIX_BYTES].copy_from_slice(&len.to_be_bytes());
     frame.extend_from_slice(packet);
     Some(frame)
 }
@@ -30,13 +30,13 @@ pub(super) struct Decoder {
 impl Decoder {
     /// Consumes `input` up to the end of the next frame. Returns its datagram once it is complete.
     pub fn read(&mut self, input: &mut &[u8]) -> Option<Vec<u8>> {
-        self.fill(input, LENGTH);
-        let end = LENGTH + usize::from(u16::from_be_bytes(*self.partial.first_chunk()?));
+        self.fill(input, LENGTH_PREFIX_BYTES);
+        let end = LENGTH_PREFIX_BYTES + usize::from(u16::from_be_bytes(*self.partial.first_chunk()?));
         self.fill(input, end);
         if self.partial.len() < end {
             return None;
         }
-        self.partial.drain(..LENGTH);
+        self.partial.drain(..LENGTH_PREFIX_BYTES);
         Some(std::mem::take(&mut self.partial))
     }
 
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_have_the_released_bytes() {
+    fn the_frame_encoding_matches_released_versions() {
         assert_eq!(encode(None, b"abc").unwrap(), b"\0\x03abc");
         let beyond = Some(([10, 0, 0, 1], 258).into());
         assert_eq!(
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_are_the_same_however_the_bytes_are_split() {
+    fn frames_decode_the_same_for_any_chunk_size() {
         let packets = [vec![1; 300], vec![], vec![2], vec![3; 256]];
         let bytes: Vec<u8> = packets
             .iter()

@@ -6,14 +6,14 @@ use crate::rotation::{Context, Input, Manager, Shared};
 use crate::time::Time;
 
 #[derive(Debug)]
-pub(super) struct Keys {
+pub(super) struct KeyManagement {
     manager: Manager,
     shared: Shared,
 }
 
-impl Keys {
-    pub fn new(label: &[u8]) -> Box<Keys> {
-        Box::new(Keys {
+impl KeyManagement {
+    pub fn new(label: &[u8]) -> Box<KeyManagement> {
+        Box::new(KeyManagement {
             manager: Manager::default(),
             shared: Shared::new(label.to_vec()),
         })
@@ -25,7 +25,7 @@ impl Keys {
 }
 
 impl Endpoint {
-    /// Handles an input about keys.
+    /// Queues an input for the key management. It is handled in the next [`Endpoint::poll`].
     ///
     /// # Panics
     /// Without [key management](super::Config::with_key_management).
@@ -35,22 +35,23 @@ impl Endpoint {
         keys.manager.push(input);
     }
 
-    pub(super) fn continue_keys(&mut self, random: &mut dyn FnMut() -> Drawn) {
+    pub(super) fn run_key_management(&mut self, random: &mut dyn FnMut() -> Drawn) {
         if self
             .keys
             .as_ref()
             .is_some_and(|keys| keys.manager.has_work(self.now))
         {
-            self.manage(random, Manager::run_pending);
+            self.with_key_manager(random, Manager::run_pending);
         }
     }
 
-    pub(super) fn manage(
+    /// Calls `work` with the key manager, if there is one, and queues the outputs that it produces.
+    pub(super) fn with_key_manager(
         &mut self,
         random: &mut dyn FnMut() -> Drawn,
         work: impl FnOnce(&mut Manager, &mut Context<'_>),
     ) {
-        if let Some(Keys { manager, shared }) = self.keys.as_deref_mut() {
+        if let Some(KeyManagement { manager, shared }) = self.keys.as_deref_mut() {
             let mut cx = Context {
                 now: self.now,
                 node: &mut self.node,

@@ -1,13 +1,21 @@
-//! One member of a cluster as its sockets see it: bytes in, bytes out.
+//! A cluster member at the level of bytes: packets in, packets out, without any I/O.
 //!
-//! An [`Endpoint`] owns a [`Node`] and the keyring. It decrypts and decodes what arrives, encrypts what leaves, relays
-//! packets for guests, and chooses between UDP and a TCP tunnel. The caller only moves bytes:
+//! An [`Endpoint`] owns a [`Node`] and the keyring. It decrypts and decodes incoming packets, encrypts
+//! outgoing ones, relays packets for guests, and chooses between UDP and a TCP tunnel. The caller only moves
+//! bytes:
 //!
-//! 1. Pass whatever happens to one of the `handle_*` methods.
-//! 2. Call [`Endpoint::poll`] until it returns `None`, and carry out each [`Output`].
+//! 1. Pass each packet, timeout or command to one of the `handle_*` methods.
+//! 2. Call [`Endpoint::poll`] until it returns `None`, and execute each [`Output`].
 //! 3. Wait for the sockets, at most until [`Endpoint::next_deadline`].
 //!
 //! The [crate documentation](crate) has an example.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | stream, exchange | a TCP connection for one request and at most one reply, such as a push/pull |
+//! | gateway, guest | a relay, and a host behind NAT that members reach through a port of that relay |
+//! | tunnel | a long-lived TCP connection that carries a guest's datagrams if its network blocks UDP |
+//! | label | a cluster name in front of each packet; packets with another one are rejected |
 
 mod config;
 mod datagrams;
@@ -37,7 +45,7 @@ use crate::serf::{Command, NoAnswer, Outgoing, QueryKey, host_keys};
 use crate::swim::measures::SwimMeasures;
 use crate::time::Time;
 use crate::wire::Scratch;
-use keys::Keys;
+use keys::KeyManagement;
 use ping::Pings;
 use tunnels::Tunnels;
 
@@ -54,17 +62,19 @@ pub struct Endpoint {
     /// The buffers for decoding. `None` if many endpoints share a process, where idle buffers would add up.
     scratch: Option<Scratch>,
     tunnels: Tunnels,
-    /// `None` if the caller changes the keyring.
-    keys: Option<Box<Keys>>,
-    recovery: recovery::Recovery,
-    /// The endpoint's own work. It leaves before that of the node.
+    /// The key management; `None` if the caller changes the keyring itself.
+    keys: Option<Box<KeyManagement>>,
+    recovery: recovery::TokenRecovery,
+    /// Outputs that the endpoint has produced itself. They are polled before those of the node.
     queue: Outbox<Queued>,
     pings: Pings,
-    /// Inbound streams since the last poll. Those that the node neither answers nor holds are closed.
-    unanswered: Vec<StreamId>,
-    /// The guest ports at which the caller listens, and the version of the node's list that they match.
-    ports: BTreeSet<u16>,
-    ports_version: u64,
+    /// The inbound streams since the last poll. Those that the node neither replies to nor keeps open are
+    /// closed.
+    unanswered_streams: Vec<StreamId>,
+    /// The ports on which the caller has been told to listen for guests.
+    guest_ports: BTreeSet<u16>,
+    /// The version of the node's port allocations that `guest_ports` reflects.
+    guest_ports_version: u64,
     /// The peer of the last [`Output::FindRoute`].
     route_target: Option<SocketAddr>,
     counters: Counters,
@@ -72,27 +82,28 @@ pub struct Endpoint {
     now: Time,
 }
 
-/// An entry of the endpoint's queue.
+/// An entry in the endpoint's output queue.
 #[derive(Debug)]
 enum Queued {
     Ready(Output),
-    /// Work in the form in which the node hands it over. Its messages need the cluster's key.
+    /// An output of the node, or one in the same form. Its messages have yet to be encrypted with the
+    /// cluster's key.
     Plain(Outgoing),
-    /// A message that needs a recovery ticket as its key.
-    Ticketed(recovery::Ticketed),
+    /// A message about a recovery token, which has yet to be encrypted with a key derived from a retired one.
+    Ticketed(recovery::TokenMessage),
 }
 
 impl Endpoint {
-    /// Creates a member that is alive and alone. Call [`Endpoint::poll`] for its first outputs.
+    /// Creates a member that has not joined any cluster yet. Call [`Endpoint::poll`] for its first outputs.
     ///
     /// # Errors
-    /// Returns an error if the configuration cannot work.
+    /// Returns an error if the configuration is invalid.
     pub fn new(config: Config, now: Time) -> Result<Endpoint, ConfigError> {
         let scratch = (!config.shares_process()).then(Scratch::default);
         let manages_keys = config.manages_keys();
         let (node, envelope, stream_timeout) = config.build(now)?;
         let mut endpoint = Endpoint {
-            keys: manages_keys.then(|| Keys::new(envelope.label())),
+            keys: manages_keys.then(|| KeyManagement::new(envelope.label())),
             node,
             envelope,
             scratch,
@@ -100,9 +111,9 @@ impl Endpoint {
             recovery: Default::default(),
             queue: Outbox::default(),
             pings: Pings::default(),
-            unanswered: Vec::new(),
-            ports: BTreeSet::new(),
-            ports_version: 0,
+            unanswered_streams: Vec::new(),
+            guest_ports: BTreeSet::new(),
+            guest_ports_version: 0,
             route_target: None,
             counters: Counters::default(),
             now,
@@ -111,14 +122,16 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// Lets user events wait for the join, if the member `has_seeds` (or uses discovery), or remembers members to rejoin.
-    /// Call this right after [`Endpoint::new`], and [`Endpoint::flush_early_events`] before the member stops.
+    /// Queues user events until the member has joined, if it `has_seeds` (or uses discovery), or has stored
+    /// members to rejoin. Call this right after [`Endpoint::new`], and [`Endpoint::flush_early_events`]
+    /// before the member stops.
     #[doc(hidden)]
     pub fn queue_early_events(&mut self, has_seeds: bool) {
         self.node.queue_early_events(has_seeds);
     }
 
-    /// Stamps, records and sends the user events that wait for the join, and sends those that wait for gossip.
+    /// Sends all queued user events now, including those that wait for the join, which get their Lamport time
+    /// first.
     #[doc(hidden)]
     pub fn flush_early_events(&mut self, now: Time) {
         self.now = now;
@@ -145,8 +158,8 @@ impl Endpoint {
         self.node.finish_query(now, query);
     }
 
-    /// Like [`Endpoint::finish_query`], with a reason that the asker gets as an [`Output::QueryStatus`]. Unless the reason
-    /// `is_final`, the asker still waits for an answer.
+    /// Like [`Endpoint::finish_query`], with a reason that the query's sender gets as an
+    /// [`Output::QueryStatus`]. Unless `is_final` is true, the sender keeps waiting for a response.
     pub fn decline_query(&mut self, now: Time, query: QueryKey, reason: NoAnswer, is_final: bool) {
         self.now = now;
         self.node.decline_query(now, query, reason, is_final);
@@ -158,34 +171,40 @@ impl Endpoint {
             LinkEvent::SendFailed { to, reason } => self.handle_input(now, Input::SendFailed { to, reason }),
             LinkEvent::Listening { port, result } => {
                 if result.is_err() {
-                    self.ports.remove(&port);
+                    self.guest_ports.remove(&port);
                 }
                 self.handle_input(now, Input::Opened { port, result });
             }
-            LinkEvent::TunnelOpened(id) => self.note_tunnel_opened(now, id),
-            LinkEvent::TunnelClosed(id) => self.note_tunnel_closed(now, id),
+            LinkEvent::TunnelOpened(id) => self.handle_tunnel_opened(now, id),
+            LinkEvent::TunnelClosed(id) => self.handle_tunnel_closed(now, id),
         }
     }
 
-    /// Takes the current addresses of the host, the preferred one first. With [`Addresses::Local`], call this when they
-    /// change, and for each [`Output::FindRoute`].
+    /// Handles the host's current addresses, the preferred one first. With [`Addresses::Local`], call this
+    /// when they change, and for each [`Output::FindRoute`].
     pub fn handle_addresses(&mut self, now: Time, addresses: Vec<LocalAddress>) {
         self.now = now;
         self.node
             .handle_addresses(now, addresses, self.keyring().is_some());
     }
 
-    /// For sockets that are bound to one address of an interface: takes all its addresses, and returns the one to bind to,
-    /// if any will do. Call this before [`Endpoint::handle_addresses`], which gets only the bound address, and every second
-    /// while the interface lacks that.
+    /// For sockets that are restricted to one interface: chooses which of its `addresses` to bind, if any is
+    /// usable. Call this before [`Endpoint::handle_addresses`], which then gets only the bound address.
+    /// Repeat it every second while the interface lacks that address.
     #[doc(hidden)]
-    pub fn choose_socket(&mut self, now: Time, addresses: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
+    pub fn choose_bind_address(
+        &mut self,
+        now: Time,
+        addresses: &[LocalAddress],
+        bound: IpAddr,
+    ) -> Option<IpAddr> {
         self.node.choose_bind_address(now, addresses, bound)
     }
 
-    /// Passes on an input that does not come from the network: the result of an [`Output::Node`], such as
-    /// [`Input::Store`] or [`Input::Keyring`], or [`Input::Seeds`], [`Input::Discovered`], [`Input::GatewayEnds`], and
-    /// [`Input::Via`] when the name of the gateway has been resolved.
+    /// Passes the node an input that does not come from the network. That is the result of an
+    /// [`Output::Node`], such as [`Input::Store`] or [`Input::Keyring`]; or [`Input::Seeds`],
+    /// [`Input::Discovered`], [`Input::GatewayEnds`], and [`Input::Via`] when the name of the gateway has
+    /// been resolved.
     pub fn handle_input(&mut self, now: Time, input: Input<'_>) {
         self.now = now;
         self.node.handle(now, input);
@@ -214,7 +233,7 @@ impl Endpoint {
             self.node.next_deadline(),
             self.tunnels.deadlines.next(),
             self.pings.next_deadline(),
-            self.keys.as_deref().and_then(Keys::next_deadline),
+            self.keys.as_deref().and_then(KeyManagement::next_deadline),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -224,24 +243,26 @@ impl Endpoint {
         &self.node
     }
 
-    /// The keyring, or `None` if gossip is not encrypted.
+    /// The keyring, or `None` unless encryption is fully enabled.
     pub fn keyring(&self) -> Option<&Keyring> {
         self.envelope.enforced_keyring()
     }
 
-    /// The keyring, also while encryption is being turned on.
+    /// The keyring, even while encryption is still being enabled on the running cluster.
     #[doc(hidden)]
     pub fn installed_keyring(&self) -> Option<&Keyring> {
         self.envelope.keyring()
     }
 
-    /// The current step of turning encryption on. It is the last one for a member without a keyring.
+    /// The current step of enabling encryption on a running cluster. It is `Done` for a member without a
+    /// keyring.
     #[doc(hidden)]
     pub fn encryption_step(&self) -> EncryptionStep {
         self.envelope.step()
     }
 
-    /// Goes to another step. Afterwards, take a new [`Framing`], and call [`Endpoint::handle_addresses`] again.
+    /// Moves to another step of enabling encryption. Afterwards, get a new [`Framing`], and call
+    /// [`Endpoint::handle_addresses`] again.
     #[doc(hidden)]
     pub fn set_encryption_step(&mut self, now: Time, step: EncryptionStep) {
         self.now = now;
@@ -264,7 +285,7 @@ impl Endpoint {
         result
     }
 
-    /// The totals since the start.
+    /// The packet counters since the start.
     pub fn counters(&self) -> Counters {
         self.counters
     }

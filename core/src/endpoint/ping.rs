@@ -1,9 +1,11 @@
-//! Diagnostic pings, for `fyrd ping`: a small datagram, a full-size one and a ping over TCP, all with this cluster's
-//! key and label. If UDP gets an answer, a series of small datagrams measures the loss. If not, other members are asked to
-//! try, and a ping without a source address shows whether the announced address is to blame.
+//! Diagnostic pings for `fyrd ping`: a small datagram, a full-size one and a ping over TCP, all with this
+//! cluster's key and label. If UDP gets an ack, a series of small datagrams measures the packet loss. If not,
+//! other members are asked to ping the target, and a ping without a source address shows whether this node's
+//! announced address is at fault.
 //!
-//! They are ordinary SWIM pings, so Serf answers them. The failure detector never sees them, and they never cause a
-//! join: a ping to a host that is not a live member names neither side, and the gossip on its ack is dropped.
+//! They are ordinary SWIM pings, so Serf answers them. The failure detector never sees them, and they never
+//! cause a join: a ping to a *stranger*, a host that is not a live member, names neither side, and the gossip
+//! that is piggybacked on its ack is dropped.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -25,104 +27,108 @@ use crate::wire::{GATEWAY, GUEST, IndirectPing, Message, Ping, StreamMessage, ha
 /// The number of diagnostic pings that may run at the same time.
 const PINGS_MAX: usize = 256;
 
-/// A datagram without an answer is sent this many times, [`INTERVAL`] apart.
-const ROUNDS: u32 = 3;
+/// The number of attempts, [`ROUND_INTERVAL`] apart, while no datagram has been acknowledged.
+const ROUNDS_MAX: u32 = 3;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of small datagrams that measure the loss, and the pause between them.
-const SERIES: u32 = 20;
-const SERIES_PAUSE: Duration = Duration::from_millis(20);
+/// The number of small datagrams that measure the packet loss, and the interval between them.
+const LOSS_SERIES_LEN: u32 = 20;
+const LOSS_SERIES_INTERVAL: Duration = Duration::from_millis(20);
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The number of other members that are asked in each round after the first.
-const HELPERS: usize = 2;
+/// The number of other members that are asked for an indirect ping in each round after the first.
+const INDIRECT_PINGS_PER_ROUND: usize = 2;
 
-/// The time after the last ping for which late acks are recognised.
-const LINGER: Duration = Duration::from_secs(300);
+/// How long after the start of the last ping late acks are still recognised.
+const LATE_ACK_WINDOW: Duration = Duration::from_secs(300);
 
-/// The size of a small ping. An agent sends a stranger no more bytes than it has received from it.
-const SMALL: usize = 96;
+/// The size to which a small ping is padded, because an agent sends a non-member no more bytes than it has
+/// received.
+const SMALL_PING_BYTES: usize = 96;
 
-// The failure detector counts its sequence numbers and exchanges up from 1, so it does not reach these.
-const OWN_SEQ: u32 = 0xe000_0000;
-const STRANGER_SEQ: u32 = 0xf000_0000;
-const OWN_EXCHANGE: u64 = 1 << 63;
+// Diagnostic pings use sequence numbers and exchange ids from these values on. The failure detector counts
+// its own up from 1, so they do not collide.
+const MEMBER_SEQ_BASE: u32 = 0xe000_0000;
+const STRANGER_SEQ_BASE: u32 = 0xf000_0000;
+const PING_EXCHANGE_BIT: u64 = 1 << 63;
 
 /// The running diagnostic pings.
 #[derive(Debug, Default)]
 pub(super) struct Pings {
-    running: BTreeMap<PingId, Running>,
+    running: BTreeMap<PingId, RunningPing>,
     last_id: u64,
     last_seq: u32,
-    /// `None` if no ack can be late, which keeps the receive path free of this module.
+    /// Until when incoming acks are checked for diagnostic pings. While it is `None`, the receive path skips
+    /// that.
     listen_until: Option<Time>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningPing {
     report: PingReport,
-    /// The target's announced facts, if it is another live member.
+    /// The target's name and address, if it is another live member.
     member: Option<Arc<Facts>>,
-    dialled: Time,
+    tcp_started_at: Time,
     next_round: Time,
-    /// The number of rounds that have begun. The first answer ends them, and begins the series.
+    /// The number of rounds that have begun. The first ack ends the rounds, and starts the loss measurement.
     round: u32,
     has_timed_out: bool,
-    /// The datagrams without an answer.
-    sent: Vec<(u32, Time, Kind)>,
+    /// The datagrams that have not been acknowledged: sequence number, send time and kind.
+    unacked: Vec<(u32, Time, ProbeKind)>,
     has_tcp_result: bool,
 }
 
 #[derive(Debug)]
-enum Kind {
+enum ProbeKind {
     Small,
     Full,
-    /// A ping that names no source address. It has the announced one, for the report.
+    /// A ping without a source address. Holds this node's announced address, for the report.
     Sourceless(SocketAddr),
-    Through(Arc<str>),
+    Indirect(Arc<str>),
 }
 
-impl Running {
+impl RunningPing {
     fn deadline(&self) -> Option<Time> {
-        let is_answered = self.report.answered >= SERIES && self.report.full_udp.is_some();
+        let is_answered = self.report.answered >= LOSS_SERIES_LEN && self.report.full_udp.is_some();
         (!is_answered && !self.has_timed_out).then_some(self.next_round)
     }
 
-    /// The round-trip time of UDP. A full-size datagram proves the path for small ones.
+    /// The UDP round-trip time. If only the full-size datagram was acknowledged, its time is used.
     fn round_trip(&self) -> Option<Duration> {
         self.report.udp.or(self.report.full_udp)
     }
 
-    fn note_ack(&mut self, now: Time, seq_no: u32) {
-        let Some(place) = self.sent.iter().position(|(sent, ..)| *sent == seq_no) else {
+    fn record_ack(&mut self, now: Time, seq_no: u32) {
+        let Some(place) = self.unacked.iter().position(|(sent, ..)| *sent == seq_no) else {
             return;
         };
         let had_answer = self.round_trip().is_some();
         let report = &mut self.report;
-        match self.sent.swap_remove(place) {
-            (_, at, Kind::Small) => {
+        match self.unacked.swap_remove(place) {
+            (_, at, ProbeKind::Small) => {
                 report.udp.get_or_insert(now.since(at));
                 report.answered += 1;
             }
-            (_, at, Kind::Full) => report.full_udp = report.full_udp.or(Some(now.since(at))),
-            (_, _, Kind::Sourceless(announced)) => report.unreached = Some(announced),
-            (_, _, Kind::Through(name)) => report.through = Some(name),
+            (_, at, ProbeKind::Full) => report.full_udp = report.full_udp.or(Some(now.since(at))),
+            (_, _, ProbeKind::Sourceless(announced)) => report.unreached = Some(announced),
+            (_, _, ProbeKind::Indirect(name)) => report.through = Some(name),
         }
         if !had_answer && self.round_trip().is_some() {
-            self.next_round = now + SERIES_PAUSE;
+            self.next_round = now + LOSS_SERIES_INTERVAL;
         }
     }
 }
 
 impl Pings {
     pub fn next_deadline(&self) -> Option<Time> {
-        self.running.values().filter_map(Running::deadline).min()
+        self.running.values().filter_map(RunningPing::deadline).min()
     }
 
-    /// Notes the acks of a datagram. Returns true if the datagram comes from a stranger, and must be dropped.
-    pub fn note_acks(&mut self, now: Time, messages: &[Message<'_>]) -> bool {
+    /// Records the acks in a datagram. Returns true if one answers a ping to a non-member; the datagram must
+    /// then be dropped, so that its gossip causes no join.
+    pub fn record_acks(&mut self, now: Time, messages: &[Message<'_>]) -> bool {
         self.listen_until.take_if(|until| *until < now);
         if self.listen_until.is_none() {
             return false;
@@ -130,20 +136,20 @@ impl Pings {
         let mut is_stranger = false;
         for message in messages {
             if let Message::Ack(ack) = message
-                && ack.seq_no >= OWN_SEQ
+                && ack.seq_no >= MEMBER_SEQ_BASE
             {
-                is_stranger |= ack.seq_no >= STRANGER_SEQ;
+                is_stranger |= ack.seq_no >= STRANGER_SEQ_BASE;
                 for ping in self.running.values_mut() {
-                    ping.note_ack(now, ack.seq_no);
+                    ping.record_ack(now, ack.seq_no);
                 }
             }
         }
         is_stranger
     }
 
-    /// The next ping that has ended.
+    /// Removes and returns the next ping that has finished.
     pub fn poll(&mut self) -> Option<(PingId, Box<PingReport>)> {
-        let has_ended = |_: &PingId, ping: &mut Running| ping.has_tcp_result && ping.deadline().is_none();
+        let has_ended = |_: &PingId, ping: &mut RunningPing| ping.has_tcp_result && ping.deadline().is_none();
         let (id, ping) = self.running.extract_if(.., has_ended).next()?;
         let udp = ping.round_trip();
         let mut report = ping.report;
@@ -156,13 +162,18 @@ impl Pings {
     }
 
     /// Returns true if this exchange belongs to a diagnostic ping.
-    pub fn owns(id: ExchangeId) -> bool {
-        id.0 & OWN_EXCHANGE != 0
+    pub fn is_ping_exchange(id: ExchangeId) -> bool {
+        id.0 & PING_EXCHANGE_BIT != 0
     }
 
     fn next_seq(&mut self, is_stranger: bool) -> u32 {
-        self.last_seq = (self.last_seq + 1) % (STRANGER_SEQ - OWN_SEQ);
-        self.last_seq + if is_stranger { STRANGER_SEQ } else { OWN_SEQ }
+        self.last_seq = (self.last_seq + 1) % (STRANGER_SEQ_BASE - MEMBER_SEQ_BASE);
+        self.last_seq
+            + if is_stranger {
+                STRANGER_SEQ_BASE
+            } else {
+                MEMBER_SEQ_BASE
+            }
     }
 }
 
@@ -170,21 +181,21 @@ impl Endpoint {
     /// Starts a diagnostic ping. An [`Output::Pinged`](super::Output::Pinged) follows within a few seconds.
     ///
     /// # Errors
-    /// Returns an error if the target is unknown or not one host, or too many pings are running.
+    /// Returns an error if the target is unknown or not a unicast address, or too many pings are running.
     pub fn ping(&mut self, now: Time, target: &PingTarget) -> Result<PingId, PingError> {
         if self.pings.running.len() >= PINGS_MAX {
             return Err(PingError::Busy);
         }
         self.now = now;
-        let ping = self.aim(target)?;
+        let ping = self.prepare_ping(target)?;
         self.pings.last_id += 1;
-        self.pings.listen_until = Some(now + LINGER);
+        self.pings.listen_until = Some(now + LATE_ACK_WINDOW);
         let id = PingId(self.pings.last_id);
         let mut plain = Vec::new();
         let own = self.node.own_facts();
-        StreamMessage::Ping(ping_of(&own, &ping, OWN_SEQ)).encode(&mut plain);
+        StreamMessage::Ping(ping_message(&own, &ping, MEMBER_SEQ_BASE)).encode(&mut plain);
         self.send(Effect::Exchange {
-            id: ExchangeId(OWN_EXCHANGE | id.0),
+            id: ExchangeId(PING_EXCHANGE_BIT | id.0),
             to: ping.report.to,
             plain,
             expect_reply: true,
@@ -195,8 +206,8 @@ impl Endpoint {
         Ok(id)
     }
 
-    /// Finds the address to which the node itself would send.
-    fn aim(&self, target: &PingTarget) -> Result<Running, PingError> {
+    /// Resolves the target to the address that the node itself would send to, and creates the ping's state.
+    fn prepare_ping(&self, target: &PingTarget) -> Result<RunningPing, PingError> {
         let node = &self.node;
         let (facts, to) = match target {
             PingTarget::Member(name) => {
@@ -240,33 +251,33 @@ impl Endpoint {
             sent: 0,
             answered: 0,
         };
-        Ok(Running {
+        Ok(RunningPing {
             report,
             member: facts.filter(|facts| node.is_live_peer(&facts.name)),
-            dialled: self.now,
+            tcp_started_at: self.now,
             next_round: self.now,
             round: 0,
             has_timed_out: false,
-            sent: Vec::new(),
+            unacked: Vec::new(),
             has_tcp_result: false,
         })
     }
 
-    /// Begins the rounds that are due.
+    /// Sends the datagrams that are due, and marks the pings whose time is up.
     pub(super) fn continue_pings(&mut self, now: Time) {
-        let is_due = |_: &PingId, ping: &mut Running| ping.deadline().is_some_and(|due| due <= now);
+        let is_due = |_: &PingId, ping: &mut RunningPing| ping.deadline().is_some_and(|due| due <= now);
         let due: Vec<_> = self.pings.running.extract_if(.., is_due).collect();
         for (id, mut ping) in due {
             match ping.round_trip() {
-                None if ping.round < ROUNDS => self.send_round(now, &mut ping),
-                Some(round_trip) if ping.report.sent < SERIES => {
+                None if ping.round < ROUNDS_MAX => self.send_round(now, &mut ping),
+                Some(round_trip) if ping.report.sent < LOSS_SERIES_LEN => {
                     self.send_datagrams(now, &mut ping);
-                    let is_last = ping.report.sent == SERIES;
+                    let is_last = ping.report.sent == LOSS_SERIES_LEN;
                     ping.next_round = now
                         + if is_last {
-                            round_trip + INTERVAL
+                            round_trip + ROUND_INTERVAL
                         } else {
-                            SERIES_PAUSE
+                            LOSS_SERIES_INTERVAL
                         };
                 }
                 _ => ping.has_timed_out = true,
@@ -275,23 +286,23 @@ impl Endpoint {
         }
     }
 
-    /// Sends a small datagram, and a full-size one unless that has been answered.
-    fn send_datagrams(&mut self, now: Time, ping: &mut Running) {
+    /// Sends a small datagram, and a full-size one unless one has been acknowledged.
+    fn send_datagrams(&mut self, now: Time, ping: &mut RunningPing) {
         let own = self.node.own_facts();
         let overhead = self.envelope.label_overhead() + self.envelope.seal_overhead();
-        let full = (Kind::Full, ping.report.full_size.saturating_sub(overhead));
+        let full = (ProbeKind::Full, ping.report.full_size.saturating_sub(overhead));
         let full = ping.report.full_udp.is_none().then_some(full);
-        for (kind, size) in [(Kind::Small, SMALL)].into_iter().chain(full) {
+        for (kind, size) in [(ProbeKind::Small, SMALL_PING_BYTES)].into_iter().chain(full) {
             let seq_no = self.pings.next_seq(ping.member.is_none());
-            self.send_plain(ping.report.to, padded(&ping_of(&own, ping, seq_no), size));
-            ping.sent.push((seq_no, now, kind));
+            self.send_plain(ping.report.to, padded(&ping_message(&own, ping, seq_no), size));
+            ping.unacked.push((seq_no, now, kind));
         }
         ping.report.sent += 1;
     }
 
-    fn send_round(&mut self, now: Time, ping: &mut Running) {
+    fn send_round(&mut self, now: Time, ping: &mut RunningPing) {
         ping.round += 1;
-        ping.next_round = now + INTERVAL;
+        ping.next_round = now + ROUND_INTERVAL;
         self.send_datagrams(now, ping);
         if ping.round <= 1 {
             return;
@@ -301,12 +312,13 @@ impl Endpoint {
         };
         let own = self.node.own_facts();
         let seq_no = self.pings.next_seq(true);
-        self.send_plain(ping.report.to, padded(&sourceless(seq_no), SMALL));
-        ping.sent.push((seq_no, now, Kind::Sourceless(own.socket())));
+        self.send_plain(ping.report.to, padded(&anonymous_ping(seq_no), SMALL_PING_BYTES));
+        ping.unacked
+            .push((seq_no, now, ProbeKind::Sourceless(own.socket())));
         if ping.report.through.is_some() {
             return;
         }
-        for helper in self.helpers(&target) {
+        for helper in self.choose_indirect_pingers(&target) {
             let seq_no = self.pings.next_seq(false);
             let request = IndirectPing {
                 seq_no,
@@ -321,17 +333,17 @@ impl Endpoint {
             let mut plain = Vec::new();
             request.encode(&mut plain);
             self.send_plain(self.node.address_in_use(&helper), plain);
-            ping.sent
-                .push((seq_no, now, Kind::Through(Arc::clone(&helper.name))));
+            ping.unacked
+                .push((seq_no, now, ProbeKind::Indirect(Arc::clone(&helper.name))));
         }
     }
 
-    fn helpers(&self, target: &Facts) -> Vec<Arc<Facts>> {
+    fn choose_indirect_pingers(&self, target: &Facts) -> Vec<Arc<Facts>> {
         let is_other =
             |facts: &&Arc<Facts>| facts.name != target.name && *facts.name != *self.node.local_name();
         let others: Vec<_> = self.node.live_facts().filter(is_other).collect();
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(self.pings.last_seq.into());
-        let chosen = others.sample(&mut rng, HELPERS);
+        let chosen = others.sample(&mut rng, INDIRECT_PINGS_PER_ROUND);
         chosen.map(|facts| Arc::clone(facts)).collect()
     }
 
@@ -340,21 +352,21 @@ impl Endpoint {
         self.send(Effect::Send { to, plain, crc });
     }
 
-    /// Handles the result of the ping over TCP. Nothing of the reply is kept but its kind.
-    pub(super) fn end_tcp_ping(
+    /// Handles the result of the ping over TCP. Only the type of the reply is used.
+    pub(super) fn finish_tcp_ping(
         &mut self,
         now: Time,
         id: ExchangeId,
         reply: Result<Option<Received>, Failure>,
     ) {
-        let Some(ping) = self.pings.running.get_mut(&PingId(id.0 & !OWN_EXCHANGE)) else {
+        let Some(ping) = self.pings.running.get_mut(&PingId(id.0 & !PING_EXCHANGE_BIT)) else {
             return;
         };
         let decrypt = |reply| self.envelope.unseal_stream(ping.report.to, reply);
         ping.has_tcp_result = true;
         ping.report.tcp = match reply.and_then(|reply| Ok(reply.map(decrypt).transpose()?)) {
             Ok(Some(mut opened)) => match opened.message() {
-                Ok(StreamMessage::Ack(_)) => TcpResult::Answered(now.since(ping.dialled)),
+                Ok(StreamMessage::Ack(_)) => TcpResult::Answered(now.since(ping.tcp_started_at)),
                 Ok(StreamMessage::Err(_)) => TcpResult::Rejected,
                 _ => TcpResult::Failed(Cause::Protocol),
             },
@@ -364,28 +376,28 @@ impl Endpoint {
     }
 }
 
-/// A live member gets the ping of a probe, so that its ack takes the same way back. An agent that is alone joins whoever
-/// pings it by name.
-fn ping_of<'a>(own: &'a Facts, ping: &'a Running, seq_no: u32) -> Ping<'a> {
+/// Builds the ping message. A live member gets the same one as in a probe, so that its ack takes the same
+/// path. Other hosts get an anonymous one, because an agent that is alone joins whoever pings it by name.
+fn ping_message<'a>(own: &'a Facts, ping: &'a RunningPing, seq_no: u32) -> Ping<'a> {
     match &ping.member {
         Some(member) => own.ping(&member.name, seq_no),
-        None => sourceless(seq_no),
+        None => anonymous_ping(seq_no),
     }
 }
 
-/// A ping whose ack goes to the source of the datagram.
-fn sourceless(seq_no: u32) -> Ping<'static> {
+/// A ping without names or a source address, whose ack goes to the datagram's source.
+fn anonymous_ping(seq_no: u32) -> Ping<'static> {
     Ping {
         seq_no,
         ..Ping::default()
     }
 }
 
-/// Encodes a ping with one more field, which receivers skip, so that it has `size` bytes and cannot be compressed.
+/// Encodes a ping, and pads it to `size` bytes with an incompressible field that receivers skip.
 fn padded(ping: &Ping<'_>, size: usize) -> Vec<u8> {
     let mut plain = Vec::with_capacity(size);
     ping.encode(&mut plain);
-    // The key takes four bytes, and the header of a long value three.
+    // The field's name takes four bytes, and the header of a long value three.
     let room = size.saturating_sub(plain.len() + 7);
     if room > 0
         && let Some(fields) = plain.get_mut(1)

@@ -43,7 +43,7 @@ pub struct PingReport {
     pub name: Option<Arc<str>>,
     /// The address that was pinged.
     pub to: SocketAddr,
-    /// The way from `to` to the target.
+    /// How packets to `to` reach the target.
     pub route: Route,
     /// True if this host is a guest, and its datagrams have left through the TCP tunnel to its gateway.
     pub is_tunnelled: bool,
@@ -53,33 +53,35 @@ pub struct PingReport {
     pub is_encrypted: bool,
     /// The round-trip time of a small datagram; `None` without an answer.
     pub udp: Option<Duration>,
-    /// The same for a datagram of `full_size` bytes. Only the way out is tested at that size.
+    /// The round-trip time of a datagram of `full_size` bytes. Only the outbound direction is tested at that
+    /// size.
     pub full_udp: Option<Duration>,
     /// The size of this member's largest datagrams, without the IP and UDP headers.
     pub full_size: usize,
     /// The result of a ping over TCP.
     pub tcp: TcpResult,
-    /// A member that has reached the target by UDP, when this one has not.
+    /// A member whose indirect ping has reached the target, if the direct UDP pings have not.
     pub through: Option<Arc<str>>,
-    /// This member's announced address, if the target answers only pings that ask for the ack at their source.
+    /// This member's announced address, if the target cannot reach it: it acks only pings without a source
+    /// address.
     #[doc(hidden)]
     pub unreached: Option<SocketAddr>,
-    /// The numbers of small datagrams that were sent and answered.
+    /// The numbers of small datagrams that were sent and acknowledged.
     #[doc(hidden)]
     pub sent: u32,
     #[doc(hidden)]
     pub answered: u32,
 }
 
-/// The way that packets take to a target.
+/// The route that packets take to a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Route {
-    /// Straight to the address that it announces.
+    /// Directly to the target's announced address.
     Direct,
-    /// Straight to its address inside this site or network.
+    /// Directly to the target's address inside this site or network.
     Inside,
-    /// To its port at a gateway, whose name is given if it is known.
+    /// Through the target's port at a gateway (a relay). Holds the gateway's name, if it is known.
     Gateway(Option<Arc<str>>),
 }
 
@@ -89,7 +91,7 @@ pub enum Route {
 pub enum TcpResult {
     /// The target has answered after this time, which includes connecting.
     Answered(Duration),
-    /// The target has refused the ping with an error that this member can read.
+    /// The target has replied with an error that this member can decrypt.
     Rejected,
     /// There is no readable answer.
     Failed(Cause),

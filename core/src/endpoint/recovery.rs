@@ -1,8 +1,9 @@
-//! A host that has missed a rotation fetches its recovery token over one outgoing stream
-//! (docs/internals/protocol.md#fetching-a-recovery-token).
+//! Lets a host that has missed a key rotation fetch a recovery token, which contains the current key, over
+//! one TCP stream (docs/internals/protocol.md#fetching-a-recovery-token).
 //!
-//! The two sides share no cluster key. So the stream is encrypted with a ticket, a key that is derived from the retired
-//! one. A ticket has no other use, and the token inside is sealed with the two hosts' keys (HPKE, RFC 9180).
+//! The two sides share no cluster key. So the stream is encrypted with a *ticket*, a key that is derived from
+//! the retired one. A ticket has no other use, and the token inside is sealed with the two hosts' keys (HPKE,
+//! RFC 9180).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,44 +20,46 @@ use crate::serf::keyring::MissedSwitch;
 use crate::time::Time;
 use crate::wire::put_label;
 
-/// The ID of a fetch. The node counts its exchanges from 0, and diagnostic pings set the highest bit.
-pub(super) const FETCH: ExchangeId = ExchangeId(1 << 62);
+/// The exchange id of a token fetch. It cannot collide: the node counts its exchanges from 0, and diagnostic
+/// pings set the highest bit.
+pub(super) const TOKEN_FETCH_ID: ExchangeId = ExchangeId(1 << 62);
 
-/// The shortest time between two fetches of a host that has lost its cluster, and of any other. Each follows a refused
-/// stream, so the node's dialling sets the rate.
-const FETCH_GAP: Duration = Duration::from_secs(1);
-const FETCH_GAP_IN_CLUSTER: Duration = Duration::from_secs(5);
+/// The minimum time between two token fetches: while the host has lost its cluster, and otherwise. Only a
+/// rejected stream triggers a fetch, so the node's connection attempts set the actual rate.
+const FETCH_INTERVAL_ISOLATED: Duration = Duration::from_secs(1);
+const FETCH_INTERVAL_IN_CLUSTER: Duration = Duration::from_secs(5);
 
-/// The timeout of a fetch, and the time for which the caller may answer a request.
+/// The timeout of a token fetch, and the time within which the caller must answer a peer's request.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest encrypted request, which has the name of a host.
-const REQUEST_MAX: usize = 512;
+/// The maximum size of an encrypted token request, which contains only a host's name.
+const REQUEST_BYTES_MAX: usize = 512;
 
-/// The number of requests that wait for the caller.
-const REQUESTS_MAX: usize = 16;
+/// The maximum number of token requests that wait for the caller's answer.
+const PENDING_REQUESTS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Recovery {
-    /// The tickets that this member accepts.
+pub(super) struct TokenRecovery {
+    /// The keys with which this member decrypts token requests.
     tickets: Option<Keyring>,
-    /// The requests that the caller has to answer, each with its ticket and its time.
+    /// The token requests that the caller has yet to answer, each with its ticket and its arrival time.
     requests: BTreeMap<StreamId, (Key, Time)>,
-    /// The running fetch: its ticket, and the key that this is derived from.
+    /// The fetch in progress: its ticket, and the fingerprint of the key that the ticket is derived from.
     fetch: Option<(Key, Fingerprint)>,
     next_fetch: Time,
 }
 
-/// A message that waits for its nonce, with the ticket that encrypts it.
+/// A token request or response that has yet to be encrypted, with the ticket to use as its key.
 #[derive(Debug)]
-pub(super) enum Ticketed {
+pub(super) enum TokenMessage {
     Request(SocketAddr, Key, String),
     Token(StreamId, Key, String),
 }
 
 impl Endpoint {
-    /// Call this when a member has replied, under `key`, that it cannot decrypt this node's request.
-    pub(super) fn note_rejected_key(&mut self, member: SocketAddr, key: Option<Fingerprint>) {
+    /// Handles a member's reply that it cannot decrypt this node's request: fetches a token, and warns if the
+    /// reply was encrypted with a `key` that this node has, but not as its primary.
+    pub(super) fn handle_key_rejection(&mut self, member: SocketAddr, key: Option<Fingerprint>) {
         self.fetch_token(member);
         let ring = self.keyring();
         let Some((ring, key)) = ring
@@ -76,7 +79,8 @@ impl Endpoint {
         }
     }
 
-    /// Asks the member at this address for a token, because it seems to have another key.
+    /// Requests a recovery token from the member at this address, which seems to use another key.
+    /// Rate-limited.
     pub(super) fn fetch_token(&mut self, from: SocketAddr) {
         let is_free = self.recovery.fetch.is_none() && self.recovery.next_fetch <= self.now;
         if !is_free || self.node.host_keys().is_none() {
@@ -90,18 +94,18 @@ impl Endpoint {
         let name = self.node.local_name().to_owned();
         self.recovery.fetch = Some((ticket.clone(), primary));
         self.queue
-            .push_back(Queued::Ticketed(Ticketed::Request(from, ticket, name)));
+            .push_back(Queued::Ticketed(TokenMessage::Request(from, ticket, name)));
     }
 
-    pub(super) fn end_fetch(&mut self, reply: Result<Option<Received>, Failure>) {
+    pub(super) fn finish_token_fetch(&mut self, reply: Result<Option<Received>, Failure>) {
         let gap = if self.node.has_lost_cluster() {
-            FETCH_GAP
+            FETCH_INTERVAL_ISOLATED
         } else {
-            FETCH_GAP_IN_CLUSTER
+            FETCH_INTERVAL_IN_CLUSTER
         };
         self.recovery.next_fetch = self.now + gap;
         if let (Some((ticket, replaces)), Ok(Some(reply))) = (self.recovery.fetch.take(), reply)
-            && let Some((token, _)) = self.open_with(&Keyring::new(ticket), &reply)
+            && let Some((token, _)) = self.decrypt_with_tickets(&Keyring::new(ticket), &reply)
         {
             self.emit(Output::HostKeys(Event::Token { token, replaces }));
         }
@@ -111,20 +115,21 @@ impl Endpoint {
         self.recovery.tickets = Keyring::from_keys(tickets).ok();
     }
 
-    /// Returns true if the request of a stream asks for a token.
+    /// If `request` is a token request with an accepted ticket, passes it to the caller and returns true.
     pub(super) fn take_token_request(&mut self, stream: StreamId, request: &Received) -> bool {
-        let is_short = matches!(request, Received::Sealed { block, .. } if block.len() <= REQUEST_MAX);
+        let is_short = matches!(request, Received::Sealed { block, .. } if block.len() <= REQUEST_BYTES_MAX);
         if !is_short {
             return false;
         }
         let tickets = self.recovery.tickets.as_ref();
-        let Some((name, ticket)) = tickets.and_then(|tickets| self.open_with(tickets, request)) else {
+        let Some((name, ticket)) = tickets.and_then(|tickets| self.decrypt_with_tickets(tickets, request))
+        else {
             return false;
         };
         let requests = &mut self.recovery.requests;
         let now = self.now;
         requests.retain(|_, (_, at)| now.since(*at) < FETCH_TIMEOUT);
-        let output = if requests.len() < REQUESTS_MAX {
+        let output = if requests.len() < PENDING_REQUESTS_MAX {
             requests.insert(stream, (ticket.clone(), now));
             Output::HostKeys(Event::TokenWanted { stream, name, ticket })
         } else {
@@ -138,14 +143,14 @@ impl Endpoint {
         match (self.recovery.requests.remove(&stream), token) {
             (Some((ticket, _)), Some(token)) => self
                 .queue
-                .push_back(Queued::Ticketed(Ticketed::Token(stream, ticket, token))),
+                .push_back(Queued::Ticketed(TokenMessage::Token(stream, ticket, token))),
             _ => self.emit(Output::Close(stream)),
         }
     }
 
     pub(super) fn encrypt_with_ticket(
         &mut self,
-        message: Ticketed,
+        message: TokenMessage,
         nonce: &mut dyn FnMut() -> Drawn,
     ) -> Option<Output> {
         let label = self.envelope.label();
@@ -155,10 +160,10 @@ impl Endpoint {
                 .ok()
         };
         match message {
-            Ticketed::Token(id, ticket, token) => {
+            TokenMessage::Token(id, ticket, token) => {
                 Some(seal(ticket, token).map_or(Output::Close(id), |bytes| Output::Reply { id, bytes }))
             }
-            Ticketed::Request(to, ticket, name) => {
+            TokenMessage::Request(to, ticket, name) => {
                 let Some(sealed) = seal(ticket, name) else {
                     self.recovery.fetch = None;
                     return None;
@@ -167,7 +172,7 @@ impl Endpoint {
                 put_label(label, &mut bytes);
                 bytes.extend(sealed);
                 Some(Output::Dial {
-                    id: FETCH,
+                    id: TOKEN_FETCH_ID,
                     to,
                     bytes,
                     expect_reply: true,
@@ -177,8 +182,8 @@ impl Endpoint {
         }
     }
 
-    /// Decrypts a message with one of these tickets. Returns its text and that ticket.
-    fn open_with(&self, tickets: &Keyring, message: &Received) -> Option<(String, Key)> {
+    /// Decrypts a message with one of these tickets. Returns the plaintext, and the ticket that decrypted it.
+    fn decrypt_with_tickets(&self, tickets: &Keyring, message: &Received) -> Option<(String, Key)> {
         let Received::Sealed { header, block } = message else {
             return None;
         };

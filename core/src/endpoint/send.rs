@@ -1,4 +1,4 @@
-//! The send path: all work for the caller passes one queue, and messages are encrypted as they leave it.
+//! The send path: all outputs pass through one queue, and messages are encrypted as they leave it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use crate::serf::Outgoing;
 use crate::swim::{Egress, PathTest};
 
 impl Endpoint {
-    /// The next piece of work for the caller. Call this after each input, until it returns `None`.
+    /// The next output for the caller to execute. Call this after each input, until it returns `None`.
     ///
     /// `nonce` is called for each packet that is encrypted. A nonce that is used twice breaks the key, so draw them
     /// from the operating system. If `nonce` fails, the packet is not sent.
@@ -29,10 +29,11 @@ impl Endpoint {
         mut filter: impl FnMut(Effect) -> Option<Effect>,
     ) -> Option<Output> {
         loop {
-            self.follow_state(&mut nonce);
+            self.queue_state_changes(&mut nonce);
             let next = self.queue.pop_front();
             let Some(next) = next.or_else(|| self.node.poll_outgoing().map(Queued::Plain)) else {
-                // Only now is it certain which streams get no reply.
+                // The node has no more output, so the remaining inbound streams get no reply and can be
+                // closed.
                 return self.poll_unanswered();
             };
             let (effect, by) = match next {
@@ -44,7 +45,7 @@ impl Endpoint {
                 Queued::Plain(Outgoing::HostKeys(event)) => return Some(Output::HostKeys(event)),
                 Queued::Plain(Outgoing::QueryStatus(status)) => return Some(Output::QueryStatus(status)),
                 Queued::Plain(Outgoing::Keys(effect)) if self.keys.is_some() => {
-                    self.manage(&mut nonce, |manager, cx| manager.handle_effect(cx, effect));
+                    self.with_key_manager(&mut nonce, |manager, cx| manager.handle_effect(cx, effect));
                     continue;
                 }
                 Queued::Plain(Outgoing::Effect(effect) | Outgoing::Keys(effect)) => (effect, Egress::Any),
@@ -68,19 +69,20 @@ impl Endpoint {
         self.queue.push_back(Queued::Ready(output));
     }
 
-    /// Queues a message that does not come from the node.
+    /// Queues a message that the endpoint itself sends, to be encrypted like those of the node.
     pub(super) fn send(&mut self, message: Effect) {
         self.queue.push_back(Queued::Plain(message.into()));
     }
 
-    /// Queues the work that follows from a change of state, such as the sockets that the node now wants.
-    fn follow_state(&mut self, random: &mut dyn FnMut() -> Drawn) {
+    /// Queues the outputs that follow from state changes: tunnels and ports to open or close, key management,
+    /// finished pings, and route lookups.
+    fn queue_state_changes(&mut self, random: &mut dyn FnMut() -> Drawn) {
         let queue = &mut self.queue;
-        self.tunnels.follow(self.node.wanted_tunnels(), |output| {
+        self.tunnels.sync_with_node(self.node.wanted_tunnels(), |output| {
             queue.push_back(Queued::Ready(output))
         });
-        self.follow_ports();
-        self.continue_keys(random);
+        self.sync_guest_ports();
+        self.run_key_management(random);
         while let Some((id, report)) = self.pings.poll() {
             self.emit(Output::Pinged { id, report });
         }
@@ -98,7 +100,8 @@ impl Endpoint {
         match effect {
             Effect::Send { to, plain, crc } => Some(match self.envelope.close_datagram(nonce, &plain, crc) {
                 Ok(packet) => {
-                    // The buffer of the plaintext usually has room for the packet. The plaintext may contain keys.
+                    // Reuse the plaintext's buffer for the packet, but zero it first, because it may contain
+                    // keys.
                     let mut bytes = plain;
                     bytes.fill(0);
                     packet.clone_into(&mut bytes);
@@ -127,7 +130,7 @@ impl Endpoint {
                 }
             },
             Effect::Reply { id, plain } => {
-                self.unanswered.retain(|stream| *stream != id);
+                self.unanswered_streams.retain(|stream| *stream != id);
                 Some(match self.envelope.close_reply(nonce, plain) {
                     Ok(bytes) => Output::Reply { id, bytes },
                     Err(reason) => {
@@ -159,16 +162,20 @@ impl Endpoint {
         }
     }
 
-    /// Tells the caller of the ports that the node has allocated or released.
-    fn follow_ports(&mut self) {
+    /// Tells the caller to open or close the guest ports that the node has allocated or released.
+    fn sync_guest_ports(&mut self) {
         let version = self.node.allocations_version();
-        if std::mem::replace(&mut self.ports_version, version) == version {
+        if std::mem::replace(&mut self.guest_ports_version, version) == version {
             return;
         }
         let wanted: BTreeSet<u16> = self.node.allocated_ports().collect();
-        let closed = self.ports.difference(&wanted).copied().map(Output::Unlisten);
-        let opened = wanted.difference(&self.ports).copied().map(Output::Listen);
+        let closed = self
+            .guest_ports
+            .difference(&wanted)
+            .copied()
+            .map(Output::Unlisten);
+        let opened = wanted.difference(&self.guest_ports).copied().map(Output::Listen);
         self.queue.extend(closed.chain(opened).map(Queued::Ready));
-        self.ports = wanted;
+        self.guest_ports = wanted;
     }
 }

@@ -1,4 +1,4 @@
-//! The receive path of streams. A stream carries one request and at most one reply.
+//! The receive path of TCP streams. A stream carries one request and at most one reply.
 //!
 //! A message may be up to 20 MiB and arrive slowly, so the caller collects it with a [`Framing`], on any thread and
 //! under its own limits for memory and time. The endpoint gets the whole message.
@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::ping::Pings;
-use super::recovery::FETCH;
+use super::recovery::TOKEN_FETCH_ID;
 use super::{Endpoint, Link, Output, Rejection};
 use crate::envelope::{Assembly, EncryptionStep, Mismatch, Received, Sealed, Unreadable};
 use crate::node::{Cause, Effect, ExchangeId, Failure, Input, StreamId};
@@ -19,7 +19,8 @@ use crate::wire::{Fault, StreamMessage};
 #[derive(Clone, Debug)]
 pub struct Framing {
     label: Arc<[u8]>,
-    /// `None` while encryption is being turned on.
+    /// Whether messages must be encrypted; `None` while encryption is being enabled, and both forms are
+    /// accepted.
     is_encrypted: Option<bool>,
 }
 
@@ -30,12 +31,12 @@ impl Framing {
         first_byte == TUNNEL_PREAMBLE
     }
 
-    /// Collects the request of an inbound stream, for [`Endpoint::handle_stream`].
+    /// Returns a buffer that collects the request of an inbound stream, for [`Endpoint::handle_stream`].
     pub fn request(&self) -> Assembly<'_> {
         Assembly::expecting(Some(&self.label), self.is_encrypted)
     }
 
-    /// Collects the reply to an [`Output::Dial`], for [`Endpoint::handle_dialled`].
+    /// Returns a buffer that collects the reply to an [`Output::Dial`], for [`Endpoint::handle_dialled`].
     pub fn reply(&self) -> Assembly<'static> {
         Assembly::expecting(None, self.is_encrypted)
     }
@@ -53,8 +54,8 @@ impl Endpoint {
     /// Handles the request of an inbound stream, or the error of its [`Framing`]. The caller chooses `id`, counting up
     /// from 1.
     ///
-    /// An [`Output::Reply`] or [`Output::Close`] follows, unless the stream waits for a guest that never answers. So
-    /// close each stream after the profile's `tcp_timeout`.
+    /// An [`Output::Reply`] or [`Output::Close`] follows, unless the request is relayed to a guest that never
+    /// replies. So the caller must close each stream after the profile's `tcp_timeout`.
     ///
     /// Returns true if the request comes from this cluster. Limits for unauthenticated peers then no longer need to
     /// apply.
@@ -72,11 +73,11 @@ impl Endpoint {
         {
             return false;
         }
-        self.unanswered.push(id);
+        self.unanswered_streams.push(id);
         let Err(reason) = self.read_request(link, from, id, request) else {
             return true;
         };
-        if is_told_to_peer(&reason) {
+        if gets_error_reply(&reason) {
             let mut plain = Vec::new();
             StreamMessage::Err(&reason.to_string()).encode(&mut plain);
             self.send(Effect::Reply { id, plain });
@@ -117,13 +118,13 @@ impl Endpoint {
         to: SocketAddr,
         reply: Result<Option<Received>, Failure>,
     ) {
-        if Pings::owns(id) {
-            self.end_tcp_ping(now, id, reply);
+        if Pings::is_ping_exchange(id) {
+            self.finish_tcp_ping(now, id, reply);
             return;
         }
         self.now = now;
-        if id == FETCH {
-            self.end_fetch(reply);
+        if id == TOKEN_FETCH_ID {
+            self.finish_token_fetch(reply);
             return;
         }
         let decrypted = reply.map(|reply| reply.map(|reply| self.envelope.unseal_stream_by(to, reply)));
@@ -133,9 +134,9 @@ impl Endpoint {
         let mut opened = decrypted.and_then(|reply| Ok(reply.transpose()?));
         let message = match &mut opened {
             Ok(Some((opened, key))) => match opened.message() {
-                // The protocol has no other sign for this than memberlist's text.
+                // The protocol has no error codes, so match memberlist's message.
                 Ok(StreamMessage::Err(text)) if text.contains(&Mismatch::OtherKey.to_string()) => {
-                    self.note_rejected_key(to, *key);
+                    self.handle_key_rejection(to, *key);
                     let cause = Cause::Encryption(Mismatch::OtherKey);
                     Err(Failure::new(cause, format!("remote error: {text}")))
                 }
@@ -150,16 +151,16 @@ impl Endpoint {
         self.handle_input(now, Input::Exchange { id, result });
     }
 
-    /// The next stream that the node has neither answered nor kept for a later reply.
+    /// Closes the next inbound stream that the node has neither replied to nor kept open for a later reply.
     pub(super) fn poll_unanswered(&mut self) -> Option<Output> {
-        let mut streams = std::iter::from_fn(|| self.unanswered.pop());
+        let mut streams = std::iter::from_fn(|| self.unanswered_streams.pop());
         streams.find(|id| !self.node.holds_reply(*id)).map(Output::Close)
     }
 }
 
-/// Like memberlist, an endpoint tells the peer about wrong encryption, size or compression, but not about a wrong label
-/// or message.
-fn is_told_to_peer(reason: &Rejection) -> bool {
+/// Returns true if the peer gets an error reply. Like memberlist, an endpoint reports wrong encryption, size
+/// or compression, but not a wrong label or a malformed message.
+fn gets_error_reply(reason: &Rejection) -> bool {
     match reason {
         Rejection::StreamFraming(Unreadable::Refused(_) | Unreadable::Encryption(_))
         | Rejection::StreamEncryption(_) => true,

@@ -50,7 +50,7 @@ fn start(config: Config) -> Endpoint {
     endpoint
 }
 
-/// The outputs that concern the network. Ports for guests open at once.
+/// Drains the endpoint, and returns its network outputs. Requests to listen on a guest port succeed at once.
 fn outputs(endpoint: &mut Endpoint) -> Vec<Output> {
     let mut found = Vec::new();
     while let Some(output) = endpoint.poll(nonce) {
@@ -77,7 +77,7 @@ fn join(endpoint: &mut Endpoint, to: SocketAddr) {
     );
 }
 
-fn request(endpoint: &mut Endpoint, bytes: Vec<u8>) -> bool {
+fn deliver_request(endpoint: &mut Endpoint, bytes: Vec<u8>) -> bool {
     let framing = endpoint.framing();
     let mut assembly = framing.request();
     assembly.bytes = bytes;
@@ -86,12 +86,12 @@ fn request(endpoint: &mut Endpoint, bytes: Vec<u8>) -> bool {
 }
 
 /// Lets `joiner` join `seed`. Returns the number of contacted members, and the seed's rejections.
-fn exchange(joiner: &mut Endpoint, seed: &mut Endpoint) -> (usize, Vec<Rejection>) {
+fn run_join(joiner: &mut Endpoint, seed: &mut Endpoint) -> (usize, Vec<Rejection>) {
     join(joiner, addr(2));
     let Some(Output::Dial { id, to, bytes, .. }) = outputs(joiner).pop() else {
         panic!("no dial");
     };
-    let is_member = request(seed, bytes);
+    let is_member = deliver_request(seed, bytes);
     let mut rejections = Vec::new();
     for output in outputs(seed) {
         match output {
@@ -109,10 +109,10 @@ fn exchange(joiner: &mut Endpoint, seed: &mut Endpoint) -> (usize, Vec<Rejection
         }
     }
     assert_eq!(is_member, rejections.is_empty());
-    (contacted(joiner, nonce), rejections)
+    (poll_join_result(joiner, nonce), rejections)
 }
 
-fn contacted(endpoint: &mut Endpoint, nonce: fn() -> Drawn) -> usize {
+fn poll_join_result(endpoint: &mut Endpoint, nonce: fn() -> Drawn) -> usize {
     let answer = std::iter::from_fn(|| endpoint.poll(nonce)).find_map(|output| match output {
         Output::Node(Effect::Answer {
             answer: Answer::Joined { contacted, .. },
@@ -127,11 +127,11 @@ fn contacted(endpoint: &mut Endpoint, nonce: fn() -> Drawn) -> usize {
 fn a_join_succeeds_only_with_the_same_key_and_label() {
     let seed = || start(config(2).with_label("blue"));
     let mut joiner = start(config(1).with_label("blue"));
-    assert!(matches!(exchange(&mut joiner, &mut seed()), (1, rejections) if rejections.is_empty()));
+    assert!(matches!(run_join(&mut joiner, &mut seed()), (1, rejections) if rejections.is_empty()));
     assert_eq!(joiner.node().known(), 2);
 
     let mut joiner = start(config(1).with_label("blue").with_keyring(ring(OTHER_KEY)));
-    let (contacted, rejections) = exchange(&mut joiner, &mut seed());
+    let (contacted, rejections) = run_join(&mut joiner, &mut seed());
     assert_eq!(contacted, 0);
     assert!(matches!(
         rejections[..],
@@ -139,7 +139,7 @@ fn a_join_succeeds_only_with_the_same_key_and_label() {
     ));
     assert!(joiner.node().mismatch().is_some(), "the seed has said why");
 
-    let (contacted, rejections) = exchange(&mut start(config(1)), &mut seed());
+    let (contacted, rejections) = run_join(&mut start(config(1)), &mut seed());
     assert!(matches!(
         (contacted, &rejections[..]),
         (0, [Rejection::StreamFraming(_)])
@@ -151,7 +151,7 @@ fn a_stream_without_a_reply_is_closed() {
     let mut endpoint = start(config(1));
     let mut plain = Vec::new();
     StreamMessage::User(b"\x63").encode(&mut plain);
-    assert!(request(
+    assert!(deliver_request(
         &mut endpoint,
         envelope(KEY).close_request(nonce, plain).unwrap()
     ));
@@ -162,12 +162,15 @@ fn a_stream_without_a_reply_is_closed() {
 fn without_a_nonce_a_join_fails_and_nothing_is_sent() {
     let mut endpoint = start(config(1));
     join(&mut endpoint, addr(2));
-    assert_eq!(contacted(&mut endpoint, || Err("no randomness".to_owned())), 0);
+    assert_eq!(
+        poll_join_result(&mut endpoint, || Err("no randomness".to_owned())),
+        0
+    );
     assert!(outputs(&mut endpoint).is_empty());
 }
 
 #[test]
-fn settings_hold_from_the_start() {
+fn label_tags_and_nat_mode_apply_from_the_start() {
     let too_long = Endpoint::new(config(1).with_label([b'x'; 256]), Time::ZERO);
     assert_eq!(too_long.err(), Some(ConfigError::LabelTooLong(256)));
     start(config(1).with_label([b'x'; 255]));
@@ -193,7 +196,7 @@ fn envelope(key: &str) -> Envelope {
 }
 
 /// A guest's request for a port, encrypted.
-fn allocate(key: &str, pass: u64) -> Vec<u8> {
+fn port_request(key: &str, pass: u64) -> Vec<u8> {
     let (mut inner, mut plain) = (Vec::new(), Vec::new());
     Visit {
         node: "laptop",
@@ -216,7 +219,7 @@ fn frame(beyond: Option<SocketAddr>, packet: &[u8]) -> Vec<u8> {
 fn gateway_with_guest() -> (Endpoint, TunnelId) {
     let mut gateway = start(gateway_config());
     let id = gateway.accept_tunnel(Time::ZERO, addr(5));
-    let first = [&[PREAMBLE][..], &frame(None, &allocate(KEY, 0))].concat();
+    let first = [&[PREAMBLE][..], &frame(None, &port_request(KEY, 0))].concat();
     assert!(
         !gateway.handle_tunnel(Time::ZERO, id, &first),
         "it has no port yet"
@@ -232,12 +235,12 @@ fn gateway_with_guest() -> (Endpoint, TunnelId) {
     let Some(Ok(GuestMessage::Welcome(answer))) = GuestMessage::decode(answer) else {
         panic!("no answer");
     };
-    assert!(gateway.handle_tunnel(Time::ZERO, id, &frame(None, &allocate(KEY, answer.pass))));
+    assert!(gateway.handle_tunnel(Time::ZERO, id, &frame(None, &port_request(KEY, answer.pass))));
     outputs(&mut gateway);
     (gateway, id)
 }
 
-/// The second at which the endpoint closes the tunnel, if it only gets its timeouts.
+/// Runs the endpoint's timers until it closes the tunnel, and returns that time.
 fn closed_at(endpoint: &mut Endpoint, id: TunnelId) -> Time {
     loop {
         let is_close = |output: &Output| matches!(output, Output::CloseTunnel(closed) if *closed == id);
@@ -250,13 +253,13 @@ fn closed_at(endpoint: &mut Endpoint, id: TunnelId) -> Time {
 }
 
 #[test]
-fn a_tunnel_lasts_as_long_as_its_peer_has_earned() {
+fn an_inbound_tunnel_times_out_according_to_how_far_it_has_authenticated() {
     let after_preamble = |bytes: &[u8]| [&[PREAMBLE], bytes].concat();
     for (what, bytes, seconds) in [
         ("no preamble", vec![6], 0),
         (
             "another key",
-            after_preamble(&frame(None, &allocate(OTHER_KEY, 0))),
+            after_preamble(&frame(None, &port_request(OTHER_KEY, 0))),
             0,
         ),
         ("an empty frame", after_preamble(&[0, 0]), 0),
@@ -264,7 +267,7 @@ fn a_tunnel_lasts_as_long_as_its_peer_has_earned() {
         ("half a frame", after_preamble(&[255, 255, 1]), 1),
         (
             "a key, but no port",
-            after_preamble(&frame(None, &allocate(KEY, 0))),
+            after_preamble(&frame(None, &port_request(KEY, 0))),
             10,
         ),
     ] {
@@ -282,9 +285,9 @@ fn a_tunnel_lasts_as_long_as_its_peer_has_earned() {
 fn a_gateway_relays_only_packets_of_its_cluster() {
     let (mut gateway, id) = gateway_with_guest();
     let port = Link::GuestPort(GUEST_PORT);
-    gateway.handle_datagram(Time::ZERO, port, addr(3), &mut allocate(OTHER_KEY, 0));
+    gateway.handle_datagram(Time::ZERO, port, addr(3), &mut port_request(OTHER_KEY, 0));
     assert!(matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]));
-    let packet = allocate(KEY, 0);
+    let packet = port_request(KEY, 0);
     gateway.handle_datagram(Time::ZERO, port, addr(3), &mut packet.clone());
     let mut relayed = Vec::new();
     put_source(addr(3), &mut relayed);
@@ -304,19 +307,20 @@ fn a_gateway_relays_only_packets_of_its_cluster() {
     );
 }
 
-/// TCP and UDP have separate ports, so another host behind the guest's NAT can connect from the same address.
+/// TCP and UDP have separate port spaces, so another host behind the guest's NAT can connect from the same
+/// address.
 #[test]
-fn a_stranger_at_the_address_of_a_guest_neither_gains_trust_nor_evicts_the_guest() {
+fn a_keyless_tunnel_from_a_guests_address_does_not_evict_the_guest() {
     let (mut gateway, _) = gateway_with_guest();
     let stranger = gateway.accept_tunnel(Time::ZERO, addr(5));
-    let bytes = [&[PREAMBLE][..], &frame(None, &allocate(OTHER_KEY, 0))].concat();
+    let bytes = [&[PREAMBLE][..], &frame(None, &port_request(OTHER_KEY, 0))].concat();
     assert!(!gateway.handle_tunnel(Time::ZERO, stranger, &bytes));
     assert_eq!(closed_at(&mut gateway, stranger), Time::ZERO);
     assert_eq!(gateway.node().guests(Time::ZERO).count(), 1);
 }
 
 #[test]
-fn a_diagnostic_ping_goes_to_one_unicast_address_only() {
+fn a_diagnostic_ping_rejects_addresses_that_are_not_unicast() {
     let mut endpoint = start(config(1));
     for to in [
         "0.0.0.0:1",
@@ -333,7 +337,7 @@ fn a_diagnostic_ping_goes_to_one_unicast_address_only() {
 }
 
 #[test]
-fn a_diagnostic_ping_sends_three_small_and_three_full_size_datagrams() {
+fn an_unanswered_diagnostic_ping_sends_three_small_and_three_full_datagrams() {
     let mut endpoint = start(config(1).with_label("blue"));
     endpoint.ping(at(0), &PingTarget::Address(addr(2))).unwrap();
     let mut sizes = Vec::new();
@@ -447,11 +451,11 @@ fn every_input_advances_the_clock_of_the_key_management() {
         |endpoint, now| endpoint.handle_addresses(now, Vec::new()),
         |endpoint, now| endpoint.handle_host_keys(now, host_keys::Input::Tickets(Vec::new())),
         |endpoint, now| endpoint.set_encryption_step(now, EncryptionStep::Done),
-        |endpoint, now| endpoint.handle_dialled(now, super::recovery::FETCH, addr(2), Ok(None)),
+        |endpoint, now| endpoint.handle_dialled(now, super::recovery::TOKEN_FETCH_ID, addr(2), Ok(None)),
         |endpoint, now| assert!(endpoint.ping(now, &PingTarget::Address(addr(2))).is_ok()),
         |endpoint, now| assert!(!endpoint.handle_tunnel(now, TunnelId(1), &[])),
         |endpoint, now| {
-            let request = assemble(endpoint.framing().request(), allocate(KEY, 0));
+            let request = assemble(endpoint.framing().request(), port_request(KEY, 0));
             endpoint.handle_stream(now, Link::Gossip, addr(2), StreamId(1), request);
         },
     ];

@@ -1,10 +1,11 @@
-//! Tunnels: TCP connections that carry the datagrams between a gateway and a guest whose network blocks UDP.
+//! Tunnels: TCP connections that carry the datagrams between a gateway (a relay) and a guest (a host behind
+//! NAT) whose network blocks UDP.
 //!
-//! The node of a guest says when it wants a tunnel. To the node of a gateway, the far end of a tunnel is an address like
-//! any other: it answers the guest there, and the endpoint routes the answer into the tunnel.
+//! On a guest, the node decides when a tunnel is needed. On a gateway, the node treats the far end of a
+//! tunnel like any other address, and the endpoint routes datagrams for that address into the tunnel.
 //!
-//! Anyone can connect to a gateway. So the first datagram must arrive immediately and be encrypted with a cluster key,
-//! and the peer must have become a guest within the timeout of a stream.
+//! Anyone can connect to a gateway. So the first datagram must arrive immediately and be encrypted with a
+//! cluster key, and the peer must have obtained a port within the TCP timeout.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,8 +18,8 @@ use crate::time::Time;
 use crate::timers::Timers;
 use crate::wire::guest::{CARRIER as PREAMBLE, split_source};
 
-/// The least time for the first datagram of a tunnel. It covers one retransmission.
-const FIRST_DATAGRAM: Duration = Duration::from_secs(1);
+/// The minimum timeout for the first datagram of an inbound tunnel. It allows for one TCP retransmission.
+const FIRST_DATAGRAM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time after which the tunnel of a silent guest is closed. Guests refresh their allocation four times as often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,9 +29,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Tunnels {
     all: BTreeMap<TunnelId, Tunnel>,
     last_id: u64,
-    /// The gateways of this guest, the one in use first.
+    /// The gateways of this guest, the active one first.
     gateways: Vec<Gateway>,
-    /// The inbound tunnels that have shown a key, by the address of their peer.
+    /// The inbound tunnels that have delivered a datagram with a valid key, by the address of their peer.
     guests: BTreeMap<SocketAddr, TunnelId>,
     /// When each inbound tunnel is closed unless its peer makes progress.
     pub deadlines: Timers<TunnelId>,
@@ -46,15 +47,15 @@ struct Tunnel {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Outbound, and not connected yet.
+    /// An outbound tunnel that is not connected yet.
     Connecting,
-    /// Outbound.
+    /// An established outbound tunnel.
     ToGateway,
-    /// Inbound since this time, before its preamble.
+    /// An inbound tunnel, accepted at this time, whose first byte has not arrived yet.
     Accepted(Time),
-    /// Inbound since this time, from a peer that has no allocation yet.
-    Applicant(Time),
-    /// Inbound.
+    /// An inbound tunnel, accepted at this time, whose peer has not been allocated a port yet.
+    AwaitingAllocation(Time),
+    /// An inbound tunnel whose peer has been allocated a port.
     FromGuest,
 }
 
@@ -62,9 +63,9 @@ enum State {
 #[derive(Debug)]
 struct Gateway {
     addr: SocketAddr,
-    /// The node's number for the tunnel that it wants; `None` while UDP works.
-    wanted: Option<u32>,
-    /// That tunnel. It may have ended.
+    /// The node's id for the connection that it wants to this gateway; `None` while UDP works.
+    wanted_connection: Option<u32>,
+    /// The tunnel that was opened for that id. It may have closed since.
     tunnel: Option<TunnelId>,
 }
 
@@ -74,12 +75,12 @@ impl Endpoint {
     pub fn accept_tunnel(&mut self, now: Time, from: SocketAddr) -> TunnelId {
         let id = self.tunnels.add(from, State::Accepted(now));
         let timeout = self.tunnels.stream_timeout;
-        let first_datagram = (timeout / 10).max(FIRST_DATAGRAM).min(timeout);
+        let first_datagram = (timeout / 10).max(FIRST_DATAGRAM_TIMEOUT).min(timeout);
         self.tunnels.deadlines.set(now + first_datagram, id);
         id
     }
 
-    /// Handles bytes that have arrived on a tunnel, in pieces of any size.
+    /// Handles bytes that have arrived on a tunnel, in chunks of any size.
     ///
     /// Returns true if the peer is a guest or a gateway of this member. Limits for unauthenticated peers then no longer
     /// need to apply.
@@ -90,7 +91,7 @@ impl Endpoint {
             let state = tunnel.state;
             if let State::Accepted(since) = state {
                 match bytes.split_off_first() {
-                    Some(&PREAMBLE) => tunnel.state = State::Applicant(since),
+                    Some(&PREAMBLE) => tunnel.state = State::AwaitingAllocation(since),
                     Some(_) => self.close_tunnel(id),
                     None => break,
                 }
@@ -116,18 +117,18 @@ impl Endpoint {
                 self.tunnels.set_state(id, State::FromGuest);
                 self.tunnels.deadlines.set(self.now + IDLE_TIMEOUT, id);
             }
-            State::Applicant(since) if has_key => {
+            State::AwaitingAllocation(since) if has_key => {
                 self.tunnels
                     .deadlines
                     .set(since + self.tunnels.stream_timeout, id);
             }
-            // The peer is a stranger, or its allocation has moved to another address.
+            // The peer lacks the cluster's key, or its port allocation has moved to another address.
             _ => self.close_tunnel(id),
         }
     }
 
-    /// Gives a tunnelled datagram to the node, or forwards it from the guest's port to the address in its header.
-    /// Returns true if the datagram is of this cluster.
+    /// Passes a tunnelled datagram to the node, or forwards it from the guest's port to the address in its
+    /// header. Returns true if it decrypts with a cluster key.
     fn deliver_or_forward(&mut self, id: TunnelId, peer: SocketAddr, mut packet: Vec<u8>) -> bool {
         let Some((to, header)) = split_source(&packet) else {
             let len = packet.len();
@@ -149,7 +150,7 @@ impl Endpoint {
         true
     }
 
-    pub(super) fn note_tunnel_opened(&mut self, now: Time, id: TunnelId) {
+    pub(super) fn handle_tunnel_opened(&mut self, now: Time, id: TunnelId) {
         let tunnel = self.tunnels.all.get_mut(&id);
         let Some(tunnel) = tunnel.filter(|tunnel| tunnel.state == State::Connecting) else {
             return;
@@ -162,8 +163,9 @@ impl Endpoint {
         self.handle_input(now, Input::Carrier { gateway, is_open });
     }
 
-    pub(super) fn note_tunnel_closed(&mut self, now: Time, id: TunnelId) {
-        // A gateway closes a tunnel whose first datagram it cannot decrypt. A guest without a port dials nothing else.
+    pub(super) fn handle_tunnel_closed(&mut self, now: Time, id: TunnelId) {
+        // A gateway closes a tunnel whose first datagram it cannot decrypt. A guest without a port opens no
+        // other connection, so this is its only sign of a missed key rotation.
         let opened = self
             .tunnels
             .all
@@ -191,7 +193,7 @@ impl Endpoint {
 
     /// Closes an inbound tunnel.
     pub(super) fn close_tunnel(&mut self, id: TunnelId) {
-        self.note_tunnel_closed(self.now, id);
+        self.handle_tunnel_closed(self.now, id);
         self.emit(Output::CloseTunnel(id));
     }
 }
@@ -208,13 +210,16 @@ impl Tunnels {
         }
     }
 
-    /// Opens and closes the tunnels to the gateways of this guest, as its node wants them.
-    pub fn follow(
+    /// Opens and closes outbound tunnels until they match `wanted`, the node's gateways and connection ids.
+    pub fn sync_with_node(
         &mut self,
         wanted: impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone,
         mut emit: impl FnMut(Output),
     ) {
-        let known = self.gateways.iter().map(|known| (known.addr, known.wanted));
+        let known = self
+            .gateways
+            .iter()
+            .map(|known| (known.addr, known.wanted_connection));
         if wanted.clone().eq(known) {
             return;
         }
@@ -222,7 +227,7 @@ impl Tunnels {
         for (addr, wanted) in wanted {
             let gateway = match old
                 .iter()
-                .position(|old| (old.addr, old.wanted) == (addr, wanted))
+                .position(|old| (old.addr, old.wanted_connection) == (addr, wanted))
             {
                 Some(known) => old.swap_remove(known),
                 None => {
@@ -230,7 +235,11 @@ impl Tunnels {
                     if let Some(id) = tunnel {
                         emit(Output::OpenTunnel { id, to: addr });
                     }
-                    Gateway { addr, wanted, tunnel }
+                    Gateway {
+                        addr,
+                        wanted_connection: wanted,
+                        tunnel,
+                    }
                 }
             };
             self.gateways.push(gateway);
@@ -242,8 +251,8 @@ impl Tunnels {
         }
     }
 
-    /// The tunnel for a datagram to `to`, or `None` for UDP. The second value is `to` if the gateway has to forward the
-    /// datagram.
+    /// The tunnel for a datagram to `to`, or `None` to send it by UDP. The second value is `Some(to)` if the
+    /// gateway has to forward the datagram.
     pub fn route(&self, to: SocketAddr) -> Option<(TunnelId, Option<SocketAddr>)> {
         let Some(in_use) = self.gateways.first() else {
             return Some((*self.guests.get(&to)?, None));
@@ -259,7 +268,8 @@ impl Tunnels {
         if let Some(gateway) = self.gateways.iter().find(|gateway| gateway.addr == to) {
             return Some((open(gateway)?, None));
         }
-        // Only a gateway itself forwards to the port that it has just allocated to this guest.
+        // Prefer a gateway on the target's host, because only it forwards to a port that it has just
+        // allocated.
         let mut on_that_host = self
             .gateways
             .iter()

@@ -8,7 +8,7 @@ use crate::envelope::{Sealed, Unopened, Unreadable};
 use crate::node::{Effect, ExchangeId, StreamId};
 use crate::wire::DecodeError;
 
-/// A port of this host, with its UDP socket and its TCP listener.
+/// The local port, with its UDP socket and TCP listener, at which a packet arrives or leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Link {
@@ -16,8 +16,9 @@ pub enum Link {
     Gossip,
     /// A port that this gateway has allocated to a guest ([`Output::Listen`]).
     GuestPort(u16),
-    /// Any UDP port at this address of the host. A few pings leave from there to test the address, and their answers
-    /// come to the member's own port. Only an endpoint with [`Addresses::Local`](super::Addresses::Local) uses it.
+    /// An ephemeral UDP port on this local address. A few pings are sent from it to test the address, and
+    /// their acks arrive at the member's own port. Only an endpoint with
+    /// [`Addresses::Local`](super::Addresses::Local) uses it.
     Source(IpAddr),
 }
 
@@ -26,8 +27,8 @@ pub enum Link {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TunnelId(pub(super) u64);
 
-/// Work for the caller. A member that is neither a gateway nor a guest gets no outputs about ports, and opens no
-/// tunnels.
+/// An action for the caller to execute. Only gateways (relays) get outputs about ports, and only their guests
+/// (hosts behind NAT) open tunnels.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Output {
@@ -37,17 +38,17 @@ pub enum Output {
         link: Link,
         /// The destination.
         to: SocketAddr,
-        /// The datagram.
+        /// The complete UDP payload.
         bytes: Vec<u8>,
     },
     /// Open a TCP connection and write a request. Report the result to
     /// [`Endpoint::handle_dialled`](super::Endpoint::handle_dialled).
     Dial {
-        /// The id to report.
+        /// The id to pass along with the result.
         id: ExchangeId,
         /// The address to connect to.
         to: SocketAddr,
-        /// The request.
+        /// The complete request to write.
         bytes: Vec<u8>,
         /// True if a reply must be read. Otherwise, close the connection after the request.
         expect_reply: bool,
@@ -56,9 +57,9 @@ pub enum Output {
     },
     /// Write the reply on an inbound stream, then close the stream.
     Reply {
-        /// The stream.
+        /// The inbound stream to reply on.
         id: StreamId,
-        /// The reply.
+        /// The complete reply to write.
         bytes: Vec<u8>,
     },
     /// Close an inbound stream without a reply.
@@ -67,17 +68,17 @@ pub enum Output {
     Listen(u16),
     /// Close the sockets at this guest port.
     Unlisten(u16),
-    /// Connect to a gateway. Report [`LinkEvent::TunnelOpened`] or [`LinkEvent::TunnelClosed`]. The endpoint gives up
-    /// by itself if that takes too long.
+    /// Open a TCP tunnel to a gateway, and report [`LinkEvent::TunnelOpened`] or [`LinkEvent::TunnelClosed`].
+    /// The caller needs no timeout, because the endpoint has its own.
     OpenTunnel {
-        /// The new tunnel.
+        /// The id of the new tunnel.
         id: TunnelId,
         /// The gateway's gossip address.
         to: SocketAddr,
     },
-    /// Write to a tunnel. If the tunnel is congested, the bytes may be dropped, but only all of them.
+    /// Write to a tunnel. If it is congested, the caller may drop the bytes, but never only a part of them.
     WriteTunnel {
-        /// The tunnel.
+        /// The tunnel to write to.
         id: TunnelId,
         /// The bytes to write.
         bytes: Vec<u8>,
@@ -90,9 +91,9 @@ pub enum Output {
     FindRoute(SocketAddr),
     /// Bytes from a peer were rejected. This is for logs and metrics; anyone who can reach a port can cause it.
     Rejected {
-        /// The sender.
+        /// The address that the bytes came from.
         from: SocketAddr,
-        /// What was wrong.
+        /// Why they were rejected.
         reason: Rejection,
     },
     /// A datagram was dropped before it reached a socket, for example because there was no nonce. Treat this like an
@@ -103,22 +104,23 @@ pub enum Output {
         /// The reason, for the log.
         reason: String,
     },
-    /// A diagnostic ping has ended.
+    /// A diagnostic ping has finished.
     Pinged {
         /// The id that [`Endpoint::ping`](super::Endpoint::ping) has returned.
         id: PingId,
-        /// The result.
+        /// What the ping has measured.
         report: Box<PingReport>,
     },
-    /// A member tells why it has not answered a query of this member.
+    /// A member reports why it has not responded to a query that this member sent.
     QueryStatus(crate::serf::QueryStatus),
     /// Work for a caller that has started the [exchange of host keys](crate::serf::host_keys).
     HostKeys(crate::serf::host_keys::Event),
-    /// An effect that does not concern the network: an event, an answer, or work for the keyring, the resolver or the
-    /// store. It is never an [`Effect::Send`], [`Effect::Exchange`] or [`Effect::Reply`].
+    /// An effect that does not concern the network: an event, a command's result, or a request to the
+    /// keyring, the resolver or the store. It is never an [`Effect::Send`], [`Effect::Exchange`] or
+    /// [`Effect::Reply`].
     Node(Effect),
-    /// Work for the keyring or a rotation. Only an endpoint with
-    /// [key management](super::Config::with_key_management) has it.
+    /// An output of the key management, such as a keyring to save or the progress of a rotation. Only an
+    /// endpoint with [key management](super::Config::with_key_management) emits it.
     Keys(crate::rotation::Output),
 }
 
@@ -135,7 +137,7 @@ pub enum LinkEvent<'a> {
     },
     /// The result of an [`Output::Listen`].
     Listening {
-        /// The port.
+        /// The port that the caller was asked to bind.
         port: u16,
         /// The error for the log, if the port could not be bound.
         result: Result<(), String>,
@@ -173,7 +175,7 @@ pub enum Rejection {
     StreamMalformed(DecodeError),
 }
 
-/// The totals of an endpoint since its start.
+/// An endpoint's packet counters since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counters {

@@ -123,7 +123,7 @@ impl Driver {
         let mut moved = None;
         if let Scope::Interface(_) = interfaces.scope {
             let bound = interfaces.bound;
-            let chosen = self.endpoint.choose_socket(clock::now(), &list, bound.ip());
+            let chosen = self.endpoint.choose_bind_address(clock::now(), &list, bound.ip());
             if chosen.is_none() && !list.is_empty() {
                 // Another address becomes a fallback after a while.
                 interfaces.next_look = Some(Instant::now() + POLL);

@@ -36,7 +36,9 @@ impl Host {
     fn hand_addresses(&mut self, net: &mut Net) {
         if let Some(bound) = net.bound(self.id) {
             let all = net.interface_addresses(self.id);
-            let chosen = self.call(net, |endpoint, now| endpoint.choose_socket(now, &all, bound));
+            let chosen = self.call(net, |endpoint, now| {
+                endpoint.choose_bind_address(now, &all, bound)
+            });
             net.interfaces_mut(self.id).bound = chosen.flatten().or(Some(bound));
         }
         let addresses = net.local_addresses(self.id);

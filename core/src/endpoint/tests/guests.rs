@@ -11,7 +11,7 @@ fn a_gateway_forgets_a_tunnel_that_its_guest_has_closed() {
     let (mut gateway, id) = gateway_with_guest();
     gateway.handle_link(at(0), LinkEvent::TunnelClosed(id));
     // The same address now asks for a port by UDP.
-    gateway.handle_datagram(at(0), Link::Gossip, addr(5), &mut allocate(KEY, 0));
+    gateway.handle_datagram(at(0), Link::Gossip, addr(5), &mut port_request(KEY, 0));
     assert!(matches!(outputs(&mut gateway)[..], [Output::Transmit { .. }]));
     gateway.handle_timeout(at(100));
     assert!(
@@ -24,7 +24,7 @@ fn a_gateway_forgets_a_tunnel_that_its_guest_has_closed() {
 #[test]
 fn a_gateway_forwards_no_tunnelled_packet_with_another_key() {
     let (mut gateway, id) = gateway_with_guest();
-    gateway.handle_tunnel(at(0), id, &frame(Some(addr(1)), &allocate(OTHER_KEY, 0)));
+    gateway.handle_tunnel(at(0), id, &frame(Some(addr(1)), &port_request(OTHER_KEY, 0)));
     assert!(matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]));
 }
 
