@@ -1,7 +1,7 @@
 //! docs/configuration.md is generated from the option table. FYRD_WRITE_DOCS=1 rewrites it.
 
 use fyrd_agent::daemon::config::groups;
-use fyrd_agent::daemon::config::options::{Entry, Fallback, Kind};
+use fyrd_agent::daemon::config::options::{DefaultValue, Entry, Kind};
 
 use super::generated::{assert_current, markdown};
 
@@ -83,7 +83,7 @@ only absolute paths are checked.
 
 #[test]
 fn the_configuration_reference_matches_the_option_table() {
-    let reloaded: String = groups::reloaded()
+    let reloaded: String = groups::reloadable()
         .map(|entry| format!("- `{}`\n", entry.key))
         .collect();
     let mut text = INTRODUCTION.replace("RELOADED", &reloaded);
@@ -121,7 +121,7 @@ fn row(entry: &Entry) -> String {
         code(&flag),
         kind(entry),
         default(entry),
-        markdown(entry.help_of_key()),
+        markdown(entry.config_key_help()),
     ];
     format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))
 }
@@ -160,11 +160,11 @@ fn kind(entry: &Entry) -> String {
 
 fn default(entry: &Entry) -> String {
     match (entry.default, &entry.kind) {
-        (Fallback::Is(text), _) => format!("`{text}`"),
-        (Fallback::Limit(bytes), _) => format!("`{bytes}`"),
-        (Fallback::Profile(text), _) => format!("`{text}` (set by the profile)"),
-        (Fallback::Nothing, Kind::Switch(_)) => "`false`".to_owned(),
-        (Fallback::Nothing, Kind::Choice(_)) => "`true`".to_owned(),
-        (Fallback::Nothing, _) => String::new(),
+        (DefaultValue::Is(text), _) => format!("`{text}`"),
+        (DefaultValue::Limit(bytes), _) => format!("`{bytes}`"),
+        (DefaultValue::Profile(text), _) => format!("`{text}` (set by the profile)"),
+        (DefaultValue::Nothing, Kind::Switch(_)) => "`false`".to_owned(),
+        (DefaultValue::Nothing, Kind::Choice(_)) => "`true`".to_owned(),
+        (DefaultValue::Nothing, _) => String::new(),
     }
 }

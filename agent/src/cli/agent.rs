@@ -14,7 +14,7 @@ use crate::daemon::log::console::{Level, with_level};
 use fyrd_runtime::problem::Problem;
 
 pub(super) fn define() -> Command {
-    let reloaded: Vec<&str> = groups::reloaded().map(|entry| entry.key).collect();
+    let reloaded: Vec<&str> = groups::reloadable().map(|entry| entry.key).collect();
     Command::new("agent")
         .about("Run an agent")
         .long_about(format!(
@@ -93,7 +93,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         terminal.help(&format!("Warning: {}\n", stray.warning()));
     }
-    let paths = paths(&flags, daemon::config::files::variable);
+    let paths = paths(&flags, daemon::config::files::env_var);
     let mut options = options(&flags).map_err(refuse)?;
     options.ignored_key_flag = stray.and_then(|stray| stray.refusal_without_key());
     // An agent runs for long and no longer needs the flags.
@@ -112,10 +112,10 @@ pub(super) fn paths(flags: &Flags, variable: impl Fn(&str) -> Option<String>) ->
     let mut paths = Vec::new();
     for entry in sources.clone() {
         let text = entry
-            .variable()
+            .env_var_name()
             .and_then(|name| variable(&name))
             .unwrap_or_default();
-        paths.extend(entry.texts(&text));
+        paths.extend(entry.split_env_value(&text));
     }
     let names: Vec<&str> = sources.map(|entry| entry.flag).collect();
     paths.extend(flags.lists_in_order(&names));
@@ -131,8 +131,8 @@ pub(super) fn options(flags: &Flags) -> Result<Options, Problem> {
     for entry in others.into_iter().chain(times) {
         for text in flags.texts(entry.flag) {
             let name = format!("-{}", entry.flag);
-            entry.refuse_empty(&name, text)?;
-            entry.read(&mut options, &name, text)?;
+            entry.reject_empty_key(&name, text)?;
+            entry.parse_into(&mut options, &name, text)?;
         }
     }
     Ok(options)

@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use clap::Command;
 
 use super::flags;
-use crate::daemon::config::options::{KEY_OPTIONS, TABLE};
+use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, TABLE};
 use fyrd_runtime::problem::Problem;
 
 /// Ends each refusal, because the other hosts may have started with the same slip.
@@ -88,7 +88,7 @@ fn after_dashes(word: &str) -> Option<&str> {
 
 fn key_flag(name: &str) -> Option<&'static str> {
     let entry = TABLE.iter().find(|entry| entry.flag == name)?;
-    KEY_OPTIONS.contains(&entry.key).then_some(entry.flag)
+    ENCRYPTION_KEY_OPTIONS.contains(&entry.key).then_some(entry.flag)
 }
 
 /// Windows passes `-handler-dir="C:\dir\" -encrypt=KEY` as one argument with a quote in it.

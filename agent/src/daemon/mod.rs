@@ -103,7 +103,7 @@ impl Shared {
 impl Agent {
     /// Updates the values that the agent derives from its options. Call this when the options in force have changed.
     fn note_configuration(&self, options: &config::options::Options) {
-        self.0.configuration.set(config::fingerprint::of(options));
+        self.0.configuration.set(config::fingerprint::compute(options));
         self.0.options.replace(options.clone());
     }
 

@@ -17,7 +17,7 @@ use super::config_files::{ConfigFiles, HOST_FILE};
 use super::source::Source;
 use super::unit::Unit;
 use crate::daemon::config::encode::encode;
-use crate::daemon::config::options::{KEY_OPTIONS, Options};
+use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options};
 use crate::events::spec::HandlerSpec;
 use crate::go::printable::word;
 use crate::scripts::{program, shell::Shell};
@@ -138,7 +138,7 @@ fn settings(migration: &Migration<'_>) -> Vec<String> {
             keys.primary().fingerprint()
         ));
     }
-    for key in old.differs(after, |entry| !KEY_OPTIONS.contains(&entry.key)) {
+    for key in old.differing_keys(after, |entry| !ENCRYPTION_KEY_OPTIONS.contains(&entry.key)) {
         lines.push(match key {
             "snapshot_path" if old.snapshot_path.is_empty() => {
                 "snapshot_path is set: the agent remembers members and events across restarts".to_owned()

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::source::Source;
 use crate::daemon::config::encode::encode;
-use crate::daemon::config::options::{KEY_OPTIONS, Options};
+use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options};
 use crate::go;
 use fyrd_runtime::problem::Problem;
 
@@ -42,7 +42,8 @@ pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem>
     let host_keys: Vec<String> = of_host.keys().cloned().collect();
     let stays = |key: &String, _: &mut Value| {
         let key = key.to_lowercase();
-        let is_state = KEY_OPTIONS.contains(&&*key) || ["tags_file", "snapshot_path"].contains(&&*key);
+        let is_state =
+            ENCRYPTION_KEY_OPTIONS.contains(&&*key) || ["tags_file", "snapshot_path"].contains(&&*key);
         !is_state && !host_keys.contains(&key)
     };
     let names = names(&source.files, moved.has_key());

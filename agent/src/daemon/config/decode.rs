@@ -1,33 +1,33 @@
-//! Reads options from a configuration file, by Serf's rules and with its errors.
+//! Decodes a JSON configuration file into options, with the same rules and error messages as Serf.
 
 use fyrd_core::serf::Tags;
 use fyrd_keys::text::Text;
 use serde_json::{Map, Value};
 
-use crate::daemon::config::mistake::Source;
-use crate::daemon::config::options::{Entry, Kind, Options, TABLE, parse_time};
+use crate::daemon::config::mistake::JsonSource;
+use crate::daemon::config::options::{Entry, Kind, Options, TABLE, parse_duration};
 use crate::definition::{quoted, time_for};
 use crate::go;
 use crate::nearest::nearest;
 use crate::secret::Secret;
 use fyrd_runtime::problem::Problem;
 
-/// The key of the only object that contains other options.
-const GROUP: &str = "mdns";
+/// The key of the only nested object of options.
+const MDNS_KEY: &str = "mdns";
 
 /// Parses the content of a configuration file.
 pub fn decode(content: &[u8]) -> Result<Options, Problem> {
     let text = Text::decode(content);
-    read(Source {
+    decode_source(JsonSource {
         path: "",
         text: text.as_str(),
     })
 }
 
 /// Parses the text of a configuration file. If several keys are wrong, the error has a line for each.
-pub(super) fn read(source: Source<'_>) -> Result<Options, Problem> {
-    let value =
-        go::parse_first(source.text.as_bytes()).map_err(|problem| problem.with_causes(source.syntax()))?;
+pub(super) fn decode_source(source: JsonSource<'_>) -> Result<Options, Problem> {
+    let value = go::parse_first(source.text.as_bytes())
+        .map_err(|problem| problem.with_causes(source.explain_syntax_error()))?;
     let object = match value {
         Value::Null => return Ok(Options::default()),
         Value::Object(object) => object,
@@ -38,51 +38,53 @@ pub(super) fn read(source: Source<'_>) -> Result<Options, Problem> {
         options: Options::default(),
         errors: Vec::new(),
         causes: Vec::new(),
-        times: Vec::new(),
+        unparsed_durations: Vec::new(),
     };
-    decoder.object("", object);
+    decoder.decode_object("", object);
     decoder.finish()
 }
 
 /// The state of the parser: the options so far, and the errors.
 struct Decoder<'a> {
-    source: Source<'a>,
+    source: JsonSource<'a>,
     options: Options,
+    /// The errors, worded as in Serf.
     errors: Vec<String>,
+    /// Advice for each error, with the file and the line number.
     causes: Vec<String>,
-    /// The durations. They are parsed last, so that errors in other keys are reported first.
-    times: Vec<(&'static Entry, String)>,
+    /// The unparsed durations. They are parsed last, so that errors in other keys are reported first.
+    unparsed_durations: Vec<(&'static Entry, String)>,
 }
 
 impl Decoder<'_> {
     /// Parses the known keys of an object. `group` is the object's key, or empty for the top level.
-    fn object(&mut self, group: &str, mut object: Map<String, Value>) {
+    fn decode_object(&mut self, group: &str, mut object: Map<String, Value>) {
         let known = TABLE
             .iter()
-            .filter(|entry| !entry.key.is_empty() && place(entry).0 == group);
+            .filter(|entry| !entry.key.is_empty() && group_and_key(entry).0 == group);
         for entry in known.clone() {
-            let key = place(entry).1;
-            if let Some(value) = take(&mut object, key) {
+            let key = group_and_key(entry).1;
+            if let Some(value) = remove_ignoring_case(&mut object, key) {
                 let path = if group.is_empty() {
                     key.to_owned()
                 } else {
                     format!("{group}.{key}")
                 };
-                self.value(entry, &path, value);
+                self.decode_value(entry, &path, value);
             }
         }
         if group.is_empty() {
-            match take(&mut object, GROUP) {
+            match remove_ignoring_case(&mut object, MDNS_KEY) {
                 None => {}
-                Some(Value::Object(inner)) => self.object(GROUP, inner),
-                Some(other) => self.errors.push(no_map(GROUP, &other)),
+                Some(Value::Object(inner)) => self.decode_object(MDNS_KEY, inner),
+                Some(other) => self.errors.push(expected_map_error(MDNS_KEY, &other)),
             }
         }
         if !object.is_empty() {
             let mut unknown: Vec<String> = object.into_iter().map(|(key, _)| key).collect();
             unknown.sort();
             for key in &unknown {
-                let about = match nearest(key, known.clone().map(|entry| place(entry).1)) {
+                let about = match nearest(key, known.clone().map(|entry| group_and_key(entry).1)) {
                     Some(meant) => format!("unknown key '{key}'; did you mean '{meant}'?"),
                     None => {
                         format!("unknown key '{key}'; see docs/configuration.md for the valid keys")
@@ -90,19 +92,19 @@ impl Decoder<'_> {
                 };
                 let keys = [group, key];
                 let keys = if group.is_empty() { &keys[1..] } else { &keys[..] };
-                self.causes.push(self.source.at_key(keys, &about));
+                self.causes.push(self.source.message_at_key(keys, &about));
             }
             self.errors
                 .push(format!("'{group}' has invalid keys: {}", unknown.join(", ")));
         }
     }
 
-    fn value(&mut self, entry: &'static Entry, path: &str, value: Value) {
+    fn decode_value(&mut self, entry: &'static Entry, path: &str, value: Value) {
         let options = &mut self.options;
         match (&entry.kind, value) {
             (Kind::Text(place), Value::String(text)) => *place(options) = text,
             (Kind::Secret(place), Value::String(text)) => *place(options) = Secret::new(text),
-            (Kind::Time(_), Value::String(text)) => self.times.push((entry, text)),
+            (Kind::Time(_), Value::String(text)) => self.unparsed_durations.push((entry, text)),
             (Kind::Switch(place), Value::Bool(flag)) => *place(options) = flag,
             (Kind::Choice(place), Value::Bool(flag)) => *place(options) = Some(flag),
             (Kind::Number(place) | Kind::Bytes(place), Value::Number(number)) => {
@@ -111,41 +113,44 @@ impl Decoder<'_> {
             (Kind::Count(place), Value::Number(number)) => *place(options) = truncate(&number).max(0),
             (Kind::List(place), Value::Array(items)) => {
                 let items = items.into_iter().enumerate();
-                let texts = items.filter_map(|(index, item)| self.text(path, &index.to_string(), item));
+                let texts =
+                    items.filter_map(|(index, item)| self.decode_string_item(path, &index.to_string(), item));
                 let texts: Vec<String> = texts.collect();
                 *place(&mut self.options) = texts;
             }
             (Kind::Definitions(place), Value::Array(items)) => {
                 let items = items.into_iter().enumerate();
                 let texts = items.filter_map(|(index, item)| match item {
-                    Value::Object(_) => self.definition(entry, index, &item),
-                    other => self.text(path, &index.to_string(), other),
+                    Value::Object(_) => self.decode_definition(entry, index, &item),
+                    other => self.decode_string_item(path, &index.to_string(), other),
                 });
                 let texts: Vec<String> = texts.collect();
                 *place(&mut self.options) = texts;
             }
             (Kind::Tags(place), Value::Object(object)) => {
                 let tags = object.into_iter();
-                let tags = tags.filter_map(|(name, value)| Some((self.text(path, &name, value)?, name)));
+                let tags = tags
+                    .filter_map(|(name, value)| Some((self.decode_string_item(path, &name, value)?, name)));
                 let tags: Tags = tags.map(|(value, name)| (name, value)).collect();
                 *place(&mut self.options) = tags;
             }
             (Kind::Source | Kind::Ignored, _) => {}
             (kind, other) => {
                 let wanted = match entry.example {
-                    "" => wanted(kind, &other),
+                    "" => describe_expected_type(kind, &other),
                     example => format!("a list, such as {example}"),
                 };
                 let about = format!("{path} takes {wanted}");
                 let keys: Vec<&str> = path.split('.').collect();
-                self.causes.push(self.source.at_key(&keys, &about));
-                self.errors.push(mismatch(path, kind, &other));
+                self.causes.push(self.source.message_at_key(&keys, &about));
+                self.errors.push(type_mismatch_error(path, kind, &other));
             }
         }
     }
 
-    /// Adds the definition of a handler, a check or a template, if it has no mistake. The object is kept as JSON.
-    fn definition(&mut self, entry: &Entry, index: usize, object: &Value) -> Option<String> {
+    /// Validates a JSON object that defines a handler, a health check or a template, and returns it as a JSON
+    /// string. If it is invalid, records the error and returns `None`.
+    fn decode_definition(&mut self, entry: &Entry, index: usize, object: &Value) -> Option<String> {
         let text = object.to_string();
         let Err(wrong) = (entry.definition)(&text) else {
             return Some(text);
@@ -154,13 +159,13 @@ impl Decoder<'_> {
         let index = index.to_string();
         let keys = [Some(entry.key), Some(&*index), wrong.key.as_deref()];
         let keys: Vec<&str> = keys.into_iter().flatten().collect();
-        self.causes.push(self.source.at_key(&keys, &about));
+        self.causes.push(self.source.message_at_key(&keys, &about));
         self.errors.push(about);
         None
     }
 
-    /// Parses a text in a list or an object.
-    fn text(&mut self, path: &str, item: &str, value: Value) -> Option<String> {
+    /// Decodes a string that is an element of a list or an object. Null becomes an empty string.
+    fn decode_string_item(&mut self, path: &str, item: &str, value: Value) -> Option<String> {
         match value {
             Value::String(text) => Some(text),
             Value::Null => Some(String::new()),
@@ -168,9 +173,13 @@ impl Decoder<'_> {
                 let keys = [path, item];
                 let path = format!("{path}[{item}]");
                 let about = format!("{path} takes {}", quoted(&other));
-                self.causes.push(self.source.at_key(&keys, &about));
-                self.errors
-                    .push(wrong_type(&path, "string", &other, &go::show(&other)));
+                self.causes.push(self.source.message_at_key(&keys, &about));
+                self.errors.push(unconvertible_type_error(
+                    &path,
+                    "string",
+                    &other,
+                    &go::show(&other),
+                ));
                 None
             }
         }
@@ -183,14 +192,14 @@ impl Decoder<'_> {
             let text = format!("{} error(s) decoding:\n{}", list.len(), list.concat());
             return Err(Problem::from(text).with_causes(self.causes));
         }
-        for (entry, text) in self.times {
+        for (entry, text) in self.unparsed_durations {
             if let Kind::Time(place) = entry.kind
                 && !text.is_empty()
             {
-                let time = parse_time(&text, || format!("{} = \"{text}\"", entry.key));
+                let time = parse_duration(&text, || format!("{} = \"{text}\"", entry.key));
                 *place(&mut self.options) = time.map_err(|error| {
                     let about = format!("{} is \"{text}\", but takes {}", entry.key, time_for(&text));
-                    Problem::from(error).with_causes([self.source.at_key(&[entry.key], &about)])
+                    Problem::from(error).with_causes([self.source.message_at_key(&[entry.key], &about)])
                 })?;
             }
         }
@@ -198,8 +207,8 @@ impl Decoder<'_> {
     }
 }
 
-/// Describes the kind of value that a key needs, for an error about another kind.
-fn wanted(kind: &Kind, value: &Value) -> String {
+/// Describes the type that an option expects, for the error about a `value` of the wrong type.
+fn describe_expected_type(kind: &Kind, value: &Value) -> String {
     let text = value.as_str().map(str::trim).unwrap_or_default();
     match kind {
         Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => match text.parse::<i64>() {
@@ -218,17 +227,18 @@ fn wanted(kind: &Kind, value: &Value) -> String {
     }
 }
 
-/// The key of the object that contains an option, and the option's key in that object.
-pub(super) fn place(entry: &Entry) -> (&'static str, &'static str) {
+/// Splits an option's key into the enclosing JSON object (`mdns`, or empty for the top level) and the key
+/// within that object.
+pub(super) fn group_and_key(entry: &Entry) -> (&'static str, &'static str) {
     match entry.key.split_once('_') {
-        Some((GROUP, key)) => (GROUP, key),
+        Some((MDNS_KEY, key)) => (MDNS_KEY, key),
         _ => ("", entry.key),
     }
 }
 
-/// Removes a key from an object and returns its value. The exact key is tried first, then other cases. Null counts as
-/// missing.
-fn take(object: &mut Map<String, Value>, key: &str) -> Option<Value> {
+/// Removes a key from an object and returns its value. Tries an exact match first, then a case-insensitive
+/// one. A null value is treated as missing.
+fn remove_ignoring_case(object: &mut Map<String, Value>, key: &str) -> Option<Value> {
     let value = object.remove(key).or_else(|| {
         let spelled = object
             .keys()
@@ -239,26 +249,26 @@ fn take(object: &mut Map<String, Value>, key: &str) -> Option<Value> {
     value.filter(|value| !value.is_null())
 }
 
-fn mismatch(path: &str, kind: &Kind, value: &Value) -> String {
+fn type_mismatch_error(path: &str, kind: &Kind, value: &Value) -> String {
     let expected = match kind {
         Kind::List(_) | Kind::Definitions(_) => {
             let got = go::kind(value);
             return format!("'{path}': source data must be an array or slice, got {got}");
         }
-        Kind::Tags(_) => return no_map(path, value),
-        Kind::Secret(_) => return wrong_type(path, "string", value, "***"),
+        Kind::Tags(_) => return expected_map_error(path, value),
+        Kind::Secret(_) => return unconvertible_type_error(path, "string", value, "***"),
         Kind::Switch(_) | Kind::Choice(_) => "bool",
         Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => "int",
         Kind::Text(_) | Kind::Time(_) | Kind::Source | Kind::Ignored => "string",
     };
-    wrong_type(path, expected, value, &go::show(value))
+    unconvertible_type_error(path, expected, value, &go::show(value))
 }
 
-fn no_map(path: &str, value: &Value) -> String {
+fn expected_map_error(path: &str, value: &Value) -> String {
     format!("'{path}' expected a map, got '{}'", go::kind(value))
 }
 
-fn wrong_type(path: &str, expected: &str, value: &Value, shown: &str) -> String {
+fn unconvertible_type_error(path: &str, expected: &str, value: &Value, shown: &str) -> String {
     let got = match value {
         Value::Array(_) => "[]interface {}",
         Value::Object(_) => "map[string]interface {}",
@@ -267,8 +277,8 @@ fn wrong_type(path: &str, expected: &str, value: &Value, shown: &str) -> String 
     format!("'{path}' expected type '{expected}', got unconvertible type '{got}', value: '{shown}'")
 }
 
-/// Converts a number to an integer without its fraction. If it is too large, the result is the largest integer, which
-/// is refused later.
+/// Truncates a JSON number to an integer. A number that is too large becomes `i64::MAX`, which a later check
+/// rejects.
 fn truncate(number: &serde_json::Number) -> i64 {
     number
         .as_i64()
@@ -288,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_files_are_refused_in_serfs_words() {
+    fn invalid_files_get_the_same_error_messages_as_in_serf() {
         #[rustfmt::skip]
         let table = [
             ("[]", "'' expected a map, got 'slice'"),
@@ -335,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_name_the_file_the_line_the_key_and_a_valid_value() {
+    fn error_advice_names_the_file_line_key_and_a_valid_value() {
         #[rustfmt::skip]
         let table: &[(&str, &[&str])] = &[
             ("{\n\"retry_interval\": \"15\"}",
@@ -371,7 +381,7 @@ mod tests {
             ("{“bind”: \"a\"}", &["line 1: “ is a curly quote; type \" instead"]),
         ];
         for (text, expected) in table {
-            let mistake = read(Source { path: "c.json", text }).unwrap_err();
+            let mistake = decode_source(JsonSource { path: "c.json", text }).unwrap_err();
             let expected: Vec<String> = expected
                 .iter()
                 .map(|cause| format!("'c.json', {cause}"))
@@ -381,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_in_quotes_and_switches_of_yaml_are_taken() {
+    fn definitions_accept_quoted_numbers_and_a_boolean_for_once() {
         let text = r#"{"checks": [{"name": "a", "command": "x", "fall": "3", "rise": 2.0}],
             "templates": [{"src": "a", "dst": "b", "min": "2"}],
             "event_handlers": [{"command": "x", "once": true}]}"#;
@@ -392,15 +402,15 @@ mod tests {
         assert!(handler.rule.once.is_some());
     }
 
-    /// The example in an error about a value that is no list.
+    /// The error for a value that is not a list shows an example, which must itself be valid.
     #[test]
-    fn the_examples_of_definitions_are_valid() {
+    fn example_definitions_in_error_messages_are_valid() {
         for entry in TABLE
             .iter()
             .filter(|entry| matches!(entry.kind, Kind::Definitions(_)))
         {
             let wrong = format!(r#"{{"{}": {{}}}}"#, entry.key);
-            let mistake = read(Source {
+            let mistake = decode_source(JsonSource {
                 path: "",
                 text: &wrong,
             })
@@ -412,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_match_in_any_case_and_null_counts_as_missing() {
+    fn keys_are_case_insensitive_and_null_is_treated_as_missing() {
         let options = decode(
             r#"{"NODE_NAME":"a","Protocol":4.5,"tags":{"x":null},"bind":null,"validate_node_names":true,
                 "MsgpackUseNewTimeFormat":1,"mdns":{"INTERFACE":"eth0"},"retry_interval":""} trailing"#,

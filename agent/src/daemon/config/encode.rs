@@ -1,14 +1,15 @@
-//! Writes options in the form of a configuration file.
+//! Encodes options as the JSON of a configuration file.
 
 use serde_json::{Map, Value, json};
 
-use super::decode::place;
+use super::decode::group_and_key;
 use super::options::{Kind, Options, TABLE};
 use crate::go;
 
-/// The JSON object from which [`decode`](super::decode::decode) reads these options. It includes their secrets.
+/// Encodes the options, including their secrets, as a JSON object that [`decode`](super::decode::decode)
+/// reads back.
 pub fn encode(options: &Options) -> Map<String, Value> {
-    let set = options.differs(&Options::default(), |_| true);
+    let set = options.differing_keys(&Options::default(), |_| true);
     let mut options = options.clone();
     let mut object = Map::new();
     for entry in TABLE.iter().filter(|entry| set.contains(&entry.key)) {
@@ -27,7 +28,7 @@ pub fn encode(options: &Options) -> Map<String, Value> {
             Kind::Tags(place) => json!(place(options)),
             Kind::Source | Kind::Ignored => continue,
         };
-        match place(entry) {
+        match group_and_key(entry) {
             ("", key) => {
                 object.insert(key.to_owned(), value);
             }
@@ -43,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_option_is_read_back_as_it_was() {
+    fn every_option_survives_an_encode_decode_round_trip() {
         assert_eq!(encode(&Options::default()), Map::new());
         let mut options = Options::default();
         for entry in TABLE {
@@ -53,7 +54,7 @@ mod tests {
                 Kind::Time(_) => "1m0.5s",
                 _ => "a=\"b\\\n",
             };
-            entry.read(&mut options, "", text).unwrap();
+            entry.parse_into(&mut options, "", text).unwrap();
             let json = Value::from(encode(&options)).to_string();
             assert_eq!(decode(json.as_bytes()).unwrap(), options, "{}", entry.key);
         }

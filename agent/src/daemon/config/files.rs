@@ -14,8 +14,8 @@ use fyrd_keys::text::{self, Text};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::daemon::config::mistake::{Source, look_alike_in};
-use crate::daemon::config::options::{KEY_OPTIONS, Options, read_key};
+use crate::daemon::config::mistake::{JsonSource, describe_look_alike};
+use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options, parse_key};
 use crate::daemon::config::{decode, paths, seeds};
 use crate::definition::quoted;
 use crate::events::directory::is_leftover;
@@ -24,40 +24,41 @@ use crate::nearest::nearest;
 use crate::secret::Secret;
 use fyrd_runtime::problem::Problem;
 
-/// The file in which a new Windows service gets its RPC token.
+/// The name of the configuration file that is generated for a new Windows service, with its RPC token.
 pub const SERVICE_TOKEN_FILE: &str = "00-rpc.json";
 
-/// The files and directories from which the options came.
+/// Records which files and directories the options were read from, and what was noticed while reading them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Sources {
-    /// Remarks about the files.
-    pub remarks: Vec<String>,
+    /// Notices and warnings about the files, such as a file that was skipped.
+    pub notices: Vec<String>,
     /// The files that were read, in the order in which they were merged.
     pub files: Vec<String>,
-    /// The last file that sets a key, and the last one that sets a keyring file.
-    key_files: [Option<String>; 2],
-    /// The read files that contain secrets.
-    pub with_secrets: Vec<String>,
-    /// The empty files in directories.
-    empty: Vec<String>,
-    /// A line for each hidden file that was read. Errors show these lines, because the user may not know the files.
-    pub hidden: Vec<String>,
-    /// The directories. The value is true if a directory contains configuration.
+    /// The last file that sets an encryption key, and the last one that sets `keyring_file`.
+    key_setting_files: [Option<String>; 2],
+    /// The configuration files that contain secrets.
+    pub files_with_secrets: Vec<String>,
+    /// The empty files that were skipped in configuration directories.
+    empty_files: Vec<String>,
+    /// A notice for each hidden file that was read. Errors include these notices, because the user may be
+    /// unaware of the files.
+    pub hidden_file_notices: Vec<String>,
+    /// The configuration directories, each with whether it contains a configuration file that is not empty.
     directories: BTreeMap<String, bool>,
     /// True if an environment variable sets an option.
-    has_variables: bool,
-    /// The settings that look like a key but give none. Empty if the agent has a key.
-    pub void_keys: Vec<String>,
+    has_env_options: bool,
+    /// A message for each encryption key setting that is empty or misnamed. Empty if the agent has a key.
+    pub ineffective_key_settings: Vec<String>,
     /// The tags files, which are not configuration even if they are in one of the directories.
     tags_files: Vec<PathBuf>,
 }
 
 impl Sources {
-    /// Fails if no file or variable sets an option. A service has no flags that could give a key. Without any setting,
-    /// it would talk to every network without encryption.
+    /// Fails if no file or environment variable sets an option. A service cannot get a key from flags, so
+    /// without any configuration it would gossip unencrypted on all interfaces.
     pub fn check_for_service(&self) -> Result<(), Problem> {
         let is_generated = |file: &String| Path::new(file).ends_with(SERVICE_TOKEN_FILE);
-        if self.has_variables || !self.files.iter().all(is_generated) {
+        if self.has_env_options || !self.files.iter().all(is_generated) {
             return Ok(());
         }
         Err(
@@ -67,10 +68,10 @@ impl Sources {
         )
     }
 
-    /// Fails if a reload would lose options because a file or directory has become empty. An editor, a full disk or an
-    /// unfinished copy can cause that. It does not mean that the options must go.
-    pub fn can_follow(&self, before: &Sources) -> Result<(), Problem> {
-        if let Some(path) = self.empty.iter().find(|path| before.files.contains(*path)) {
+    /// Fails if a reload would lose options because a file or directory has become empty since `before`. That
+    /// is usually an accident, caused by an editor, a full disk or an unfinished copy.
+    pub fn check_not_emptied_since(&self, before: &Sources) -> Result<(), Problem> {
+        if let Some(path) = self.empty_files.iter().find(|path| before.files.contains(*path)) {
             return Err(format!(
                 "Error decoding '{path}': the file is now empty; delete it if you want to drop its settings"
             )
@@ -93,32 +94,32 @@ impl Sources {
 
     /// Reads a configuration file or a directory. On failure, the result has an error for each faulty file.
     fn read(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
-        let unread = |e: io::Error| vec![unread(path, &e)];
+        let unread = |e: io::Error| vec![read_error(path, &e)];
         if fs::metadata(path).map_err(unread)?.is_dir() {
-            self.directory(path)
+            self.read_directory(path)
         } else {
-            read(path)
+            read_config_file(path)
                 .and_then(|content| self.decode(path, &content))
                 .map_err(|mistake| vec![mistake])
         }
     }
 
-    fn directory(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
+    fn read_directory(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
         let mut options = Options::default();
         let mut mistakes = Vec::new();
-        let listed = files_in(path).map_err(|e| vec![unread(path, &e)])?;
-        if !listed.iter().any(|file| matches!(file, Listed::File(_))) {
+        let listed = files_in(path).map_err(|e| vec![read_error(path, &e)])?;
+        if !listed.iter().any(|file| matches!(file, ConfigDirEntry::File(_))) {
             let line = format!("No .json files found in '{path}'");
-            self.remarks.push(line);
+            self.notices.push(line);
         }
         let mut filled = false;
         for file in listed {
             match file {
-                Listed::Skipped(file, why) => self.remarks.push(format!("Skipping '{file}': {why}")),
-                Listed::File(file)
+                ConfigDirEntry::Skipped(file, why) => self.notices.push(format!("Skipping '{file}': {why}")),
+                ConfigDirEntry::File(file)
                     if fs::canonicalize(&file).is_ok_and(|file| self.tags_files.contains(&file)) => {}
-                Listed::File(file) => {
-                    let content = match read(&file) {
+                ConfigDirEntry::File(file) => {
+                    let content = match read_config_file(&file) {
                         Ok(content) => content,
                         Err(mistake) => {
                             mistakes.push(mistake);
@@ -126,8 +127,8 @@ impl Sources {
                         }
                     };
                     if content.as_str().trim().is_empty() {
-                        self.remarks.push(format!("Skipping '{file}': it is empty"));
-                        self.empty.push(file);
+                        self.notices.push(format!("Skipping '{file}': it is empty"));
+                        self.empty_files.push(file);
                         continue;
                     }
                     filled = true;
@@ -152,41 +153,41 @@ impl Sources {
         let name = Path::new(path).file_name().unwrap_or_default();
         if name.as_encoded_bytes().starts_with(b".") {
             let line = format!("Reading hidden file '{path}'");
-            self.remarks.push(line.clone());
-            self.hidden.push(line);
+            self.notices.push(line.clone());
+            self.hidden_file_notices.push(line);
         }
     }
 
     fn decode(&mut self, path: &str, content: &Text) -> Result<Options, Problem> {
-        let source = Source {
+        let source = JsonSource {
             path,
             text: content.as_str(),
         };
-        let decoded = decode::read(source);
+        let decoded = decode::decode_source(source);
         let options = decoded.map_err(|problem| problem.about(format!("Error decoding '{path}'")))?;
         if options.has_secrets() {
             warn_if_exposed(path);
-            self.with_secrets.push(path.to_owned());
+            self.files_with_secrets.push(path.to_owned());
         }
         if !options.has_key()
             && let Ok(Value::Object(object)) = go::parse_first(source.text.as_bytes())
         {
             let empty = object
                 .keys()
-                .filter(|key| KEY_OPTIONS.contains(&&*key.to_lowercase()));
-            self.void_keys
+                .filter(|key| ENCRYPTION_KEY_OPTIONS.contains(&&*key.to_lowercase()));
+            self.ineffective_key_settings
                 .extend(empty.map(|key| format!("{key} in '{path}' is empty")));
         }
-        let unread = source.unread();
-        self.remarks.extend(unread.map(|line| format!("Warning: {line}")));
+        let unread = source.trailing_text_warning();
+        self.notices.extend(unread.map(|line| format!("Warning: {line}")));
         if let Some(damage) = content.damage() {
-            self.remarks.push(format!("Warning: '{path}': {damage}"));
+            self.notices.push(format!("Warning: '{path}': {damage}"));
         }
         for key in go::repeated_keys(source.text) {
             let line = format!("Warning: {key} appears more than once in '{path}'; the last value is used");
-            self.remarks.push(line);
+            self.notices.push(line);
         }
-        for (file, is_set) in self.key_files.iter_mut().zip(key_settings(&options)) {
+        for (file, is_set) in self.key_setting_files.iter_mut().zip(key_settings(&options)) {
             if is_set {
                 *file = Some(path.to_owned());
             }
@@ -195,11 +196,11 @@ impl Sources {
         Ok(options)
     }
 
-    /// Names the sources of a key and a keyring file, if both are set.
+    /// If both an encryption key and `keyring_file` are set, returns advice that names the source of each.
     fn key_conflict(&self, environment: &Options, flags: &Options) -> Option<String> {
         let [key, keyring] = [0, 1].map(|setting| {
             let sets = |options| key_settings(options)[setting];
-            match &self.key_files[setting] {
+            match &self.key_setting_files[setting] {
                 _ if sets(flags) => Some("a flag".to_owned()),
                 _ if sets(environment) => Some("an environment variable".to_owned()),
                 file => file.as_ref().map(|path| format!("'{path}'")),
@@ -213,7 +214,7 @@ impl Sources {
     }
 }
 
-/// Whether these options set a key, and whether they set a keyring file.
+/// Whether these options set an encryption key (directly or by file), and whether they set `keyring_file`.
 fn key_settings(options: &Options) -> [bool; 2] {
     [
         !options.encrypt_key.is_empty() || !options.encrypt_key_file.is_empty(),
@@ -225,11 +226,11 @@ fn key_settings(options: &Options) -> [bool; 2] {
 /// directories, the environment, and the flags. Later sources override earlier sources. If several files have
 /// errors, the first file's error is returned, as in Serf.
 pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, Sources), Problem> {
-    let (options, sources, mistakes) = read_all(paths, variable, flags);
+    let (options, sources, mistakes) = read_all(paths, env_var, flags);
     mistakes.into_iter().next().map_or(Ok((options, sources)), Err)
 }
 
-/// Like [`read_options`], but leaves out the sources with errors, and returns all errors.
+/// Like [`read_options`], but skips the sources that have errors, and returns all errors.
 pub fn read_all(
     paths: &[String],
     variable: impl Fn(&str) -> Option<String>,
@@ -252,67 +253,74 @@ pub fn read_all(
         }
     }
     let environment = environment.map_err(|e| mistakes.push(e)).unwrap_or_default();
-    sources.remarks.extend(options.other_key(&environment, flags));
-    sources.has_variables = environment != Options::default();
+    sources
+        .notices
+        .extend(options.key_mismatch_warning(&environment, flags));
+    sources.has_env_options = environment != Options::default();
     options.key_conflict = sources.key_conflict(&environment, flags);
-    options.merge_last(environment, flags);
-    mistakes.extend(paths::take_keys(&mut options));
-    sources.remarks.extend(seeds::warnings(&options));
-    sources.remarks.extend(paths::warnings(&options));
-    sources.void_keys.extend(misnamed_key_variables());
+    options.merge_env_and_flags(environment, flags);
+    mistakes.extend(paths::clear_misplaced_keys(&mut options));
+    sources.notices.extend(seeds::warnings(&options));
+    sources.notices.extend(paths::warnings(&options));
+    sources.ineffective_key_settings.extend(misnamed_key_variables());
     if options.has_key() {
-        sources.void_keys.clear();
+        sources.ineffective_key_settings.clear();
     }
     (options, sources, mistakes)
 }
 
-/// The existing tags files that a configuration file or directory names. A file that names itself stays configuration.
+/// The existing files that `tags_file` refers to in a configuration file or directory. A file that refers to
+/// itself is left out, so that it is still read as configuration.
 fn tags_files_named_in(path: &str) -> impl Iterator<Item = PathBuf> {
-    let listed = files_in(path).unwrap_or_else(|_| vec![Listed::File(path.to_owned())]);
+    let listed = files_in(path).unwrap_or_else(|_| vec![ConfigDirEntry::File(path.to_owned())]);
     listed.into_iter().filter_map(|listed| {
-        let Listed::File(path) = listed else { return None };
+        let ConfigDirEntry::File(path) = listed else {
+            return None;
+        };
         // A pipe cannot be read twice.
         let file = fs::canonicalize(&path).ok().filter(|file| file.is_file())?;
-        let said = decode::decode(read(&path).ok()?.as_str().as_bytes()).ok()?;
+        let said = decode::decode(read_config_file(&path).ok()?.as_str().as_bytes()).ok()?;
         fs::canonicalize(said.tags_file).ok().filter(|tags| *tags != file)
     })
 }
 
-/// Names the variables that are meant to give a key. Without a key, none of them has a valid name.
+/// A message for each environment variable that looks like an attempt to set an encryption key. The messages
+/// apply only if the agent has no key, because then none of these variables has a valid name.
 fn misnamed_key_variables() -> impl Iterator<Item = String> {
-    let names = std::env::vars_os().map(|(name, _)| text_of(&name));
+    let names = std::env::vars_os().map(|(name, _)| lossy_env_value(&name));
     let meant = names.filter(|name| name.starts_with("FYRD_ENCRYPT") || name.starts_with("FYRD_KEY"));
     meant.map(|name| {
         format!("{name} is ignored; use FYRD_ENCRYPT_KEY, FYRD_ENCRYPT_FILE or FYRD_KEYRING_FILE")
     })
 }
 
-/// The text of an environment variable, if it is set.
-pub fn variable(name: &str) -> Option<String> {
-    std::env::var_os(name).map(|value| text_of(&value))
+/// The value of an environment variable, if it is set.
+pub fn env_var(name: &str) -> Option<String> {
+    std::env::var_os(name).map(|value| lossy_env_value(&value))
 }
 
-/// The text of a variable. Bytes that are not UTF-8 are replaced. If the variable were ignored instead, an agent with a
-/// damaged key would run without encryption.
-pub fn text_of(value: &OsStr) -> String {
+/// Converts the value of an environment variable, replacing invalid UTF-8. If such a variable were ignored
+/// instead, an agent with a corrupt key would run without encryption.
+pub fn lossy_env_value(value: &OsStr) -> String {
     value.to_string_lossy().into_owned()
 }
 
 /// An entry of a configuration directory.
-enum Listed {
+enum ConfigDirEntry {
     File(String),
     /// An entry to skip, with the reason.
     Skipped(String, &'static str),
 }
 
 /// The configuration files in a directory, sorted by name.
-fn files_in(path: &str) -> io::Result<Vec<Listed>> {
+fn files_in(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_read = name.ends_with(".json");
-        // Notepad saves such a file as agent.json.txt. Up to version 0.1.6, from-serf left its backups here.
+        // Notepad saves agent.json as agent.json.txt, which deserves a notice. Backups do not: up to version
+        // 0.1.6, `fyrd from-serf` left them in this directory.
         let is_backup = is_leftover(&name) || name.contains(".json.before-");
         let is_meant = name.to_lowercase().contains(".json") && !is_backup;
         if !is_read && !is_meant {
@@ -344,22 +352,22 @@ fn files_in(path: &str) -> io::Result<Vec<Listed>> {
     let listed = names.into_iter().map(|(name, skipped)| {
         let path = parts(name).to_string_lossy().into_owned();
         match skipped {
-            Some(why) => Listed::Skipped(path, why),
-            None => Listed::File(path),
+            Some(why) => ConfigDirEntry::Skipped(path, why),
+            None => ConfigDirEntry::File(path),
         }
     });
     Ok(listed.collect())
 }
 
 /// Reads a configuration file. The text is erased from memory on drop, because it may contain the encryption key.
-fn read(path: &str) -> Result<Text, Problem> {
+fn read_config_file(path: &str) -> Result<Text, Problem> {
     let content = fs::read(path).map(Zeroizing::new);
     content
         .map(|content| Text::decode(&content))
-        .map_err(|e| unread(path, &e))
+        .map_err(|e| read_error(path, &e))
 }
 
-fn unread(path: &str, error: &io::Error) -> Problem {
+fn read_error(path: &str, error: &io::Error) -> Problem {
     format!("Error reading '{path}': {}", go::open_error(path, error)).into()
 }
 
@@ -379,7 +387,7 @@ pub fn read_profile(name: &str) -> Result<Profile, Problem> {
     let (profile, missing) = Profile::parse_with_missing(name, &text).map_err(|error| {
         match (
             error.unknown_key().and_then(profile_key_hint),
-            look_alike_in(&text),
+            describe_look_alike(&text),
         ) {
             (Some(hint), _) => format!("{error}; {hint}"),
             (None, Some(cause)) => format!("{error} ({cause})"),
@@ -409,10 +417,10 @@ fn profile_key_hint(key: &str) -> Option<String> {
     nearest(key, Profile::keys()).map(|meant| format!("did you mean {meant}?"))
 }
 
-/// Reads the file with the encryption key. Such a file keeps the key out of the process list and the configuration.
-pub fn read_secret(path: &str) -> Result<Secret, Problem> {
-    const RIGHT: &str = "one key from 'fyrd keygen'";
-    let text = read_alone(path, "encryption key", RIGHT)?;
+/// Reads the encryption key from a file, which keeps it out of the process list and the configuration.
+pub fn read_key_file(path: &str) -> Result<Secret, Problem> {
+    const EXPECTED_CONTENT: &str = "one key from 'fyrd keygen'";
+    let text = read_secret_file(path, "encryption key", EXPECTED_CONTENT)?;
     let entries = text.entries();
     let is_list = entries.first().is_some_and(|entry| entry.starts_with('['));
     let holds_several = entries.len() > 1 && entries.iter().all(|entry| Key::parse(entry).is_ok());
@@ -420,16 +428,18 @@ pub fn read_secret(path: &str) -> Result<Secret, Problem> {
         // A key may be split over several lines.
         let key = Secret::new(entries.concat());
         if key.is_empty() {
-            return Err(format!("Encryption key file '{path}' is empty; it must contain {RIGHT}").into());
+            return Err(
+                format!("Encryption key file '{path}' is empty; it must contain {EXPECTED_CONTENT}").into(),
+            );
         }
         let invalid = |error| {
             let found = Key::describe_invalid(key.expose());
             Problem::from(error).about(format!("Invalid encryption key in '{path}' ({found})"))
         };
-        return read_key(&key).map_err(invalid).map(|_| key);
+        return parse_key(&key).map_err(invalid).map(|_| key);
     }
     let ring = fyrd_keys::file::parse(text.as_str().as_bytes(), Path::new(path))
-        .map_err(|error| Problem::from(error).with_causes(invalid_key_in(path)))?;
+        .map_err(|error| Problem::from(error).with_causes(describe_invalid_key_in(path)))?;
     match ring.len() {
         1 => Ok(Secret::new(std::mem::take(&mut *ring.primary().to_text()))),
         several => Err(format!(
@@ -442,19 +452,20 @@ pub fn read_secret(path: &str) -> Result<Secret, Problem> {
 
 /// Reads the file with the token for HTTP clients.
 pub fn read_token(path: &str) -> Result<Zeroizing<String>, Problem> {
-    const RIGHT: &str = "one token of printable ASCII characters without spaces";
-    let text = read_alone(path, "HTTP token", RIGHT)?;
+    const EXPECTED_CONTENT: &str = "one token of printable ASCII characters without spaces";
+    let text = read_secret_file(path, "HTTP token", EXPECTED_CONTENT)?;
     match text.entries().as_slice() {
-        [""] => Err(format!("HTTP token file '{path}' is empty; it must contain {RIGHT}").into()),
+        [""] => Err(format!("HTTP token file '{path}' is empty; it must contain {EXPECTED_CONTENT}").into()),
         [token] if token.bytes().all(|byte| byte.is_ascii_graphic()) => {
             Ok(Zeroizing::new((*token).to_string()))
         }
-        _ => Err(format!("HTTP token file '{path}' is invalid; it must contain {RIGHT}").into()),
+        _ => Err(format!("HTTP token file '{path}' is invalid; it must contain {EXPECTED_CONTENT}").into()),
     }
 }
 
-/// Reads a file that contains only a secret.
-fn read_alone(path: &str, what: &str, right: &str) -> Result<Text, Problem> {
+/// Reads a file that contains only a secret. For errors, `what` names the secret and `expected` describes
+/// valid content.
+fn read_secret_file(path: &str, what: &str, expected: &str) -> Result<Text, Problem> {
     let content = fs::read(path)
         .map(Zeroizing::new)
         .map_err(|e| format!("Error reading {what} file '{path}': {}", go::open_error(path, &e)))?;
@@ -463,12 +474,12 @@ fn read_alone(path: &str, what: &str, right: &str) -> Result<Text, Problem> {
     if text.damage().is_some() {
         let size = content.len();
         return Err(format!(
-            "{start} file '{path}' is not a text file ({size} bytes); it must contain {right}"
+            "{start} file '{path}' is not a text file ({size} bytes); it must contain {expected}"
         )
         .into());
     }
     if text.as_str().trim().is_empty() {
-        return Err(format!("{start} file '{path}' is empty; it must contain {right}").into());
+        return Err(format!("{start} file '{path}' is empty; it must contain {expected}").into());
     }
     warn_if_exposed(path);
     Ok(text)
@@ -489,19 +500,19 @@ pub use super::permissions::exposed;
 
 /// Reads a tags file. `None` if the file does not exist.
 pub fn read_tags(path: &str) -> Result<Option<Tags>, Problem> {
-    let Some(content) = tags_text(path)? else {
+    let Some(content) = read_tags_text(path)? else {
         return Ok(None);
     };
-    if let Some(warning) = damaged_tags(path) {
+    if let Some(warning) = tags_encoding_warning(path) {
         tracing::warn!(target: "agent", "{warning}");
     }
     decode_tags(&content).map(Some)
 }
 
 /// Explains how to fix an invalid tags file. Serf's error names neither the file nor the tag.
-pub fn cause_in_tags(path: &str) -> Option<String> {
-    let text = tags_text(path).ok()??;
-    let source = Source {
+pub fn tags_file_advice(path: &str) -> Option<String> {
+    let text = read_tags_text(path).ok()??;
+    let source = JsonSource {
         path,
         text: text.as_str(),
     };
@@ -511,14 +522,14 @@ pub fn cause_in_tags(path: &str) -> Option<String> {
         ));
     }
     match serde_json::from_str(source.text) {
-        Err(_) => source.syntax(),
+        Err(_) => source.explain_syntax_error(),
         Ok(Value::Null) => None,
         Ok(Value::Object(tags)) => {
             let (name, value) = tags
                 .iter()
                 .find(|(_, value)| !value.is_string() && !value.is_null())?;
             let about = format!("tag {} takes {}", go::quote(name), quoted(value));
-            Some(source.at_key(&[name], &about))
+            Some(source.message_at_key(&[name], &about))
         }
         Ok(_) => Some(format!(
             "'{path}' must contain a JSON object, such as {{\"role\": \"web\"}}"
@@ -527,7 +538,7 @@ pub fn cause_in_tags(path: &str) -> Option<String> {
 }
 
 /// Advice about a keyring file that cannot be loaded, if there is any.
-pub fn cause_in_keyring(path: &str) -> Option<String> {
+pub fn keyring_file_advice(path: &str) -> Option<String> {
     if path.is_empty() {
         return None;
     }
@@ -537,7 +548,7 @@ pub fn cause_in_keyring(path: &str) -> Option<String> {
         ));
     }
     let Err(error) = fs::File::open(path) else {
-        return invalid_key_in(path);
+        return describe_invalid_key_in(path);
     };
     match error.kind() {
         io::ErrorKind::NotFound => Some(format!(
@@ -556,21 +567,21 @@ pub fn cause_in_keyring(path: &str) -> Option<String> {
     }
 }
 
-fn invalid_key_in(path: &str) -> Option<String> {
+fn describe_invalid_key_in(path: &str) -> Option<String> {
     // A pipe cannot be read twice.
     let file = Some(Path::new(path)).filter(|file| file.is_file())?;
     fyrd_keys::file::describe_invalid(file).map(|found| format!("Invalid key in '{path}': {found}"))
 }
 
-/// A warning if a tags file has a legacy encoding.
-pub fn damaged_tags(path: &str) -> Option<String> {
-    let damage = tags_text(path).ok()??.damage()?;
+/// A warning if a tags file has a legacy character encoding.
+pub fn tags_encoding_warning(path: &str) -> Option<String> {
+    let damage = read_tags_text(path).ok()??.damage()?;
     Some(format!(
         "Tags file {path}: {damage}; until then, the file is not updated"
     ))
 }
 
-fn tags_text(path: &str) -> Result<Option<Text>, Problem> {
+fn read_tags_text(path: &str) -> Result<Option<Text>, Problem> {
     match fs::read(path) {
         Ok(content) => Ok(Some(Text::decode(&content))),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -583,7 +594,7 @@ fn decode_tags(text: &Text) -> Result<Tags, Problem> {
     let object = match go::parse_whole(text.as_str().as_bytes()).map_err(decoding)? {
         Value::Null => return Ok(Tags::new()),
         Value::Object(object) => object,
-        other => return Err(decoding(mismatch(&other, "map[string]string"))),
+        other => return Err(decoding(unmarshal_error(&other, "map[string]string"))),
     };
     let mut tags = Tags::new();
     for (name, value) in object {
@@ -594,14 +605,14 @@ fn decode_tags(text: &Text) -> Result<Tags, Problem> {
             Value::Null => {
                 tags.insert(name, String::new());
             }
-            other => return Err(decoding(mismatch(&other, "string"))),
+            other => return Err(decoding(unmarshal_error(&other, "string"))),
         }
     }
     Ok(tags)
 }
 
-/// Replaces the tags file. After a crash, the file has either the old or the new tags. Fails if the new tags contain
-/// damaged text, because the file has the only complete copy.
+/// Replaces the tags file atomically. Fails if the new tags contain characters that could not be decoded
+/// from the old file, because that file has the only intact copy.
 pub fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
     let failed = |error: &io::Error| {
         let reason = go::open_error(path, error);
@@ -614,7 +625,7 @@ pub fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
     if tags
         .iter()
         .any(|(name, value)| is_damaged(name) || is_damaged(value))
-        && let Ok(Some(old)) = tags_text(path)
+        && let Ok(Some(old)) = read_tags_text(path)
         && let Some(damage) = old.damage()
     {
         return Err(format!("Failed to write tags file: {path}: {damage}").into());
@@ -623,7 +634,7 @@ pub fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
     replace_bytes(Path::new(path), Access::Kept, text.as_bytes()).map_err(|error| failed(&error.source))
 }
 
-fn mismatch(value: &Value, wanted: &str) -> Problem {
+fn unmarshal_error(value: &Value, wanted: &str) -> Problem {
     let kind = go::json_kind(value);
     format!("json: cannot unmarshal {kind} into Go value of type {wanted}").into()
 }
@@ -643,7 +654,7 @@ mod tests {
         let path = directory.path().join("key");
         let name = path.to_str().unwrap();
         assert!(
-            read_secret(name)
+            read_key_file(name)
                 .unwrap_err()
                 .to_string()
                 .ends_with("no such file or directory")
@@ -666,7 +677,7 @@ mod tests {
             ),
         ] {
             fs::write(&path, &content).unwrap();
-            let read = read_secret(name);
+            let read = read_key_file(name);
             assert_eq!(read.as_ref().ok().map(Secret::expose), key, "{content:?}");
             assert!(read.err().is_none_or(|error| error.to_string().contains(name)));
         }
@@ -682,7 +693,7 @@ mod tests {
         let path = path_of(&directory, "key");
         let read = |text: &str| {
             fs::write(&path, text).unwrap();
-            read_secret(&path).map(|key| key.expose().to_owned())
+            read_key_file(&path).map(|key| key.expose().to_owned())
         };
         assert_eq!(read(&format!("[\"{}\"]", KEYS[0])).unwrap(), KEYS[0]);
         for several in [format!("[\"{}\",\n\"{}\"]", KEYS[0], KEYS[1]), KEYS.join("\n")] {
@@ -695,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_must_contain_one_word() {
+    fn token_file_must_contain_exactly_one_printable_ascii_token() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "token");
         for (text, token) in [
@@ -750,7 +761,7 @@ mod tests {
         );
         assert_eq!(options.advertise, "hidden");
         let remarks = sources
-            .remarks
+            .notices
             .iter()
             .map(|remark| remark.replace(&paths[0], "conf"));
         let expected = [
@@ -766,7 +777,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_json_files_is_named_first_with_what_was_not_read() {
+    fn directory_without_json_files_is_reported_with_its_skipped_files() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "");
         for name in ["agent.json.txt", "AGENT.JSON", "agent.json.bak", "ring"] {
@@ -783,25 +794,25 @@ mod tests {
             "AGENT.JSON': its name does not end in .json",
             "agent.json.txt': its name does not end in .json",
         ];
-        assert_eq!(sources.remarks.len(), expected.len(), "{:?}", sources.remarks);
-        for (remark, expected) in sources.remarks.iter().zip(expected) {
+        assert_eq!(sources.notices.len(), expected.len(), "{:?}", sources.notices);
+        for (remark, expected) in sources.notices.iter().zip(expected) {
             assert!(remark.contains(expected), "{remark}");
         }
         assert!(sources.check_for_service().is_err());
         let with_variables = Sources {
-            has_variables: true,
+            has_env_options: true,
             ..sources
         };
         assert_eq!(with_variables.check_for_service(), Ok(()));
         fs::write(directory.path().join("a.json"), "{}").unwrap();
         assert_eq!(read().check_for_service(), Ok(()));
-        assert_eq!(read().remarks.len(), expected.len() - 1);
+        assert_eq!(read().notices.len(), expected.len() - 1);
     }
 
     #[test]
-    fn a_variable_may_end_with_a_line_break() {
+    fn trailing_newline_in_an_environment_variable_is_ignored() {
         let read = |name: &str, text: &str| {
-            let given = |asked: &str| (asked == name).then(|| text_of(text.as_ref()));
+            let given = |asked: &str| (asked == name).then(|| lossy_env_value(text.as_ref()));
             Options::from_environment(given).unwrap()
         };
         assert_eq!(read("FYRD_NODE", "web-1\r\n").node_name, "web-1");
@@ -832,15 +843,15 @@ mod tests {
             (&full, &full),
             (&bare, &bare),
         ] {
-            assert_eq!(now.can_follow(before), Ok(()));
+            assert_eq!(now.check_not_emptied_since(before), Ok(()));
         }
-        let refused = |now: &Sources| now.can_follow(&full).unwrap_err().to_string();
+        let refused = |now: &Sources| now.check_not_emptied_since(&full).unwrap_err().to_string();
         assert!(refused(&empty).contains("a.json': the file is now empty"));
         assert!(refused(&bare).contains("conf': the directory no longer contains any configuration"));
     }
 
     #[test]
-    fn unreadable_and_broken_files_are_named() {
+    fn errors_name_the_unreadable_or_malformed_file() {
         let directory = tempfile::tempdir().unwrap();
         let missing = path_of(&directory, "missing.json");
         assert_eq!(
@@ -905,7 +916,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tags_file_is_written_as_serf_does_and_read_back() {
+    fn tags_file_is_written_in_serf_format_and_read_back() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "tags.json");
         assert_eq!(read_tags(&path), Ok(None));
@@ -945,7 +956,7 @@ mod tests {
     fn an_invalid_tags_file_gets_a_hint_and_a_valid_one_does_not() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "tags.json");
-        assert_eq!(cause_in_tags(&path), None);
+        assert_eq!(tags_file_advice(&path), None);
         for (content, expected) in [
             ("\n", Some("' is empty; write {} to it")),
             (
@@ -957,7 +968,7 @@ mod tests {
             ("{\"a\": \"b\", \"c\": null}", None),
         ] {
             fs::write(&path, content).unwrap();
-            let cause = cause_in_tags(&path);
+            let cause = tags_file_advice(&path);
             assert_eq!(cause.is_some(), read_tags(&path).is_err(), "{content}");
             assert_eq!(cause.is_some(), expected.is_some(), "{content}");
             let cause = cause.unwrap_or_default();
@@ -966,7 +977,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_tags_files_are_refused_in_serfs_words() {
+    fn invalid_tags_files_get_the_same_error_messages_as_in_serf() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "tags.json");
         #[rustfmt::skip]

@@ -6,7 +6,7 @@
 use crate::daemon::config::options::{Entry, Kind, Options, TABLE};
 
 /// Options that contain names and addresses of hosts.
-const OF_A_HOST: [&str; 17] = [
+const HOST_SPECIFIC_KEYS: [&str; 17] = [
     "advertise",
     "advertise_site",
     "bind",
@@ -26,15 +26,17 @@ const OF_A_HOST: [&str; 17] = [
     "via",
 ];
 
-/// The fingerprint of the options. It is short, because people compare it, and it must not reveal the values.
-pub fn of(options: &Options) -> u32 {
+/// Hashes the options. The fingerprint is short, because people compare it and it must not reveal the values.
+pub fn compute(options: &Options) -> u32 {
     let mut options = options.clone();
     let mut defaults = Options::defaults().unwrap_or_default();
     let mut hasher = crc32fast::Hasher::new();
-    let counted = TABLE.iter().filter(|entry| !OF_A_HOST.contains(&entry.key));
+    let counted = TABLE
+        .iter()
+        .filter(|entry| !HOST_SPECIFIC_KEYS.contains(&entry.key));
     for entry in counted {
-        let values = values(entry, &mut options);
-        if values != self::values(entry, &mut defaults) {
+        let values = values_to_hash(entry, &mut options);
+        if values != self::values_to_hash(entry, &mut defaults) {
             for text in std::iter::once(entry.key).chain(values.iter().map(String::as_str)) {
                 hasher.update(text.as_bytes());
                 hasher.update(&[0]);
@@ -45,8 +47,8 @@ pub fn of(options: &Options) -> u32 {
     hasher.finalize()
 }
 
-/// The values of an option.
-fn values(entry: &Entry, options: &mut Options) -> Vec<String> {
+/// The values of an option as strings to hash. Empty for tags and secrets.
+fn values_to_hash(entry: &Entry, options: &mut Options) -> Vec<String> {
     match &entry.kind {
         Kind::Text(place) => vec![place(options).clone()],
         Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => vec![place(options).to_string()],
@@ -54,7 +56,7 @@ fn values(entry: &Entry, options: &mut Options) -> Vec<String> {
         Kind::Choice(place) => vec![place(options).unwrap_or(true).to_string()],
         Kind::Time(place) => vec![place(options).as_nanos().to_string()],
         Kind::List(place) | Kind::Definitions(place) => place(options).clone(),
-        // The old form of a tag is a text. It is empty here, because the start converts it to a tag.
+        // The deprecated `role` option is a string, but is empty here: startup has converted it to a tag.
         Kind::Tags(_) | Kind::Secret(_) | Kind::Source | Kind::Ignored => Vec::new(),
     }
 }
@@ -64,18 +66,18 @@ mod tests {
     use super::*;
     use crate::secret::Secret;
 
-    fn with(change: impl FnOnce(&mut Options)) -> u32 {
+    fn fingerprint_with(change: impl FnOnce(&mut Options)) -> u32 {
         let mut options = Options::defaults().unwrap();
         change(&mut options);
-        of(&options)
+        compute(&options)
     }
 
     #[test]
     fn hosts_with_the_same_configuration_have_the_same_fingerprint() {
-        let plain = with(|_| {});
+        let plain = fingerprint_with(|_| {});
         assert_eq!(plain, 0, "the defaults are the same in every version");
         let host = |name: &str| {
-            with(|options| {
+            fingerprint_with(|options| {
                 options.node_name = name.to_owned();
                 options.bind = format!("{name}.example:7946");
                 options.retry_join = vec![name.to_owned()];
@@ -92,16 +94,16 @@ mod tests {
     fn different_configurations_have_different_fingerprints() {
         let handlers = |list: &[&str]| {
             let list = list.iter().map(|text| (*text).to_owned()).collect();
-            with(|options| options.event_handlers = list)
+            fingerprint_with(|options| options.event_handlers = list)
         };
         assert_ne!(handlers(&["a", "b"]), handlers(&["ab"]));
         assert_ne!(handlers(&["a", "b"]), handlers(&["b", "a"]), "their order counts");
-        assert_ne!(with(|o| o.disable_coordinates = true), 0);
+        assert_ne!(fingerprint_with(|o| o.disable_coordinates = true), 0);
     }
 
     #[test]
-    fn every_option_that_is_left_out_exists() {
-        for key in OF_A_HOST {
+    fn every_host_specific_key_is_in_the_option_table() {
+        for key in HOST_SPECIFIC_KEYS {
             assert!(TABLE.iter().any(|entry| entry.key == key), "{key}");
         }
     }

@@ -5,7 +5,7 @@
 use super::options::{Entry, Kind, TABLE};
 
 /// The options that most clusters need. The help lists them first.
-const COMMON: &str = "node_name bind advertise start_join retry_join tags event_handlers encrypt_key keyring_file \
+const COMMON_OPTIONS: &str = "node_name bind advertise start_join retry_join tags event_handlers encrypt_key keyring_file \
                       snapshot_path profile config-file config-dir rpc_addr log_level";
 
 /// The heading of each group, and its options by key, or by flag if they have no key.
@@ -57,20 +57,26 @@ const GROUPS: [(&str, &str); 10] = [
 pub fn by_subject() -> impl Iterator<Item = (&'static str, Vec<&'static Entry>)> {
     GROUPS
         .into_iter()
-        .map(|(heading, names)| (heading, entries(names)))
+        .map(|(heading, names)| (heading, entries_named(names)))
 }
 
 /// The options that have a flag, each with its heading, in the order of the help.
 pub fn flags() -> impl Iterator<Item = (&'static str, &'static Entry)> {
-    let common = entries(COMMON).into_iter().map(|entry| ("Common options", entry));
+    let common = entries_named(COMMON_OPTIONS)
+        .into_iter()
+        .map(|entry| ("Common options", entry));
     let others =
         by_subject().flat_map(|(heading, entries)| entries.into_iter().map(move |entry| (heading, entry)));
-    let others = others.filter(|(_, entry)| !COMMON.split(' ').any(|common| common == name(entry)));
+    let others = others.filter(|(_, entry)| {
+        !COMMON_OPTIONS
+            .split(' ')
+            .any(|common| common == key_or_flag(entry))
+    });
     common.chain(others).filter(|(_, entry)| !entry.flag.is_empty())
 }
 
 /// The options that a reload applies.
-pub fn reloaded() -> impl Iterator<Item = &'static Entry> {
+pub fn reloadable() -> impl Iterator<Item = &'static Entry> {
     by_subject()
         .flat_map(|(_, entries)| entries)
         .filter(|entry| entry.reloads)
@@ -81,12 +87,12 @@ pub fn ignored() -> impl Iterator<Item = &'static Entry> {
     TABLE.iter().filter(|entry| matches!(entry.kind, Kind::Ignored))
 }
 
-fn entries(names: &str) -> Vec<&'static Entry> {
-    let find = |wanted| TABLE.iter().find(|entry| name(entry) == wanted);
+fn entries_named(names: &str) -> Vec<&'static Entry> {
+    let find = |wanted| TABLE.iter().find(|entry| key_or_flag(entry) == wanted);
     names.split(' ').filter_map(find).collect()
 }
 
-fn name(entry: &Entry) -> &'static str {
+fn key_or_flag(entry: &Entry) -> &'static str {
     if entry.key.is_empty() {
         entry.flag
     } else {
@@ -101,11 +107,14 @@ mod tests {
     #[test]
     fn every_option_is_in_exactly_one_group() {
         let grouped = GROUPS.iter().flat_map(|(_, names)| names.split(' '));
-        let mut grouped: Vec<&str> = grouped.chain(ignored().map(name)).collect();
-        let mut all: Vec<&str> = TABLE.iter().map(name).collect();
+        let mut grouped: Vec<&str> = grouped.chain(ignored().map(key_or_flag)).collect();
+        let mut all: Vec<&str> = TABLE.iter().map(key_or_flag).collect();
         grouped.sort_unstable();
         all.sort_unstable();
         assert_eq!(grouped, all);
-        assert_eq!(entries(COMMON).len(), COMMON.split(' ').count());
+        assert_eq!(
+            entries_named(COMMON_OPTIONS).len(),
+            COMMON_OPTIONS.split(' ').count()
+        );
     }
 }

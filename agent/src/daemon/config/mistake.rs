@@ -1,5 +1,5 @@
-//! Errors in a configuration. The error text is Serf's, because programs look for it. Causes with a line number and a
-//! correction are added for people.
+//! Locates and explains errors in configuration files. The error message itself stays the same as Serf's,
+//! because programs match on it. This module adds advice for people, with a line number and a fix.
 
 use std::sync::LazyLock;
 
@@ -9,29 +9,32 @@ use serde_json::Value;
 use crate::look_alike;
 use crate::pattern::pattern;
 
-/// A JSON file that may contain secrets.
+/// The path and content of a JSON file, for locating errors in it. The content may include secrets.
 #[derive(Clone, Copy)]
-pub struct Source<'a> {
+pub struct JsonSource<'a> {
     /// The file's name.
     pub path: &'a str,
     /// The file's content.
     pub text: &'a str,
 }
 
-impl Source<'_> {
-    /// An error text about the value at this path of keys, with its line. If the path occurs several times,
-    /// the last occurrence counts.
-    pub fn at_key(&self, keys: &[&str], about: &str) -> String {
+impl JsonSource<'_> {
+    /// Prefixes `message` with the file name and the line of the value at the JSON path `keys`. If the path
+    /// occurs several times, the last occurrence is used.
+    pub fn message_at_key(&self, keys: &[&str], message: &str) -> String {
         let path = self.path;
         // Numbers and missing keys have no position of their own, so the line is that of the surrounding value.
-        match (1..=keys.len()).rev().find_map(|depth| self.find(&keys[..depth])) {
-            Some(at) => format!("'{path}', line {}: {about}", self.line_at(at)),
-            None => format!("'{path}': {about}"),
+        match (1..=keys.len())
+            .rev()
+            .find_map(|depth| self.find_path_offset(&keys[..depth]))
+        {
+            Some(at) => format!("'{path}', line {}: {message}", self.line_at(at)),
+            None => format!("'{path}': {message}"),
         }
     }
 
-    /// An error text about content after the first value, which the parser ignores.
-    pub fn unread(&self) -> Option<String> {
+    /// A warning if there is text after the first JSON value, because the parser ignores it.
+    pub fn trailing_text_warning(&self) -> Option<String> {
         let mut values = serde_json::Deserializer::from_str(self.text).into_iter::<Value>();
         values.next()?.ok()?;
         let end = values.byte_offset();
@@ -47,11 +50,12 @@ impl Source<'_> {
         ))
     }
 
-    /// The reason why a text is not valid JSON, if that reason is hard to see or surprising.
-    pub fn syntax(&self) -> Option<String> {
+    /// Explains a JSON syntax error whose cause is hard to see, such as a curly quote, a comment or YAML
+    /// syntax.
+    pub fn explain_syntax_error(&self) -> Option<String> {
         let mut values = serde_json::Deserializer::from_str(self.text).into_iter::<Value>();
         let error = values.next()?.err()?;
-        if let Some(language) = self.other_language() {
+        if let Some(language) = self.detect_other_format() {
             return Some(format!(
                 "'{}' looks like {language}, but config files must be JSON, such as {{\"node_name\": \
                  \"web-1\"}}",
@@ -63,8 +67,8 @@ impl Source<'_> {
             line => self.text.match_indices('\n').nth(line - 2)?.0 + 1,
         };
         let end = line_start + error.column();
-        let Some((at, letter)) = self.odd_letter(end) else {
-            let about = self.odd_value(end)?;
+        let Some((at, letter)) = self.find_invalid_char(end) else {
+            let about = self.explain_invalid_value(end)?;
             return Some(format!("'{}', line {}: {about}", self.path, error.line()));
         };
         let about = match letter {
@@ -76,9 +80,9 @@ impl Source<'_> {
         Some(format!("'{}', line {}: {about}", self.path, self.line_at(at)))
     }
 
-    /// The first character before `end` that makes the text invalid. It stands outside of strings, or it is a curly
-    /// quote that should end the last string.
-    fn odd_letter(&self, end: usize) -> Option<(usize, char)> {
+    /// The offset and value of the first character before `end` that makes the JSON invalid: a stray one
+    /// outside of strings, or a curly quote where the last string should end.
+    fn find_invalid_char(&self, end: usize) -> Option<(usize, char)> {
         let is_odd = |letter: char| look_alike::is_one(letter) || ['\'', '#', '/', '`'].contains(&letter);
         let find = |from: usize, to: usize| {
             let mut letters = self.text.get(from..to)?.char_indices();
@@ -99,14 +103,14 @@ impl Source<'_> {
         }
         find(outside, self.text.len()).or_else(|| {
             let string = last?;
-            let end_of_string = CURLY_END.find(string.as_str())?;
+            let end_of_string = CURLY_CLOSING_QUOTE.find(string.as_str())?;
             let letter = end_of_string.as_str().chars().next()?;
             Some((string.start() + end_of_string.start(), letter))
         })
     }
 
     /// Explains an invalid value that ends at `end`, if other languages allow such a value.
-    fn odd_value(&self, end: usize) -> Option<&'static str> {
+    fn explain_invalid_value(&self, end: usize) -> Option<&'static str> {
         let at = end.checked_sub(1)?;
         let (before, rest) = self.text.split_at_checked(at)?;
         if before.ends_with('\\') {
@@ -117,8 +121,8 @@ impl Source<'_> {
         is_of_python.then_some("true, false and null must be lowercase in JSON")
     }
 
-    /// The name of another language, if the text's first line shows that the file is written in it.
-    fn other_language(&self) -> Option<&'static str> {
+    /// Returns "YAML" or "TOML" if the first line shows that the file has that format.
+    fn detect_other_format(&self) -> Option<&'static str> {
         static YAML: LazyLock<Regex> = LazyLock::new(|| pattern(r#"^(---|- |["']?[\w.$-]+["']?\s*:(\s|$))"#));
         static TOML: LazyLock<Regex> = LazyLock::new(|| pattern(r"^(\[+[\w.-]+\]+$|[\w.-]+\s*=)"));
         let mut lines = self.text.lines().map(str::trim);
@@ -129,33 +133,35 @@ impl Source<'_> {
         TOML.is_match(first).then_some("TOML")
     }
 
-    /// The position of the last key or list element that matches this path. List elements are numbered.
-    fn find(&self, wanted: &[&str]) -> Option<usize> {
-        let (mut levels, mut found): (Vec<Level<'_>>, _) = (Vec::new(), None);
+    /// The byte offset of the last key or list element at this JSON path. List elements are given by index.
+    fn find_path_offset(&self, wanted: &[&str]) -> Option<usize> {
+        let (mut levels, mut found): (Vec<PathSegment<'_>>, _) = (Vec::new(), None);
         let mut string: Option<regex::Match<'_>> = None;
-        let is_wanted = |levels: &[Level<'_>]| {
+        let is_wanted = |levels: &[PathSegment<'_>]| {
             let mut pairs = levels.iter().zip(wanted);
-            levels.len() == wanted.len() && pairs.all(|(level, wanted)| level.is_at(wanted))
+            levels.len() == wanted.len() && pairs.all(|(level, wanted)| level.matches(wanted))
         };
         for token in TOKENS.find_iter(self.text) {
-            let begins_element = levels.last().is_some_and(|level| matches!(level, Level::List(_)));
+            let begins_element = levels
+                .last()
+                .is_some_and(|level| matches!(level, PathSegment::List(_)));
             if begins_element && !matches!(token.as_str(), "]" | "," | ":") && is_wanted(&levels) {
                 found = Some(token.start());
             }
             match token.as_str() {
-                "{" => levels.push(Level::Object("")),
-                "[" => levels.push(Level::List(0)),
+                "{" => levels.push(PathSegment::Object("")),
+                "[" => levels.push(PathSegment::List(0)),
                 "}" | "]" => {
                     levels.pop();
                 }
                 "," => {
-                    if let Some(Level::List(number)) = levels.last_mut() {
+                    if let Some(PathSegment::List(number)) = levels.last_mut() {
                         *number += 1;
                     }
                 }
                 ":" => {
                     let Some(key) = string.take() else { continue };
-                    if let Some(Level::Object(last)) = levels.last_mut() {
+                    if let Some(PathSegment::Object(last)) = levels.last_mut() {
                         *last = key.as_str().trim_matches('"');
                     }
                     if is_wanted(&levels) {
@@ -174,26 +180,26 @@ impl Source<'_> {
     }
 }
 
-/// A position within an object or a list.
-enum Level<'a> {
+/// One segment of a JSON path: the current position within an object or a list.
+enum PathSegment<'a> {
     /// The current key of an object.
     Object(&'a str),
-    /// The number of the current element of a list.
+    /// The index of the current element of a list.
     List(usize),
 }
 
-impl Level<'_> {
-    fn is_at(&self, wanted: &str) -> bool {
+impl PathSegment<'_> {
+    fn matches(&self, wanted: &str) -> bool {
         match self {
-            Level::Object(key) => key.eq_ignore_ascii_case(wanted),
-            Level::List(number) => wanted.parse() == Ok(*number),
+            PathSegment::Object(key) => key.eq_ignore_ascii_case(wanted),
+            PathSegment::List(number) => wanted.parse() == Ok(*number),
         }
     }
 }
 
-/// Names a character in a profile that looks like a quote or a space, with its line. Valid profiles have no such
-/// character.
-pub fn look_alike_in(toml: &str) -> Option<String> {
+/// Describes the first Unicode look-alike of a quote or a space in a TOML timing profile, with its line
+/// number. Valid profiles have none.
+pub fn describe_look_alike(toml: &str) -> Option<String> {
     toml.lines().zip(1..).find_map(|(line, number)| {
         let code = line.split('#').next()?;
         let letter = code.chars().find(|letter| look_alike::is_one(*letter))?;
@@ -202,7 +208,7 @@ pub fn look_alike_in(toml: &str) -> Option<String> {
 }
 
 /// Matches a curly quote in a place where a string should end.
-static CURLY_END: LazyLock<Regex> = LazyLock::new(|| pattern(r"[“”„‟«»‘’‚]\s*[:,}\]]"));
+static CURLY_CLOSING_QUOTE: LazyLock<Regex> = LazyLock::new(|| pattern(r"[“”„‟«»‘’‚]\s*[:,}\]]"));
 
 /// Matches strings, brackets, braces, colons and commas.
 static TOKENS: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"|[{}\[\]:,]"#));
@@ -211,12 +217,12 @@ static TOKENS: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)
 mod tests {
     use super::*;
 
-    fn source(text: &str) -> Source<'_> {
-        Source { path: "c.json", text }
+    fn source(text: &str) -> JsonSource<'_> {
+        JsonSource { path: "c.json", text }
     }
 
     #[test]
-    fn a_value_is_found_by_its_keys() {
+    fn message_has_the_line_of_the_value_at_a_json_path() {
         let text =
             "{\n\"a\": {\"b\": \"c: \\\"a\\\": 1\"},\n\"b\": [1,\n{\"a\": 2}],\n\"A\":\n3, \"d\": \"a\"}";
         let table: [(&[&str], &str); 7] = [
@@ -229,12 +235,12 @@ mod tests {
             (&["c"], "'c.json': x"),
         ];
         for (keys, expected) in table {
-            assert_eq!(source(text).at_key(keys, "x"), expected, "{keys:?}");
+            assert_eq!(source(text).message_at_key(keys, "x"), expected, "{keys:?}");
         }
     }
 
     #[test]
-    fn text_behind_the_configuration_is_found() {
+    fn text_after_the_json_object_is_reported_with_its_position() {
         let table = [
             ("{\"node_name\":\"a\"}\n{\"tags\":{}}", Some("line 2 column 1: ")),
             ("{\"a\":\"ü\"} }", Some("line 1 column 11: ")),
@@ -244,7 +250,7 @@ mod tests {
             ("", None),
         ];
         for (text, expected) in table {
-            let found = source(text).unread();
+            let found = source(text).trailing_text_warning();
             assert_eq!(found.is_some(), expected.is_some(), "{text}: {found:?}");
             assert!(
                 found.unwrap_or_default().contains(expected.unwrap_or_default()),
@@ -254,18 +260,18 @@ mod tests {
     }
 
     #[test]
-    fn look_alikes_in_a_profile_are_named() {
-        let found = look_alike_in("# “a”\nbase = \"lan\" # ’\nprobe_interval = “1s”");
+    fn curly_quotes_and_invisible_characters_in_a_profile_are_reported() {
+        let found = describe_look_alike("# “a”\nbase = \"lan\" # ’\nprobe_interval = “1s”");
         assert_eq!(
             found.as_deref(),
             Some("line 3: “ is a curly quote; type \" instead")
         );
-        let found = look_alike_in("gossip_nodes =\u{a0}5").unwrap_or_default();
+        let found = describe_look_alike("gossip_nodes =\u{a0}5").unwrap_or_default();
         assert!(
             found.starts_with("line 1: there is an invisible character (U+00A0)"),
             "{found}"
         );
-        assert_eq!(look_alike_in("base = 'lan'"), None);
+        assert_eq!(describe_look_alike("base = 'lan'"), None);
     }
 
     #[test]
@@ -304,7 +310,7 @@ mod tests {
             ),
         ];
         for (text, expected) in table {
-            let cause = source(text).syntax().unwrap_or_default();
+            let cause = source(text).explain_syntax_error().unwrap_or_default();
             assert!(cause.contains(expected), "{text}: {cause:?}");
         }
         for text in [
@@ -315,7 +321,7 @@ mod tests {
             "[1 2]",
             "{\"a\": \"x",
         ] {
-            assert_eq!(source(text).syntax(), None, "{text}");
+            assert_eq!(source(text).explain_syntax_error(), None, "{text}");
         }
     }
 }

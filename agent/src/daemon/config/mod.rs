@@ -1,4 +1,11 @@
 //! Reads the agent's options from flags, environment variables and files.
+//!
+//! Terms that the files of this directory share (see also docs/configuration.md):
+//!
+//! * An *option* is a row of the option table in [`options`]. Its *key* is its name in a configuration file.
+//! * A *source* of options is the defaults, a configuration file, the environment or the flags.
+//! * A *definition* is one event handler, health check or template, given as a string or a JSON object.
+//! * A *cause* is a line of advice that is attached to an error. The error's own text stays that of Serf.
 
 pub mod decode;
 pub mod encode;

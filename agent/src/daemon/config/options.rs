@@ -26,42 +26,42 @@ use crate::secret::Secret;
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_runtime::problem::Problem;
 
-use Fallback::{Is, Limit, Profile};
+use DefaultValue::{Is, Limit, Profile};
 
-/// An option, which is a row of [`TABLE`].
+/// The description of one configuration option, as a row of [`TABLE`].
 #[derive(Debug)]
 pub struct Entry {
     /// The key in configuration files; empty if there is none. `mdns_NAME` is the key NAME of the object `mdns`.
     pub key: &'static str,
     /// The flag; empty if there is none.
     pub flag: &'static str,
-    /// The environment variable, if its name differs from the one that [`Entry::variable`] derives from the flag.
+    /// The environment variable, if its name differs from the one that [`Entry::env_var_name`] derives from the flag.
     pub env: &'static str,
     /// The type of the value, with its field in [`Options`].
     pub kind: Kind,
     /// The default value.
-    pub default: Fallback,
-    /// The placeholder in the help, if it differs from the default.
+    pub default: DefaultValue,
+    /// The placeholder for the value in the help, such as `<path>`. Unused if the help shows the default.
     pub value: &'static str,
     /// The separator between several values in the environment variable.
     pub separator: char,
-    /// The shortest useful duration. A shorter value is raised to it, with a warning.
+    /// The minimum for a duration. A shorter value is raised to it, with a warning.
     pub least: Duration,
     /// True if a reload can change the option.
     pub reloads: bool,
-    /// Checks the value.
+    /// Validates the option's value.
     pub check: fn(&Options) -> Result<(), Problem>,
-    /// Checks an object in a list of definitions.
+    /// Validates a JSON object that defines an event handler, a health check or a template.
     pub definition: fn(&str) -> Result<(), Wrong>,
-    /// An example of a definition, for the error about a wrong value.
+    /// An example of a list of definitions, shown in the error about a value of the wrong type.
     pub example: &'static str,
     /// The description of the flag.
     pub help: &'static str,
-    /// The description of the key, if it differs from that of the flag.
+    /// The help text for the key in configuration files, if it differs from that of the flag.
     pub key_help: &'static str,
 }
 
-/// The type of an option's value, with its field in [`Options`].
+/// The type of an option's value. Most variants hold an accessor for the option's field in [`Options`].
 #[derive(Debug)]
 pub enum Kind {
     /// A string.
@@ -76,43 +76,44 @@ pub enum Kind {
     Bytes(fn(&mut Options) -> &mut i64),
     /// A switch that is off by default.
     Switch(fn(&mut Options) -> &mut bool),
-    /// A switch that is on by default. Its flag, if it has one, turns it off. The last source that sets it counts.
+    /// A switch that is on by default. Its flag, if it has one, turns it off. The last source that sets it
+    /// wins.
     Choice(fn(&mut Options) -> &mut Option<bool>),
     /// A duration in Go's notation. Zero means "not set".
     Time(fn(&mut Options) -> &mut Duration),
-    /// A list of strings. The values of all sources are joined.
+    /// A list of strings. The values from all sources are concatenated.
     List(fn(&mut Options) -> &mut Vec<String>),
-    /// A list of definitions. Each definition is a string or, in files, an object, which is kept as JSON. The values of
-    /// all sources are joined.
+    /// A list of event handlers, health checks or templates. Each is a string or, in files, an object, which
+    /// is kept as JSON. The values from all sources are concatenated.
     Definitions(fn(&mut Options) -> &mut Vec<String>),
-    /// A map of strings. The values of all sources are joined.
+    /// A map of strings. The maps from all sources are merged.
     Tags(fn(&mut Options) -> &mut Tags),
     /// The path of a configuration file or directory. Files cannot set this option.
     Source,
-    /// An option without an effect. It has none in Serf either.
+    /// An option that is accepted but has no effect, as in Serf.
     Ignored,
 }
 
 /// The default of an option.
 #[derive(Clone, Copy, Debug)]
-pub enum Fallback {
+pub enum DefaultValue {
     /// The default is empty, zero or off.
     Nothing,
     /// The default is this value, in the notation of the flag.
     Is(&'static str),
     /// The default is this number of bytes.
     Limit(usize),
-    /// The default comes from the timing profile. The text is the value in `lan`.
+    /// The default comes from the timing profile. The string is the value in the `lan` profile.
     Profile(&'static str),
 }
 
-/// The default values for the columns of a row.
-const ROW: Entry = Entry {
+/// The values for the fields that a row of [`TABLE`] does not set.
+const ENTRY_DEFAULTS: Entry = Entry {
     key: "",
     flag: "",
     env: "",
     kind: Kind::Ignored,
-    default: Fallback::Nothing,
+    default: DefaultValue::Nothing,
     value: "",
     separator: ',',
     least: Duration::ZERO,
@@ -146,9 +147,11 @@ macro_rules! options {
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct Options {
             $($(#[doc = $help] pub $key: place!($kind),)?)*
-            /// If the merged sources set both a key and a keyring file: which sources do, and how to fix it.
+            /// Set if both an encryption key and a keyring file are configured: advice that names their
+            /// sources and the fix.
             pub key_conflict: Option<String>,
-            /// If a key flag on the command line is ignored: the error for an agent that has no other key.
+            /// Set if a key flag on the command line was ignored: the error to report if the agent has no
+            /// other key.
             pub ignored_key_flag: Option<String>,
         }
 
@@ -158,7 +161,7 @@ macro_rules! options {
             kind: Kind::$kind $((|options| &mut options.$key))?,
             help: $help,
             $($column: $cell,)*
-            ..ROW
+            ..ENTRY_DEFAULTS
         }),*];
     };
 }
@@ -193,9 +196,9 @@ options! {
         } }
     Text gateway_ports: "Port range that a gateway allocates to its guests. Each guest gets one port, for
         both UDP and TCP."
-        { default: Is("17946-18145"), value: "<first>-<last>", check: |o| guest_ports(&o.gateway_ports).map(drop) }
+        { default: Is("17946-18145"), value: "<first>-<last>", check: |o| parse_gateway_ports(&o.gateway_ports).map(drop) }
     Bytes gateway_rate: "Maximum number of bytes per second that a gateway relays to each guest."
-        { default: Limit(GATEWAY_RATE) }
+        { default: Limit(DEFAULT_GATEWAY_RATE) }
     Source: "JSON config file to load. Can be repeated."
         { flag: "config-file", value: "<path>" }
     Source: "Directory of config files. The agent loads all .json files in alphabetical order. Can be
@@ -213,7 +216,7 @@ options! {
     Time replay_window: "Protect against replay attacks by rejecting packets whose timestamp differs from
         the local clock by more than this. Requires encryption, synchronized clocks, and the same value on
         all members. Not compatible with Serf members."
-        { flag: "replay-window", value: "<duration>", least: SHORTEST_WINDOW }
+        { flag: "replay-window", value: "<duration>", least: MIN_REPLAY_WINDOW }
     Secret encrypt_key: "Key that encrypts all traffic between members: 16, 24 or 32 bytes in base64.
         Generate one with 'fyrd keygen'."
         { flag: "encrypt", env: "FYRD_ENCRYPT_KEY", value: "<key>" }
@@ -255,7 +258,7 @@ options! {
         { flag: "template", value: "<src>:<dst>[:<command>]", separator: '\n', reloads: true,
             key_help: "Config files to render from the member list. Each is a string, SRC:DST or SRC:DST:COMMAND, or an
                 object with the keys src, dst, command, check, min, wait, mode and timeout.",
-            definition: template, example: "[{\"src\": \"/etc/fyrd/web.cfg.j2\", \"dst\": \"/var/lib/fyrd/web.cfg\"}]" }
+            definition: validate_template, example: "[{\"src\": \"/etc/fyrd/web.cfg.j2\", \"dst\": \"/var/lib/fyrd/web.cfg\"}]" }
     Definitions checks: "Health checks, as objects with the keys name, command, interval, timeout, fall and
         rise. While a check fails, the host is not ready, and load balancers that Fyrd manages stop using
         it."
@@ -275,7 +278,7 @@ options! {
     Time tombstone_timeout: "How long a member that has left stays in the member list."
         { default: Profile("24h") }
     Time retry_interval: "Interval between -retry-join attempts."
-        { flag: "retry-interval", default: Is("30s"), least: SHORTEST_INTERVAL }
+        { flag: "retry-interval", default: Is("30s"), least: MIN_INTERVAL }
     Number retry_max_attempts: "Number of -retry-join retries before the agent gives up and exits. 0 retries
         forever."
         { flag: "retry-max", default: Is("0") }
@@ -335,7 +338,7 @@ options! {
     Text dns_zone: "DNS zone in which members are published."
         { flag: "dns-zone", default: Is("fyrd") }
     Time dns_ttl: "TTL of DNS answers."
-        { default: Is("1s"), least: SHORTEST_TTL }
+        { default: Is("1s"), least: MIN_DNS_TTL }
     Text dns_ready: "Readiness threshold from 0 to 1, such as 0.5. If a smaller fraction of the members
         behind a name is ready, DNS returns all of them except drained ones."
         { default: Is("0"), value: "<fraction>" }
@@ -351,7 +354,7 @@ options! {
     Text syslog_facility: "Syslog facility."
         { default: Is(syslog::DEFAULT_FACILITY) }
     Time broadcast_timeout: "Maximum time to wait for a leave or force-leave to be broadcast."
-        { flag: "broadcast-timeout", default: Profile("5s"), least: SHORTEST_INTERVAL }
+        { flag: "broadcast-timeout", default: Profile("5s"), least: MIN_INTERVAL }
     Time handler_timeout: "Maximum run time of an event handler. 0 means no limit."
         { reloads: true }
     Switch leave_on_terminate: "Leave the cluster gracefully on SIGTERM."
@@ -367,7 +370,7 @@ options! {
     Bytes user_event_size_limit: "Maximum encoded size of a user event, up to 9216. An event that does not
         fit into one gossip packet spreads only by push/pull, which takes seconds."
         { default: Limit(limits::USER_EVENT_SIZE), check: |o| {
-            Ok(limits::check_user_event_size(bytes(o.user_event_size_limit))?)
+            Ok(limits::check_user_event_size(limit_to_usize(o.user_event_size_limit))?)
         } }
     Bytes query_size_limit: "Maximum encoded size of a query. A query must also fit into one gossip packet, so
         values above 1361 (with encryption and the default packet size) have no further effect."
@@ -382,15 +385,15 @@ options! {
 /// The value of `via` with which the agent uses no gateway.
 pub const NO_GATEWAY: &str = "none";
 
-/// The default for `gateway_rate`, the traffic of each guest in bytes a second. A guest of a busy cluster of
-/// thousands of members needs less than a tenth of it.
-const GATEWAY_RATE: usize = 1 << 20;
+/// The default for `gateway_rate`: the bytes per second that a gateway (relay) forwards to each guest (host
+/// behind NAT). A guest in a busy cluster of thousands of members needs less than a tenth of it.
+const DEFAULT_GATEWAY_RATE: usize = 1 << 20;
 
-/// Reads the ports for guests.
+/// Parses `gateway_ports`, the range of ports that a gateway allocates to hosts behind NAT.
 ///
 /// # Errors
 /// When the text is neither a port nor a range of ports.
-pub fn guest_ports(text: &str) -> Result<RangeInclusive<u16>, Problem> {
+pub fn parse_gateway_ports(text: &str) -> Result<RangeInclusive<u16>, Problem> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.trim().parse(), last.trim().parse()) {
         (Ok(first), Ok(last)) if 0 < first && first <= last => Ok(first..=last),
@@ -402,22 +405,21 @@ pub fn guest_ports(text: &str) -> Result<RangeInclusive<u16>, Problem> {
     }
 }
 
-fn template(text: &str) -> Result<(), Wrong> {
+fn validate_template(text: &str) -> Result<(), Wrong> {
     crate::templates::Spec::read(text).map(drop)
 }
 
-/// The shortest replay window. Clocks with NTP differ by a fraction of it, and packets take less time to arrive.
-const SHORTEST_WINDOW: Duration = Duration::from_secs(5);
+/// The minimum replay window. It is well above both the skew of clocks that use NTP and the delay of packets.
+const MIN_REPLAY_WINDOW: Duration = Duration::from_secs(5);
 
-/// The shortest interval. A shorter interval would keep the agent busy.
-const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum for `retry_interval` and `broadcast_timeout`. A shorter interval would keep the agent busy.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest time for which DNS answers may be cached. DNS counts whole seconds, and with 0, resolvers would pass on
-/// every question.
-const SHORTEST_TTL: Duration = Duration::from_secs(1);
+/// The minimum TTL of DNS answers. TTLs are whole seconds, and with 0, resolvers would forward every query.
+const MIN_DNS_TTL: Duration = Duration::from_secs(1);
 
 /// The options that turn encryption on.
-pub const KEY_OPTIONS: [&str; 3] = ["encrypt_key", "encrypt_key_file", "keyring_file"];
+pub const ENCRYPTION_KEY_OPTIONS: [&str; 3] = ["encrypt_key", "encrypt_key_file", "keyring_file"];
 
 impl Options {
     /// The default options.
@@ -425,7 +427,7 @@ impl Options {
         let mut options = Options::default();
         for entry in TABLE {
             match (entry.default, &entry.kind) {
-                (Is(text), _) => entry.read(&mut options, "default", text)?,
+                (Is(text), _) => entry.parse_into(&mut options, "default", text)?,
                 (Limit(bytes), Kind::Bytes(place)) => {
                     *place(&mut options) = i64::try_from(bytes).unwrap_or(i64::MAX);
                 }
@@ -440,18 +442,18 @@ impl Options {
         let mut options = Options::default();
         for entry in TABLE {
             let Some((name, text)) = entry
-                .variable()
+                .env_var_name()
                 .and_then(|name| Some((name.clone(), variable(&name)?)))
             else {
                 continue;
             };
-            entry.refuse_empty(&name, &text)?;
-            for text in entry.texts(&text) {
+            entry.reject_empty_key(&name, &text)?;
+            for text in entry.split_env_value(&text) {
                 entry
-                    .read(&mut options, &name, &text)
+                    .parse_into(&mut options, &name, &text)
                     .map_err(|error| match error {
-                        ValueError::Unnamed(problem) => problem.about(&name),
-                        ValueError::Named(problem) => problem,
+                        ValueError::WithoutOptionName(problem) => problem.about(&name),
+                        ValueError::WithOptionName(problem) => problem,
                     })?;
             }
         }
@@ -462,7 +464,7 @@ impl Options {
     pub fn merge(&mut self, mut over: Options) {
         let over = &mut over;
         for entry in TABLE {
-            let is_said = match &entry.kind {
+            let is_set = match &entry.kind {
                 Kind::Text(place) => !place(over).is_empty(),
                 Kind::Secret(place) => !place(over).is_empty(),
                 Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => *place(over) != 0,
@@ -479,7 +481,7 @@ impl Options {
                 }
                 Kind::Source | Kind::Ignored => false,
             };
-            if is_said {
+            if is_set {
                 entry.kind.swap(self, over);
             }
         }
@@ -487,7 +489,7 @@ impl Options {
 
     /// Merges the environment and the flags into the options from files. A key file takes precedence over a key in the
     /// environment, because other programs can see the environment of the agent's process.
-    pub fn merge_last(&mut self, mut environment: Options, flags: &Options) {
+    pub fn merge_env_and_flags(&mut self, mut environment: Options, flags: &Options) {
         let named = [&*self, &environment, flags];
         if named.iter().any(|said| !said.encrypt_key_file.is_empty()) {
             environment.encrypt_key = Secret::default();
@@ -497,13 +499,13 @@ impl Options {
         self.ignored_key_flag.clone_from(&flags.ignored_key_flag);
     }
 
-    /// True if one of the [`KEY_OPTIONS`] is set.
+    /// True if one of the [`ENCRYPTION_KEY_OPTIONS`] is set.
     pub fn has_key(&self) -> bool {
         !(self.encrypt_key.is_empty() && self.encrypt_key_file.is_empty() && self.keyring_file.is_empty())
     }
 
-    /// A warning if the environment and the files have different keys. The key in the environment then counts.
-    pub fn other_key(&self, environment: &Options, flags: &Options) -> Option<String> {
+    /// A warning if the environment and the files set different encryption keys. The environment's key wins.
+    pub fn key_mismatch_warning(&self, environment: &Options, flags: &Options) -> Option<String> {
         let own = &self.encrypt_key;
         let other = &environment.encrypt_key;
         let has_file = [self, environment, flags]
@@ -512,7 +514,7 @@ impl Options {
         if has_file || own.is_empty() || other.is_empty() || !flags.encrypt_key.is_empty() {
             return None;
         }
-        let name = |secret: &Secret| match read_key(secret) {
+        let name = |secret: &Secret| match parse_key(secret) {
             Ok(key) => key.fingerprint().to_string(),
             Err(_) => "invalid".to_owned(),
         };
@@ -533,19 +535,20 @@ impl Options {
         }
     }
 
-    /// The keys of options that differ in `new` and only change at a start. Both arguments must be without secrets.
-    pub fn only_at_a_start(&self, new: &Options) -> Vec<&'static str> {
-        self.differs(new, |entry| !entry.reloads)
+    /// The keys of the options that differ in `new` but need a restart to change. Neither `self` nor `new`
+    /// may contain secrets.
+    pub fn changes_needing_restart(&self, new: &Options) -> Vec<&'static str> {
+        self.differing_keys(new, |entry| !entry.reloads)
     }
 
     /// The keys of options that differ in `new` and change with a reload.
     pub fn changed_by_reload(&self, new: &Options) -> Vec<&'static str> {
-        self.differs(new, |entry| entry.reloads)
+        self.differing_keys(new, |entry| entry.reloads)
     }
 
-    /// The keys of the options that differ in `new`, among the rows for which `concerns` is true.
-    pub fn differs(&self, new: &Options, concerns: impl Fn(&&Entry) -> bool) -> Vec<&'static str> {
-        let differs = TABLE.iter().filter(concerns).filter(|entry| {
+    /// The keys of the options that differ in `new`, among the table rows that `filter` accepts.
+    pub fn differing_keys(&self, new: &Options, filter: impl Fn(&&Entry) -> bool) -> Vec<&'static str> {
+        let differs = TABLE.iter().filter(filter).filter(|entry| {
             let mut changed = self.clone();
             let mut new = new.clone();
             entry.kind.swap(&mut changed, &mut new);
@@ -555,7 +558,7 @@ impl Options {
     }
 
     /// A hash of each secret. By comparing hashes, a reload sees whether a secret has changed.
-    pub fn secret_marks(&self, hasher: &impl BuildHasher) -> Vec<(&'static str, u64)> {
+    pub fn secret_hashes(&self, hasher: &impl BuildHasher) -> Vec<(&'static str, u64)> {
         let mut options = self.clone();
         let secrets = TABLE.iter().filter_map(|entry| match entry.kind {
             Kind::Secret(place) => Some((entry.key, hasher.hash_one(place(&mut options).expose()))),
@@ -574,13 +577,13 @@ impl Options {
         self
     }
 
-    /// True if there are secrets.
+    /// True if a secret option, such as `encrypt_key` or `rpc_auth`, is set.
     pub fn has_secrets(&self) -> bool {
         *self != self.clone().without_secrets()
     }
 
     /// Checks each option, and returns all errors.
-    pub fn mistakes(&mut self) -> Vec<Problem> {
+    pub fn validation_errors(&mut self) -> Vec<Problem> {
         let mut mistakes = Vec::new();
         for entry in TABLE {
             if let Kind::Bytes(place) = entry.kind {
@@ -597,7 +600,7 @@ impl Options {
         mistakes
     }
 
-    /// The step of turning encryption on that these options select.
+    /// The step of enabling encryption in a running cluster, as the two `encrypt_verify_*` options select it.
     pub fn encryption_step(&self) -> Result<EncryptionStep, Problem> {
         let is_on = |option: Option<bool>| option.unwrap_or(true);
         match (
@@ -615,23 +618,24 @@ impl Options {
         }
     }
 
-    /// Raises durations that are too short to the shortest useful value. `tell` is called for each of them.
-    pub fn lengthen(&mut self, mut tell: impl FnMut(&str, Duration)) {
+    /// Raises durations that are below their minimum. Calls `on_raised` with the name and new value of each.
+    pub fn raise_durations_to_minimum(&mut self, mut on_raised: impl FnMut(&str, Duration)) {
         for entry in TABLE {
             if let Kind::Time(place) = entry.kind
                 && (1..entry.least.as_nanos()).contains(&place(self).as_nanos())
             {
                 *place(self) = entry.least;
-                tell(&entry.name_in_warnings(), entry.least);
+                on_raised(&entry.name_in_warnings(), entry.least);
             }
         }
     }
 }
 
 impl Entry {
-    /// Sets the option from a text in the notation of its flag. `name` is the name of the flag or variable, for errors.
-    pub fn read(&self, options: &mut Options, name: &str, text: &str) -> Result<(), ValueError> {
-        let named = |reason: String| ValueError::Named(format!("{name}={text}: {reason}").into());
+    /// Parses a value in the syntax of the option's flag, and stores it in `options`. `name` is the name of
+    /// the flag or environment variable, for errors.
+    pub fn parse_into(&self, options: &mut Options, name: &str, text: &str) -> Result<(), ValueError> {
+        let named = |reason: String| ValueError::WithOptionName(format!("{name}={text}: {reason}").into());
         let number = || {
             go::parse_integer(text).map_err(|e| match e {
                 NumberError::Syntax => named(format!("{e}; it must be a number")),
@@ -648,11 +652,11 @@ impl Entry {
             Kind::Choice(place) if self.flag.is_empty() => *place(options) = Some(boolean()?),
             Kind::Choice(place) => *place(options) = boolean()?.then_some(false),
             Kind::Time(_) if text.is_empty() => {}
-            Kind::Time(place) => *place(options) = parse_time(text, || format!("{name}={text}"))?,
+            Kind::Time(place) => *place(options) = parse_duration(text, || format!("{name}={text}"))?,
             Kind::List(place) | Kind::Definitions(place) => place(options).push(text.to_owned()),
             Kind::Tags(place) => {
                 let tag = text.split_once('=').filter(|(name, _)| !name.is_empty());
-                let invalid = || ValueError::Unnamed(format!("Invalid tag: '{text}'").into());
+                let invalid = || ValueError::WithoutOptionName(format!("Invalid tag: '{text}'").into());
                 let (name, value) = tag.ok_or_else(invalid)?;
                 place(options).insert(name.to_owned(), value.to_owned());
             }
@@ -662,7 +666,7 @@ impl Entry {
     }
 
     /// The name of the option's environment variable: `FYRD_` and the flag, or the key if there is no flag.
-    pub fn variable(&self) -> Option<String> {
+    pub fn env_var_name(&self) -> Option<String> {
         if matches!(self.kind, Kind::Ignored) {
             return None;
         }
@@ -676,10 +680,10 @@ impl Entry {
     /// Splits the text of the environment variable into values. The text may be JSON, as in a file. If it contains a
     /// line break, each line is a value, and a value may then contain the separator. A single value may end with a line
     /// break, because variables are often filled from a file.
-    pub fn texts(&self, text: &str) -> Vec<String> {
+    pub fn split_env_value(&self, text: &str) -> Vec<String> {
         let texts: Vec<String> = if !self.is_repeatable() {
             vec![text.trim_end_matches(['\r', '\n']).to_owned()]
-        } else if let Some(texts) = self.texts_of_json(text) {
+        } else if let Some(texts) = self.split_json_value(text) {
             texts
         } else if text.contains('\n') {
             text.lines().map(|line| line.trim().to_owned()).collect()
@@ -690,8 +694,8 @@ impl Entry {
         texts.into_iter().filter(|text| !text.is_empty()).collect()
     }
 
-    /// The values in a JSON text: a list, a definition, or an object of tags.
-    fn texts_of_json(&self, text: &str) -> Option<Vec<String>> {
+    /// Splits JSON into the option's values. It may be a list, one definition, or an object of tags.
+    fn split_json_value(&self, text: &str) -> Option<Vec<String>> {
         let text_of = |value: Value| match value {
             Value::String(text) => text,
             other => other.to_string(),
@@ -715,10 +719,10 @@ impl Entry {
         )
     }
 
-    /// Fails if the text of a key is empty, because an empty key would silently turn encryption off. The usual cause is
-    /// an unset variable, or a secret that could not be fetched.
-    pub fn refuse_empty(&self, name: &str, text: &str) -> Result<(), Problem> {
-        if KEY_OPTIONS.contains(&self.key) && text.trim().is_empty() {
+    /// Fails if an encryption key option is given an empty value, which would silently turn encryption off.
+    /// The usual cause is an unset variable, or a secret that could not be fetched.
+    pub fn reject_empty_key(&self, name: &str, text: &str) -> Result<(), Problem> {
+        if ENCRYPTION_KEY_OPTIONS.contains(&self.key) && text.trim().is_empty() {
             return Err(format!(
                 "{name} is empty, it must be {}; omit it to run without encryption",
                 self.value
@@ -728,8 +732,8 @@ impl Entry {
         Ok(())
     }
 
-    /// The description of the key.
-    pub fn help_of_key(&self) -> &'static str {
+    /// The help text for the option's key in configuration files.
+    pub fn config_key_help(&self) -> &'static str {
         if self.key_help.is_empty() {
             self.help
         } else {
@@ -737,11 +741,11 @@ impl Entry {
         }
     }
 
-    /// The placeholder in the help.
+    /// What the help shows as the flag's value: its default, or else a placeholder such as `<path>`.
     pub fn placeholder(&self) -> &'static str {
         match self.default {
             Is(text) | Profile(text) => text,
-            Fallback::Nothing | Limit(_) => self.value,
+            DefaultValue::Nothing | Limit(_) => self.value,
         }
     }
 
@@ -773,39 +777,42 @@ impl Kind {
 
 /// Parses the encryption key. Quotes around the key are removed, because files with environment variables, such as
 /// those for containers, often have them.
-pub fn read_key(text: &Secret) -> Result<Key, KeyError> {
+pub fn parse_key(text: &Secret) -> Result<Key, KeyError> {
     Key::parse(without_quotes(text.expose()))
 }
 
-/// Converts a limit in bytes. [`Options::mistakes`] must have accepted it.
-pub fn bytes(limit: i64) -> usize {
+/// Converts a size limit to `usize`. [`Options::validation_errors`] has already rejected negative values.
+pub fn limit_to_usize(limit: i64) -> usize {
     usize::try_from(limit).unwrap_or_default()
 }
 
-/// Parses a duration. Refuses a negative duration, with which Serf would wait for ever or not at all. `said`
-/// returns the user's text, for the error.
-pub(super) fn parse_time(text: &str, said: impl FnOnce() -> String) -> Result<Duration, ValueError> {
-    let time: go::Duration = text.parse().map_err(ValueError::Unnamed)?;
+/// Parses a duration. Rejects a negative one, with which Serf would wait forever or not at all.
+/// `describe_input` returns the setting as the user wrote it, for the error.
+pub(super) fn parse_duration(
+    text: &str,
+    describe_input: impl FnOnce() -> String,
+) -> Result<Duration, ValueError> {
+    let time: go::Duration = text.parse().map_err(ValueError::WithoutOptionName)?;
     match u64::try_from(time.nanos) {
         Ok(nanos) => Ok(Duration::from_nanos(nanos)),
-        Err(_) => Err(ValueError::Named(
-            format!("{} must not be negative", said()).into(),
+        Err(_) => Err(ValueError::WithOptionName(
+            format!("{} must not be negative", describe_input()).into(),
         )),
     }
 }
 
-/// The reason why a text is not a valid value. The words are Serf's where Serf has the same error.
+/// An error in an option's value. The message is the same as Serf's where Serf has the same error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueError {
-    /// This error text names the option.
-    Named(Problem),
-    /// This error text does not name the option.
-    Unnamed(Problem),
+    /// The message already includes the option's name.
+    WithOptionName(Problem),
+    /// The message does not include the option's name.
+    WithoutOptionName(Problem),
 }
 
 impl From<ValueError> for Problem {
     fn from(error: ValueError) -> Problem {
-        let (ValueError::Named(problem) | ValueError::Unnamed(problem)) = error;
+        let (ValueError::WithOptionName(problem) | ValueError::WithoutOptionName(problem)) = error;
         problem
     }
 }
@@ -822,7 +829,7 @@ mod tests {
         let columns: [fn(&Entry) -> String; 3] = [
             |row| row.key.to_owned(),
             |row| row.flag.to_owned(),
-            |row| row.variable().unwrap_or_default(),
+            |row| row.env_var_name().unwrap_or_default(),
         ];
         for name in columns {
             let names: Vec<String> = TABLE.iter().map(name).filter(|name| !name.is_empty()).collect();
@@ -849,13 +856,13 @@ mod tests {
     #[test]
     fn scripts_do_not_inherit_secret_variables() {
         let secret = TABLE.iter().filter(|entry| matches!(entry.kind, Kind::Secret(_)));
-        for variable in secret.filter_map(Entry::variable) {
+        for variable in secret.filter_map(Entry::env_var_name) {
             assert!(SECRET_VARIABLES.contains(&variable.as_str()), "{variable}");
         }
     }
 
     /// The rows of the table in docs/internals/serf-reference.md: flags, keys, and the default.
-    fn rows_of_serf() -> Vec<(Vec<&'static str>, Vec<&'static str>, &'static str)> {
+    fn serf_reference_rows() -> Vec<(Vec<&'static str>, Vec<&'static str>, &'static str)> {
         let (_, table) = std::fs::read_to_string(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../docs/internals/serf-reference.md"
@@ -882,9 +889,9 @@ mod tests {
             .collect()
     }
 
-    /// Entries that are not in Serf's table: Fyrd's own options, the key for IPv6, which the table
-    /// abbreviates, and the two without effect.
-    const NOT_SERFS: [&str; 35] = [
+    /// The keys that Serf's reference table lacks: Fyrd's own options, `mdns_disable_ipv6` (which the table
+    /// abbreviates), and the ignored keys.
+    const KEYS_NOT_IN_SERF_TABLE: [&str; 35] = [
         "advertise_site",
         "via",
         "gateway",
@@ -923,9 +930,9 @@ mod tests {
     ];
 
     #[test]
-    fn serfs_options_exist_with_serfs_defaults() {
+    fn every_serf_option_exists_with_the_same_default() {
         let mut seen = std::collections::BTreeSet::new();
-        for (flags, keys, default) in rows_of_serf() {
+        for (flags, keys, default) in serf_reference_rows() {
             for flag in flags.iter().filter_map(|flag| flag.strip_prefix('-')) {
                 let entry = TABLE.iter().find(|entry| entry.flag == flag).expect(flag);
                 let key = entry.key.replacen("mdns_", "mdns.", 1);
@@ -935,7 +942,7 @@ mod tests {
                 let key = key.replacen("mdns.", "mdns_", 1);
                 let entry = TABLE.iter().find(|entry| entry.key == key).expect(&key);
                 let has = match entry.default {
-                    Fallback::Nothing => String::new(),
+                    DefaultValue::Nothing => String::new(),
                     Is(text) | Profile(text) => text.to_owned(),
                     Limit(bytes) => bytes.to_string(),
                 };
@@ -957,11 +964,11 @@ mod tests {
             .map(|entry| entry.key)
             .filter(|key| !seen.contains(*key));
         let rest: Vec<&str> = rest.filter(|key| !key.is_empty()).collect();
-        assert_eq!(rest, NOT_SERFS);
+        assert_eq!(rest, KEYS_NOT_IN_SERF_TABLE);
     }
 
     /// A valid value for the flag that is not the default.
-    fn text_for(entry: &Entry) -> &'static str {
+    fn sample_value(entry: &Entry) -> &'static str {
         match entry.kind {
             Kind::Switch(_) | Kind::Choice(_) => "true",
             Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => "4",
@@ -971,11 +978,11 @@ mod tests {
         }
     }
 
-    /// Options with only this one set, to a value that is not the default.
-    fn with(entry: &Entry) -> Options {
-        let text = text_for(entry);
+    /// Options in which only `entry` is set, to a value that is not the default.
+    fn options_with_only(entry: &Entry) -> Options {
+        let text = sample_value(entry);
         let mut options = Options::default();
-        entry.read(&mut options, "", text).unwrap();
+        entry.parse_into(&mut options, "", text).unwrap();
         options
     }
 
@@ -983,7 +990,7 @@ mod tests {
     fn options_are_read_merged_and_reloaded_as_the_table_says() {
         let mut reloaded = Vec::new();
         for entry in TABLE {
-            let said = with(entry);
+            let said = options_with_only(entry);
             let has_value = !matches!(entry.kind, Kind::Source | Kind::Ignored);
             assert_eq!(said != Options::default(), has_value, "{entry:?}");
             let mut merged = Options::default();
@@ -1025,10 +1032,10 @@ mod tests {
             .iter()
             .filter(|entry| !matches!(entry.kind, Kind::Source | Kind::Ignored))
         {
-            let name = entry.variable().unwrap();
-            let text = text_for(entry);
+            let name = entry.env_var_name().unwrap();
+            let text = sample_value(entry);
             let found = Options::from_environment(|asked| (asked == name).then(|| text.to_owned()));
-            assert_eq!(found, Ok(with(entry)), "{name}");
+            assert_eq!(found, Ok(options_with_only(entry)), "{name}");
             if !matches!(entry.key, "encrypt_key" | "encrypt_key_file" | "keyring_file") {
                 let found = Options::from_environment(|asked| (asked == name).then(String::new));
                 assert_eq!(found, Ok(Options::default()), "{name}");
@@ -1103,7 +1110,7 @@ mod tests {
     fn invalid_values_are_refused_with_the_name_of_the_option() {
         let read = |key: &str, text: &str| {
             let entry = TABLE.iter().find(|entry| entry.key == key).unwrap();
-            let read = entry.read(&mut Options::default(), "-it", text);
+            let read = entry.parse_into(&mut Options::default(), "-it", text);
             Problem::from(read.unwrap_err()).to_string()
         };
         assert_eq!(read("retry_interval", "-5s"), "-it=-5s must not be negative");

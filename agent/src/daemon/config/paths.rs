@@ -1,4 +1,5 @@
-//! Recognises values that cannot be the intended path: keys, and paths with control characters.
+//! Detects path options whose value is probably an error: an encryption key, or a path with control
+//! characters.
 
 use std::path::Path;
 
@@ -9,9 +10,9 @@ use super::options::{Kind, Options, TABLE};
 use crate::go;
 use fyrd_runtime::problem::Problem;
 
-/// Returns an error for each key that stands in place of a key file's path. Removes those keys from the options, because
-/// other messages show paths.
-pub fn take_keys(options: &mut Options) -> Vec<Problem> {
+/// Returns an error for each option that takes the path of a key file but was given the key itself. Clears
+/// that option, because other messages print paths and would leak the key.
+pub fn clear_misplaced_keys(options: &mut Options) -> Vec<Problem> {
     let mut errors = Vec::new();
     for (name, path) in [
         ("-encrypt-file (encrypt_key_file)", &mut options.encrypt_key_file),
@@ -28,7 +29,7 @@ pub fn take_keys(options: &mut Options) -> Vec<Problem> {
     errors
 }
 
-/// True for a key, and for the content of a keyring file.
+/// True if the string looks like an encryption key, or like the content of a keyring file.
 fn looks_like_key(text: &str) -> bool {
     text.split(['[', ',', ']', '\n']).any(|part| {
         let part = without_quotes(part.trim());
@@ -60,7 +61,8 @@ pub fn warnings(options: &Options) -> Vec<String> {
     found.map(warning).collect()
 }
 
-/// Only a drive letter marks a path here, because scripts may contain tabs and line breaks.
+/// True if a drive letter is followed by a control character, as `C:\temp` in JSON gives. Control characters
+/// elsewhere are fine, because scripts may contain tabs and line breaks.
 fn has_escape_after_drive(definition: &str) -> bool {
     let json = if definition.starts_with('{') {
         definition.to_owned()

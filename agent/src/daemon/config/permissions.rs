@@ -1,4 +1,5 @@
-//! Warns on Windows if ordinary users can read the agent's secrets, or decide what it runs. A service runs as SYSTEM.
+//! Warns on Windows if ordinary users can read the agent's secrets, or modify the files that determine what
+//! it runs. A service runs as SYSTEM.
 
 use std::path::{Path, PathBuf};
 
@@ -35,7 +36,9 @@ pub fn writable_in(root: &Path) -> Option<String> {
     }
     let children = std::fs::read_dir(root).into_iter().flatten().flatten();
     let mut all = std::iter::once(root.to_owned()).chain(children.map(|entry| entry.path()));
-    all.find_map(|path| danger(&path).map(|(text, writers)| format!("{text} {}", cure(&path, &writers))))
+    all.find_map(|path| {
+        danger(&path).map(|(text, writers)| format!("{text} {}", icacls_advice(&path, &writers)))
+    })
 }
 
 /// A warning if users can read this file, which holds a key or a token.
@@ -44,7 +47,7 @@ pub fn exposed(path: &str) -> Option<String> {
     is_exposed.then(|| {
         format!(
             "{path} contains secrets, and every user of this host can read it. {}",
-            cure(
+            icacls_advice(
                 Path::new(path),
                 &["S-1-1-0", "S-1-5-11", "S-1-5-32-545"].map(String::from)
             )
@@ -52,8 +55,9 @@ pub fn exposed(path: &str) -> Option<String> {
     })
 }
 
-/// The accounts are given by their IDs, because their names depend on the system's language.
-fn cure(path: &Path, accounts: &[String]) -> String {
+/// Advice with the `icacls` commands that restrict a path to administrators. `accounts` are SIDs, because
+/// account names depend on the system's language.
+fn icacls_advice(path: &Path, accounts: &[String]) -> String {
     let full = if path.is_dir() { "(OI)(CI)F" } else { "F" };
     format!(
         "Restrict it to administrators: icacls \"{path}\" /setowner *S-1-5-32-544; icacls \"{path}\" /inheritance:r \

@@ -3,13 +3,13 @@
 use serde_json::{Map, Value, json};
 
 use crate::checks::CHECKS_MAX;
-use crate::daemon::config::options::{Entry, Fallback, Kind, TABLE};
+use crate::daemon::config::options::{DefaultValue, Entry, Kind, TABLE};
 
 /// The pattern for a duration in Go's notation, such as 1h30m.
-const TIME: &str = r"^(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))*$";
+const DURATION_PATTERN: &str = r"^(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))*$";
 
-/// The key of the only object that contains other options.
-const GROUP: &str = "mdns";
+/// The key of the only nested object of options.
+const MDNS_KEY: &str = "mdns";
 
 /// The schema of configuration files, for editors and for checks before a rollout.
 pub fn schema() -> Value {
@@ -17,12 +17,12 @@ pub fn schema() -> Value {
     let mut group = Map::new();
     for entry in TABLE.iter().filter(|entry| !entry.key.is_empty()) {
         match entry.key.strip_prefix("mdns_") {
-            Some(inner) => group.insert(inner.to_owned(), property(entry)),
-            None => properties.insert(entry.key.to_owned(), property(entry)),
+            Some(inner) => group.insert(inner.to_owned(), option_schema(entry)),
+            None => properties.insert(entry.key.to_owned(), option_schema(entry)),
         };
     }
     properties.insert(
-        GROUP.to_owned(),
+        MDNS_KEY.to_owned(),
         json!({"type": "object", "properties": group, "additionalProperties": false}),
     );
     json!({
@@ -34,38 +34,38 @@ pub fn schema() -> Value {
     })
 }
 
-fn property(entry: &Entry) -> Value {
+fn option_schema(entry: &Entry) -> Value {
     let mut property = match entry.key {
-        "checks" => json!({"type": "array", "items": check(), "maxItems": CHECKS_MAX}),
-        "event_handlers" => definitions(handler()),
-        "templates" => definitions(template()),
-        _ => of_kind(&entry.kind),
+        "checks" => json!({"type": "array", "items": health_check_schema(), "maxItems": CHECKS_MAX}),
+        "event_handlers" => definition_list_schema(handler_schema()),
+        "templates" => definition_list_schema(template_schema()),
+        _ => type_schema(&entry.kind),
     };
     if let Value::Object(property) = &mut property {
-        let help: Vec<&str> = entry.help_of_key().split_whitespace().collect();
+        let help: Vec<&str> = entry.config_key_help().split_whitespace().collect();
         property.insert("description".to_owned(), help.join(" ").into());
-        if let Some(default) = default(entry) {
+        if let Some(default) = default_value(entry) {
             property.insert("default".to_owned(), default);
         }
     }
     property
 }
 
-fn of_kind(kind: &Kind) -> Value {
+fn type_schema(kind: &Kind) -> Value {
     match kind {
         Kind::Text(_) | Kind::Secret(_) => json!({"type": "string"}),
         Kind::Number(_) => json!({"type": "integer"}),
         Kind::Count(_) | Kind::Bytes(_) => json!({"type": "integer", "minimum": 0}),
         Kind::Switch(_) | Kind::Choice(_) => json!({"type": "boolean"}),
-        Kind::Time(_) => json!({"type": "string", "pattern": TIME}),
+        Kind::Time(_) => json!({"type": "string", "pattern": DURATION_PATTERN}),
         Kind::List(_) | Kind::Definitions(_) => json!({"type": "array", "items": {"type": "string"}}),
         Kind::Tags(_) => json!({"type": "object", "additionalProperties": {"type": "string"}}),
         Kind::Source | Kind::Ignored => json!({}),
     }
 }
 
-fn check() -> Value {
-    let time = json!({"type": "string", "pattern": TIME});
+fn health_check_schema() -> Value {
+    let time = json!({"type": "string", "pattern": DURATION_PATTERN});
     let count = json!({"type": "integer", "minimum": 1});
     json!({
         "type": "object",
@@ -79,11 +79,11 @@ fn check() -> Value {
     })
 }
 
-fn definitions(object: Value) -> Value {
+fn definition_list_schema(object: Value) -> Value {
     json!({"type": "array", "items": {"anyOf": [{"type": "string"}, object]}})
 }
 
-fn handler() -> Value {
+fn handler_schema() -> Value {
     let text = json!({"type": "string"});
     let tag = json!({"type": "string", "pattern": "^[^=]+="});
     json!({
@@ -91,16 +91,16 @@ fn handler() -> Value {
         "properties": {
             "command": text, "on": text, "of": tag, "at": tag, "about": text,
             "once": {"enum": ["yes", "no", "half", "majority"]},
-            "timeout": {"type": "string", "pattern": TIME},
+            "timeout": {"type": "string", "pattern": DURATION_PATTERN},
         },
         "required": ["command"],
         "additionalProperties": false,
     })
 }
 
-fn template() -> Value {
+fn template_schema() -> Value {
     let text = json!({"type": "string"});
-    let time = json!({"type": "string", "pattern": TIME});
+    let time = json!({"type": "string", "pattern": DURATION_PATTERN});
     json!({
         "type": "object",
         "properties": {
@@ -113,14 +113,16 @@ fn template() -> Value {
     })
 }
 
-fn default(entry: &Entry) -> Option<Value> {
+fn default_value(entry: &Entry) -> Option<Value> {
     match (entry.default, &entry.kind) {
-        (Fallback::Is(text), Kind::Number(_) | Kind::Count(_)) => text.parse::<i64>().ok().map(Value::from),
-        (Fallback::Is(text), _) => Some(text.into()),
-        (Fallback::Limit(bytes), _) => Some(bytes.into()),
-        (Fallback::Nothing, Kind::Switch(_)) => Some(false.into()),
-        (Fallback::Nothing, Kind::Choice(_)) => Some(true.into()),
-        (Fallback::Nothing | Fallback::Profile(_), _) => None,
+        (DefaultValue::Is(text), Kind::Number(_) | Kind::Count(_)) => {
+            text.parse::<i64>().ok().map(Value::from)
+        }
+        (DefaultValue::Is(text), _) => Some(text.into()),
+        (DefaultValue::Limit(bytes), _) => Some(bytes.into()),
+        (DefaultValue::Nothing, Kind::Switch(_)) => Some(false.into()),
+        (DefaultValue::Nothing, Kind::Choice(_)) => Some(true.into()),
+        (DefaultValue::Nothing | DefaultValue::Profile(_), _) => None,
     }
 }
 

@@ -1,4 +1,5 @@
-//! Recognises seeds written in the syntax of other tools. These are warnings, not errors: the other seeds may work.
+//! Detects seed addresses that are written in the syntax of other tools. They cause warnings, not errors,
+//! because the other seeds may work.
 
 use super::options::Options;
 
@@ -51,7 +52,7 @@ mod tests {
     use super::super::files::read_options;
     use super::*;
 
-    fn remarks(start_join: &[&str], retry_join: &[&str]) -> Vec<String> {
+    fn seed_warnings(start_join: &[&str], retry_join: &[&str]) -> Vec<String> {
         let owned = |seeds: &[&str]| seeds.iter().map(|seed| (*seed).to_owned()).collect();
         let flags = Options {
             start_join: owned(start_join),
@@ -60,13 +61,13 @@ mod tests {
         };
         let (options, sources) = read_options(&[], &flags).unwrap();
         assert_eq!(options.start_join, start_join);
-        sources.remarks
+        sources.notices
     }
 
     #[test]
     fn a_comma_separated_list_gets_a_warning_with_the_right_flags() {
         assert_eq!(
-            remarks(&["a,b"], &["10.0.0.1:7946, c,"]),
+            seed_warnings(&["a,b"], &["10.0.0.1:7946, c,"]),
             [
                 "Warning: 'a,b' is read as a single address; give each address separately: -join=a -join=b",
                 "Warning: '10.0.0.1:7946, c,' is read as a single address; give each address separately: \
@@ -77,7 +78,7 @@ mod tests {
 
     #[test]
     fn cloud_auto_join_gets_a_warning_without_its_credentials() {
-        let remarks = remarks(
+        let remarks = seed_warnings(
             &[],
             &["region=eu provider=aws tag_key=a,b secret_access_key=hunter2"],
         );
@@ -102,6 +103,6 @@ mod tests {
             "web,1/10.0.0.1",
             "exec=discover addrs provider=aws tag_key=a,b",
         ];
-        assert_eq!(remarks(&seeds, &seeds), [""; 0]);
+        assert_eq!(seed_warnings(&seeds, &seeds), [""; 0]);
     }
 }

@@ -14,7 +14,7 @@ pub fn exposed(path: &str) -> Option<String> {
         return None;
     }
     let command = match needed_group(path, file.uid()) {
-        Some(group) => format!("chgrp {} {path} && chmod 640 {path}", name_of(group)),
+        Some(group) => format!("chgrp {} {path} && chmod 640 {path}", group_name(group)),
         None => format!("chmod 600 {path}"),
     };
     Some(format!(
@@ -27,12 +27,12 @@ fn needed_group(path: &str, owner: u32) -> Option<Gid> {
     if !geteuid().is_root() {
         return (geteuid().as_raw() != owner).then(getegid);
     }
-    // Root may be validating the files of a service, whose group has their directory.
+    // Root may be validating the files of a service. The service's group is then that of the directory.
     let group = fs::metadata(parent(path.as_ref())).ok()?.gid();
-    (owner == ROOT && group != ROOT).then(|| Gid::from_raw(group))
+    (owner == ROOT_ID && group != ROOT_ID).then(|| Gid::from_raw(group))
 }
 
-fn name_of(group: Gid) -> String {
+fn group_name(group: Gid) -> String {
     match Group::from_gid(group) {
         Ok(Some(entry)) => entry.name,
         _ => group.to_string(),
@@ -40,4 +40,4 @@ fn name_of(group: Gid) -> String {
 }
 
 const OTHERS_READ: u32 = 0o004;
-const ROOT: u32 = 0;
+const ROOT_ID: u32 = 0;

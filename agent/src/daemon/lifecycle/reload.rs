@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use super::service_manager::{self, News, SERVING};
 use crate::daemon::config::files::{self, Sources};
-use crate::daemon::config::options::{Options, read_key};
+use crate::daemon::config::options::{Options, parse_key};
 use crate::daemon::log::console::Console;
 use crate::daemon::setup::Reloadable;
 use crate::daemon::setup::dry_run::{self, placeholder_key};
@@ -56,7 +56,7 @@ impl Reload {
         Reload {
             paths: paths.to_vec(),
             sources: RefCell::new(sources),
-            secrets: in_force.secret_marks(&hasher),
+            secrets: in_force.secret_hashes(&hasher),
             hasher,
             flags,
             in_force: RefCell::new(in_force.without_secrets()),
@@ -73,7 +73,7 @@ impl Reload {
     /// Lets the key store read the configured key again, so that it knows the key of the next start. Also tells it
     /// which settings have failed to give a key.
     pub fn follow_configured_key(&self, store: &KeyStore) {
-        for setting in &self.sources.borrow().void_keys {
+        for setting in &self.sources.borrow().ineffective_key_settings {
             store.warn_of_missing_key(setting);
         }
         if !self.flags.encrypt_key.is_empty() {
@@ -89,10 +89,10 @@ impl Reload {
             }
             let (options, _) = files::read_options(&paths, &flags).ok()?;
             let text = match &options.encrypt_key_file {
-                path if is_on_disk(path) => files::read_secret(path).ok()?,
+                path if is_on_disk(path) => files::read_key_file(path).ok()?,
                 _ => options.encrypt_key,
             };
-            read_key(&text).ok()
+            parse_key(&text).ok()
         });
     }
 
@@ -135,10 +135,10 @@ impl Reload {
             }
         };
         let (mut options, sources) = read.inspect_err(log_causes)?;
-        for remark in &sources.remarks {
+        for remark in &sources.notices {
             console.warning(remark);
         }
-        sources.can_follow(&self.sources.borrow())?;
+        sources.check_not_emptied_since(&self.sources.borrow())?;
         let mut found = Findings::new(Occasion::Reload);
         let new = Reloadable::resolve(&mut options, &mut found);
         for warning in &found.warnings {
@@ -157,7 +157,7 @@ impl Reload {
             console.warning(warning);
         }
         let step = encryption::step_after_reload(&agent.0.driver, &mut options).await?;
-        let marks = options.secret_marks(&self.hasher).into_iter();
+        let marks = options.secret_hashes(&self.hasher).into_iter();
         let secrets = marks.filter_map(|mark| (!self.secrets.contains(&mark)).then_some(mark.0));
         let mut options = options.without_secrets();
         let stats = agent
@@ -166,7 +166,7 @@ impl Reload {
             .read(|node| node.stats())
             .await
             .map_err(|e| e.to_string())?;
-        let mut others = self.in_force().only_at_a_start(&options);
+        let mut others = self.in_force().changes_needing_restart(&options);
         let is_alone = stats.members <= 1 + stats.failed + stats.left;
         if !is_alone && defer_new_seeds(&mut options.retry_join, &self.in_force().retry_join) {
             others.push("retry_join");

@@ -17,7 +17,7 @@ use super::signals::{Signal, Signals, Source};
 use super::{file_limit, first_checks, predecessor};
 use crate::checks::Checks;
 use crate::daemon::config::files;
-use crate::daemon::config::options::{NO_GATEWAY, Options, bytes};
+use crate::daemon::config::options::{NO_GATEWAY, Options, limit_to_usize};
 use crate::daemon::discovery::mdns::Discovery;
 use crate::daemon::discovery::seeds::resolve_seed;
 use crate::daemon::event_loop::{self, EventLoop};
@@ -113,7 +113,7 @@ fn configure_and_run(
 ) -> Result<u8, Problem> {
     let (mut options, sources) = files::read_options(paths, &flags)?;
     console.set_form(Form::parse(&options.log_format)?);
-    for remark in &sources.remarks {
+    for remark in &sources.notices {
         console.warning(remark);
     }
     if matches!(signals, Source::Manager(_)) {
@@ -123,7 +123,7 @@ fn configure_and_run(
             console.warning(&format!("Warning: {warning}"));
         }
     }
-    let hidden = sources.hidden.clone();
+    let hidden = sources.hidden_file_notices.clone();
     let explain = |problem: Problem| problem.with_causes(hidden.clone());
     let mut found = Findings::new(Occasion::Start);
     let reloadable = Reloadable::resolve(&mut options, &mut found);
@@ -504,8 +504,8 @@ fn create_agent(
         profile: node.profile.name.clone(),
         templates: Default::default(),
         rpc_limits: file_limit::share(server::Limits {
-            clients: bytes(options.rpc_max_clients),
-            subscriptions: bytes(options.rpc_max_subscriptions),
+            clients: limit_to_usize(options.rpc_max_clients),
+            subscriptions: limit_to_usize(options.rpc_max_subscriptions),
         }),
         tags: OwnTags::new(
             driver.clone(),

@@ -6,7 +6,7 @@ use tokio::task::spawn_local;
 use tracing::info;
 
 use crate::daemon::Agent;
-use crate::daemon::config::options::{Options, bytes};
+use crate::daemon::config::options::{Options, limit_to_usize};
 use crate::dns::{self, Sockets, Zone};
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::address;
@@ -37,7 +37,7 @@ impl DnsConfig {
         })?;
         let zone = Zone::new(&options.dns_zone, options.dns_ttl)?
             .with_share(share)
-            .with_addresses(bytes(options.dns_addresses));
+            .with_addresses(limit_to_usize(options.dns_addresses));
         Ok(Some(DnsConfig { addr, zone }))
     }
 

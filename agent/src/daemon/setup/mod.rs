@@ -18,7 +18,7 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 
 use super::config::files;
-use super::config::options::{self, Options, bytes, read_key};
+use super::config::options::{self, Options, limit_to_usize, parse_key};
 use super::discovery::mdns;
 use super::log::console::{Console, Level};
 use super::log::form::Form;
@@ -77,7 +77,7 @@ impl Reloadable {
             let role = std::mem::take(&mut options.role);
             options.tags.insert("role".to_string(), role);
         }
-        options.lengthen(|name, least| {
+        options.raise_durations_to_minimum(|name, least| {
             let seconds = least.as_secs();
             found.warn([format!("Warning: '{name}' is too low. Setting to {seconds}s")]);
         });
@@ -162,7 +162,7 @@ impl Setup {
         let tags = found.take(StopsStart, starting_tags(&options));
         let stored = stored_keyring(&options, found);
         found.context = Some("Failed to start the Serf agent: Error creating Serf");
-        for mistake in options.mistakes() {
+        for mistake in options.validation_errors() {
             found.add(Invalid, mistake);
         }
         let key = key.and_then(|key| check_key_size(key, found));
@@ -190,8 +190,8 @@ impl Setup {
         options.encrypt_key = Secret::default();
         Some(Setup {
             gateway: options.gateway.then_some(GatewayLimits {
-                ports: options::guest_ports(&options.gateway_ports).ok()?,
-                rate: bytes(options.gateway_rate) as u64,
+                ports: options::parse_gateway_ports(&options.gateway_ports).ok()?,
+                rate: limit_to_usize(options.gateway_rate) as u64,
             }),
             site: site?,
             inside: inside?,
@@ -267,9 +267,9 @@ fn node_config(
     Some(NodeConfig {
         tags,
         protocol: limits::check_protocol(options.protocol).ok()?,
-        user_event_size_limit: bytes(options.user_event_size_limit),
-        query_size_limit: bytes(options.query_size_limit),
-        query_response_size_limit: bytes(options.query_response_size_limit),
+        user_event_size_limit: limit_to_usize(options.user_event_size_limit),
+        query_size_limit: limit_to_usize(options.query_size_limit),
+        query_response_size_limit: limit_to_usize(options.query_response_size_limit),
         resolve_name_conflicts: !options.disable_name_resolution,
         disable_coordinates: options.disable_coordinates,
         rejoin_after_leave: options.rejoin_after_leave,
@@ -351,8 +351,8 @@ fn inside(options: &Options, port: u16) -> Result<Option<(SocketAddr, String)>, 
 fn encryption_key(options: &Options) -> Result<Option<Result<Key, KeyError>>, Problem> {
     let key = match (options.encrypt_key.is_empty(), options.encrypt_key_file.as_str()) {
         (true, "") => return Ok(None),
-        (true, path) => read_key(&files::read_secret(path)?),
-        (false, "") => read_key(&options.encrypt_key),
+        (true, path) => parse_key(&files::read_key_file(path)?),
+        (false, "") => parse_key(&options.encrypt_key),
         (false, _) => return Err("Encryption key not allowed while using an encryption key file".into()),
     };
     match key {
@@ -433,7 +433,8 @@ fn starting_tags(options: &Options) -> Result<(Tags, Layers), Problem> {
     let mut layers = Layers::default();
     let path = &options.tags_file;
     if !path.is_empty()
-        && let Some(file) = files::read_tags(path).map_err(|e| e.with_causes(files::cause_in_tags(path)))?
+        && let Some(file) =
+            files::read_tags(path).map_err(|e| e.with_causes(files::tags_file_advice(path)))?
     {
         layers.apply_file(path, file, &mut tags);
         tracing::info!(target: "agent", "Restored {} tag(s) from {path}", tags.len());
@@ -452,7 +453,7 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
         let problem = Problem::from("Encryption key not allowed while using a keyring");
         found.add(StopsStart, problem.with_causes(options.key_conflict.clone()));
     }
-    let explain = |error| Problem::from(error).with_causes(files::cause_in_keyring(path));
+    let explain = |error| Problem::from(error).with_causes(files::keyring_file_advice(path));
     let ring = fyrd_keys::file::load(Path::new(path)).map_err(explain);
     let ring = found.take(StopsStart, ring)?;
     files::warn_if_exposed(path);
@@ -464,7 +465,7 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
 mod tests {
     use super::*;
     use crate::daemon::config::decode;
-    use crate::daemon::config::options::{Fallback, Kind, TABLE};
+    use crate::daemon::config::options::{DefaultValue, Kind, TABLE};
 
     fn make(json: &str) -> Result<Setup, Problem> {
         let mut options = Options::defaults()?;
@@ -515,9 +516,9 @@ mod tests {
         let mut given = options.clone();
         let mut of_profile = Vec::new();
         for entry in TABLE {
-            if let (Fallback::Profile(text), Kind::Time(place)) = (entry.default, &entry.kind) {
+            if let (DefaultValue::Profile(text), Kind::Time(place)) = (entry.default, &entry.kind) {
                 assert!(place(&mut given).is_zero(), "{entry:?}");
-                entry.read(&mut given, "", text).unwrap();
+                entry.parse_into(&mut given, "", text).unwrap();
                 of_profile.push(entry.key);
             }
         }

@@ -43,14 +43,14 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
     let (mut options, sources, mistakes) = files::read_all(paths, variable, flags);
     let unread = mistakes.len();
     let mut found = Findings {
-        of_files: sources.remarks,
+        of_files: sources.notices,
         is_partial: unread > 0,
         mistakes,
         ..Findings::new(variable(MAIN_PROCESS).map_or(Occasion::Validate, |_| Occasion::BeforeReload))
     };
     found.warn(
         sources
-            .with_secrets
+            .files_with_secrets
             .iter()
             .filter_map(|path| files::exposed(path)),
     );
@@ -71,7 +71,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         runtime.shutdown_background();
     }
     for mistake in &mut found.mistakes[unread..] {
-        *mistake = std::mem::take(mistake).with_causes(sources.hidden.clone());
+        *mistake = std::mem::take(mistake).with_causes(sources.hidden_file_notices.clone());
     }
     found
 }
@@ -79,14 +79,14 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
 impl Findings {
     /// Warns about unknown variables `FYRD_...`. They are not errors, because other programs may use them.
     fn unknown_variables(&mut self, environment: &[(String, String)]) {
-        let known: Vec<String> = TABLE.iter().filter_map(|entry| entry.variable()).collect();
+        let known: Vec<String> = TABLE.iter().filter_map(|entry| entry.env_var_name()).collect();
         for (name, _) in environment {
             if name.starts_with("FYRD_") && !known.contains(name) {
                 let by_key = TABLE
                     .iter()
                     .find(|entry| format!("FYRD_{}", entry.key.to_uppercase()) == *name);
                 let meant = by_key
-                    .and_then(Entry::variable)
+                    .and_then(Entry::env_var_name)
                     .or_else(|| nearest(name, known.iter().map(String::as_str)).map(str::to_owned));
                 let meant = meant.map_or(String::new(), |meant| format!("; did you mean {meant}?"));
                 self.warnings
@@ -113,7 +113,7 @@ impl Findings {
 
     /// Checks that the agent can replace the files with its state.
     fn state_files(&mut self, options: &Options) {
-        self.warn(files::damaged_tags(&options.tags_file));
+        self.warn(files::tags_encoding_warning(&options.tags_file));
         self.take(Degrades, can_write("keyring_file", &options.keyring_file));
         self.take(Degrades, can_write("tags_file", &options.tags_file));
         self.take(Degrades, can_write("snapshot_path", &options.snapshot_path));
@@ -280,7 +280,7 @@ async fn is_interface_in_force(options: &Options) -> Option<bool> {
 /// The environment variables of this process.
 pub fn environment() -> Vec<(String, String)> {
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((name.into_string().ok()?, files::text_of(&value)))
+        Some((name.into_string().ok()?, files::lossy_env_value(&value)))
     };
     std::env::vars_os().filter_map(text).collect()
 }

@@ -332,7 +332,7 @@ async fn on_disk<T: Send + 'static>(
 /// Reads the tags file of a running agent. `None` if it does not exist.
 fn read_edited(path: &str) -> Result<Option<Tags>, Problem> {
     files::read_tags(path).map_err(|problem| {
-        let problem = problem.with_causes(files::cause_in_tags(path));
+        let problem = problem.with_causes(files::tags_file_advice(path));
         problem.about(format!("Fix or delete {path}"))
     })
 }
