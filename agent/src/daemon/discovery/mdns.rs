@@ -1,9 +1,9 @@
 //! Finds other members on the same network by multicast DNS (mDNS, RFC 6762, with RFC 6763 records). The protocol is
 //! Serf's, so agents of Fyrd and Serf find each other (docs/internals/serf-reference.md#mdns-discovery).
 //!
-//! At its start and every minute, an agent sends a query. It reports the answers to its node, which joins unknown
-//! members. Queries from other agents arrive at a socket in the multicast group. The answer goes only to the agent that
-//! asks.
+//! At startup and then every minute, an agent sends a query. It reports the replies to its node, which joins
+//! unknown members. Queries from other agents arrive at a socket in the multicast group, and are answered by
+//! unicast.
 
 mod records;
 
@@ -25,34 +25,34 @@ use crate::daemon::Agent;
 use crate::go;
 use fyrd_core::node::Input;
 use fyrd_runtime::problem::Problem;
-use records::{PACKET_MAX, Reply, Round, Service};
+use records::{DiscoveryRound, MAX_PACKET_BYTES, Reply, Service};
 
-const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
-const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
-const PORT: u16 = 5353;
+const MULTICAST_GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+const MULTICAST_GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
+const MDNS_PORT: u16 = 5353;
 
-/// The interval between questions.
+/// The interval between mDNS queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Half of the pause after the first question, if that question could not be sent.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// The initial backoff if the first query cannot be sent. It is doubled before each retry, even the first.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The time to wait for answers to a question.
-const LISTEN_TIME: Duration = Duration::from_secs(1);
+/// How long to wait for replies to a query.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause after an error of a socket.
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+/// The delay before the next receive after a socket error.
+const SOCKET_ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum number of answers that wait to be processed.
-const REPLIES_MAX: usize = 64;
+const REPLY_QUEUE_CAPACITY: usize = 64;
 
-/// The maximum number of answers that the agent sends in a second. Honest agents do not cause more.
-const ANSWERS_PER_SECOND: u32 = 200;
+/// The maximum number of answers per second on each socket. Legitimate queries stay below this rate.
+const MAX_ANSWERS_PER_SECOND: u32 = 200;
 
-/// The maximum number of links for IPv6.
-const LINKS_MAX: usize = 32;
+/// The maximum number of network interfaces to use for IPv6.
+const MAX_IPV6_INTERFACES: usize = 32;
 
-/// The options of the discovery.
+/// The settings for mDNS discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The cluster's name.
@@ -66,7 +66,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Fails if the discovery could not start on any host with these settings.
+    /// Fails if these settings are invalid on any host: no IP version is enabled, or the cluster name is too
+    /// long.
     pub fn check(&self) -> Result<(), Problem> {
         if !self.ipv4 && !self.ipv6 {
             return Err("mDNS needs IPv4 or IPv6, and both are disabled".into());
@@ -75,39 +76,42 @@ impl Settings {
     }
 }
 
-/// A discovery with open sockets.
+/// The sockets and the service record for mDNS discovery.
 #[derive(Debug)]
 pub struct Discovery {
     settings: Settings,
     service: Rc<Service>,
-    /// Sockets in the multicast group, which receive questions.
-    group: Vec<UdpSocket>,
-    /// Sockets that send questions, with their destinations.
-    askers: Vec<(UdpSocket, Vec<SocketAddr>)>,
+    /// Sockets in the multicast group, which receive queries.
+    multicast_sockets: Vec<UdpSocket>,
+    /// Sockets that send queries, each with its destinations.
+    query_sockets: Vec<(UdpSocket, Vec<SocketAddr>)>,
 }
 
 impl Discovery {
-    /// Opens the sockets. `addr` is the node's address for other members.
+    /// Opens the sockets. `addr` is the node's address, which the mDNS answers advertise.
     pub fn open(settings: &Settings, node: &str, addr: SocketAddr) -> Result<Discovery, Problem> {
         let host = gethostname::gethostname().to_string_lossy().into_owned();
         let service = Service::new(&settings.cluster, node, &host, addr.ip(), addr.port())?;
-        let links = Links::find(settings.interface.as_deref())?;
+        let links = MulticastInterfaces::find(settings.interface.as_deref())?;
         let mut discovery = Discovery {
             settings: settings.clone(),
             service: Rc::new(service),
-            group: Vec::new(),
-            askers: Vec::new(),
+            multicast_sockets: Vec::new(),
+            query_sockets: Vec::new(),
         };
         let mut reasons = Vec::new();
         for (wanted, open) in [
-            (settings.ipv4, Links::open_v4 as fn(&Links) -> io::Result<_>),
-            (settings.ipv6, Links::open_v6),
+            (
+                settings.ipv4,
+                MulticastInterfaces::open_v4 as fn(&MulticastInterfaces) -> io::Result<_>,
+            ),
+            (settings.ipv6, MulticastInterfaces::open_v6),
         ] {
             match wanted.then(|| open(&links)) {
                 None => {}
                 Some(Ok((group, asker, targets))) => {
-                    discovery.group.push(group);
-                    discovery.askers.push((asker, targets));
+                    discovery.multicast_sockets.push(group);
+                    discovery.query_sockets.push((asker, targets));
                 }
                 Some(Err(error)) => reasons.push(go::os_error(&error)),
             }
@@ -115,7 +119,7 @@ impl Discovery {
         for reason in &reasons {
             debug!(target: "agent.mdns", "one address family is unavailable: {reason}");
         }
-        if discovery.group.is_empty() {
+        if discovery.multicast_sockets.is_empty() {
             let reasons = if reasons.is_empty() {
                 "both IPv4 and IPv6 are disabled".to_string()
             } else {
@@ -136,18 +140,18 @@ impl Discovery {
             Err(_) if addr.ip().is_unspecified() => Ok(Discovery {
                 settings: settings.clone(),
                 service: Rc::new(Service::new(&settings.cluster, "", "", addr.ip(), 0)?),
-                group: Vec::new(),
-                askers: Vec::new(),
+                multicast_sockets: Vec::new(),
+                query_sockets: Vec::new(),
             }),
             opened => opened,
         }
     }
 
-    /// Answers questions, asks for other members and joins them. Runs until the agent ends.
+    /// Answers mDNS queries, polls for other members and joins them. Runs until the agent stops.
     pub(crate) async fn run(self, agent: Agent) {
         let settings = self.settings.clone();
         let mut address = agent.0.driver.watch_address();
-        let mut discovery = Some(self).filter(|discovery| !discovery.group.is_empty());
+        let mut discovery = Some(self).filter(|discovery| !discovery.multicast_sockets.is_empty());
         loop {
             let serve = async {
                 match discovery.take() {
@@ -171,9 +175,9 @@ impl Discovery {
 
     async fn serve(self, agent: &Agent) {
         let mut listeners = JoinSet::new();
-        let (replies, mut heard) = mpsc::channel(REPLIES_MAX);
+        let (replies, mut heard) = mpsc::channel(REPLY_QUEUE_CAPACITY);
         let mut askers = Vec::new();
-        for (socket, targets) in self.askers {
+        for (socket, targets) in self.query_sockets {
             let socket = Rc::new(socket);
             listeners.spawn_local(listen(
                 Rc::clone(&socket),
@@ -182,14 +186,14 @@ impl Discovery {
             ));
             askers.push((socket, targets));
         }
-        for socket in self.group {
+        for socket in self.multicast_sockets {
             listeners.spawn_local(listen(Rc::new(socket), Rc::clone(&self.service), replies.clone()));
         }
-        let mut pause = FIRST_PAUSE;
+        let mut pause = INITIAL_BACKOFF;
         loop {
             let begin = Instant::now();
             let asked = poll(&self.service, &askers, &mut heard, agent).await;
-            // After a failure, the pause is shorter than a minute, because the host's network may still be starting.
+            // After a failure, retry sooner than usual, because the host's network may still be starting.
             pause = if asked {
                 POLL_INTERVAL
             } else {
@@ -200,8 +204,8 @@ impl Discovery {
     }
 }
 
-/// Sends the question, collects answers, and passes the found members to the node. Returns false if the question could
-/// not be sent.
+/// Sends a query, collects the replies, and passes the members found to the node. Returns false if the query
+/// could not be sent.
 async fn poll(
     service: &Service,
     askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)],
@@ -214,14 +218,14 @@ async fn poll(
         return false;
     };
     let asked = send_all(askers, &query).await;
-    let end = Instant::now() + LISTEN_TIME;
-    let mut round = Round::default();
+    let end = Instant::now() + REPLY_TIMEOUT;
+    let mut round = DiscoveryRound::default();
     loop {
         tokio::select! {
             Some(reply) = heard.recv() => {
-                let (found, questions) = round.learn(reply);
+                let (found, questions) = round.add_reply(reply);
                 let found = found.into_iter().map(|addr| agent.0.seeker.home.enter(addr)).collect();
-                // An error means that the node has ended.
+                // An error means that the node has stopped.
                 let _ = agent.0.driver.tell(Input::Discovered(found)).await;
                 for question in questions {
                     let _ = send_all(askers, &question).await;
@@ -232,8 +236,8 @@ async fn poll(
     }
 }
 
-/// Sends a question to all destinations. Returns false if none of them could be reached. Often one address family has
-/// no route, so that is not logged.
+/// Sends a query to all destinations. Returns false if every send failed. A partial failure is only logged at
+/// debug level, because one address family often has no route.
 async fn send_all(askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)], packet: &[u8]) -> bool {
     let mut sent = 0;
     let mut reasons = Vec::new();
@@ -254,9 +258,9 @@ async fn send_all(askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)], packet: &[u8]) ->
     sent > 0
 }
 
-/// Answers questions and passes on answers. Runs until the discovery ends.
+/// Answers the queries that arrive at a socket, and forwards replies to `replies` until that is closed.
 async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Sender<Reply>) {
-    let mut packet = vec![0; PACKET_MAX];
+    let mut packet = vec![0; MAX_PACKET_BYTES];
     let mut second = Instant::now();
     let mut answered = 0;
     while !replies.is_closed() {
@@ -264,7 +268,7 @@ async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Send
             Ok(received) => received,
             Err(error) => {
                 debug!(target: "agent.mdns", "failed to receive: {}", go::os_error(&error));
-                sleep(ERROR_PAUSE).await;
+                sleep(SOCKET_ERROR_DELAY).await;
                 continue;
             }
         };
@@ -275,38 +279,38 @@ async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Send
                 answered = 0;
             }
             answered += 1;
-            if answered <= ANSWERS_PER_SECOND {
+            if answered <= MAX_ANSWERS_PER_SECOND {
                 // If the answer is lost, the other agent asks again in a minute.
                 let _ = socket.try_send_to(&answer, from);
             }
         } else if let Some(reply) = service.read_reply(from, packet) {
-            // If there is no room, the same answer comes again in a minute.
+            // If the queue is full, drop the reply. The next poll gets it again.
             let _ = replies.try_send(reply);
         }
     }
 }
 
-/// The network links of this host that multicast uses.
-struct Links {
-    /// The address of the only link to use for IPv4; `None` for the default link.
-    v4: Option<Ipv4Addr>,
-    /// True if that link has IPv4.
+/// The network interfaces to use for multicast.
+struct MulticastInterfaces {
+    /// The IPv4 address of the configured interface; `None` for the default interface.
+    v4_addr: Option<Ipv4Addr>,
+    /// False if an interface is configured and has no IPv4 address.
     has_v4: bool,
-    /// The links to use for IPv6.
-    v6: Vec<u32>,
+    /// The indexes of the interfaces to use for IPv6.
+    v6_indexes: Vec<u32>,
 }
 
-/// The sockets of one address family: a socket in the multicast group, a socket for questions, and the destinations of
-/// the questions.
-type Opened = (UdpSocket, UdpSocket, Vec<SocketAddr>);
+/// The sockets of one address family: one in the multicast group, one for sending queries, and the
+/// destinations of the queries.
+type FamilySockets = (UdpSocket, UdpSocket, Vec<SocketAddr>);
 
-impl Links {
-    fn find(interface: Option<&str>) -> Result<Links, Problem> {
+impl MulticastInterfaces {
+    fn find(interface: Option<&str>) -> Result<MulticastInterfaces, Problem> {
         let all = if_addrs::get_if_addrs().map_err(|e| go::os_error(&e))?;
-        let mut links = Links {
-            v4: None,
+        let mut links = MulticastInterfaces {
+            v4_addr: None,
             has_v4: interface.is_none(),
-            v6: Vec::new(),
+            v6_indexes: Vec::new(),
         };
         for one in all
             .iter()
@@ -314,15 +318,15 @@ impl Links {
         {
             match (one.ip(), one.index) {
                 (IpAddr::V4(ip), _) if interface.is_some() => {
-                    links.v4.get_or_insert(ip);
+                    links.v4_addr.get_or_insert(ip);
                     links.has_v4 = true;
                 }
                 (IpAddr::V6(ip), Some(index))
                     if (ip.is_unicast_link_local() || interface.is_some())
-                        && !links.v6.contains(&index)
-                        && links.v6.len() < LINKS_MAX =>
+                        && !links.v6_indexes.contains(&index)
+                        && links.v6_indexes.len() < MAX_IPV6_INTERFACES =>
                 {
-                    links.v6.push(index);
+                    links.v6_indexes.push(index);
                 }
                 _ => {}
             }
@@ -330,7 +334,7 @@ impl Links {
         Ok(links)
     }
 
-    fn open_v4(&self) -> io::Result<Opened> {
+    fn open_v4(&self) -> io::Result<FamilySockets> {
         if !self.has_v4 {
             return Err(io::Error::other("the interface has no IPv4 address"));
         }
@@ -340,33 +344,36 @@ impl Links {
         let bind = if cfg!(windows) {
             Ipv4Addr::UNSPECIFIED
         } else {
-            GROUP_V4
+            MULTICAST_GROUP_V4
         };
-        group.bind(&SocketAddr::from((bind, PORT)).into())?;
+        group.bind(&SocketAddr::from((bind, MDNS_PORT)).into())?;
         // By default, Linux passes a group's packets to all its sockets, regardless of their link.
         #[cfg(target_os = "linux")]
-        group.set_multicast_all_v4(self.v4.is_none())?;
-        group.join_multicast_v4(&GROUP_V4, &self.v4.unwrap_or(Ipv4Addr::UNSPECIFIED))?;
+        group.set_multicast_all_v4(self.v4_addr.is_none())?;
+        group.join_multicast_v4(
+            &MULTICAST_GROUP_V4,
+            &self.v4_addr.unwrap_or(Ipv4Addr::UNSPECIFIED),
+        )?;
         let asker = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
-        if let Some(ip) = &self.v4 {
+        if let Some(ip) = &self.v4_addr {
             asker.set_multicast_if_v4(ip)?;
         }
         asker.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
-        let targets = vec![SocketAddr::from((GROUP_V4, PORT))];
+        let targets = vec![SocketAddr::from((MULTICAST_GROUP_V4, MDNS_PORT))];
         Ok((into_tokio(group)?, into_tokio(asker)?, targets))
     }
 
-    fn open_v6(&self) -> io::Result<Opened> {
+    fn open_v6(&self) -> io::Result<FamilySockets> {
         let group = shared_socket(Domain::IPV6)?;
         group.set_only_v6(true)?;
-        group.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
+        group.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, MDNS_PORT)).into())?;
         #[cfg(target_os = "linux")]
         group.set_multicast_all_v6(false)?;
         let mut targets = Vec::new();
         let mut last = io::Error::other("no interface has an IPv6 link-local address");
-        for index in &self.v6 {
-            match group.join_multicast_v6(&GROUP_V6, *index) {
-                Ok(()) => targets.push(SocketAddrV6::new(GROUP_V6, PORT, 0, *index).into()),
+        for index in &self.v6_indexes {
+            match group.join_multicast_v6(&MULTICAST_GROUP_V6, *index) {
+                Ok(()) => targets.push(SocketAddrV6::new(MULTICAST_GROUP_V6, MDNS_PORT, 0, *index).into()),
                 Err(error) => last = error,
             }
         }
@@ -380,7 +387,7 @@ impl Links {
     }
 }
 
-/// Creates a socket for the group's port. All mDNS programs of a host share this port.
+/// Creates a UDP socket that can share the mDNS port with the other mDNS programs on this host.
 fn shared_socket(domain: Domain) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
@@ -399,7 +406,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn without_any_family_there_is_no_discovery() {
+    async fn open_fails_if_neither_ipv4_nor_ipv6_is_usable() {
         let mut settings = Settings {
             cluster: "c".to_string(),
             interface: None,

@@ -13,28 +13,28 @@ use crate::scripts::shell::Shell;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::resolve;
 
-/// The time limit for a program that prints seeds (`exec=`). The lookup of the other seeds waits for it.
-const SEED_PROGRAM_TIME: Duration = Duration::from_secs(10);
+/// The timeout for a program that prints seeds (`exec=`). The lookup of the other seeds waits for it.
+const SEED_PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum size of the program's output. It has room for the addresses of a few thousand hosts.
-const SEED_PROGRAM_OUTPUT: usize = 64 * 1024;
+const MAX_SEED_OUTPUT_BYTES: usize = 64 * 1024;
 
 /// The prefix of a seed that is a command.
-const PROGRAM: &str = "exec=";
+const EXEC_PREFIX: &str = "exec=";
 
 /// The command in a seed; `None` if the seed is an address or a name.
-pub(crate) fn program(seed: &str) -> Option<&str> {
-    seed.strip_prefix(PROGRAM).map(str::trim)
+pub(crate) fn exec_command(seed: &str) -> Option<&str> {
+    seed.strip_prefix(EXEC_PREFIX).map(str::trim)
 }
 
 /// Finds all addresses of a seed. Fails if there is none.
 pub(crate) async fn resolve_seed(seed: &str, default_port: u16) -> Result<Vec<JoinTarget>, Problem> {
-    let Some(command) = program(seed) else {
+    let Some(command) = exec_command(seed) else {
         return resolve(seed, default_port).await;
     };
     let mut targets: Vec<JoinTarget> = Vec::new();
     let mut first_error = None;
-    let printed = ask(command).await?;
+    let printed = run_seed_command(command).await?;
     for word in printed.split_whitespace() {
         match resolve(word, default_port).await {
             Ok(found) => targets.extend(found),
@@ -52,21 +52,21 @@ pub(crate) async fn resolve_seed(seed: &str, default_port: u16) -> Result<Vec<Jo
 }
 
 /// Runs a program and returns its output. The program's standard error goes to the agent's own.
-async fn ask(command: &str) -> Result<String, Problem> {
+async fn run_seed_command(command: &str) -> Result<String, Problem> {
     let script = Script {
         command,
         shell: Shell::System,
         variables: Vec::new(),
         input: Vec::new(),
-        time_limit: Some(SEED_PROGRAM_TIME),
-        keep: Keep::Whole(SEED_PROGRAM_OUTPUT),
+        time_limit: Some(SEED_PROGRAM_TIMEOUT),
+        keep: Keep::Whole(MAX_SEED_OUTPUT_BYTES),
         complaints_apart: true,
     };
     let outcome = script::run(&script, std::future::pending()).await;
     outcome.result.map_err(|failure| failure.to_string())?;
     if outcome.written > outcome.output.len() as u64 {
         return Err(format!(
-            "it printed {} bytes, more than {SEED_PROGRAM_OUTPUT}",
+            "it printed {} bytes, more than {MAX_SEED_OUTPUT_BYTES}",
             outcome.written
         )
         .into());
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_can_print_seeds() {
+    async fn exec_seed_resolves_to_the_addresses_that_the_command_prints() {
         let text = str::to_string;
         for (seed, expected) in [
             ("127.0.0.1:5", Ok(vec![text("127.0.0.1:5")])),

@@ -235,7 +235,7 @@ impl Findings {
             .map(|seed| ("seed", seed))
             .chain(gateway.map(|via| ("via", via)));
         for (option, seed) in named {
-            if let Some(line) = seeds::program(seed) {
+            if let Some(line) = seeds::exec_command(seed) {
                 self.has_program(&format!("{option} '{seed}'"), line, Shell::System);
                 continue;
             }

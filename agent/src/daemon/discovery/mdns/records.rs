@@ -1,4 +1,4 @@
-//! The DNS packets of the discovery, without I/O.
+//! Builds and parses the DNS packets of mDNS discovery, without I/O.
 //!
 //! Any host on the network can send packets. The header is checked before the library parses a packet, because the
 //! library allocates memory for the announced records.
@@ -14,28 +14,29 @@ use simple_dns::{
 use fyrd_runtime::problem::Problem;
 
 /// The maximum size of a packet in mDNS.
-pub const PACKET_MAX: usize = 9000;
+pub const MAX_PACKET_BYTES: usize = 9000;
 
 /// The maximum number of records or questions of one kind in a packet.
-const RECORDS_MAX: u16 = 128;
+const MAX_RECORDS_PER_SECTION: u16 = 128;
 
 /// The maximum number of questions in a packet that are answered.
 const QUESTIONS_MAX: usize = 8;
 
-/// The maximum number of names of each kind that one round can learn.
-const LEARNED_MAX: usize = 1024;
+/// The maximum number of instances, SRV records or hosts that one discovery round keeps.
+const MAX_ENTRIES_PER_ROUND: usize = 1024;
 
 /// The time for which an answer may be cached, in seconds.
 const TTL: u32 = 120;
 
-/// The name that lists all services.
+/// The DNS-SD name that enumerates all service types.
 const ALL_SERVICES: &str = "_services._dns-sd._udp.local";
 
-/// The maximum length of a label.
+/// The maximum length of a DNS label, in bytes.
 const LABEL_MAX: usize = 63;
-const NODE_MAX: usize = 128;
+/// The length in bytes to which node names and host names are truncated.
+const MAX_NODE_NAME_BYTES: usize = 128;
 
-/// The data that this agent announces.
+/// The DNS-SD service instance that this agent announces.
 #[derive(Clone, Debug)]
 pub struct Service {
     cluster: String,
@@ -50,7 +51,7 @@ impl Service {
     /// Creates the service of a node. Fails if the cluster's name is too long.
     pub fn new(cluster: &str, node: &str, host: &str, ip: IpAddr, port: u16) -> Result<Service, Problem> {
         let labels = format!("_serf_{cluster}");
-        if labels.split('.').any(|label| label.len() > LABEL_MAX) || labels.len() > NODE_MAX - 16 {
+        if labels.split('.').any(|label| label.len() > LABEL_MAX) || labels.len() > MAX_NODE_NAME_BYTES - 16 {
             let most = LABEL_MAX - "_serf_".len();
             return Err(
                 format!("the cluster name '{cluster}' is too long, the limit is {most} bytes").into(),
@@ -58,13 +59,13 @@ impl Service {
         }
         let service = format!("{labels}._tcp.local");
         // The name may be truncated, because here it only has to be valid and unique.
-        let node = &node[..node.floor_char_boundary(NODE_MAX.min(node.len()))];
-        let host = &host[..host.floor_char_boundary(NODE_MAX.min(host.len()))];
+        let node = &node[..node.floor_char_boundary(MAX_NODE_NAME_BYTES.min(node.len()))];
+        let host = &host[..host.floor_char_boundary(MAX_NODE_NAME_BYTES.min(host.len()))];
         Ok(Service {
             cluster: cluster.to_string(),
-            instance: name(&format!("{node}.{service}")),
-            service: name(&service),
-            host: name(host),
+            instance: dns_name(&format!("{node}.{service}")),
+            service: dns_name(&service),
+            host: dns_name(host),
             ip,
             port,
         })
@@ -72,7 +73,7 @@ impl Service {
 
     /// The packet that asks for members of the cluster.
     pub fn query(&self, id: u16) -> Option<Vec<u8>> {
-        question(id, self.service.clone(), TYPE::PTR.into())
+        build_query(id, self.service.clone(), TYPE::PTR.into())
     }
 
     /// The answer to a packet. `None` if the packet does not ask for this service.
@@ -89,7 +90,7 @@ impl Service {
             if class != QCLASS::CLASS(CLASS::IN) && class != QCLASS::ANY {
                 continue;
             }
-            for record in self.records(&question.qname, question.qtype) {
+            for record in self.matching_records(&question.qname, question.qtype) {
                 unicast |= question.unicast_response;
                 if !answers.contains(&record) {
                     answers.push(record);
@@ -105,19 +106,22 @@ impl Service {
         reply.build_bytes_vec().ok()
     }
 
-    fn records(&self, asked: &Name<'_>, kind: QTYPE) -> Vec<ResourceRecord<'static>> {
+    fn matching_records(&self, asked: &Name<'_>, kind: QTYPE) -> Vec<ResourceRecord<'static>> {
         let wants = |types: &[TYPE]| kind == QTYPE::ANY || types.iter().any(|one| kind == QTYPE::TYPE(*one));
-        let asked = key(asked);
+        let asked = lowercase_name(asked);
         let mut records = Vec::new();
         if asked == ALL_SERVICES && wants(&[TYPE::PTR]) {
-            records.push(record(&name(ALL_SERVICES), RData::PTR(PTR(self.service.clone()))));
+            records.push(record(
+                &dns_name(ALL_SERVICES),
+                RData::PTR(PTR(self.service.clone())),
+            ));
         }
-        let all = asked == key(&self.service) && wants(&[TYPE::PTR]);
+        let all = asked == lowercase_name(&self.service) && wants(&[TYPE::PTR]);
         if all {
             records.push(record(&self.service, RData::PTR(PTR(self.instance.clone()))));
         }
-        let is_instance = asked == key(&self.instance);
-        let is_host = asked == key(&self.host);
+        let is_instance = asked == lowercase_name(&self.instance);
+        let is_host = asked == lowercase_name(&self.host);
         if all || (is_instance && wants(&[TYPE::SRV])) {
             let srv = SRV {
                 priority: 10,
@@ -143,7 +147,7 @@ impl Service {
         records
     }
 
-    /// Reads the data about nodes of the same cluster from an answer.
+    /// Parses an mDNS response into the records that locate nodes of this cluster.
     pub fn read_reply(&self, from: SocketAddr, packet: &[u8]) -> Option<Reply> {
         let packet = parse(packet)?;
         if !packet.has_flags(PacketFlag::RESPONSE) {
@@ -156,12 +160,14 @@ impl Service {
             addresses: Vec::new(),
         };
         for record in packet.answers.iter().chain(&packet.additional_records) {
-            let owner = key(&record.name);
+            let owner = lowercase_name(&record.name);
             match &record.rdata {
-                RData::PTR(PTR(instance)) if owner == key(&self.service) => {
+                RData::PTR(PTR(instance)) if owner == lowercase_name(&self.service) => {
                     reply.instances.push(instance.clone().into_owned());
                 }
-                RData::SRV(srv) => reply.services.push((owner, srv.port, key(&srv.target))),
+                RData::SRV(srv) => reply
+                    .services
+                    .push((owner, srv.port, lowercase_name(&srv.target))),
                 RData::A(a) => reply
                     .addresses
                     .push((owner, SocketAddr::new(IpAddr::V4(a.clone().into()), 0))),
@@ -192,13 +198,13 @@ pub struct Reply {
     addresses: Vec<(String, SocketAddr)>,
 }
 
-/// Combines the answers of one round, because a node may spread its records over several answers.
+/// Combines the replies of one discovery round, because a node may spread its records over several replies.
 ///
-/// Several hosts may have the same name, for example cloned images. So the address of a name is taken from the answer
-/// that uses the name, or else from other answers of the same source. Answers of other hosts never count.
+/// Several hosts may have the same host name, for example cloned images. So a host name is resolved from the
+/// reply that uses it, or else from other replies of the same sender, but never from those of other senders.
 #[derive(Debug, Default)]
-pub struct Round {
-    instances: BTreeMap<String, Known>,
+pub struct DiscoveryRound {
+    instances: BTreeMap<String, ResolutionState>,
     services: BTreeMap<String, SrvTarget>,
     addresses: BTreeMap<(IpAddr, String), Vec<SocketAddr>>,
 }
@@ -208,44 +214,44 @@ pub struct Round {
 struct SrvTarget {
     port: u16,
     host: String,
-    from: IpAddr,
+    sender: IpAddr,
     /// The address of the host, if the same answer contained it.
-    own: Option<SocketAddr>,
+    addr_in_same_reply: Option<SocketAddr>,
 }
 
-/// The state of the search for a service instance.
+/// How far a service instance has been resolved to an address.
 #[derive(Debug, Default, PartialEq, Eq)]
-enum Known {
+enum ResolutionState {
     #[default]
-    Named,
-    Asked,
-    Found,
+    NameKnown,
+    Queried,
+    Resolved,
 }
 
-impl Round {
+impl DiscoveryRound {
     /// Adds an answer. Returns the addresses of nodes whose records are now complete, and packets that ask for missing
     /// records.
-    pub fn learn(&mut self, reply: Reply) -> (Vec<SocketAddr>, Vec<Vec<u8>>) {
+    pub fn add_reply(&mut self, reply: Reply) -> (Vec<SocketAddr>, Vec<Vec<u8>>) {
         let mut named = BTreeMap::new();
         for instance in reply.instances {
-            let key = key(&instance);
-            add(&mut self.instances, key.clone(), Known::Named);
+            let key = lowercase_name(&instance);
+            get_or_insert_bounded(&mut self.instances, key.clone(), ResolutionState::NameKnown);
             named.insert(key, instance);
         }
         let from = reply.from;
         for (instance, port, host) in reply.services {
             let its = reply.addresses.iter().filter(|(of, _)| *of == host);
-            let own = best(its.map(|(_, addr)| *addr), from);
+            let own = preferred_address(its.map(|(_, addr)| *addr), from);
             let target = SrvTarget {
                 port,
                 host,
-                from,
-                own,
+                sender: from,
+                addr_in_same_reply: own,
             };
-            add(&mut self.services, instance, target);
+            get_or_insert_bounded(&mut self.services, instance, target);
         }
         for (host, addr) in reply.addresses {
-            let addrs = add(&mut self.addresses, (from, host), Vec::new());
+            let addrs = get_or_insert_bounded(&mut self.addresses, (from, host), Vec::new());
             if let Some(addrs) = addrs.filter(|addrs| addrs.len() < 4 && !addrs.contains(&addr)) {
                 addrs.push(addr);
             }
@@ -253,26 +259,26 @@ impl Round {
         let mut found = Vec::new();
         let mut questions = Vec::new();
         for (instance, progress) in &mut self.instances {
-            if *progress == Known::Found {
+            if *progress == ResolutionState::Resolved {
                 continue;
             }
             let target = self.services.get(instance).filter(|target| target.port != 0);
             let addr = target.and_then(|target| {
-                let others = || self.addresses.get(&(target.from, target.host.clone()));
+                let others = || self.addresses.get(&(target.sender, target.host.clone()));
                 let mut addr = target
-                    .own
-                    .or_else(|| best(others()?.iter().copied(), target.from))?;
+                    .addr_in_same_reply
+                    .or_else(|| preferred_address(others()?.iter().copied(), target.sender))?;
                 addr.set_port(target.port);
                 Some(addr)
             });
             if let Some(addr) = addr {
                 found.push(addr);
-                *progress = Known::Found;
-            } else if *progress == Known::Named
+                *progress = ResolutionState::Resolved;
+            } else if *progress == ResolutionState::NameKnown
                 && let Some(instance) = named.remove(instance)
             {
-                questions.extend(question(0, instance, QTYPE::ANY));
-                *progress = Known::Asked;
+                questions.extend(build_query(0, instance, QTYPE::ANY));
+                *progress = ResolutionState::Queried;
             }
         }
         (found, questions)
@@ -281,13 +287,14 @@ impl Round {
 
 /// Chooses one of a host's addresses: the one from which the answer came. If that is not among them, the first IPv4
 /// address is chosen, as in Serf, or else the first IPv6 address.
-fn best(addrs: impl Iterator<Item = SocketAddr>, from: IpAddr) -> Option<SocketAddr> {
+fn preferred_address(addrs: impl Iterator<Item = SocketAddr>, from: IpAddr) -> Option<SocketAddr> {
     addrs.min_by_key(|addr| (addr.ip() != from, addr.is_ipv6()))
 }
 
-/// The value of a key. A new key gets the value `new`. `None` if there are already too many keys.
-fn add<K: Ord, T>(all: &mut BTreeMap<K, T>, key: K, new: T) -> Option<&mut T> {
-    if all.len() >= LEARNED_MAX && !all.contains_key(&key) {
+/// Returns the value for `key`, inserting `new` if there is none. `None` if the key is new and the map is
+/// full.
+fn get_or_insert_bounded<K: Ord, T>(all: &mut BTreeMap<K, T>, key: K, new: T) -> Option<&mut T> {
+    if all.len() >= MAX_ENTRIES_PER_ROUND && !all.contains_key(&key) {
         return None;
     }
     Some(all.entry(key).or_insert(new))
@@ -297,14 +304,14 @@ fn parse(packet: &[u8]) -> Option<Packet<'_>> {
     let counts = packet.get(4..12)?.as_chunks::<2>().0;
     if counts
         .iter()
-        .any(|count| u16::from_be_bytes(*count) > RECORDS_MAX)
+        .any(|count| u16::from_be_bytes(*count) > MAX_RECORDS_PER_SECTION)
     {
         return None;
     }
     Packet::parse(packet).ok()
 }
 
-fn question(id: u16, name: Name<'_>, kind: QTYPE) -> Option<Vec<u8>> {
+fn build_query(id: u16, name: Name<'_>, kind: QTYPE) -> Option<Vec<u8>> {
     let mut packet = Packet::new_query(id);
     let class = QCLASS::CLASS(CLASS::IN);
     packet.questions.push(Question::new(name, kind, class, false));
@@ -316,7 +323,7 @@ fn record(owner: &Name<'static>, data: RData<'static>) -> ResourceRecord<'static
 }
 
 /// Builds a name from labels between dots. Long labels are truncated.
-fn name(text: &str) -> Name<'static> {
+fn dns_name(text: &str) -> Name<'static> {
     let labels: Vec<Label<'static>> = text
         .split('.')
         .filter(|label| !label.is_empty())
@@ -328,8 +335,8 @@ fn name(text: &str) -> Name<'static> {
     Name::new_with_labels(&labels)
 }
 
-/// The form of a name for comparisons, because DNS ignores case.
-fn key(name: &Name<'_>) -> String {
+/// The name in lower case, for comparisons, because DNS ignores case.
+fn lowercase_name(name: &Name<'_>) -> String {
     name.to_string().to_ascii_lowercase()
 }
 
@@ -343,15 +350,18 @@ mod tests {
         Service::new("testc", node, "host1", ip.parse().unwrap(), 7946).unwrap()
     }
 
-    fn ask(text: &str, kind: QTYPE, id: u16, unicast: bool) -> Vec<u8> {
+    fn query_packet(text: &str, kind: QTYPE, id: u16, unicast: bool) -> Vec<u8> {
         let mut packet = Packet::new_query(id);
-        packet
-            .questions
-            .push(Question::new(name(text), kind, QCLASS::CLASS(CLASS::IN), unicast));
+        packet.questions.push(Question::new(
+            dns_name(text),
+            kind,
+            QCLASS::CLASS(CLASS::IN),
+            unicast,
+        ));
         packet.build_bytes_vec().unwrap()
     }
 
-    fn from() -> SocketAddr {
+    fn sender_addr() -> SocketAddr {
         "10.0.0.9:5353".parse().unwrap()
     }
 
@@ -369,7 +379,7 @@ mod tests {
     #[test]
     fn mdns_questions_get_the_same_records_as_from_serf() {
         let answered = |text: &str, kind: QTYPE| {
-            let Some(bytes) = service("n1", "10.0.0.1").answer(&ask(text, kind, 7, false)) else {
+            let Some(bytes) = service("n1", "10.0.0.1").answer(&query_packet(text, kind, 7, false)) else {
                 return String::new();
             };
             assert_eq!(bytes[..6], [0, 0, 0x84, 0, 0, 0]);
@@ -401,7 +411,7 @@ mod tests {
     #[test]
     fn an_mdns_answer_keeps_the_id_only_if_it_is_unicast() {
         let id = |unicast| {
-            let packet = ask("_serf_testc._tcp.local", TYPE::PTR.into(), 0x0102, unicast);
+            let packet = query_packet("_serf_testc._tcp.local", TYPE::PTR.into(), 0x0102, unicast);
             service("n1", "10.0.0.1")
                 .answer(&packet)
                 .map(|bytes| [bytes[0], bytes[1]])
@@ -415,8 +425,8 @@ mod tests {
         for (ip, expected) in [("10.0.0.2", "10.0.0.2:7946"), ("fd00::2", "[fd00::2]:7946")] {
             let other = service("other.with dots\\and \u{fc}", ip);
             let answer = other.answer(&me.query(1).unwrap()).unwrap();
-            let reply = me.read_reply(from(), &answer).unwrap();
-            let (found, questions) = Round::default().learn(reply);
+            let reply = me.read_reply(sender_addr(), &answer).unwrap();
+            let (found, questions) = DiscoveryRound::default().add_reply(reply);
             assert_eq!(found, [expected.parse().unwrap()]);
             assert!(questions.is_empty());
             assert!(other.answer(&answer).is_none(), "an answer is no question");
@@ -429,15 +439,25 @@ mod tests {
         let mut pointer = Packet::new_reply(0);
         pointer.answers = vec![record(&other.service, RData::PTR(PTR(other.instance.clone())))];
         let pointer = pointer.build_bytes_vec().unwrap();
-        let mut round = Round::default();
-        let (found, questions) = round.learn(me.read_reply(from(), &pointer).unwrap());
+        let mut round = DiscoveryRound::default();
+        let (found, questions) = round.add_reply(me.read_reply(sender_addr(), &pointer).unwrap());
         assert_eq!((found.len(), questions.len()), (0, 1));
         // A repeated answer causes no second question.
-        assert!(round.learn(me.read_reply(from(), &pointer).unwrap()).1.is_empty());
+        assert!(
+            round
+                .add_reply(me.read_reply(sender_addr(), &pointer).unwrap())
+                .1
+                .is_empty()
+        );
         let answer = other.answer(&questions[0]).unwrap();
-        let (found, _) = round.learn(me.read_reply(from(), &answer).unwrap());
+        let (found, _) = round.add_reply(me.read_reply(sender_addr(), &answer).unwrap());
         assert_eq!(found, ["10.0.0.2:7946".parse().unwrap()]);
-        assert!(round.learn(me.read_reply(from(), &answer).unwrap()).0.is_empty());
+        assert!(
+            round
+                .add_reply(me.read_reply(sender_addr(), &answer).unwrap())
+                .0
+                .is_empty()
+        );
     }
 
     #[test]
@@ -448,19 +468,19 @@ mod tests {
             me.read_reply(from.parse().unwrap(), &packet).unwrap()
         };
         let (b, c) = (service("b", "10.0.0.2"), service("c", "10.0.0.3"));
-        let mut round = Round::default();
+        let mut round = DiscoveryRound::default();
         let query = me.query(1).unwrap();
-        let (found, _) = round.learn(answer(&b, "10.0.0.2:5353", &query));
+        let (found, _) = round.add_reply(answer(&b, "10.0.0.2:5353", &query));
         assert_eq!(found, ["10.0.0.2:7946".parse().unwrap()]);
         // The answers come through a proxy, or from another address of the host.
         for from in ["10.0.0.2:5353", "10.9.0.3:5353"] {
-            let mut round = Round::default();
-            round.learn(answer(&b, from, &query));
-            let (found, _) = round.learn(answer(&c, from, &query));
+            let mut round = DiscoveryRound::default();
+            round.add_reply(answer(&b, from, &query));
+            let (found, _) = round.add_reply(answer(&c, from, &query));
             assert_eq!(found, ["10.0.0.3:7946".parse().unwrap()], "{from}");
         }
         // The address and the service come in different answers.
-        let mut round = Round::default();
+        let mut round = DiscoveryRound::default();
         let packet = |of: &Service, record: ResourceRecord<'static>, from: &str| {
             let mut packet = Packet::new_reply(0);
             let pointer = RData::PTR(PTR(of.instance.clone()));
@@ -468,11 +488,11 @@ mod tests {
             me.read_reply(from.parse().unwrap(), &packet.build_bytes_vec().unwrap())
                 .unwrap()
         };
-        let srv = |of: &Service| of.records(&of.instance, TYPE::SRV.into()).remove(0);
-        let a = |of: &Service| of.records(&of.host, TYPE::A.into()).remove(0);
-        assert!(round.learn(packet(&b, a(&b), "10.0.0.2:5353")).0.is_empty());
-        assert!(round.learn(packet(&c, srv(&c), "10.0.0.3:5353")).0.is_empty());
-        let (found, _) = round.learn(packet(&c, a(&c), "10.0.0.3:5353"));
+        let srv = |of: &Service| of.matching_records(&of.instance, TYPE::SRV.into()).remove(0);
+        let a = |of: &Service| of.matching_records(&of.host, TYPE::A.into()).remove(0);
+        assert!(round.add_reply(packet(&b, a(&b), "10.0.0.2:5353")).0.is_empty());
+        assert!(round.add_reply(packet(&c, srv(&c), "10.0.0.3:5353")).0.is_empty());
+        let (found, _) = round.add_reply(packet(&c, a(&c), "10.0.0.3:5353"));
         assert_eq!(found, ["10.0.0.3:7946".parse().unwrap()]);
         // Of several addresses, the source of the answer is chosen.
         let mut packet = Packet::new_reply(0);
@@ -481,7 +501,7 @@ mod tests {
         let packet = packet.build_bytes_vec().unwrap();
         let reply = me.read_reply("10.0.0.3:5353".parse().unwrap(), &packet).unwrap();
         assert_eq!(
-            Round::default().learn(reply).0,
+            DiscoveryRound::default().add_reply(reply).0,
             ["10.0.0.3:7946".parse().unwrap()]
         );
     }
@@ -494,21 +514,21 @@ mod tests {
             .read_reply("[fe80::2%3]:5353".parse().unwrap(), &answer)
             .unwrap();
         assert_eq!(
-            Round::default().learn(reply).0,
+            DiscoveryRound::default().add_reply(reply).0,
             ["[fe80::2%3]:7946".parse().unwrap()]
         );
     }
 
     #[test]
-    fn wrong_record_counts_in_a_header_are_harmless() {
-        let mut packet = ask("_serf_testc._tcp.local", TYPE::PTR.into(), 1, false);
+    fn packet_with_an_excessive_record_count_or_truncated_header_is_rejected() {
+        let mut packet = query_packet("_serf_testc._tcp.local", TYPE::PTR.into(), 1, false);
         packet[6..8].copy_from_slice(&[0xff, 0xff]);
         assert!(parse(&packet).is_none());
         assert!(parse(&packet[..11]).is_none());
     }
 
     #[test]
-    fn too_long_service_names_are_refused() {
+    fn long_cluster_names_are_rejected_and_long_node_names_are_truncated() {
         let ip = "10.0.0.1".parse().unwrap();
         assert!(Service::new(&"c".repeat(57), "n", "h", ip, 1).is_ok());
         assert_eq!(
@@ -523,8 +543,8 @@ mod tests {
         let long = Service::new("c", &"\u{fc}".repeat(128), &"h".repeat(300), ip, 1).unwrap();
         let answer = long.answer(&long.query(1).unwrap()).unwrap();
         assert_eq!(
-            Round::default()
-                .learn(long.read_reply(from(), &answer).unwrap())
+            DiscoveryRound::default()
+                .add_reply(long.read_reply(sender_addr(), &answer).unwrap())
                 .0
                 .len(),
             1
@@ -547,9 +567,9 @@ mod tests {
             let cut = cut.index(packet.len() + 1);
             for packet in [&packet[..], &packet[..cut], &noise] {
                 me.answer(packet);
-                if let Some(reply) = me.read_reply(from(), packet) {
-                    let mut round = Round::default();
-                    round.learn(reply);
+                if let Some(reply) = me.read_reply(sender_addr(), packet) {
+                    let mut round = DiscoveryRound::default();
+                    round.add_reply(reply);
                 }
             }
         }
