@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use tracing::{error, info};
 
-pub use lifecycle::startup::{run, run_on};
+pub use lifecycle::startup::{run, run_with};
 pub use lifecycle::{service_manager, signals};
 pub use setup::keys::next_keys;
 pub use setup::{findings, validate};

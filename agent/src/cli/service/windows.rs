@@ -23,7 +23,7 @@ use crate::daemon::log::console::{Console, Level};
 use crate::daemon::log::event_log;
 use crate::daemon::run_on;
 use crate::daemon::service_manager::ON_READY;
-use crate::daemon::signals::{Signal, Source};
+use crate::daemon::signals::{Signal, SignalSource};
 use fyrd_runtime::problem::Problem;
 
 /// The name that the system's list of services shows.
@@ -270,7 +270,7 @@ fn serve(name: &str, config: &Path) -> Result<(), Problem> {
             }
         })
     });
-    let code = match run_agent(config, Source::Manager(signals)) {
+    let code = match run_agent(config, SignalSource::ServiceManager(signals)) {
         0 => ServiceExitCode::NO_ERROR,
         // An agent that is stopped without a leave returns an error code, but the service has not failed.
         _ if was_stopped.load(Ordering::Acquire) => ServiceExitCode::NO_ERROR,
@@ -280,7 +280,7 @@ fn serve(name: &str, config: &Path) -> Result<(), Problem> {
 }
 
 /// Runs the agent in the directory of its configuration, with the event log as its console. Returns its exit code.
-fn run_agent(config: &Path, signals: Source) -> u8 {
+fn run_agent(config: &Path, signals: SignalSource) -> u8 {
     let directory = if config.is_dir() {
         Some(config)
     } else {

@@ -9,13 +9,15 @@ use fyrd_runtime::driver::{DIALS_MAX, STREAMS_MAX};
 /// [`STREAMS_MAX`] inbound and [`DIALS_MAX`] outbound streams together.
 const DESCRIPTORS_FOR_GOSSIP: usize = STREAMS_MAX + DIALS_MAX;
 
-/// Raises the system's limit as far as needed. Then lowers the number of RPC clients if the descriptors do not suffice,
-/// because gossip has a reserved share.
-pub fn share(mut limits: Limits) -> Limits {
-    let Some(allowed) = system::raise() else {
+/// Raises the open file limit. If it is still too low, lowers the maximum number of RPC clients, so that the
+/// descriptors for gossip stay reserved.
+pub fn fit_rpc_limits(mut limits: Limits) -> Limits {
+    let Some(allowed) = system::raise_open_file_limit() else {
         return limits;
     };
-    let rest = allowed.saturating_sub(DESCRIPTORS_FOR_GOSSIP).max(LEAST_CLIENTS);
+    let rest = allowed
+        .saturating_sub(DESCRIPTORS_FOR_GOSSIP)
+        .max(MIN_RPC_CLIENTS);
     if rest < limits.clients {
         warn!(
             target: "agent",
@@ -27,8 +29,8 @@ pub fn share(mut limits: Limits) -> Limits {
     limits
 }
 
-/// The least number of RPC clients, even if there are very few descriptors.
-const LEAST_CLIENTS: usize = 16;
+/// The minimum number of RPC clients that is allowed, even if there are very few descriptors.
+const MIN_RPC_CLIENTS: usize = 16;
 
 #[cfg(unix)]
 mod system {
@@ -38,7 +40,7 @@ mod system {
     const DESCRIPTORS_WANTED: rlim_t = 16_384;
 
     /// Raises the soft limit of open files towards the hard limit, as Go's runtime does. Returns the new limit.
-    pub fn raise() -> Option<usize> {
+    pub fn raise_open_file_limit() -> Option<usize> {
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
         let wanted = hard.min(DESCRIPTORS_WANTED);
         let is_raised = soft < wanted && setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).is_ok();
@@ -50,7 +52,7 @@ mod system {
 #[cfg(not(unix))]
 mod system {
     /// Always `None`, because this system has no such limit.
-    pub fn raise() -> Option<usize> {
+    pub fn raise_open_file_limit() -> Option<usize> {
         None
     }
 }

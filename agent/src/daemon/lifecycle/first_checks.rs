@@ -13,10 +13,10 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot;
 
 /// The time that an agent waits for the first results of its checks before it joins.
-const FIRST_RESULTS: Duration = Duration::from_secs(10);
+const FIRST_RESULTS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts the checks, waits for their first results, and adds these to the tags with which the node starts. Returns
-/// `None` if a signal ends the agent. Calls `reload` for a signal that requests a reload.
+/// Starts the health checks, waits for their first results, and adds these to the tags with which the node
+/// starts. Returns `None` if a signal stops the agent meanwhile. Calls `reload` for each SIGHUP.
 pub(super) async fn start(
     setup: &mut Setup,
     signals: &mut Signals,
@@ -39,8 +39,8 @@ pub(super) async fn start(
     check_room(tags).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
     checks.replace(specs);
     tokio::select! {
-        () = checks.first_results(FIRST_RESULTS) => {}
-        () = signals.until_stop(reload) => {
+        () = checks.first_results(FIRST_RESULTS_TIMEOUT) => {}
+        () = signals.wait_for_stop(reload) => {
             checks.finish().await;
             return Ok(None);
         }

@@ -10,8 +10,8 @@ use crate::listen;
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::{address, snapshot};
 
-/// Waits until the addresses and the snapshot are free, or their user is evidently not exiting. The start then fails with
-/// its usual error.
+/// Waits until a previous agent has released this agent's addresses and snapshot. Gives up if their holder is
+/// evidently not exiting, and the start then fails with its usual error.
 pub(super) async fn wait_for_exit(setup: &Setup) {
     let options = &setup.options;
     let started = Instant::now();
@@ -37,10 +37,12 @@ fn is_in_use(text: &str) -> bool {
     }
 }
 
-/// An agent that still serves RPC after this time has not left.
+/// How long to wait for a previous agent to close its RPC address. If it still serves RPC then, it is not
+/// exiting.
 const RPC_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time from a leave to the exit: up to 4 s for handlers, and the last write of the snapshot.
+/// The longest time that an agent needs from a leave to its exit: up to 4 s for handlers, and the last write
+/// of the snapshot.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(6);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
-use super::service_manager::{self, News, SERVING};
+use super::service_manager::{self, Notification, STATUS_SERVING};
 use crate::daemon::config::files::{self, Sources};
 use crate::daemon::config::options::{Options, parse_key};
 use crate::daemon::log::console::Console;
@@ -28,61 +28,68 @@ use fyrd_runtime::problem::Problem;
 
 /// Reloads the configuration. It keeps the sources of the options and their current values.
 #[derive(Debug)]
-pub(super) struct Reload {
-    paths: Vec<String>,
+pub(super) struct Reloader {
+    config_paths: Vec<String>,
     /// The files of the last successful load.
     sources: RefCell<Sources>,
     /// The options from the command line, with a placeholder for the key.
     flags: Options,
-    /// The options in force, without secrets. Their tags come from the configuration, not from commands.
-    in_force: RefCell<Options>,
+    /// The options currently in effect, without secrets. Their tags come from the configuration, not from
+    /// commands.
+    current_options: RefCell<Options>,
     /// Hashes of the secrets that the agent started with. They show a change without keeping the secret in memory.
-    secrets: Vec<(&'static str, u64)>,
+    secret_hashes: Vec<(&'static str, u64)>,
     hasher: RandomState,
-    wanted: Notify,
-    /// The seeds for the node.
+    requested: Notify,
+    /// Publishes the seeds that the node should join. A reload sends new ones if `retry_join` has changed.
     pub seeds: watch::Sender<Seeds>,
 }
 
-impl Reload {
-    /// Creates the value from the options with which the agent starts.
-    pub fn new(paths: &[String], sources: Sources, mut flags: Options, mut in_force: Options) -> Reload {
+impl Reloader {
+    /// Creates a reloader from the command-line `flags`, and the complete options with which the agent
+    /// starts.
+    pub fn new(
+        paths: &[String],
+        sources: Sources,
+        mut flags: Options,
+        mut current_options: Options,
+    ) -> Reloader {
         // A key on the command line overrides all others, so a reload only needs to know that there is one.
         if !flags.encrypt_key.is_empty() {
             flags.encrypt_key = placeholder_key();
-            in_force.encrypt_key = placeholder_key();
+            current_options.encrypt_key = placeholder_key();
         }
         let hasher = RandomState::new();
-        Reload {
-            paths: paths.to_vec(),
+        Reloader {
+            config_paths: paths.to_vec(),
             sources: RefCell::new(sources),
-            secrets: in_force.secret_hashes(&hasher),
+            secret_hashes: current_options.secret_hashes(&hasher),
             hasher,
             flags,
-            in_force: RefCell::new(in_force.without_secrets()),
-            wanted: Notify::new(),
+            current_options: RefCell::new(current_options.without_secrets()),
+            requested: Notify::new(),
             seeds: watch::Sender::default(),
         }
     }
 
-    /// The options in force, without secrets.
-    pub fn in_force(&self) -> Ref<'_, Options> {
-        self.in_force.borrow()
+    /// The options currently in effect, without secrets.
+    pub fn current_options(&self) -> Ref<'_, Options> {
+        self.current_options.borrow()
     }
 
-    /// Lets the key store read the configured key again, so that it knows the key of the next start. Also tells it
-    /// which settings have failed to give a key.
-    pub fn follow_configured_key(&self, store: &KeyStore) {
+    /// Gives the key store a callback that rereads the configured key, so that it can tell which key the next
+    /// start would use. Also reports to it the settings that look like a key but do not provide one.
+    pub fn watch_configured_key(&self, store: &KeyStore) {
         for setting in &self.sources.borrow().ineffective_key_settings {
             store.warn_of_missing_key(setting);
         }
         if !self.flags.encrypt_key.is_empty() {
             return;
         }
-        let paths = self.paths.clone();
+        let paths = self.config_paths.clone();
         let flags = self.flags.clone();
         store.follow_configuration(move || {
-            // A pipe cannot be read twice.
+            // Reread only files and directories, because a pipe cannot be read twice.
             let is_on_disk = |path: &String| Path::new(path).is_file() || Path::new(path).is_dir();
             if !paths.iter().all(is_on_disk) {
                 return None;
@@ -98,14 +105,14 @@ impl Reload {
 
     /// Requests a reload. Several waiting requests cause only one reload.
     pub fn request(&self) {
-        self.wanted.notify_one();
+        self.requested.notify_one();
     }
 
     /// Reloads the configuration at each request. Never returns.
     pub async fn serve(self: Rc<Self>, agent: Agent, console: Console) {
         loop {
-            self.wanted.notified().await;
-            service_manager::tell(News::Reloading);
+            self.requested.notified().await;
+            service_manager::notify(Notification::Reloading);
             console.headline("Reloading configuration...");
             let reloaded = self.reload(&agent, &console).await;
             if let Err(problem) = &reloaded {
@@ -118,8 +125,8 @@ impl Reload {
             if let Some(warning) = agent.0.driver.key_store().reload().await.warning {
                 console.warning(&format!("Warning: {warning}"));
             }
-            service_manager::tell(News::Ready(match reloaded {
-                Ok(()) => SERVING,
+            service_manager::notify(Notification::Ready(match reloaded {
+                Ok(()) => STATUS_SERVING,
                 Err(_) => "Serving with the previous configuration: the reload failed",
             }));
         }
@@ -128,7 +135,7 @@ impl Reload {
     /// Reloads the configuration. All options are checked before any of them changes.
     async fn reload(&self, agent: &Agent, console: &Console) -> Result<(), Problem> {
         console.reopen_file();
-        let read = files::read_options(&self.paths, &self.flags);
+        let read = files::read_options(&self.config_paths, &self.flags);
         let log_causes = |problem: &Problem| {
             for cause in problem.causes() {
                 warn!(target: "agent", "{cause}");
@@ -145,20 +152,20 @@ impl Reload {
             console.warning(warning);
         }
         found.verdict()?;
-        let of_next_start = dry_run(options.clone(), new.clone()).await?;
+        let next_start_warnings = dry_run(options.clone(), new.clone()).await?;
         let tags = agent
             .0
             .tags
             .reload(Some(&options.tags))
             .await
             .inspect_err(log_causes)?;
-        self.check_room(&tags.tags, !new.checks.is_empty())?;
-        for warning in &of_next_start {
+        self.check_tag_size(&tags.tags, !new.checks.is_empty())?;
+        for warning in &next_start_warnings {
             console.warning(warning);
         }
         let step = encryption::step_after_reload(&agent.0.driver, &mut options).await?;
         let marks = options.secret_hashes(&self.hasher).into_iter();
-        let secrets = marks.filter_map(|mark| (!self.secrets.contains(&mark)).then_some(mark.0));
+        let secrets = marks.filter_map(|mark| (!self.secret_hashes.contains(&mark)).then_some(mark.0));
         let mut options = options.without_secrets();
         let stats = agent
             .0
@@ -166,17 +173,17 @@ impl Reload {
             .read(|node| node.stats())
             .await
             .map_err(|e| e.to_string())?;
-        let mut others = self.in_force().changes_needing_restart(&options);
+        let mut needs_restart = self.current_options().changes_needing_restart(&options);
         let is_alone = stats.members <= 1 + stats.failed + stats.left;
-        if !is_alone && defer_new_seeds(&mut options.retry_join, &self.in_force().retry_join) {
-            others.push("retry_join");
+        if !is_alone && defer_new_seeds(&mut options.retry_join, &self.current_options().retry_join) {
+            needs_restart.push("retry_join");
         }
-        for key in others.into_iter().chain(secrets) {
+        for key in needs_restart.into_iter().chain(secrets) {
             console.warning(&format!(
                 "Warning: '{key}' has changed in the configuration, but takes effect only after a restart"
             ));
         }
-        let mut next = self.in_force().clone();
+        let mut next = self.current_options().clone();
         next.reload(options);
 
         console.set_level(new.level);
@@ -188,30 +195,31 @@ impl Reload {
         agent.0.checks.replace(new.checks);
         agent.0.checks.tell(agent);
         agent.0.templates.replace(new.templates, agent);
-        let before = self.in_force.replace(next);
+        let before = self.current_options.replace(next);
         self.sources.replace(sources);
-        agent.note_configuration(&self.in_force());
-        if before.retry_join != self.in_force().retry_join {
-            self.replace_seeds(agent, &self.in_force(), is_alone);
+        agent.note_configuration(&self.current_options());
+        if before.retry_join != self.current_options().retry_join {
+            self.replace_seeds(agent, &self.current_options(), is_alone);
         }
-        let mut taken = before.changed_by_reload(&self.in_force());
-        taken.extend((!tags.edited.is_empty()).then_some("tags_file"));
-        if taken.is_empty() {
+        let mut applied = before.changed_by_reload(&self.current_options());
+        applied.extend((!tags.edited.is_empty()).then_some("tags_file"));
+        if applied.is_empty() {
             info!(target: "agent", "Configuration reloaded: no reloadable setting has changed");
         } else {
-            info!(target: "agent", "Configuration reloaded, applied: {}", taken.join(", "));
+            info!(target: "agent", "Configuration reloaded, applied: {}", applied.join(", "));
         }
         if let Err(reason) = agent.0.tags.apply(&agent.0.checks, tags).await {
             console.error(&format!("Failed to update tags: {reason}"));
-            self.in_force.borrow_mut().tags = before.tags;
+            self.current_options.borrow_mut().tags = before.tags;
         }
         Ok(())
     }
 
-    /// Fails if the tags are too large.
-    fn check_room(&self, tags: &Tags, has_checks: bool) -> Result<(), Problem> {
+    /// Fails if the tags exceed the size limit, including the space for the `unready` tag if there are health
+    /// checks.
+    fn check_tag_size(&self, tags: &Tags, has_checks: bool) -> Result<(), Problem> {
         let tags = readiness::without_unready(tags);
-        let protocol = limits::check_protocol(self.in_force().protocol)?;
+        let protocol = limits::check_protocol(self.current_options().protocol)?;
         let room = if has_checks {
             readiness::check_room(&tags)
         } else {
@@ -220,10 +228,10 @@ impl Reload {
         room.map_err(|problem| problem.about("Failed to update tags"))
     }
 
-    /// Gives the node the seeds of these options instead of its old ones. Only a node that is alone joins them at once.
-    /// It never gives up on them, because a reload must not end the agent.
+    /// Replaces the node's seeds with those in `options`. Only a node that is alone joins them at once. It
+    /// retries without a limit, because exhausting the attempts would make a reload stop the agent.
     fn replace_seeds(&self, agent: &Agent, options: &Options, is_alone: bool) {
-        // While a node retries, it contacts no other seeds.
+        // Include `start_join`, because a node that is retrying a join contacts no other seeds.
         let names = [&options.retry_join[..], &options.start_join].concat();
         if names.is_empty() {
             agent.0.driver.search().forget_seeds();
@@ -247,19 +255,20 @@ impl Reload {
     }
 }
 
-/// Reduces `wanted` to the seeds that are in force already, and returns true if it had others. New seeds may belong to
-/// another cluster, which would merge with that of the live members. If all seeds are new, the old ones stay, because
-/// the operator does not want a node without seeds.
-fn defer_new_seeds(wanted: &mut Vec<String>, in_force: &[String]) -> bool {
-    let has_new = wanted.iter().any(|seed| !in_force.contains(seed));
-    wanted.retain(|seed| in_force.contains(seed));
+/// Removes from `wanted` the seeds that are not in `current`, and returns true if there were any. New seeds
+/// wait for a restart, because they may belong to another cluster, which would merge with this one. If all
+/// seeds are new, `wanted` becomes `current`, so that the node is not left without seeds.
+fn defer_new_seeds(wanted: &mut Vec<String>, current: &[String]) -> bool {
+    let has_new = wanted.iter().any(|seed| !current.contains(seed));
+    wanted.retain(|seed| current.contains(seed));
     if has_new && wanted.is_empty() {
-        wanted.extend_from_slice(in_force);
+        wanted.extend_from_slice(current);
     }
     has_new
 }
 
-/// Returns the warnings about the next start. Another thread looks for them, because it may wait for a name server.
+/// Checks that the agent could start with these options, and returns the warnings. This runs on another
+/// thread, because it may wait for a DNS server.
 async fn dry_run(options: Options, reloadable: Reloadable) -> Result<Vec<String>, Problem> {
     let checked = tokio::task::spawn_blocking(move || {
         let mut found = Findings::new(Occasion::Reload);

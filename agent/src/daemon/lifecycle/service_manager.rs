@@ -14,8 +14,8 @@ use fyrd_runtime::driver::Handle;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::ready::{DRAIN, is_drained};
 
-/// The status of a running agent without trouble.
-pub(super) const SERVING: &str = "Serving";
+/// The status text of a running agent that has no problems.
+pub(super) const STATUS_SERVING: &str = "Serving";
 
 /// The interval at which the status is updated.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,30 +25,30 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(5);
     not(unix),
     expect(dead_code, reason = "other systems have no such service manager")
 )]
-pub(super) enum News<'a> {
-    /// The agent serves gossip and RPC. This does not depend on a successful join, or the first agent of a cluster
-    /// would never be ready.
+pub(super) enum Notification<'a> {
+    /// The agent serves gossip and RPC, with this status text. This does not depend on a successful join, or
+    /// the first agent of a cluster would never be ready.
     Ready(&'a str),
     /// The text that `systemctl status` shows.
     Status(&'a str),
     /// The agent reads its configuration again. `Ready` follows this notification.
     Reloading,
-    /// The agent ends.
+    /// The agent is shutting down.
     Stopping,
 }
 
 /// Sends a notification. Errors are ignored, because the agent also works without a service manager.
 #[cfg(unix)]
-pub(super) fn tell(news: News<'_>) {
+pub(super) fn notify(news: Notification<'_>) {
     use sd_notify::NotifyState;
     let _ = match news {
-        News::Ready(status) => sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]),
-        News::Status(status) => sd_notify::notify(&[NotifyState::Status(status)]),
-        News::Reloading => match NotifyState::monotonic_usec_now() {
+        Notification::Ready(status) => sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]),
+        Notification::Status(status) => sd_notify::notify(&[NotifyState::Status(status)]),
+        Notification::Reloading => match NotifyState::monotonic_usec_now() {
             Ok(now) => sd_notify::notify(&[NotifyState::Reloading, now]),
             Err(error) => Err(error),
         },
-        News::Stopping => sd_notify::notify(&[NotifyState::Stopping]),
+        Notification::Stopping => sd_notify::notify(&[NotifyState::Stopping]),
     };
 }
 
@@ -60,28 +60,29 @@ pub static ON_READY: std::sync::OnceLock<Box<dyn Fn() + Send + Sync>> = std::syn
 /// Calls [`ON_READY`] if the agent is ready. Other notifications are dropped, because this system has no such service
 /// manager.
 #[cfg(not(unix))]
-pub(super) fn tell(news: News<'_>) {
-    if let (News::Ready(_), Some(on_ready)) = (news, ON_READY.get()) {
+pub(super) fn notify(news: Notification<'_>) {
+    if let (Notification::Ready(_), Some(on_ready)) = (news, ON_READY.get()) {
         on_ready();
     }
 }
 
 /// Feeds the watchdog, if there is one, for as long as the network loop answers. Call this within a `LocalRuntime`.
 pub(super) fn feed_watchdog(driver: Handle) {
-    let Some(timeout) = watchdog() else {
+    let Some(timeout) = watchdog_timeout() else {
         return;
     };
     spawn_local(async move {
         while driver.read(|_| ()).await.is_ok() {
-            alive();
+            send_watchdog_ping();
             sleep(timeout / 2).await;
         }
     });
 }
 
-/// Keeps the status up to date with the agent's trouble: why the host is out of service, why the agent may not know all
-/// members, which sites are silent, and which templates are not written. Call this within a `LocalRuntime`.
-pub(super) fn show_trouble(agent: Agent) {
+/// Spawns a task that keeps the status text up to date with the agent's problems: why the host is out of
+/// service, why the member list may be incomplete, which sites are unreachable, and which templates are not
+/// written. Call this within a `LocalRuntime`.
+pub(super) fn spawn_status_updates(agent: Agent) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
@@ -94,40 +95,41 @@ pub(super) fn show_trouble(agent: Agent) {
                 return;
             };
             let doubts = outlook.doubts(User::Owner);
-            let trouble = trouble(
+            let trouble = problem_status(
                 &agent.0.checks.failing(),
                 &tags,
                 &doubts,
                 agent.0.silent_sites.remark(),
-                &unwritten(&agent, &doubts),
+                &outdated_templates(&agent, &doubts),
             );
             if let Some(trouble) = &trouble {
-                tell(News::Status(trouble));
+                notify(Notification::Status(trouble));
             } else if is_shown {
-                tell(News::Status(SERVING));
+                notify(Notification::Status(STATUS_SERVING));
             }
             is_shown = trouble.is_some();
         }
     });
 }
 
-/// The templates whose files do not match the cluster, with the reasons. While the agent may not know all
-/// members, only failed templates are listed, because `doubts` already explain the waiting templates.
-fn unwritten(agent: &Agent, doubts: &[String]) -> Vec<String> {
+/// The templates whose files are out of date, each with the reason. While `list_warnings` say that the member
+/// list may be incomplete, only failed templates are listed, because the others are just waiting for that
+/// list.
+fn outdated_templates(agent: &Agent, list_warnings: &[String]) -> Vec<String> {
     let reports = agent.0.templates.reports().into_iter();
     reports
-        .filter(|(_, report)| report.failed || doubts.is_empty())
+        .filter(|(_, report)| report.failed || list_warnings.is_empty())
         .filter_map(|(file, report)| Some(format!("{file}: {}", report.reason?)))
         .collect()
 }
 
-/// The status text for an agent in trouble; `None` if there is no trouble.
-fn trouble(
-    failing: &[String],
+/// The status text that describes the agent's problems; `None` if it has none.
+fn problem_status(
+    failing_checks: &[String],
     tags: &Tags,
-    doubts: &[String],
-    silence: Option<String>,
-    unwritten: &[String],
+    list_warnings: &[String],
+    site_warning: Option<String>,
+    outdated_templates: &[String],
 ) -> Option<String> {
     let mut reasons = Vec::new();
     if is_drained(tags)
@@ -135,7 +137,7 @@ fn trouble(
     {
         reasons.push(format!("it is drained ({})", printable::word(reason)));
     }
-    let (booting, failing): (Vec<&str>, Vec<&str>) = failing
+    let (booting, failing): (Vec<&str>, Vec<&str>) = failing_checks
         .iter()
         .map(String::as_str)
         .partition(|name| *name == BOOTING);
@@ -146,23 +148,23 @@ fn trouble(
         reasons.push(format!("checks are failing ({})", failing.join(", ")));
     }
     let mut notes = Vec::new();
-    if !doubts.is_empty() {
+    if !list_warnings.is_empty() {
         notes.push(format!(
             "may have an incomplete member list: {}",
-            doubts.join("; ")
+            list_warnings.join("; ")
         ));
     }
-    notes.extend(silence.map(|silence| printable::word(&silence).into_owned()));
-    if !unwritten.is_empty() {
+    notes.extend(site_warning.map(|silence| printable::word(&silence).into_owned()));
+    if !outdated_templates.is_empty() {
         // Line breaks are escaped, because they would begin another message to the service manager.
         notes.push(format!(
             "cannot apply a template: {}",
-            printable::word(&unwritten.join("; "))
+            printable::word(&outdated_templates.join("; "))
         ));
     }
     let notes = (!notes.is_empty()).then(|| notes.join("; and "));
     match (reasons.join(" and "), notes) {
-        (reasons, notes) if reasons.is_empty() => notes.map(|notes| format!("{SERVING}, but {notes}")),
+        (reasons, notes) if reasons.is_empty() => notes.map(|notes| format!("{STATUS_SERVING}, but {notes}")),
         (reasons, None) => Some(format!("This host is out of service: {reasons}")),
         (reasons, Some(notes)) => Some(format!(
             "This host is out of service: {reasons}; the agent {notes}"
@@ -171,22 +173,22 @@ fn trouble(
 }
 
 #[cfg(unix)]
-fn watchdog() -> Option<Duration> {
+fn watchdog_timeout() -> Option<Duration> {
     sd_notify::watchdog_enabled()
 }
 
 #[cfg(unix)]
-fn alive() {
+fn send_watchdog_ping() {
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
 }
 
 #[cfg(not(unix))]
-fn watchdog() -> Option<Duration> {
+fn watchdog_timeout() -> Option<Duration> {
     None
 }
 
 #[cfg(not(unix))]
-fn alive() {}
+fn send_watchdog_ping() {}
 
 #[cfg(test)]
 mod tests {
@@ -227,13 +229,13 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                trouble(&texts(failing), &tags, &texts(doubts), None, &[]).as_deref(),
+                problem_status(&texts(failing), &tags, &texts(doubts), None, &[]).as_deref(),
                 expected
             );
         }
         let silence = Some("has lost contact with all hosts of site west (2 hosts)".to_owned());
         assert_eq!(
-            trouble(&[], &Tags::new(), &[], silence, &[]).as_deref(),
+            problem_status(&[], &Tags::new(), &[], silence, &[]).as_deref(),
             Some("Serving, but has lost contact with all hosts of site west (2 hosts)")
         );
         let unwritten = texts(&["a.conf: check: exit status 1\nSTOPPING=1"]);
@@ -244,7 +246,8 @@ mod tests {
                 "This host is out of service: checks are failing (web); the agent",
             ),
         ] {
-            let said = trouble(&texts(failing), &Tags::new(), &[], None, &unwritten).unwrap_or_default();
+            let said =
+                problem_status(&texts(failing), &Tags::new(), &[], None, &unwritten).unwrap_or_default();
             let rest = r"cannot apply a template: a.conf: check: exit status 1\nSTOPPING=1";
             assert_eq!(said, format!("{expected} {rest}"), "in one line");
         }

@@ -39,34 +39,35 @@ impl Signal {
 
 /// The source of signals.
 #[derive(Debug)]
-pub enum Source {
+pub enum SignalSource {
     /// The signals of the process, or the events of its console.
     Process,
     /// A supervisor in the same process, such as the code for the Windows service.
-    Manager(mpsc::UnboundedReceiver<Signal>),
+    ServiceManager(mpsc::UnboundedReceiver<Signal>),
 }
 
-/// Receives signals. While this value exists, signals do not end the process.
+/// Receives signals. While this value exists, signals do not terminate the process.
 #[derive(Debug)]
-pub struct Signals(Waiting);
+pub struct Signals(SignalReceiver);
 
 #[derive(Debug)]
-enum Waiting {
+enum SignalReceiver {
     Process(system::Signals),
-    Manager(mpsc::UnboundedReceiver<Signal>),
+    ServiceManager(mpsc::UnboundedReceiver<Signal>),
 }
 
 impl Signals {
     /// Registers for the signals. Call this within a tokio runtime.
-    pub fn new(source: Source) -> io::Result<Signals> {
+    pub fn new(source: SignalSource) -> io::Result<Signals> {
         Ok(Signals(match source {
-            Source::Process => Waiting::Process(system::Signals::new()?),
-            Source::Manager(signals) => Waiting::Manager(signals),
+            SignalSource::Process => SignalReceiver::Process(system::Signals::new()?),
+            SignalSource::ServiceManager(signals) => SignalReceiver::ServiceManager(signals),
         }))
     }
 
-    /// Waits for a signal that stops the agent during its start. Calls `request_reload` for each hangup.
-    pub async fn until_stop(&mut self, request_reload: impl Fn()) {
+    /// Waits for SIGINT or SIGTERM, and calls `request_reload` for each SIGHUP meanwhile. This is used during
+    /// the start.
+    pub async fn wait_for_stop(&mut self, request_reload: impl Fn()) {
         while self.next().await == Signal::Hangup {
             request_reload();
         }
@@ -75,8 +76,8 @@ impl Signals {
     /// Waits for the next signal.
     pub async fn next(&mut self) -> Signal {
         match &mut self.0 {
-            Waiting::Process(signals) => signals.next().await,
-            Waiting::Manager(signals) => match signals.recv().await {
+            SignalReceiver::Process(signals) => signals.next().await,
+            SignalReceiver::ServiceManager(signals) => match signals.recv().await {
                 Some(signal) => signal,
                 // The supervisor has ended and will send no more signals.
                 None => std::future::pending().await,
@@ -98,19 +99,19 @@ mod system {
         interrupt: unix::Signal,
         terminate: unix::Signal,
         hangup: unix::Signal,
-        /// SIGQUIT. The system ends a process at this signal, except the first process of a container, which must end
-        /// itself.
+        /// SIGQUIT, if the agent is process 1 of a container. The kernel terminates any other process on this
+        /// signal, but process 1 must exit by itself.
         quit: Option<unix::Signal>,
-        /// Signals that would end the process, and that the agent ignores. They are received instead of blocked, so
-        /// that scripts inherit the default behaviour.
+        /// Signals that would terminate the process, and that the agent ignores. They are caught instead of
+        /// blocked, so that scripts inherit the default behaviour.
         _ignored: Vec<unix::Signal>,
     }
 
     /// The exit code that a shell reports for a process that SIGQUIT has ended.
-    const QUIT: i32 = 128 + Signal::SIGQUIT as i32;
+    const SIGQUIT_EXIT_CODE: i32 = 128 + Signal::SIGQUIT as i32;
 
     /// The signals that Go's runtime ignores, and therefore Serf. Telemetry listens to SIGUSR1 as well.
-    fn ignored() -> impl Iterator<Item = c_int> {
+    fn ignored_signals() -> impl Iterator<Item = c_int> {
         use Signal as S;
         #[rustfmt::skip]
         let everywhere = [
@@ -119,23 +120,23 @@ mod system {
         everywhere
             .map(|signal| signal as c_int)
             .into_iter()
-            .chain(of_linux())
+            .chain(linux_ignored_signals())
     }
 
     /// SIGPWR, and the real-time signals that C libraries do not use.
     #[cfg(target_os = "linux")]
-    fn of_linux() -> impl Iterator<Item = c_int> {
+    fn linux_ignored_signals() -> impl Iterator<Item = c_int> {
         std::iter::once(Signal::SIGPWR as c_int).chain(35..=64)
     }
 
     #[cfg(not(target_os = "linux"))]
-    fn of_linux() -> [c_int; 0] {
+    fn linux_ignored_signals() -> [c_int; 0] {
         []
     }
 
     impl Signals {
         pub fn new() -> io::Result<Signals> {
-            let ignored = ignored().map(SignalKind::from_raw).map(signal);
+            let ignored = ignored_signals().map(SignalKind::from_raw).map(signal);
             Ok(Signals {
                 interrupt: signal(SignalKind::interrupt())?,
                 terminate: signal(SignalKind::terminate())?,
@@ -162,7 +163,7 @@ mod system {
                 _ = self.interrupt.recv() => super::Signal::Interrupt,
                 _ = self.terminate.recv() => super::Signal::Terminate,
                 _ = self.hangup.recv() => super::Signal::Hangup,
-                () = quit => std::process::exit(QUIT),
+                () = quit => std::process::exit(SIGQUIT_EXIT_CODE),
             }
         }
     }
@@ -179,8 +180,8 @@ mod system {
 
     use super::Signal;
 
-    /// The console events. After the last three of them, Windows lets the process live only while a task waits for the
-    /// event.
+    /// Listeners for the console events. After a close, logoff or shutdown event, Windows keeps the process
+    /// alive only while a task waits for that event.
     #[derive(Debug)]
     pub struct Signals {
         c: CtrlC,
@@ -218,9 +219,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn signals_of_a_service_manager_arrive_in_order_until_it_ends() {
+    async fn service_manager_signals_arrive_in_order_and_closing_the_channel_sends_none() {
         let (manager, receiver) = mpsc::unbounded_channel();
-        let mut signals = Signals::new(Source::Manager(receiver)).unwrap();
+        let mut signals = Signals::new(SignalSource::ServiceManager(receiver)).unwrap();
         for signal in [Signal::Hangup, Signal::Terminate] {
             manager.send(signal).unwrap();
         }
@@ -234,12 +235,12 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn hangup_during_the_start_requests_a_reload_and_does_not_stop_the_agent() {
         let (manager, receiver) = mpsc::unbounded_channel();
-        let mut signals = Signals::new(Source::Manager(receiver)).unwrap();
+        let mut signals = Signals::new(SignalSource::ServiceManager(receiver)).unwrap();
         for signal in [Signal::Hangup, Signal::Hangup, Signal::Interrupt, Signal::Hangup] {
             manager.send(signal).unwrap();
         }
         let reloads = std::cell::Cell::new(0);
-        signals.until_stop(|| reloads.set(reloads.get() + 1)).await;
+        signals.wait_for_stop(|| reloads.set(reloads.get() + 1)).await;
         assert_eq!(reloads.get(), 2);
     }
 }

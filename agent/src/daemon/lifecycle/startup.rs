@@ -10,10 +10,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tracing::{info, warn};
 
-use super::reload::Reload;
-use super::service_manager::{self, News, SERVING};
-use super::shutdown::{self, FAILED, Running, Scripts};
-use super::signals::{Signal, Signals, Source};
+use super::reload::Reloader;
+use super::service_manager::{self, Notification, STATUS_SERVING};
+use super::shutdown::{self, EXIT_FAILURE, RunningAgent, ScriptPolicy};
+use super::signals::{Signal, SignalSource, Signals};
 use super::{file_limit, first_checks, predecessor};
 use crate::checks::Checks;
 use crate::daemon::config::files;
@@ -53,31 +53,37 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Resolve;
 use fyrd_runtime::snapshot::Restored;
 
-/// The interval at which the name of the gateway is looked up.
+/// The interval at which the host name of the gateway (the relay in `-via`) is resolved again.
 const GATEWAY_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The same interval until the name has first led to an address.
+/// The interval at which the gateway's host name is resolved until that first succeeds.
 const GATEWAY_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time that other threads get to finish when the agent ends.
+/// How long other threads get to finish when the agent exits.
 const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval at which summaries are tried while log lines are suppressed.
+/// While repeated log lines are being suppressed, how often the agent checks whether a summary of them is
+/// due.
 const LOG_SUMMARY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Follows the error of the first join if the snapshot has members.
+/// The advice that is added to the error of a failed first join, if the snapshot has members to rejoin.
 const RETRY_JOIN_ADVICE: &str = "With -retry-join instead of -join (retry_join instead of start_join in a config \
     file), the agent would keep running and rejoin the members in its snapshot.";
 
 /// Runs an agent and returns its exit code. The options come from the files at `paths` and from `flags`.
 pub fn run(paths: &[String], flags: Options) -> u8 {
-    let code = run_on(Console::stdout(), Source::Process, paths, flags);
-    code.unwrap_or(FAILED)
+    let code = run_with(Console::stdout(), SignalSource::Process, paths, flags);
+    code.unwrap_or(EXIT_FAILURE)
 }
 
 /// Runs an agent with this console and this source of signals. If the agent could not start, the result is the error,
 /// which is already printed on the console.
-pub fn run_on(console: Console, signals: Source, paths: &[String], flags: Options) -> Result<u8, Problem> {
+pub fn run_with(
+    console: Console,
+    signals: SignalSource,
+    paths: &[String],
+    flags: Options,
+) -> Result<u8, Problem> {
     console.receive_log();
     let outcome = configure_and_run(paths, flags, signals, &console);
     let mut stderr_text = String::new();
@@ -108,7 +114,7 @@ pub fn run_on(console: Console, signals: Source, paths: &[String], flags: Option
 fn configure_and_run(
     paths: &[String],
     flags: Options,
-    signals: Source,
+    signals: SignalSource,
     console: &Console,
 ) -> Result<u8, Problem> {
     let (mut options, sources) = files::read_options(paths, &flags)?;
@@ -116,7 +122,7 @@ fn configure_and_run(
     for remark in &sources.notices {
         console.warning(remark);
     }
-    if matches!(signals, Source::Manager(_)) {
+    if matches!(signals, SignalSource::ServiceManager(_)) {
         sources.check_for_service()?;
         #[cfg(windows)]
         for warning in crate::daemon::config::permissions::warnings(paths, &options) {
@@ -139,57 +145,57 @@ fn configure_and_run(
         console.headline(line);
     }
     let setup = setup.ok_or_else(|| explain(found.verdict().err().unwrap_or_default()))?;
-    let reload = Reload::new(paths, sources, flags, options);
+    let reload = Reloader::new(paths, sources, flags, options);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // This runtime replaces a `LocalSet`, which costs two system calls each time that a task wakes up.
         .build_local(LocalOptions::default())
         .map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
     let outcome = runtime.block_on(async {
-        // The start needs much memory. Boxing its future frees that memory before the agent begins its long life.
+        // The start needs much memory. Boxing its future frees that memory as soon as the start is complete.
         let started = Box::pin(start_agent(setup, reload, signals, console)).await?;
         match started {
-            Started::Running(running) => Ok(shutdown::watch(*running, console).await),
-            Started::Exited(code) => Ok(code),
+            StartOutcome::Running(running) => Ok(shutdown::run_until_exit(*running, console).await),
+            StartOutcome::Exited(code) => Ok(code),
         }
     });
-    // The timeout keeps the lookup of a name at silent servers from delaying the end. It cannot damage files, because
-    // files are always replaced as a whole.
+    // The timeout keeps a DNS lookup that gets no answer from delaying the exit. Abandoning threads cannot
+    // damage files, because files are always replaced atomically.
     runtime.shutdown_timeout(THREAD_EXIT_TIMEOUT);
     outcome
 }
 
 /// The result of a start.
-enum Started {
-    Running(Box<Running>),
-    /// The agent has already ended with this exit code.
+enum StartOutcome {
+    Running(Box<RunningAgent>),
+    /// A signal has stopped the agent during its start, with this exit code.
     Exited(u8),
 }
 
 /// Starts all parts of the agent, in order.
 async fn start_agent(
     mut setup: Setup,
-    reload: Reload,
-    signals: Source,
+    reload: Reloader,
+    signals: SignalSource,
     console: &Console,
-) -> Result<Started, Problem> {
+) -> Result<StartOutcome, Problem> {
     let mut signals =
         Signals::new(signals).map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
     info!(target: "agent", "Serf agent starting");
     info!(target: "agent", "Fyrd version {}", env!("CARGO_PKG_VERSION"));
     let Some(parts) = open_parts(&mut setup, &reload, &mut signals, console).await? else {
-        return Ok(Started::Exited(FAILED));
+        return Ok(StartOutcome::Exited(EXIT_FAILURE));
     };
     let offline = Offline::detect(&mut setup);
-    let advice = parts.remembers_members.then(|| RETRY_JOIN_ADVICE.to_owned());
+    let advice = parts.has_members_to_rejoin.then(|| RETRY_JOIN_ADVICE.to_owned());
     let running = spawn_tasks(parts, &mut setup, reload, signals, console).await?;
     let joined = finish_start(running, &setup, offline, console).await;
-    // Unlike advice, a cause also reaches the log of a host that boots unattended.
+    // Add the advice as a cause, because only causes also reach the log of a host that boots unattended.
     joined.map_err(|problem| problem.with_causes(advice))
 }
 
-/// The parts of an agent whose files and sockets are open, and which do not run yet.
-struct Parts {
+/// The components of an agent after their files and sockets are opened, and before their tasks are started.
+struct OpenedParts {
     agent: Agent,
     instance: Instance,
     rpc: Listener,
@@ -197,20 +203,20 @@ struct Parts {
     dns: Option<DnsListener>,
     discovery: Option<Discovery>,
     /// True if the snapshot has members to rejoin.
-    remembers_members: bool,
+    has_members_to_rejoin: bool,
 }
 
-/// Opens the snapshot and all sockets. Returns `None` if a signal has ended the start.
+/// Opens the snapshot and all sockets. Returns `None` if a signal has aborted the start.
 async fn open_parts(
     setup: &mut Setup,
-    reload: &Reload,
+    reload: &Reloader,
     signals: &mut Signals,
     console: &Console,
-) -> Result<Option<Parts>, Problem> {
+) -> Result<Option<OpenedParts>, Problem> {
     tokio::select! {
         biased;
         () = predecessor::wait_for_exit(setup) => {}
-        () = signals.until_stop(|| reload.request()) => return Ok(None),
+        () = signals.wait_for_stop(|| reload.request()) => return Ok(None),
     }
     setup.driver.restored = Restored::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
         format!(
@@ -241,28 +247,28 @@ async fn open_parts(
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
     let agent = create_agent(setup, &instance, has_keys, checks, console)?;
-    Ok(Some(Parts {
+    Ok(Some(OpenedParts {
         agent,
         instance,
         rpc,
         http,
         dns,
         discovery,
-        remembers_members,
+        has_members_to_rejoin: remembers_members,
     }))
 }
 
-/// Starts the tasks of all parts, and tells the service manager that the agent serves.
+/// Starts the tasks of all components, and notifies the service manager that the agent is ready.
 async fn spawn_tasks(
-    parts: Parts,
+    parts: OpenedParts,
     setup: &mut Setup,
-    reload: Reload,
+    reload: Reloader,
     signals: Signals,
     console: &Console,
-) -> Result<Running, Problem> {
+) -> Result<RunningAgent, Problem> {
     let agent = parts.agent;
     let handle = agent.0.driver.clone();
-    agent.note_configuration(&reload.in_force());
+    agent.note_configuration(&reload.current_options());
     let handler_dir = &setup.options.handler_dir;
     if !handler_dir.is_empty() {
         // The path must be absolute, because commands show it to users in other working directories.
@@ -275,7 +281,7 @@ async fn spawn_tasks(
     let (events, finish_events) = spawn_subscribers(&agent, setup).await?;
     #[cfg(target_os = "linux")]
     spawn_local(orphans::reap());
-    reload.follow_configured_key(handle.key_store());
+    reload.watch_configured_key(handle.key_store());
     let driver = parts.instance.start().await;
     console.headline("Starting Serf agent RPC...");
     log_rpc_exposure(&agent, &setup.options.rpc_addr);
@@ -292,63 +298,66 @@ async fn spawn_tasks(
     print_banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
     let joining = format!("Serving; joining {}", setup.options.start_join.join(", "));
     let status = if setup.options.start_join.is_empty() {
-        SERVING
+        STATUS_SERVING
     } else {
         &joining
     };
-    service_manager::tell(News::Ready(status));
+    service_manager::notify(Notification::Ready(status));
     let templates = std::mem::take(&mut setup.reloadable.templates);
     agent.0.templates.replace(templates, &agent);
     agent.0.checks.tell(&agent);
     service_manager::feed_watchdog(agent.0.driver.clone());
-    service_manager::show_trouble(agent.clone());
+    service_manager::spawn_status_updates(agent.clone());
     silent_sites::watch(agent.clone());
-    Ok(Running {
+    Ok(RunningAgent {
         agent,
         driver,
         rpc,
         signals,
         reload: Rc::new(reload),
-        events,
-        finish_events,
+        event_loop: events,
+        stop_event_loop: finish_events,
     })
 }
 
-/// Performs the first join, and ends the start.
+/// Performs the first join. If it succeeds, starts streaming the log and spawns the remaining tasks.
 async fn finish_start(
-    mut running: Running,
+    mut running: RunningAgent,
     setup: &Setup,
     offline: Option<Offline>,
     console: &Console,
-) -> Result<Started, Problem> {
+) -> Result<StartOutcome, Problem> {
     if let Some(outcome) = first_join(setup, &mut running, console).await {
         // A failed start prints no log, so the error has to say which key was used.
         let hint = running.agent.0.driver.key_store().join_hint();
-        shutdown::close(running, Scripts::LetGo).await;
+        shutdown::shut_down(running, ScriptPolicy::Detach).await;
         return outcome
-            .map(Started::Exited)
+            .map(StartOutcome::Exited)
             .map_err(|problem| problem.with_causes(hint));
     }
     console.plain("");
     console.headline("Log data will now stream in as it occurs:\n");
     console.open_gate();
-    service_manager::tell(News::Status(SERVING));
+    service_manager::notify(Notification::Status(STATUS_SERVING));
     if let Some(site) = &setup.site
         && !setup.node().tags.contains_key(site.tag())
     {
         warn!(target: "agent", "This host has no {} tag, so it is not part of any site (-site-tag)", site.tag());
     }
-    running.reload.seeds.send_replace(seeds(&setup.options));
+    running
+        .reload
+        .seeds
+        .send_replace(seeds_from_options(&setup.options));
     let seeds = running.reload.seeds.subscribe();
     spawn_local(forward_seeds(running.agent.0.driver.clone(), seeds, offline));
     spawn_local(Rc::clone(&running.reload).serve(running.agent.clone(), console.clone()));
     spawn_local(event_loop::report_readiness(running.agent.clone()));
     spawn_local(summarise_log(console.clone()));
-    Ok(Started::Running(Box::new(running)))
+    Ok(StartOutcome::Running(Box::new(running)))
 }
 
-/// Logs who else can command the agent. Access from other hosts causes a warning. Access for all users of this host is
-/// Serf's default, and only a remark.
+/// Logs who else can send commands to the agent's RPC address. Access from other hosts is a warning. Access
+/// for all users of this host is Serf's default, and is logged at info level.
 fn log_rpc_exposure(agent: &Agent, rpc_addr: &str) {
     let Some(warning) = &agent.0.rpc_warning else {
         return;
@@ -380,7 +389,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
         .await
         .map_err(|e| Problem::from(e).about("Failed to create memberlist"))?;
     if config.keyring.is_some() {
-        forbid_core_dumps();
+        disable_core_dumps();
     }
     if !config.is_encrypted() && address::is_public(config.node.addr.ip()) {
         warn!(target: "memberlist", "Binding to public address without encryption!");
@@ -418,8 +427,8 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     Ok(instance)
 }
 
-/// Tells the node the address of its gateway, and later each new address to which the gateway's name leads.
-/// Ends with the node.
+/// Resolves the gateway's host name at intervals, and passes each new address to the node. Returns when it
+/// finds that the node has stopped.
 async fn track_gateway_address(driver: Handle, gateway: String) {
     let mut known = None;
     let mut is_missing = false;
@@ -452,7 +461,7 @@ async fn track_gateway_address(driver: Handle, gateway: String) {
 /// Disables core dumps of the agent, because they would contain the keys. Scripts can raise the limit again for
 /// themselves.
 #[cfg(unix)]
-fn forbid_core_dumps() {
+fn disable_core_dumps() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let forbidden =
         getrlimit(Resource::RLIMIT_CORE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_CORE, 0, hard));
@@ -463,7 +472,7 @@ fn forbid_core_dumps() {
 
 /// Does nothing, because this system writes no core dumps by default.
 #[cfg(not(unix))]
-fn forbid_core_dumps() {}
+fn disable_core_dumps() {}
 
 fn create_agent(
     setup: &mut Setup,
@@ -503,7 +512,7 @@ fn create_agent(
         started: clock::now(),
         profile: node.profile.name.clone(),
         templates: Default::default(),
-        rpc_limits: file_limit::share(server::Limits {
+        rpc_limits: file_limit::fit_rpc_limits(server::Limits {
             clients: limit_to_usize(options.rpc_max_clients),
             subscriptions: limit_to_usize(options.rpc_max_subscriptions),
         }),
@@ -555,13 +564,13 @@ async fn forward_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offlin
     seeds.mark_changed();
     while seeds.changed().await.is_ok() {
         let latest = seeds.borrow_and_update().clone();
-        // An error means that the node has ended. The agent then ends, too.
+        // An error means that the node has stopped. The agent then exits, too.
         let _ = driver.tell(Input::Seeds(latest)).await;
     }
 }
 
-/// The seeds that the node continues to join after the start.
-fn seeds(options: &Options) -> Seeds {
+/// The seeds that the node keeps contacting after the start, from `start_join` and `retry_join`.
+fn seeds_from_options(options: &Options) -> Seeds {
     let max = u64::try_from(options.retry_max_attempts).ok();
     Seeds {
         joined: options.start_join.clone(),
@@ -652,9 +661,13 @@ fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
     }
 }
 
-/// Joins the members of `start_join`. Returns a result if the agent ends here, because the join failed or a signal
-/// came.
-async fn first_join(setup: &Setup, running: &mut Running, console: &Console) -> Option<Result<u8, Problem>> {
+/// Joins the members of `start_join`. Returns `None` if the start continues. Otherwise returns the join's
+/// error, or the exit code after a signal.
+async fn first_join(
+    setup: &Setup,
+    running: &mut RunningAgent,
+    console: &Console,
+) -> Option<Result<u8, Problem>> {
     if setup.options.start_join.is_empty() {
         return None;
     }
@@ -676,7 +689,7 @@ async fn first_join(setup: &Setup, running: &mut Running, console: &Console) -> 
             signal = running.signals.next() => {
                 console.headline(&format!("Caught signal: {}", signal.as_str()));
                 if signal != Signal::Hangup {
-                    return Some(Ok(FAILED));
+                    return Some(Ok(EXIT_FAILURE));
                 }
                 // The reload itself runs after the start.
                 running.reload.request();
@@ -697,8 +710,8 @@ mod tests {
                 retry_max_attempts,
                 ..Options::default()
             };
-            assert_eq!(seeds(&options).retry.unwrap().max, expected);
+            assert_eq!(seeds_from_options(&options).retry.unwrap().max, expected);
         }
-        assert!(seeds(&Options::default()).retry.is_none());
+        assert!(seeds_from_options(&Options::default()).retry.is_none());
     }
 }
