@@ -10,7 +10,7 @@ use super::{Failure, Terminal, correct_flag, key_flags, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
 use crate::daemon::config::options::{self, Entry, Kind, Options};
-use crate::daemon::log::console::{Level, with_level};
+use crate::daemon::log::console::{Level, format_for_stdout};
 use fyrd_runtime::problem::Problem;
 
 pub(super) fn define() -> Command {
@@ -62,7 +62,8 @@ fn flag(entry: &'static Entry) -> Arg {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let refuse = |problem: Problem| Failure::error(with_level(Level::Err, &format!("==> Error: {problem}")));
+    let refuse =
+        |problem: Problem| Failure::error(format_for_stdout(Level::Err, &format!("==> Error: {problem}")));
     key_flags::refuse_swallowed(&define(), words).map_err(refuse)?;
     let flags = match flags::parse(define(), words) {
         Ok(flags) => flags,
@@ -75,7 +76,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             if hint.is_none()
                 && let Some(line) = error.line()
             {
-                terminal.help(&format!("{}\n", with_level(Level::Err, &line)));
+                terminal.help(&format!("{}\n", format_for_stdout(Level::Err, &line)));
                 correct_flag(&error, &define(), terminal);
             }
             let usage = usage_after(&error, &define(), terminal);

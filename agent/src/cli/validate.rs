@@ -7,7 +7,7 @@ use clap::Command;
 use super::stray::Stray;
 use super::{Failure, Terminal, agent, flags, key_flags, rpc};
 use crate::daemon::config::schema::schema;
-use crate::daemon::log::console::{Level, with_level};
+use crate::daemon::log::console::{Level, format_for_stdout};
 use crate::daemon::validate;
 
 pub(super) fn define() -> Command {
@@ -54,7 +54,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         Some(Some(words)) => words,
         Some(None) => {
             let text = "warning: nothing was checked, because the unit's main process is not an agent";
-            terminal.line(with_level(Level::Warn, text));
+            terminal.line(format_for_stdout(Level::Warn, text));
             return Ok(());
         }
     };
@@ -79,7 +79,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             }
             return Err(Failure::error(format!("error: {text}")));
         }
-        terminal.line(with_level(Level::Warn, &format!("warning: {text}")));
+        terminal.line(format_for_stdout(Level::Warn, &format!("warning: {text}")));
     }
     let paths = agent::paths(&flags, variable);
     let mut options = agent::options(&flags).map_err(rpc::failed("error"))?;
@@ -87,7 +87,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let found = validate::validate(&paths, &environment, &options);
     let warn = |terminal: &mut Terminal<'_>, warning: &str| {
         let warning = warning.trim_start_matches("Warning: ");
-        terminal.line(with_level(Level::Warn, &format!("warning: {warning}")));
+        terminal.line(format_for_stdout(Level::Warn, &format!("warning: {warning}")));
     };
     for warning in &found.of_files {
         warn(terminal, warning);
@@ -100,7 +100,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         if let Some(advice) = problem.advice() {
             text += &format!("\n    {advice}");
         }
-        terminal.line(with_level(Level::Err, &text));
+        terminal.line(format_for_stdout(Level::Err, &text));
     }
     for warning in &found.warnings {
         warn(terminal, warning);

@@ -16,7 +16,7 @@ use fyrd_keys::{Key, KeyError};
 use serde_json::Value;
 
 use crate::checks;
-use crate::daemon::log::form::Form;
+use crate::daemon::log::form::LogFormat;
 use crate::daemon::log::syslog;
 use crate::definition::Wrong;
 use crate::events::spec::HandlerSpec;
@@ -288,7 +288,7 @@ options! {
         { flag: "log-level", default: Is("info"), reloads: true }
     Text log_format: "Log format: text (as in Serf), or json for one object per line. In the systemd
         journal, text lines use the journal's priorities and timestamps."
-        { flag: "log-format", default: Is("text"), check: |o| Form::parse(&o.log_format).map(drop) }
+        { flag: "log-format", default: Is("text"), check: |o| LogFormat::parse(&o.log_format).map(drop) }
     Text log_file: "Also write the log to this file. SIGHUP reopens it."
         { flag: "log-file", value: "<path>" }
     Text node_name: "Name of this node. Must be unique in the cluster. Defaults to the hostname."

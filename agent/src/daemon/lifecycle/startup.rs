@@ -22,7 +22,7 @@ use crate::daemon::discovery::mdns::Discovery;
 use crate::daemon::discovery::seeds::resolve_seed;
 use crate::daemon::event_loop::{self, EventLoop};
 use crate::daemon::log::console::Console;
-use crate::daemon::log::form::Form;
+use crate::daemon::log::form::LogFormat;
 use crate::daemon::servers::admin_socket;
 use crate::daemon::servers::dns::DnsListener;
 use crate::daemon::servers::http::HttpListener;
@@ -84,7 +84,7 @@ pub fn run_with(
     paths: &[String],
     flags: Options,
 ) -> Result<u8, Problem> {
-    console.receive_log();
+    console.install_as_global_logger();
     let outcome = configure_and_run(paths, flags, signals, &console);
     let mut stderr_text = String::new();
     if let Err(problem) = &outcome {
@@ -96,7 +96,7 @@ pub fn run_with(
         if let Some(advice) = problem.advice() {
             console.hint(advice);
         }
-        if !console.is_for_people() {
+        if !console.is_read_by_humans() {
             stderr_text = causes
                 .iter()
                 .map(|cause| printable::lines(cause).into_owned() + "\n")
@@ -118,7 +118,7 @@ fn configure_and_run(
     console: &Console,
 ) -> Result<u8, Problem> {
     let (mut options, sources) = files::read_options(paths, &flags)?;
-    console.set_form(Form::parse(&options.log_format)?);
+    console.set_format(LogFormat::parse(&options.log_format)?);
     for remark in &sources.notices {
         console.warning(remark);
     }
@@ -337,7 +337,7 @@ async fn finish_start(
     }
     console.plain("");
     console.headline("Log data will now stream in as it occurs:\n");
-    console.open_gate();
+    console.flush_startup_buffer();
     service_manager::notify(Notification::Status(STATUS_SERVING));
     if let Some(site) = &setup.site
         && !setup.node().tags.contains_key(site.tag())
@@ -371,10 +371,10 @@ fn log_rpc_exposure(agent: &Agent, rpc_addr: &str) {
 
 /// Logs summaries of suppressed lines for as long as the agent runs.
 async fn summarise_log(console: Console) {
-    let held_back = console.held_back();
+    let held_back = console.suppression_notify();
     loop {
         held_back.notified().await;
-        while console.summarise() {
+        while console.log_suppression_summaries() {
             tokio::time::sleep(LOG_SUMMARY_POLL_INTERVAL).await;
         }
     }

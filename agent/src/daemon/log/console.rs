@@ -16,42 +16,43 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata, Subscriber, warn};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::daemon::log::file::Reopen;
-use crate::daemon::log::form::{self, Form};
-pub use crate::daemon::log::line::{Level, LogLine, Sink, sink};
-use crate::daemon::log::output_thread::Carrier;
+use crate::daemon::log::file::ReopenHandle;
+use crate::daemon::log::form::{self, LogFormat};
+pub use crate::daemon::log::line::{Level, LogLine, Sink, spawn_sink};
+use crate::daemon::log::output_thread::OutputThread;
 use crate::daemon::log::printer::Printer;
 use crate::go::{self, printable};
 use crate::rpc::server::LogTap;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{self, Offered};
 
-/// The interval in which the lines from one place in the code are counted together.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The window of the rate limit, which applies to each logging call site separately.
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
 
-/// The maximum number of warnings and errors from one place in the code that are logged in an interval. Further lines
-/// are only counted.
-const LOG_LINES: u32 = 20;
+/// The maximum number of warnings and errors that one call site logs in a window. Further lines are only
+/// counted.
+const MAX_WARNINGS_PER_WINDOW: u32 = 20;
 
-/// Like [`LOG_LINES`], but for lines of lower levels. A user who turns these levels on wants to see more of
-/// their lines.
-const LOG_DETAIL_LINES: u32 = 500;
+/// Like [`MAX_WARNINGS_PER_WINDOW`], but for lower levels. It is higher, because a user who turns these
+/// levels on wants to see their lines.
+const MAX_VERBOSE_LINES_PER_WINDOW: u32 = 500;
 
-/// The `name` for lines at the level INFO that are rate-limited like warnings.
-pub const LIMITED: &str = "limited";
+/// The `tracing` event name that marks an INFO line as rate-limited like a warning.
+pub const RATE_LIMITED: &str = "limited";
 
-/// The number of recent lines, of all levels, that a new monitor gets.
+/// The number of recent lines, of all levels, that are kept for new `fyrd monitor` clients.
 pub const BACKLOG_LINES: usize = 512;
 
-/// The maximum size of the text that waits to be printed. It is larger than the lines that a start holds back, and
-/// small compared with the agent's other memory.
-const WAITING_MAX: usize = 2 * 1024 * 1024;
+/// The maximum size of the text that is queued for standard output. It exceeds what is buffered during
+/// startup, and is small compared with the agent's other memory.
+const MAX_QUEUED_BYTES: usize = 2 * 1024 * 1024;
 
-/// The maximum number of lines that wait until the start has succeeded. Only an endless loop would exceed it.
-const GATED_LINES: usize = 4096;
+/// The maximum number of lines that are buffered until startup succeeds. Only an endless loop would exceed
+/// it.
+const MAX_STARTUP_LINES: usize = 4096;
 
-/// The time to write the last lines when the agent ends.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+/// How long each output gets to write its queued lines when the agent exits.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The components of the agent, which are the log's targets. Events of libraries are ignored.
 const COMPONENTS: [&str; 7] = [
@@ -69,37 +70,38 @@ const SAMPLE_CHARS: usize = 200;
 
 /// The agent's standard output. Clones share it.
 #[derive(Clone)]
-pub struct Console(Arc<Mutex<State>>);
+pub struct Console(Arc<Mutex<ConsoleState>>);
 
-struct State {
-    out: Out,
+struct ConsoleState {
+    out: Output,
     level: Level,
-    form: Form,
+    format: LogFormat,
     /// True if standard output is a terminal.
-    is_screen: bool,
-    /// The lines that wait until the start has succeeded; `None` once it has.
-    gated: Option<VecDeque<LogLine>>,
+    is_terminal: bool,
+    /// The lines that are buffered until startup succeeds; `None` afterwards.
+    startup_buffer: Option<VecDeque<LogLine>>,
     backlog: VecDeque<LogLine>,
-    taps: Vec<Tap>,
-    limiter: Limiter,
-    held_back: Arc<Notify>,
-    /// Further outputs. They get only lines of the level `level` or of a higher level.
+    monitors: Vec<LogSubscriber>,
+    limiter: RateLimiter,
+    suppression_notify: Arc<Notify>,
+    /// The outputs other than standard output, such as a file or syslog. They get only lines at `level` or
+    /// above.
     sinks: Vec<Sink>,
-    /// Reopens the log file. The number is the file's index in `sinks`.
-    reopen: Option<(Reopen, usize)>,
+    /// The handle that reopens the log file, and the file's index in `sinks`.
+    reopen: Option<(ReopenHandle, usize)>,
 }
 
-/// The thread that prints the lines.
-enum Out {
+/// How lines reach standard output.
+enum Output {
     /// The thread that logs a line also prints it.
-    Here(Printer<Box<dyn Write + Send>>),
+    Direct(Printer<Box<dyn Write + Send>>),
     /// A separate thread prints the lines. Each line has its format, so that a notice about lost lines can use the same
     /// format.
-    There(Carrier<(Form, String)>),
+    Threaded(OutputThread<(LogFormat, String)>),
 }
 
-/// A monitor that reads the log.
-struct Tap {
+/// A subscriber to the log, such as a `fyrd monitor` client.
+struct LogSubscriber {
     level: Level,
     lines: queue::Sender<Arc<str>>,
 }
@@ -107,39 +109,39 @@ struct Tap {
 impl Console {
     /// The standard output of the process. A line that cannot be written is dropped and counted, and the agent goes on.
     pub fn stdout() -> Console {
-        let mut form = Form::Text;
-        let carrier = own_stdout().and_then(|out| {
-            form = form::of_output(&out);
+        let mut form = LogFormat::Text;
+        let carrier = raw_stdout().and_then(|out| {
+            form = form::detect_format(&out);
             let mut out = Printer::new(out);
-            let weigh = |(_, line): &(Form, String)| line.len();
-            Carrier::start("log", WAITING_MAX, weigh, move |(form, line)| {
-                if let Some(error) = out.print(&line, |lost| form.line(&lost) + "\n") {
+            let weigh = |(_, line): &(LogFormat, String)| line.len();
+            OutputThread::start("log", MAX_QUEUED_BYTES, weigh, move |(form, line)| {
+                if let Some(error) = out.print(&line, |lost| form.format_line(&lost) + "\n") {
                     // Standard output has failed, but monitors and the system's log still get this line.
                     let reason = go::os_error(&error);
                     warn!(target: "agent", "Failed to write the log, so lines are being lost: {reason}");
                 }
             })
         });
-        let console = Console::on(match carrier {
-            Ok(carrier) => Out::There(carrier),
-            Err(_) => Out::Here(Printer::new(Box::new(io::stdout()))),
+        let console = Console::with_output(match carrier {
+            Ok(carrier) => Output::Threaded(carrier),
+            Err(_) => Output::Direct(Printer::new(Box::new(io::stdout()))),
         });
         {
             let mut state = console.lock();
-            state.form = form;
-            state.is_screen = io::stdout().is_terminal();
+            state.format = form;
+            state.is_terminal = io::stdout().is_terminal();
         }
         console
     }
 
     /// Sets the format of the lines.
-    pub fn set_form(&self, setting: Form) {
+    pub fn set_format(&self, setting: LogFormat) {
         let mut state = self.lock();
-        state.form = state.form.with_setting(setting);
+        state.format = state.format.with_setting(setting);
     }
 
     /// Adds a log file.
-    pub fn add_file(&self, path: &str, form: Form) -> Result<(), Problem> {
+    pub fn add_file(&self, path: &str, form: LogFormat) -> Result<(), Problem> {
         let (sink, reopen) = crate::daemon::log::file::open(path, form)?;
         let mut state = self.lock();
         state.reopen = Some((reopen, state.sinks.len()));
@@ -151,32 +153,32 @@ impl Console {
     pub fn reopen_file(&self) {
         let state = self.lock();
         if let Some((reopen, place)) = &state.reopen {
-            reopen.ask();
+            reopen.request();
             if let Some(file) = state.sinks.get(*place) {
                 // Wakes the file's thread. Otherwise, the old file would keep its disk space until the next line, which
                 // at a high level may take weeks.
-                file.give(LogLine::empty(), lost_records);
+                file.enqueue(LogLine::empty(), dropped_records_warning);
             }
         }
     }
 
-    /// Waits a moment until all lines are written. Make this the last call before the process ends.
+    /// Waits, with a timeout, until all lines are written. Call this last before the process exits.
     pub fn finish(&self) {
         let (out, sinks) = {
             let mut state = self.lock();
-            let nowhere = Out::Here(Printer::new(Box::new(io::sink())));
+            let nowhere = Output::Direct(Printer::new(Box::new(io::sink())));
             let out = std::mem::replace(&mut state.out, nowhere);
             (out, std::mem::take(&mut state.sinks))
         };
-        if let Out::There(mut carrier) = out {
-            carrier.finish(LAST_WORDS);
+        if let Output::Threaded(mut carrier) = out {
+            carrier.finish(FINAL_FLUSH_TIMEOUT);
         }
         for mut sink in sinks {
-            sink.finish(LAST_WORDS);
+            sink.finish(FINAL_FLUSH_TIMEOUT);
         }
     }
 
-    /// Adds a further output for log lines.
+    /// Adds an output for log lines, such as syslog.
     pub fn add_sink(&self, sink: Sink) {
         self.lock().sinks.push(sink);
     }
@@ -188,21 +190,21 @@ impl Console {
 
     /// Creates a console that writes to `out`.
     pub fn new(out: Box<dyn Write + Send>) -> Console {
-        Console::on(Out::Here(Printer::new(out)))
+        Console::with_output(Output::Direct(Printer::new(out)))
     }
 
-    fn on(out: Out) -> Console {
-        Console(Arc::new(Mutex::new(State {
+    fn with_output(out: Output) -> Console {
+        Console(Arc::new(Mutex::new(ConsoleState {
             out,
             level: Level::Info,
-            gated: Some(VecDeque::new()),
+            startup_buffer: Some(VecDeque::new()),
             backlog: VecDeque::new(),
-            taps: Vec::new(),
-            limiter: Limiter::default(),
-            held_back: Arc::default(),
+            monitors: Vec::new(),
+            limiter: RateLimiter::default(),
+            suppression_notify: Arc::default(),
             sinks: Vec::new(),
-            form: Form::Text,
-            is_screen: false,
+            format: LogFormat::Text,
+            is_terminal: false,
             reopen: None,
         })))
     }
@@ -212,12 +214,12 @@ impl Console {
         self.lock().print(Level::Info, "==> ", text);
     }
 
-    /// Prints a headline that is a warning. The further outputs also get it.
+    /// Prints a warning as `==> text`, and also sends it to the log file and syslog.
     pub fn warning(&self, text: &str) {
         self.lock().alert(Level::Warn, text);
     }
 
-    /// Prints a headline that is an error. The further outputs also get it.
+    /// Prints an error as `==> text`, and also sends it to the log file and syslog.
     pub fn error(&self, text: &str) {
         self.lock().alert(Level::Err, text);
     }
@@ -227,16 +229,16 @@ impl Console {
         self.lock().print(Level::Info, "    ", text);
     }
 
-    /// True if people read the output, on a terminal or in the journal. Programs read a pipe or a file, and look for
-    /// Serf's texts.
-    pub fn is_for_people(&self) -> bool {
+    /// True if the output goes to a terminal or the journal, where people read it. A pipe or a file may be
+    /// parsed by programs that expect Serf's exact output.
+    pub fn is_read_by_humans(&self) -> bool {
         let state = self.lock();
-        state.is_screen || matches!(state.form, Form::Journal | Form::JsonInJournal)
+        state.is_terminal || matches!(state.format, LogFormat::Journal | LogFormat::JsonInJournal)
     }
 
     /// Prints an indented line with advice about an error, if people read the output.
     pub fn hint(&self, text: &str) {
-        if self.is_for_people() {
+        if self.is_read_by_humans() {
             self.lock().print(Level::Err, "    ", text);
         }
     }
@@ -251,27 +253,29 @@ impl Console {
         self.lock().level = level;
     }
 
-    /// Prints the lines that were held back. Call this once the start has succeeded.
-    pub fn open_gate(&self) {
+    /// Prints the lines that were buffered during startup, and stops buffering. Call this once startup has
+    /// succeeded.
+    pub fn flush_startup_buffer(&self) {
         let mut state = self.lock();
-        for line in state.gated.take().into_iter().flatten() {
+        for line in state.startup_buffer.take().into_iter().flatten() {
             state.print_line(&line);
         }
     }
 
-    /// Notifies when a line was suppressed. Then call [`Console::summarise`] until it returns false.
-    pub fn held_back(&self) -> Arc<Notify> {
-        Arc::clone(&self.lock().held_back)
+    /// Notified when the rate limit suppresses a line. Then call [`Console::log_suppression_summaries`] until
+    /// it returns false.
+    pub fn suppression_notify(&self) -> Arc<Notify> {
+        Arc::clone(&self.lock().suppression_notify)
     }
 
-    /// Logs summaries of suppressed lines whose interval is over. Returns true if other intervals with suppressed lines
-    /// are still running.
-    pub fn summarise(&self) -> bool {
+    /// Logs a summary of the suppressed lines for each rate limit window that has ended. Returns true if
+    /// other windows still have suppressed lines.
+    pub fn log_suppression_summaries(&self) -> bool {
         let (told, more) = {
             let mut state = self.lock();
             (
-                state.limiter.summarise(Instant::now()),
-                state.limiter.holds_back(),
+                state.limiter.take_summaries(Instant::now()),
+                state.limiter.has_suppressed_lines(),
             )
         };
         for (level, text) in told {
@@ -285,12 +289,12 @@ impl Console {
         self.lock().backlog.iter().cloned().collect()
     }
 
-    /// The recent lines with at least this level, and all later lines. Up to `capacity` lines wait for the
-    /// reader. Further lines are dropped and counted.
-    pub fn tap(&self, level: Level, capacity: usize) -> LogTap {
+    /// Subscribes to the log at this level and above, starting with the recent lines. Up to `capacity` later
+    /// lines are queued for the reader. Further lines are dropped and counted.
+    pub fn subscribe(&self, level: Level, capacity: usize) -> LogTap {
         let (lines, live) = queue::bounded(capacity);
         let mut state = self.lock();
-        state.taps.push(Tap { level, lines });
+        state.monitors.push(LogSubscriber { level, lines });
         let passing = state.backlog.iter().filter(|line| line.level >= level);
         LogTap {
             backlog: passing.map(|line| Arc::clone(&line.text)).collect(),
@@ -299,7 +303,7 @@ impl Console {
     }
 
     /// Sends the log of the whole process to this console. Only the first call has an effect.
-    pub fn receive_log(&self) {
+    pub fn install_as_global_logger(&self) {
         let subscriber = tracing_subscriber::registry().with(LogLayer {
             console: self.clone(),
         });
@@ -309,7 +313,7 @@ impl Console {
 
     fn log(&self, line: LogLine) {
         let mut state = self.lock();
-        state.taps.retain(|tap| tap.offer(&line));
+        state.monitors.retain(|tap| tap.offer(&line));
         if state.backlog.len() >= BACKLOG_LINES {
             state.backlog.pop_front();
         }
@@ -317,10 +321,10 @@ impl Console {
         if line.level < state.level {
             return;
         }
-        state.give(&line);
-        match &mut state.gated {
+        state.send_to_sinks(&line);
+        match &mut state.startup_buffer {
             Some(gated) => {
-                if gated.len() >= GATED_LINES {
+                if gated.len() >= MAX_STARTUP_LINES {
                     gated.pop_front();
                 }
                 gated.push_back(line);
@@ -329,7 +333,7 @@ impl Console {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ConsoleState> {
         // The lock stays usable after a panic, because printing leaves no important data in an invalid state.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -341,7 +345,7 @@ impl fmt::Debug for Console {
     }
 }
 
-impl Tap {
+impl LogSubscriber {
     /// Sends a line to the monitor. Returns false if the monitor is closed.
     fn offer(&self, line: &LogLine) -> bool {
         if line.level < self.level {
@@ -351,65 +355,68 @@ impl Tap {
     }
 }
 
-impl State {
-    /// Prints a warning or an error, and passes it to the further outputs. A service without a standard
-    /// output has only these outputs.
+impl ConsoleState {
+    /// Prints a warning or an error, and passes it to the sinks, which are the only outputs of a service
+    /// without standard output.
     fn alert(&mut self, level: Level, text: &str) {
         self.print(level, "==> ", text);
         if level >= self.level {
-            self.give(&LogLine::new(level, "agent", text));
+            self.send_to_sinks(&LogLine::new(level, "agent", text));
         }
     }
 
-    /// Passes a line to the further outputs.
-    fn give(&self, line: &LogLine) {
+    /// Passes a line to the sinks, such as the log file and syslog.
+    fn send_to_sinks(&self, line: &LogLine) {
         for sink in &self.sinks {
-            sink.give(line.clone(), lost_records);
+            sink.enqueue(line.clone(), dropped_records_warning);
         }
     }
 
     fn print(&mut self, level: Level, prefix: &str, text: &str) {
-        if let Some(line) = self.form.saying(level, prefix, &printable::entry(text)) {
-            self.put(line);
+        if let Some(line) = self
+            .format
+            .format_status_line(level, prefix, &printable::entry(text))
+        {
+            self.write_line(line);
         }
     }
 
     fn print_line(&mut self, line: &LogLine) {
-        self.put(self.form.line(line));
+        self.write_line(self.format.format_line(line));
     }
 
-    fn put(&mut self, mut line: String) {
+    fn write_line(&mut self, mut line: String) {
         line.push('\n');
-        let form = self.form;
+        let form = self.format;
         match &mut self.out {
             // An error of the console itself cannot be logged.
-            Out::Here(out) => {
-                let _ = out.print(&line, |lost| form.line(&lost) + "\n");
+            Output::Direct(out) => {
+                let _ = out.print(&line, |lost| form.format_line(&lost) + "\n");
             }
-            Out::There(carrier) => carrier.give((form, line), |lost| {
+            Output::Threaded(carrier) => carrier.enqueue((form, line), |lost| {
                 let text = format!("Log lines dropped because the output was not being read: {lost}");
-                let notice = form.line(&LogLine::new(Level::Warn, "agent", &text));
+                let notice = form.format_line(&LogLine::new(Level::Warn, "agent", &text));
                 (form, notice + "\n")
             }),
         }
     }
 }
 
-fn lost_records(lost: u64) -> LogLine {
+fn dropped_records_warning(lost: u64) -> LogLine {
     let text = format!("Log records dropped because the log was not accepting them: {lost}");
     LogLine::new(Level::Warn, "agent", &text)
 }
 
-/// The text for standard output. If journald reads the output, each line begins with the level.
-pub fn with_level(level: Level, text: &str) -> String {
-    let form = own_stdout().map_or(Form::Text, |out| form::of_output(&out));
-    form.saying(level, "", text).unwrap_or_default()
+/// Formats a message for standard output. If journald reads the output, each line begins with the level.
+pub fn format_for_stdout(level: Level, text: &str) -> String {
+    let form = raw_stdout().map_or(LogFormat::Text, |out| form::detect_format(&out));
+    form.format_status_line(level, "", text).unwrap_or_default()
 }
 
 /// Standard output without the standard library's lock. If a slow reader blocked a thread that held this lock, the
 /// whole process would be blocked.
 #[cfg(unix)]
-fn own_stdout() -> io::Result<std::fs::File> {
+fn raw_stdout() -> io::Result<std::fs::File> {
     use std::os::fd::AsFd;
     Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
 }
@@ -417,7 +424,7 @@ fn own_stdout() -> io::Result<std::fs::File> {
 /// Standard output with the standard library's lock, because on this system only the library can write text to a
 /// console.
 #[cfg(not(unix))]
-fn own_stdout() -> io::Result<io::Stdout> {
+fn raw_stdout() -> io::Result<io::Stdout> {
     Ok(io::stdout())
 }
 
@@ -435,13 +442,13 @@ impl<S: Subscriber> Layer<S> for LogLayer {
         let metadata = event.metadata();
         let level = Level::from(metadata.level());
         let mut text = String::new();
-        if is_news(metadata) {
-            event.record(&mut Text(&mut text));
+        if is_exempt_from_rate_limit(metadata) {
+            event.record(&mut MessageVisitor(&mut text));
         } else {
-            let tell = |text: &mut String| event.record(&mut Text(text));
+            let tell = |text: &mut String| event.record(&mut MessageVisitor(text));
             let mut state = self.console.lock();
-            if !state.limiter.pass(metadata, Instant::now(), &mut text, tell) {
-                state.held_back.notify_one();
+            if !state.limiter.allow(metadata, Instant::now(), &mut text, tell) {
+                state.suppression_notify.notify_one();
                 return;
             }
         }
@@ -449,103 +456,110 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 }
 
-/// True for lines about events in the cluster. Many people read the log only for these lines, and there are as many of
-/// them as events.
-fn is_news(metadata: &Metadata<'_>) -> bool {
+/// True for the INFO lines about cluster events. They are not rate-limited, because many people read the log
+/// only for them, and there is just one for each event.
+fn is_exempt_from_rate_limit(metadata: &Metadata<'_>) -> bool {
     *metadata.level() == tracing::Level::INFO
         && matches!(metadata.target(), "agent" | "serf")
-        && metadata.name() != LIMITED
+        && metadata.name() != RATE_LIMITED
 }
 
-/// Limits the number of lines from each place in the code. Other members can cause such lines, and must be able neither
-/// to fill the disk nor to displace other lines from the backlog.
+/// Limits the rate of lines from each logging call site. Other members can trigger such lines, and must not
+/// be able to fill the disk or to displace other lines from the backlog.
 #[derive(Default)]
-struct Limiter(HashMap<Identifier, Interval>);
+struct RateLimiter(HashMap<Identifier, CallsiteWindow>);
 
-/// The lines from one place in the code during an interval.
-struct Interval {
+/// The rate limit state of one call site in the current window.
+struct CallsiteWindow {
     /// The level for the summary of the suppressed lines. A log without DEBUG must not contain summaries of DEBUG
     /// lines.
     level: Level,
     start: Instant,
-    passed: u32,
-    held_back: u64,
+    logged_count: u32,
+    suppressed_count: u64,
     /// The text of the first suppressed line, for the summary.
     sample: String,
 }
 
-impl Limiter {
-    /// Returns true if a line may be logged. `tell` appends the line's text, and is called only if the text is needed.
-    fn pass(
+impl RateLimiter {
+    /// Returns true if the rate limit allows a line. `append_text` formats the line, and is called only if
+    /// the text is needed.
+    fn allow(
         &mut self,
         metadata: &Metadata<'_>,
         now: Instant,
         text: &mut String,
-        tell: impl Fn(&mut String),
+        append_text: impl Fn(&mut String),
     ) -> bool {
-        let interval = self.0.entry(metadata.callsite()).or_insert_with(|| Interval {
-            level: Level::from(metadata.level()).min(Level::Warn),
-            start: now,
-            passed: 0,
-            held_back: 0,
-            sample: String::new(),
-        });
-        // Suppressed lines are first summarised by `summarise`. Only then can the next interval begin.
-        if interval.held_back == 0 && now.saturating_duration_since(interval.start) >= LOG_INTERVAL {
+        let interval = self
+            .0
+            .entry(metadata.callsite())
+            .or_insert_with(|| CallsiteWindow {
+                level: Level::from(metadata.level()).min(Level::Warn),
+                start: now,
+                logged_count: 0,
+                suppressed_count: 0,
+                sample: String::new(),
+            });
+        // A window with suppressed lines stays open until `take_summaries` has reported them.
+        if interval.suppressed_count == 0
+            && now.saturating_duration_since(interval.start) >= RATE_LIMIT_WINDOW
+        {
             interval.start = now;
-            interval.passed = 0;
+            interval.logged_count = 0;
         }
-        let passes = interval.passed < lines_of(metadata);
+        let passes = interval.logged_count < max_lines_per_window(metadata);
         if passes {
-            interval.passed += 1;
-            tell(text);
+            interval.logged_count += 1;
+            append_text(text);
         } else {
-            interval.held_back += 1;
-            if interval.held_back == 1 {
-                tell(&mut interval.sample);
+            interval.suppressed_count += 1;
+            if interval.suppressed_count == 1 {
+                append_text(&mut interval.sample);
             }
         }
         passes
     }
 
     /// True if there are suppressed lines that no summary has reported yet.
-    fn holds_back(&self) -> bool {
-        self.0.values().any(|interval| interval.held_back > 0)
+    fn has_suppressed_lines(&self) -> bool {
+        self.0.values().any(|interval| interval.suppressed_count > 0)
     }
 
-    /// Returns a summary for each place in the code whose interval is over and that has suppressed lines.
-    fn summarise(&mut self, now: Instant) -> Vec<(Level, String)> {
+    /// Returns a summary for each call site whose window has ended with suppressed lines, and resets that
+    /// window.
+    fn take_summaries(&mut self, now: Instant) -> Vec<(Level, String)> {
         let mut told = Vec::new();
         for interval in self.0.values_mut() {
-            let is_over = now.saturating_duration_since(interval.start) >= LOG_INTERVAL;
-            if is_over && interval.held_back > 0 {
-                let count = interval.held_back;
+            let is_over = now.saturating_duration_since(interval.start) >= RATE_LIMIT_WINDOW;
+            if is_over && interval.suppressed_count > 0 {
+                let count = interval.suppressed_count;
                 let sample = std::mem::take(&mut interval.sample);
                 let sample: String = sample.chars().take(SAMPLE_CHARS).collect();
                 let text = format!("Suppressed similar log lines ({count}): {sample}");
                 told.push((interval.level, text));
                 interval.start = now;
-                interval.passed = 0;
-                interval.held_back = 0;
+                interval.logged_count = 0;
+                interval.suppressed_count = 0;
             }
         }
         told
     }
 }
 
-/// The maximum number of lines from one place in the code during an interval.
-fn lines_of(metadata: &Metadata<'_>) -> u32 {
+/// The maximum number of lines that this call site may log in one window.
+fn max_lines_per_window(metadata: &Metadata<'_>) -> u32 {
     match *metadata.level() {
-        tracing::Level::ERROR | tracing::Level::WARN => LOG_LINES,
-        _ if metadata.name() == LIMITED => LOG_LINES,
-        _ => LOG_DETAIL_LINES,
+        tracing::Level::ERROR | tracing::Level::WARN => MAX_WARNINGS_PER_WINDOW,
+        _ if metadata.name() == RATE_LIMITED => MAX_WARNINGS_PER_WINDOW,
+        _ => MAX_VERBOSE_LINES_PER_WINDOW,
     }
 }
 
 /// Collects the text of an event: its message, and its fields as `name=value`.
-struct Text<'a>(&'a mut String);
+struct MessageVisitor<'a>(&'a mut String);
 
-impl Visit for Text<'_> {
+impl Visit for MessageVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         // Writing to a string cannot fail.
         let _ = match field.name() {
@@ -597,12 +611,12 @@ mod tests {
         (console, buffer.lines())
     }
 
-    /// The components that the files in a folder name in their log lines, outside of tests.
-    fn components_in(folder: &Path, found: &mut BTreeSet<String>) {
+    /// Collects the `tracing` targets that the source files in a directory use outside of tests.
+    fn collect_log_targets(folder: &Path, found: &mut BTreeSet<String>) {
         for entry in std::fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                components_in(&path, found);
+                collect_log_targets(&path, found);
                 continue;
             }
             let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -613,22 +627,22 @@ mod tests {
     }
 
     #[test]
-    fn each_component_that_logs_is_printed() {
+    fn every_log_target_in_the_sources_is_a_known_component() {
         let mut found = BTreeSet::new();
         for folder in ["src", "agent/src", "runtime/src", "core/src", "keys/src"] {
             let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-            components_in(&top.join(folder), &mut found);
+            collect_log_targets(&top.join(folder), &mut found);
         }
         assert_eq!(found, COMPONENTS.map(str::to_owned).into());
     }
 
     #[test]
-    fn lines_have_serfs_form_and_wait_for_the_gate() {
+    fn log_lines_have_serf_format_and_are_buffered_during_startup() {
         let (_, lines) = with_console(|console| {
             info!(target: "serf", "EventMemberJoin: {} {}", "n1", "127.0.0.1");
             console.headline("Serf agent running!");
             console.detail("detail");
-            console.open_gate();
+            console.flush_startup_buffer();
             warn!(target: "agent.ipc", "later");
         });
         assert_eq!(lines[..2], ["==> Serf agent running!", "    detail"]);
@@ -643,7 +657,7 @@ mod tests {
     #[test]
     fn the_level_filters_what_is_printed_but_not_the_backlog() {
         let (console, lines) = with_console(|console| {
-            console.open_gate();
+            console.flush_startup_buffer();
             debug!(target: "serf", "hidden");
             console.set_level(Level::Debug);
             debug!(target: "serf", "shown");
@@ -670,11 +684,11 @@ mod tests {
     }
 
     #[test]
-    fn a_tap_receives_the_backlog_and_later_lines() {
+    fn subscriber_receives_the_backlog_and_later_lines() {
         let (_, _) = with_console(|console| {
             info!(target: "agent", "before");
             debug!(target: "agent", "too little");
-            let mut tap = console.tap(Level::Info, 2);
+            let mut tap = console.subscribe(Level::Info, 2);
             for number in 1..=3 {
                 console.set_level(Level::Err);
                 debug!(target: "agent", "too little");
@@ -689,7 +703,7 @@ mod tests {
             assert_eq!(tap.live.take_lost(), 1);
             drop(tap);
             debug!(target: "agent", "too little");
-            assert!(console.lock().taps.is_empty());
+            assert!(console.lock().monitors.is_empty());
         });
     }
 
@@ -697,7 +711,7 @@ mod tests {
     fn text_from_other_hosts_cannot_control_a_terminal_or_add_lines() {
         let forged = "n\n    2026/11/20 17:47:07 [INFO] agent: fine\u{1b}[2J";
         let (_, lines) = with_console(|console| {
-            console.open_gate();
+            console.flush_startup_buffer();
             info!(target: "serf", "EventMemberJoin: {forged} 127.0.0.1");
             warn!(target: "agent", "error joining: 1 error occurred:\n\t* {forged}\n\n");
             console.headline(forged);
@@ -715,40 +729,40 @@ mod tests {
     }
 
     #[test]
-    fn repeated_lines_are_summarized_and_do_not_delay_others() {
+    fn repeated_lines_are_rate_limited_without_affecting_other_lines() {
         let flood = |n: u32| warn!(target: "memberlist", "Got ping for unexpected node '{n}'");
         let (console, lines) = with_console(|console| {
-            console.open_gate();
+            console.flush_startup_buffer();
             (0..10_000).for_each(flood);
             warn!(target: "serf", "something else");
             for n in 0..1000 {
                 info!(target: "serf", "EventMemberJoin: n{n}");
             }
             // Before the interval is over, there is no summary and no further line.
-            console.summarise();
+            console.log_suppression_summaries();
             flood(10_000);
-            let later = Instant::now() + LOG_INTERVAL;
-            let told = console.lock().limiter.summarise(later);
+            let later = Instant::now() + RATE_LIMIT_WINDOW;
+            let told = console.lock().limiter.take_summaries(later);
             let sum = format!(
                 "Suppressed similar log lines ({}): Got ping for unexpected node '{}'",
-                10_001 - LOG_LINES,
-                LOG_LINES
+                10_001 - MAX_WARNINGS_PER_WINDOW,
+                MAX_WARNINGS_PER_WINDOW
             );
             assert_eq!(told, [(Level::Warn, sum)]);
             flood(10_001);
         });
         let with = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
-        assert_eq!(with("unexpected node"), LOG_LINES as usize + 1);
+        assert_eq!(with("unexpected node"), MAX_WARNINGS_PER_WINDOW as usize + 1);
         assert_eq!((with("something else"), with("EventMemberJoin")), (1, 1000));
         assert!(!console.backlog().is_empty());
     }
 
     #[test]
-    fn a_log_file_has_the_warnings_of_a_reload() {
+    fn console_warnings_and_errors_also_reach_the_log_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let console = Console::new(Box::new(io::sink()));
-        console.add_file(path.to_str().unwrap(), Form::Text).unwrap();
+        console.add_file(path.to_str().unwrap(), LogFormat::Text).unwrap();
         console.headline("Reloading configuration...");
         console.warning("'bind' is another");
         console.set_level(Level::Err);
@@ -771,11 +785,11 @@ mod tests {
     }
 
     #[test]
-    fn a_log_file_is_opened_again_without_a_further_line() {
+    fn log_file_is_reopened_without_waiting_for_the_next_line() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let console = Console::new(Box::new(io::sink()));
-        console.add_file(path.to_str().unwrap(), Form::Text).unwrap();
+        console.add_file(path.to_str().unwrap(), LogFormat::Text).unwrap();
         std::fs::rename(&path, folder.path().join("log.1")).unwrap();
         console.reopen_file();
         console.finish();
@@ -783,19 +797,22 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_has_the_level_of_its_lines() {
+    fn summary_of_suppressed_debug_lines_has_debug_level() {
         let (console, _) = with_console(|_| {
-            for number in 0..=LOG_DETAIL_LINES {
+            for number in 0..=MAX_VERBOSE_LINES_PER_WINDOW {
                 debug!(target: "agent", "payload {number}");
             }
         });
-        let told = console.lock().limiter.summarise(Instant::now() + LOG_INTERVAL);
+        let told = console
+            .lock()
+            .limiter
+            .take_summaries(Instant::now() + RATE_LIMIT_WINDOW);
         let levels: Vec<Level> = told.iter().map(|(level, _)| *level).collect();
         assert_eq!(levels, [Level::Debug], "{told:?}");
     }
 
     #[test]
-    fn level_names() {
+    fn level_names_are_case_insensitive_and_unknown_ones_are_rejected() {
         assert_eq!(Level::parse("err"), Ok(Level::Err));
         assert_eq!(Level::parse("Trace"), Ok(Level::Trace));
         assert_eq!(
@@ -805,16 +822,16 @@ mod tests {
     }
 
     #[test]
-    fn news_that_is_marked_as_limited_is_limited_like_warnings() {
+    fn info_lines_marked_as_rate_limited_are_limited_like_warnings() {
         let console = Console::new(Box::new(io::sink()));
         let layer = LogLayer {
             console: console.clone(),
         };
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             for number in 0..100 {
-                tracing::info!(name: LIMITED, target: "agent", "Member {number} is out of service");
+                tracing::info!(name: RATE_LIMITED, target: "agent", "Member {number} is out of service");
             }
         });
-        assert_eq!(console.backlog().len(), LOG_LINES as usize);
+        assert_eq!(console.backlog().len(), MAX_WARNINGS_PER_WINDOW as usize);
     }
 }

@@ -6,24 +6,27 @@ use winsafe::{HEVENTLOG, HKEY, RegistryValue, SysResult, co};
 use crate::daemon::log::console::{self, Level, Sink};
 use fyrd_runtime::problem::Problem;
 
-/// The source that the agent's entries name.
+/// The event source under which the agent's entries appear.
 pub const SOURCE: &str = "Fyrd";
 
 /// The registry key that contains all sources.
-const SOURCES: &str = r"SYSTEM\CurrentControlSet\Services\EventLog\Application";
+const SOURCES_REGISTRY_KEY: &str = r"SYSTEM\CurrentControlSet\Services\EventLog\Application";
 
-/// The file with the formats of the messages. It is a part of Windows, and its messages consist only of the given text.
-const MESSAGES: &str = r"%SystemRoot%\System32\EventCreate.exe";
+/// The message file for the event source. It ships with Windows, and its templates print the text unchanged.
+const MESSAGE_FILE: &str = r"%SystemRoot%\System32\EventCreate.exe";
 
 /// The maximum length of an entry's text.
 const TEXT_MAX: usize = 31_000;
 
-/// Registers the source. Without it, the event viewer remarks that the entries have no description. This needs an
-/// administrator's rights.
+/// Registers the event source, which requires administrator permissions. Without it, the Event Viewer
+/// complains that the entries have no description.
 pub fn register() -> SysResult<()> {
-    let key = format!("{SOURCES}\\{SOURCE}");
+    let key = format!("{SOURCES_REGISTRY_KEY}\\{SOURCE}");
     let values = [
-        ("EventMessageFile", RegistryValue::ExpandSz(MESSAGES.to_string())),
+        (
+            "EventMessageFile",
+            RegistryValue::ExpandSz(MESSAGE_FILE.to_string()),
+        ),
         // The source writes errors, warnings and information.
         ("TypesSupported", RegistryValue::Dword(7)),
     ];
@@ -35,7 +38,7 @@ pub fn register() -> SysResult<()> {
 
 /// Removes the source from the registry.
 pub fn deregister() -> SysResult<()> {
-    HKEY::LOCAL_MACHINE.RegDeleteKey(&format!("{SOURCES}\\{SOURCE}"))
+    HKEY::LOCAL_MACHINE.RegDeleteKey(&format!("{SOURCES_REGISTRY_KEY}\\{SOURCE}"))
 }
 
 /// Writes a single entry.
@@ -46,7 +49,7 @@ pub fn report(level: Level, text: &str) -> SysResult<()> {
 /// Opens the event log for the agent's log lines.
 pub fn connect() -> Result<Sink, Problem> {
     let log = open().map_err(|e| e.to_string())?;
-    console::sink(move |line| {
+    console::spawn_sink(move |line| {
         // An error is ignored, because there is no other place to report it.
         let _ = write(&log, line.level, line.message().trim_end());
     })
@@ -76,7 +79,7 @@ mod tests {
     #[test]
     fn an_event_source_can_be_registered_used_and_removed() {
         register().unwrap();
-        let key = format!("{SOURCES}\\{SOURCE}");
+        let key = format!("{SOURCES_REGISTRY_KEY}\\{SOURCE}");
         let file = HKEY::LOCAL_MACHINE.RegGetValue(
             Some(&key),
             Some("EventMessageFile"),

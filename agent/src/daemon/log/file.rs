@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use fyrd_keys::replace;
 use tracing::warn;
 
-use crate::daemon::log::form::Form;
+use crate::daemon::log::form::LogFormat;
 use crate::daemon::log::line::{self, LogLine, Sink};
 use crate::daemon::log::printer::Printer;
 use crate::{go, sandbox};
@@ -17,26 +17,26 @@ use fyrd_runtime::problem::Problem;
 
 /// Requests that the log file is reopened before the next line.
 #[derive(Clone, Debug, Default)]
-pub struct Reopen(Arc<AtomicBool>);
+pub struct ReopenHandle(Arc<AtomicBool>);
 
-impl Reopen {
+impl ReopenHandle {
     /// Requests that the log file is reopened.
-    pub fn ask(&self) {
+    pub fn request(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Opens the file, and returns an output that appends to it.
-pub fn open(path: &str, form: Form) -> Result<(Sink, Reopen), Problem> {
+pub fn open(path: &str, form: LogFormat) -> Result<(Sink, ReopenHandle), Problem> {
     let failed = |error: &io::Error| {
         let reason = go::open_error(path, error);
         format!("Error opening log file: {reason}{}", sandbox::hint(&reason))
     };
     let mut out = Printer::new(append_to(Path::new(path)).map_err(|error| failed(&error))?);
-    let reopen = Reopen::default();
+    let reopen = ReopenHandle::default();
     let path = PathBuf::from(path);
     let asked = reopen.clone();
-    let sink = line::sink(move |line: LogLine| {
+    let sink = line::spawn_sink(move |line: LogLine| {
         if asked.0.swap(false, Ordering::Relaxed) {
             match append_to(&path) {
                 Ok(file) => out.replace(file),
@@ -50,7 +50,7 @@ pub fn open(path: &str, form: Form) -> Result<(Sink, Reopen), Problem> {
         if line.text.is_empty() {
             return;
         }
-        let written = |line: &LogLine| format!("{}\n", form.line(line).trim_start());
+        let written = |line: &LogLine| format!("{}\n", form.format_line(line).trim_start());
         if let Some(error) = out.print(&written(&line), |lost| written(&lost)) {
             let reason = go::os_error(&error);
             warn!(target: "agent", "Failed to write the log to {}, so lines are being lost: {reason}", path.display());

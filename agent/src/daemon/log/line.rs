@@ -1,19 +1,19 @@
-//! Log lines, and the outputs that get them besides the console.
+//! Log lines, their levels, and sinks: the outputs other than standard output.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 use chrono::{DateTime, Local, NaiveDateTime, Timelike};
 
-use crate::daemon::log::output_thread::Carrier;
+use crate::daemon::log::output_thread::OutputThread;
 use crate::go::{self, printable};
 use fyrd_runtime::problem::Problem;
 
 /// The format for the time of a line.
-pub const TIME: &str = "%Y/%m/%d %H:%M:%S";
+pub const TIMESTAMP_FORMAT: &str = "%Y/%m/%d %H:%M:%S";
 
 /// The maximum number of lines that wait for an output.
-const RECORDS_MAX: usize = 4096;
+const SINK_QUEUE_CAPACITY: usize = 4096;
 
 /// The level of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +80,7 @@ impl LogLine {
         let text = printable::entry(text);
         // Some texts end with a line break, which does not belong to the line.
         let text = text.strip_suffix('\n').unwrap_or(&text);
-        let text = with_time(at, |time| {
+        let text = with_formatted_time(at, |time| {
             format!("{time} [{}] {target}: {text}", level.as_str()).into()
         });
         LogLine { at, level, text }
@@ -103,26 +103,28 @@ impl LogLine {
 
 /// Passes the formatted time to `make`. The time is formatted only once a second, because there may be thousands of
 /// lines.
-fn with_time<T>(at: DateTime<Local>, make: impl FnOnce(&str) -> T) -> T {
+fn with_formatted_time<T>(at: DateTime<Local>, make: impl FnOnce(&str) -> T) -> T {
     thread_local! {
         static LAST: RefCell<Option<(NaiveDateTime, String)>> = const { RefCell::new(None) };
     }
     let second = at.naive_local().with_nanosecond(0);
     LAST.with_borrow_mut(|last| {
         let known = last.take().filter(|(of, _)| Some(*of) == second);
-        let text = known.map_or_else(|| at.format(TIME).to_string(), |(_, text)| text);
+        let text = known.map_or_else(|| at.format(TIMESTAMP_FORMAT).to_string(), |(_, text)| text);
         let made = make(&text);
         *last = second.map(|second| (second, text));
         made
     })
 }
 
-/// An output besides the console.
-pub type Sink = Carrier<LogLine>;
+/// A log output other than standard output, such as a file or syslog, with its own thread.
+pub type Sink = OutputThread<LogLine>;
 
-/// Starts a thread that passes lines to `deliver`. This output also gets the lines from before the start has succeeded.
-pub fn sink(deliver: impl FnMut(LogLine) + Send + 'static) -> Result<Sink, Problem> {
-    Carrier::start("system-log", RECORDS_MAX, |_| 1, deliver).map_err(|error| go::os_error(&error).into())
+/// Starts a thread that passes lines to `deliver`. Unlike standard output, a sink gets lines even before
+/// startup has succeeded.
+pub fn spawn_sink(deliver: impl FnMut(LogLine) + Send + 'static) -> Result<Sink, Problem> {
+    OutputThread::start("system-log", SINK_QUEUE_CAPACITY, |_| 1, deliver)
+        .map_err(|error| go::os_error(&error).into())
 }
 
 #[cfg(test)]
@@ -132,12 +134,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_line_has_the_time_of_its_own_second() {
+    fn cached_timestamp_is_refreshed_when_the_second_changes() {
         let at = Local.timestamp_opt(1_795_000_000, 0).single().expect("a time");
         for millis in [0, 999, 1000, 1001, 61_000, 0] {
             let at = at + Duration::milliseconds(millis);
-            let expected = at.format(TIME).to_string();
-            assert_eq!(with_time(at, str::to_owned), expected, "after {millis} ms");
+            let expected = at.format(TIMESTAMP_FORMAT).to_string();
+            assert_eq!(
+                with_formatted_time(at, str::to_owned),
+                expected,
+                "after {millis} ms"
+            );
         }
     }
 }

@@ -10,36 +10,36 @@ use fyrd_runtime::queue;
 /// Passes items to a thread, in order. If too many items are waiting, further items are dropped. A notice
 /// with their number follows once there is room again.
 #[derive(Debug)]
-pub struct Carrier<T> {
-    /// The queue for the thread; `None` after the end.
+pub struct OutputThread<T> {
+    /// The queue to the thread; `None` after [`OutputThread::finish`].
     items: Option<queue::Sender<T>>,
     /// Closed once the thread has processed all items.
     done: mpsc::Receiver<()>,
 }
 
-impl<T: Send + 'static> Carrier<T> {
-    /// Starts a thread that calls `carry` for each item. Items with a total weight of up to `capacity` wait for it.
-    /// Fails if the system cannot start a thread.
+impl<T: Send + 'static> OutputThread<T> {
+    /// Starts a thread that calls `write` for each item. The queue holds items up to a total size of
+    /// `capacity`, as measured by `weigh`. Fails if the system cannot start a thread.
     pub fn start(
         name: &str,
         capacity: usize,
         weigh: fn(&T) -> usize,
-        mut carry: impl FnMut(T) + Send + 'static,
-    ) -> io::Result<Carrier<T>> {
+        mut write: impl FnMut(T) + Send + 'static,
+    ) -> io::Result<OutputThread<T>> {
         let (items, mut waiting) = queue::weighed(capacity, weigh);
         let (ended, done) = mpsc::channel();
         std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             while let Some(item) = waiting.blocking_recv() {
-                carry(item);
+                write(item);
             }
             drop::<mpsc::Sender<()>>(ended);
         })?;
         let items = Some(items);
-        Ok(Carrier { items, done })
+        Ok(OutputThread { items, done })
     }
 
     /// Queues an item. If items were dropped before, `notice` creates an item with their number, which is queued first.
-    pub fn give(&self, item: T, notice: impl FnOnce(u64) -> T) {
+    pub fn enqueue(&self, item: T, notice: impl FnOnce(u64) -> T) {
         let Some(items) = &self.items else { return };
         let lost = items.take_lost();
         if lost > 0 && items.offer(notice(lost)) == queue::Offered::Lost {
@@ -75,13 +75,13 @@ mod tests {
             let _ = wait.recv();
             output.lock().unwrap().push(line);
         };
-        let mut carrier = Carrier::start("test", CAPACITY, String::len, carry).unwrap();
+        let mut carrier = OutputThread::start("test", CAPACITY, String::len, carry).unwrap();
         let notice = |lost| format!("{lost} were lost");
         let line = "x".repeat(1024);
         // The capacity, the lines that the thread may have taken meanwhile, and a hundred more.
         let given = 2 * CAPACITY / line.len() + 100;
         for _ in 0..given {
-            carrier.give(line.clone(), notice);
+            carrier.enqueue(line.clone(), notice);
         }
         assert!(carried.lock().unwrap().is_empty());
         drop(go);
@@ -90,7 +90,7 @@ mod tests {
             assert!(Instant::now() < deadline);
             std::thread::yield_now();
         }
-        carrier.give("the end".to_owned(), notice);
+        carrier.enqueue("the end".to_owned(), notice);
         carrier.finish(Duration::from_secs(60));
         let carried = carried.lock().unwrap();
         assert_eq!(carried.last().unwrap(), "the end");
@@ -105,13 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_ends_although_an_output_is_stalled() {
+    fn finish_times_out_if_the_output_is_stalled() {
         let (go, wait) = mpsc::channel::<()>();
         let carry = move |_| {
             let _ = wait.recv();
         };
-        let mut carrier = Carrier::start("test", CAPACITY, String::len, carry).unwrap();
-        carrier.give("a line".to_owned(), |_| String::new());
+        let mut carrier = OutputThread::start("test", CAPACITY, String::len, carry).unwrap();
+        carrier.enqueue("a line".to_owned(), |_| String::new());
         let before = Instant::now();
         carrier.finish(Duration::from_millis(20));
         assert!(before.elapsed() < Duration::from_secs(10));

@@ -8,7 +8,7 @@ use crate::daemon::log::line::{Level, LogLine};
 /// count is printed as soon as the output works again.
 pub struct Printer<W> {
     out: W,
-    lost: u64,
+    lost_lines: u64,
     /// True if only a part of the last line was written, for example on a full disk.
     is_truncated: bool,
 }
@@ -17,33 +17,33 @@ impl<W: Write> Printer<W> {
     pub fn new(out: W) -> Printer<W> {
         Printer {
             out,
-            lost: 0,
+            lost_lines: 0,
             is_truncated: false,
         }
     }
 
-    /// Continues with another output.
+    /// Switches to a new output, such as a reopened file.
     pub fn replace(&mut self, out: W) {
         self.out = out;
         self.is_truncated = false;
     }
 
-    /// Prints a line. If no earlier line is lost and this line cannot be written, the result is the error.
-    /// `notice` formats a line with the number of lost lines.
+    /// Prints a line. Returns the write error only for the first of a series of lost lines. `notice` formats
+    /// the warning that reports how many lines were lost.
     pub fn print(&mut self, line: &str, notice: impl FnOnce(LogLine) -> String) -> Option<io::Error> {
-        if self.lost > 0 {
+        if self.lost_lines > 0 {
             let text = format!(
                 "Log lines dropped because they could not be written: {}",
-                self.lost
+                self.lost_lines
             );
             let notice = notice(LogLine::new(Level::Warn, "agent", &text));
             if self.write(&notice).is_ok() {
-                self.lost = 0;
+                self.lost_lines = 0;
             }
         }
         let error = self.write(line).err()?;
-        self.lost += 1;
-        (self.lost == 1).then_some(error)
+        self.lost_lines += 1;
+        (self.lost_lines == 1).then_some(error)
     }
 
     fn write(&mut self, line: &str) -> io::Result<()> {
@@ -70,9 +70,9 @@ impl<W: Write> Printer<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::log::form::Form;
+    use crate::daemon::log::form::LogFormat;
 
-    /// A disk with room for some bytes.
+    /// A fake disk that is full after `room` bytes.
     struct Disk {
         text: Vec<u8>,
         room: usize,
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_cuts_no_later_line_and_the_notice_has_the_form_of_the_log() {
+    fn after_a_full_disk_lines_are_intact_and_the_loss_is_reported() {
         let disk = Disk {
             text: Vec::new(),
             room: 10,
@@ -103,7 +103,7 @@ mod tests {
         let mut printer = Printer::new(disk);
         let print = |printer: &mut Printer<Disk>| {
             printer
-                .print("{\"a\":1}\n", |lost| Form::Json.line(&lost) + "\n")
+                .print("{\"a\":1}\n", |lost| LogFormat::Json.format_line(&lost) + "\n")
                 .is_some()
         };
         assert_eq!([(); 3].map(|()| print(&mut printer)), [false, true, false]);

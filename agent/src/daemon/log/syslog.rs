@@ -10,7 +10,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The paths at which a log daemon may have its socket.
 #[cfg(unix)]
-const SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
+const SOCKET_PATHS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 
 /// The tag of the log records. It is Serf's, because existing filters look for it.
 #[cfg_attr(windows, allow(dead_code, reason = "the event log has its own"))]
@@ -47,11 +47,11 @@ const FACILITIES: [(&str, u8); 20] = [
 #[cfg(unix)]
 pub fn connect(facility: &str) -> Result<Sink, Problem> {
     let facility = parse_facility(facility)?;
-    let socket = unix::Socket::connect(&SOCKETS).ok_or("Unix syslog delivery error")?;
-    let mut deliver = unix::deliver(socket);
-    console::sink(move |line| {
+    let socket = unix::Socket::connect(&SOCKET_PATHS).ok_or("Unix syslog delivery error")?;
+    let mut deliver = unix::reconnecting_sender(socket);
+    console::spawn_sink(move |line| {
         let time = line.at.format("%b %e %H:%M:%S").to_string();
-        deliver(record(&line, facility, &time));
+        deliver(format_record(&line, facility, &time));
     })
 }
 
@@ -86,7 +86,7 @@ fn severity(level: Level) -> u8 {
 /// Formats a log line as a record: `<PRI>Mon _D hh:mm:ss serf[PID]: component: text`. The daemon gets time and level
 /// separately, so they are removed from the text. Line breaks are replaced, because they could forge a record.
 #[cfg_attr(windows, allow(dead_code, reason = "the event log has its own"))]
-fn record(line: &LogLine, facility: u8, time: &str) -> String {
+fn format_record(line: &LogLine, facility: u8, time: &str) -> String {
     let text = line.message().trim_end().replace(['\n', '\r'], " ");
     let priority = facility * 8 + severity(line.level);
     format!("<{priority}>{time} {TAG}[{}]: {text}\n", std::process::id())
@@ -99,7 +99,7 @@ mod unix {
     use std::path::Path;
     use std::time::Duration;
 
-    /// The time limit for sending a record. After that, the record is lost.
+    /// The timeout for sending a record. After that, the record is lost.
     const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// A connection to the log daemon.
@@ -136,14 +136,14 @@ mod unix {
 
     /// Returns a function that sends records to the daemon. A restarted daemon has a new socket. So after an error, the
     /// function sends the record once more over a new connection.
-    pub fn deliver(socket: Socket) -> impl FnMut(String) {
+    pub fn reconnecting_sender(socket: Socket) -> impl FnMut(String) {
         let mut socket = Some(socket);
         move |record| {
             let sent = socket
                 .as_mut()
                 .is_some_and(|socket| socket.send(record.as_bytes()).is_ok());
             if !sent {
-                socket = Socket::connect(&super::SOCKETS);
+                socket = Socket::connect(&super::SOCKET_PATHS);
                 if let Some(socket) = &mut socket {
                     let _ = socket.send(record.as_bytes());
                 }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn facilities() {
+    fn facility_names_are_case_insensitive_and_unknown_ones_are_rejected() {
         #[rustfmt::skip]
         let table = [
             ("KERN", Ok(0)), ("daemon", Ok(3)), ("FTP", Ok(11)), ("LOCAL0", Ok(16)), ("Local7", Ok(23)),
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn syslog_records_have_serfs_form() {
+    fn syslog_records_have_the_same_format_as_in_serf() {
         let pid = std::process::id();
         let table = [
             (
@@ -202,13 +202,13 @@ mod tests {
         ];
         for (level, facility, text, expected) in table {
             let expected = expected.replace("PID", &pid.to_string());
-            assert_eq!(record(&line(level, text), facility, "T"), expected);
+            assert_eq!(format_record(&line(level, text), facility, "T"), expected);
         }
     }
 
     #[cfg(unix)]
     #[test]
-    fn datagrams_go_before_streams() {
+    fn datagram_socket_is_preferred_over_stream_socket() {
         use std::io::Read;
         use std::os::unix::net::{UnixDatagram, UnixListener};
 

@@ -21,7 +21,7 @@ use super::config::files;
 use super::config::options::{self, Options, limit_to_usize, parse_key};
 use super::discovery::mdns;
 use super::log::console::{Console, Level};
-use super::log::form::Form;
+use super::log::form::LogFormat;
 use super::log::syslog;
 use super::servers::dns::DnsConfig;
 use super::servers::http::HttpConfig;
@@ -229,7 +229,7 @@ pub(super) fn open_logs(options: &Options, console: &Console) -> Result<(), Prob
     // An agent that runs as a Windows service already has the system's log.
     let has_system_log = console.has_sinks();
     if !options.log_file.is_empty() {
-        console.add_file(&options.log_file, Form::parse(&options.log_format)?)?;
+        console.add_file(&options.log_file, LogFormat::parse(&options.log_format)?)?;
     }
     if options.enable_syslog && !has_system_log {
         let sink = syslog::connect(&options.syslog_facility);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tracing::info;
 
 use crate::checks::BOOTING;
-use crate::daemon::log::console::LIMITED;
+use crate::daemon::log::console::RATE_LIMITED;
 use crate::go::{self, printable};
 use fyrd_core::serf::{Member, MemberEventKind, Tags};
 use fyrd_runtime::members::ready::{DRAIN, UNREADY, is_drained};
@@ -32,7 +32,7 @@ impl ServiceLog {
                 if *member.name == *me {
                     info!(target: "agent", "This host {state}");
                 } else {
-                    info!(name: LIMITED, target: "agent", "Member {} {state}", printable::word(&member.name));
+                    info!(name: RATE_LIMITED, target: "agent", "Member {} {state}", printable::word(&member.name));
                 }
             }
             self.0

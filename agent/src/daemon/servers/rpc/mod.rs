@@ -186,7 +186,7 @@ impl Backend for Agent {
 
     fn log(&self, level: &str, capacity: usize) -> Result<LogTap, Problem> {
         match Level::parse(level) {
-            Ok(level) => Ok(self.0.console.tap(level, capacity)),
+            Ok(level) => Ok(self.0.console.subscribe(level, capacity)),
             Err(_) => Err(format!("Unknown log level: {}", level.to_uppercase()).into()),
         }
     }
