@@ -240,7 +240,7 @@ async fn open_parts(
         .map_err(|problem| problem.about("Error starting mDNS listener"))?;
     let rpc = listen_for_rpc(
         &setup.options.rpc_addr,
-        admin_socket::socket(&setup.options).as_deref(),
+        admin_socket::socket_path(&setup.options).as_deref(),
     )
     .await
     .map_err(|problem| problem.about("Error starting RPC listener"))?;
@@ -485,7 +485,7 @@ fn create_agent(
     let driver = &instance.handle;
     let watch = setup.driver.restored.watch.clone();
     let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
-    let token = admin_socket::socket(options).map(|_| admin_socket::make_token());
+    let token = admin_socket::socket_path(options).map(|_| admin_socket::make_token());
     let token = token.transpose()?;
     let handlers = Handlers::new(
         driver.clone(),

@@ -1,4 +1,5 @@
-//! Decides who may control the agent over RPC.
+//! Access control for RPC: the admin socket (`rpc_socket`), the token for event handlers, and warnings about
+//! an unprotected RPC port.
 
 use crate::daemon::config::options::Options;
 use crate::rpc::dial::{SYSTEM_ORDERS_SOCKET, UNIX_PREFIX};
@@ -7,29 +8,30 @@ use fyrd_keys::Key;
 use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
 
-/// The path of the socket for orders, if there is one. There is none if `rpc_addr` names the same file, which only its
-/// owner can use.
-pub(crate) fn socket(options: &Options) -> Option<String> {
+/// The path of the admin socket, which grants full RPC access. `None` if `rpc_socket` is not set, or if it is
+/// the same file as `rpc_addr`, which only its owner can use.
+pub(crate) fn socket_path(options: &Options) -> Option<String> {
     let path = |text: &str| text.strip_prefix(UNIX_PREFIX).unwrap_or(text).to_owned();
     let socket = path(&options.rpc_socket);
     (!socket.is_empty() && socket != path(&options.rpc_addr)).then_some(socket)
 }
 
-/// Creates a token for event handlers. They need it because they may run programs for Serf, which only know TCP.
+/// Creates an RPC token for event handlers. They cannot always use the admin socket, because they may run
+/// Serf's clients, which only support TCP.
 pub(crate) fn make_token() -> Result<Secret, Problem> {
     let token = Key::random().map_err(|error| format!("Error reading random data: {error}"))?;
     Ok(Secret::new(token.to_text().to_string()))
 }
 
-/// A warning if strangers have rights at the RPC port. `is_encrypted` is true if the agent has keys, because RPC
-/// clients can list them.
+/// A warning if unauthenticated clients can read or control the agent through the RPC port. `is_encrypted` is
+/// true if the agent has encryption keys, which RPC clients can list.
 pub(crate) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
     if !options.rpc_auth.is_empty() {
         return None;
     }
     let rpc_addr = &options.rpc_addr;
     let addr = address::parse(rpc_addr, None).ok()?;
-    match (addr.ip().is_loopback(), socket(options)) {
+    match (addr.ip().is_loopback(), socket_path(options)) {
         (false, None) => Some(format!(
             "Anyone who can reach {rpc_addr} can control this agent and the cluster: set rpc_auth to require a token"
         )),
@@ -44,8 +46,9 @@ pub(crate) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
     }
 }
 
-/// How to keep local users out. An agent does not start with a socket that it cannot create, and usually only a service
-/// has the directory for it. The agent reads the first variable, and handlers inherit the second.
+/// Advice on how to keep local users from controlling the agent. It suggests the admin socket only if its
+/// directory is writable, as is usual only for a service, because the agent would not start otherwise. The
+/// alternative is a token: the agent reads `FYRD_RPC_AUTH`, and handlers inherit `SERF_RPC_AUTH`.
 #[cfg(unix)]
 fn advice(socket: &str) -> String {
     use nix::unistd::{AccessFlags, access};
@@ -80,9 +83,9 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_rpc_addr_names_is_no_second_one() {
+    fn there_is_no_admin_socket_if_rpc_addr_has_the_same_path() {
         let socket = |rpc_addr: &str, rpc_socket: &str| {
-            socket(&Options {
+            socket_path(&Options {
                 rpc_addr: rpc_addr.to_owned(),
                 rpc_socket: rpc_socket.to_owned(),
                 ..Options::default()
@@ -96,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_with_rights_are_named() {
+    fn warning_says_who_has_unauthenticated_rpc_access() {
         let warning = |addr: &str, socket: Option<&str>, has_token, is_encrypted| {
             let warning = warning(addr, socket, has_token, is_encrypted).unwrap_or_default();
             warning.split(':').next().unwrap_or_default().to_owned()
@@ -120,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn each_token_is_new() {
+    fn generated_tokens_are_long_and_unique() {
         let (one, other) = (make_token().unwrap(), make_token().unwrap());
         assert!(one != other && one.expose().len() > 40);
     }

@@ -22,7 +22,7 @@ pub struct DnsConfig {
 
 impl DnsConfig {
     /// Reads the options for DNS. `None` if no address for DNS is given.
-    pub fn of(options: &Options) -> Result<Option<DnsConfig>, Problem> {
+    pub fn from_options(options: &Options) -> Result<Option<DnsConfig>, Problem> {
         if options.dns_addr.is_empty() {
             return Ok(None);
         }
@@ -41,7 +41,7 @@ impl DnsConfig {
         Ok(Some(DnsConfig { addr, zone }))
     }
 
-    /// A warning for operators, if there is a reason.
+    /// A warning if the DNS server listens on an address other than loopback.
     pub fn warning(&self) -> Option<String> {
         let open = !self.addr.ip().to_canonical().is_loopback();
         open.then(|| {
@@ -60,15 +60,15 @@ impl DnsConfig {
     }
 }
 
-/// An open DNS port. It answers no questions yet.
+/// The bound sockets of the DNS server, before it starts to answer queries.
 #[derive(Debug)]
 pub struct DnsListener(Sockets, DnsConfig);
 
 impl DnsListener {
-    /// Starts to answer questions with the data of this agent.
+    /// Starts answering DNS queries from this agent's member list.
     pub fn serve(self, agent: &Agent) {
         let DnsListener(sockets, DnsConfig { addr, zone }) = self;
-        // `0.0.0.0` means all addresses, and clients cannot send a question there.
+        // Clients cannot query a wildcard such as `0.0.0.0`, so publish the node's address instead.
         let zone = if addr.ip().is_unspecified() {
             zone.served_by(agent.0.driver.watch_address())
         } else {

@@ -21,12 +21,12 @@ use fyrd_runtime::problem::Problem;
 #[derive(Debug)]
 pub struct HttpConfig {
     addr: String,
-    gate: Gate,
+    access_control: Gate,
 }
 
 impl HttpConfig {
     /// Reads the options for HTTP. `None` if HTTP is off.
-    pub fn of(options: &Options) -> Result<Option<HttpConfig>, Problem> {
+    pub fn from_options(options: &Options) -> Result<Option<HttpConfig>, Problem> {
         let addr = &options.http_addr;
         if addr.is_empty() {
             return Ok(None);
@@ -35,13 +35,13 @@ impl HttpConfig {
         let token = (!file.is_empty()).then(|| files::read_token(file)).transpose()?;
         Ok(Some(HttpConfig {
             addr: addr.clone(),
-            gate: Gate::new(token, options.http_hosts.clone()),
+            access_control: Gate::new(token, options.http_hosts.clone()),
         }))
     }
 
-    /// A warning for operators, if there is a reason.
+    /// A warning if other hosts can reach the HTTP server without a token.
     pub fn warning(&self) -> Option<String> {
-        let open = !self.gate.has_token() && !http::is_local(&self.addr);
+        let open = !self.access_control.has_token() && !http::is_local(&self.addr);
         open.then(|| {
             format!(
                 "Warning: anyone who can reach {} can read members, tags and events; set -http-token-file=PATH to \
@@ -53,7 +53,10 @@ impl HttpConfig {
 
     /// Opens the HTTP port.
     pub async fn listen(self) -> Result<HttpListener, Problem> {
-        let HttpConfig { addr, gate } = self;
+        let HttpConfig {
+            addr,
+            access_control: gate,
+        } = self;
         let listener = match addr.strip_prefix(UNIX_PREFIX) {
             Some(path) => Listener::unix(path)?,
             None => {
@@ -62,20 +65,23 @@ impl HttpConfig {
             }
         };
         info!(target: "agent", "Serving HTTP on {addr}");
-        Ok(HttpListener { listener, gate })
+        Ok(HttpListener {
+            listener,
+            access_control: gate,
+        })
     }
 }
 
-/// An open HTTP port. It answers no requests yet.
+/// The bound socket of the HTTP server, before it starts to answer requests.
 pub struct HttpListener {
     listener: Listener,
-    gate: Gate,
+    access_control: Gate,
 }
 
 impl HttpListener {
     /// Starts to answer requests with the data of this agent.
     pub fn serve(self, agent: &Agent) {
-        spawn_local(http::serve(self.listener, agent.clone(), self.gate));
+        spawn_local(http::serve(self.listener, agent.clone(), self.access_control));
     }
 }
 

@@ -135,7 +135,7 @@ fn collide(a: SocketAddr, b: SocketAddr) -> bool {
 
 /// Checks the directories in which a start creates files.
 fn probe_directories(options: &Options, found: &mut Findings) {
-    let socket = admin_socket::socket(options);
+    let socket = admin_socket::socket_path(options);
     let [rpc, http] = [&options.rpc_addr, &options.http_addr].map(|text| text.strip_prefix(UNIX_PREFIX));
     if let Some(path) = http
         && (http == rpc || http == socket.as_deref())

@@ -176,8 +176,8 @@ impl Setup {
         let site = found.take(Invalid, site(&options));
         let port = bind.map_or(DEFAULT_PORT, |bind| bind.port());
         let inside = found.take(StopsStart, inside(&options, port));
-        let http = found.take(StopsStart, HttpConfig::of(&options));
-        let dns = found.take(StopsStart, DnsConfig::of(&options));
+        let http = found.take(StopsStart, HttpConfig::from_options(&options));
+        let dns = found.take(StopsStart, DnsConfig::from_options(&options));
         found.verdict().ok()?;
 
         let bind = bind?;

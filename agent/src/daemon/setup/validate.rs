@@ -106,9 +106,17 @@ impl Findings {
         self.warn(secrets.filter_map(|path| files::exposed(path)));
         self.miss(admin_socket::warning(options, options.has_key()));
         if token_file.is_empty() {
-            self.miss(HttpConfig::of(options).ok().and_then(|http| http?.warning()));
+            self.miss(
+                HttpConfig::from_options(options)
+                    .ok()
+                    .and_then(|http| http?.warning()),
+            );
         }
-        self.miss(DnsConfig::of(options).ok().and_then(|dns| dns?.warning()));
+        self.miss(
+            DnsConfig::from_options(options)
+                .ok()
+                .and_then(|dns| dns?.warning()),
+        );
     }
 
     /// Checks that the agent can replace the files with its state.

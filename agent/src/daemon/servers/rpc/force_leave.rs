@@ -14,7 +14,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The number of leave intents that are gossiped at the same time. Each waits for its broadcast, and members drop
 /// intents from a queue that grows too long.
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT_LEAVES: usize = 256;
 
 pub(super) async fn force_leave_failed(
     agent: &Agent,
@@ -32,14 +32,15 @@ pub(super) async fn force_leave_failed(
     };
     let mut names = agent.0.driver.read(failed).await.map_err(|_| STOPPED)?;
     names.sort();
-    for batch in names.chunks(AT_ONCE) {
+    for batch in names.chunks(MAX_CONCURRENT_LEAVES) {
         let mut running = JoinSet::new();
         for name in batch {
             let agent = agent.clone();
             let name = name.to_string();
             running.spawn_local(async move { agent.force_leave(name, prune).await });
         }
-        // An error here is a broadcast that is slow. The intent has been applied, and push/pulls spread it.
+        // An error only means that a broadcast is slow. The intent has been applied, and push/pull spreads
+        // it.
         running.join_all().await;
     }
     Ok(names.iter().map(ToString::to_string).collect())

@@ -4,8 +4,8 @@ use crate::rpc::types::{HostReport, HostsRequest, HostsResponse};
 use fyrd_runtime::hosts::{Exclusion, Hosts, ListedHost, away};
 use fyrd_runtime::problem::Problem;
 
-/// `address` is the gossip address of this agent.
-pub(super) async fn serve(
+/// Handles a `hosts` request. `address` is the gossip address of this agent.
+pub(super) async fn handle_request(
     hosts: &Hosts,
     address: &str,
     request: HostsRequest,

@@ -1,4 +1,4 @@
-//! Performs the requests of RPC clients.
+//! Implements the RPC server's backend: executes the requests of RPC clients on the agent.
 
 mod force_leave;
 mod host_keys;
@@ -39,8 +39,8 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 use rotation::NO_HOST_KEYS;
 
-/// The time that a user event of a client may wait for its turn. Python's serfclient gives up after 3 s.
-const EVENT_WAIT: Duration = Duration::from_secs(2);
+/// How long a client's user event may wait to be sent. Python's serfclient times out after 3 s.
+const USER_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Backend for Agent {
     fn rpc_auth(&self) -> Option<&str> {
@@ -61,7 +61,7 @@ impl Backend for Agent {
             (known != Some(version)).then(|| (version, node.members()))
         };
         let read = self.0.driver.read(newer).await;
-        // An error means that the node has ended. Then the agent also closes its clients' connections.
+        // An error means that the node has stopped. The agent then closes its clients' connections anyway.
         read.unwrap_or_else(|_| Some((0, Vec::new())))
     }
 
@@ -171,13 +171,13 @@ impl Backend for Agent {
 
     async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> Result<(), Problem> {
         debug!(target: "agent", "Requesting user event send: {name}. Coalesced: {coalesce}. Payload: \
-                                 {}", Shown(&payload));
+                                 {}", QuotedPayload(&payload));
         let event = Command::UserEvent {
             name,
             payload,
             coalesce,
         };
-        done(self.0.driver.event_within(EVENT_WAIT, event).await)
+        done(self.0.driver.event_within(USER_EVENT_TIMEOUT, event).await)
     }
 
     fn events(&self, capacity: usize) -> Subscription {
@@ -192,7 +192,7 @@ impl Backend for Agent {
     }
 
     async fn query(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
-        let payload = Shown(&params.payload);
+        let payload = QuotedPayload(&params.payload);
         debug!(target: "agent", "Requesting query send: {}. Payload: {payload}", params.name);
         self.ask(params).await
     }
@@ -230,7 +230,7 @@ impl Backend for Agent {
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
         encryption::require_last_step(&self.0.driver).await?;
         let member = away::open(hosts, &self.0.driver, text).await?;
-        // The dialer finds the members as well, but later. The log has the result.
+        // Join at once, rather than wait for the next automatic attempt. The result is only logged.
         let agent = self.clone();
         spawn_local(async move { agent.join(vec![member], true).await });
         self.own_keys(None).await
@@ -250,14 +250,14 @@ impl Backend for Agent {
         step: &str,
         members: Vec<String>,
     ) -> Result<RotateWithoutResponse, Problem> {
-        rotation::take_step(self, slot, step, members).await
+        rotation::run_client_driven_step(self, slot, step, members).await
     }
 
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {
         encryption::require_last_step(&self.0.driver).await?;
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
         let address = self.0.driver.address().announced.to_string();
-        host_keys::serve(hosts, &address, request).await
+        host_keys::handle_request(hosts, &address, request).await
     }
 
     fn limits(&self) -> Limits {
@@ -274,9 +274,9 @@ impl Backend for Agent {
 }
 
 /// Formats a payload with Go's `%q`, like in Serf's log.
-struct Shown<'a>(&'a [u8]);
+struct QuotedPayload<'a>(&'a [u8]);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for QuotedPayload<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("\"")?;
         for chunk in self.0.utf8_chunks() {
@@ -295,13 +295,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn payloads_are_logged_as_text() {
+    fn payloads_are_logged_quoted_with_invalid_utf8_escaped() {
         for (payload, shown) in [
             (&b""[..], r#""""#),
             (b"v2", r#""v2""#),
             (b"a\xffb\n\"", r#""a\xffb\n\"""#),
         ] {
-            assert_eq!(Shown(payload).to_string(), shown);
+            assert_eq!(QuotedPayload(payload).to_string(), shown);
         }
     }
 }

@@ -17,7 +17,7 @@ use fyrd_runtime::driver::Handle;
 use fyrd_runtime::problem::Problem;
 
 /// The number of members that `-all` pings at the same time. Each takes a TCP connection.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_PINGS: usize = 64;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -36,12 +36,12 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
     let mut running = JoinSet::new();
     let mut results = Vec::new();
     loop {
-        for target in targets.by_ref().take(AT_ONCE - running.len()) {
+        for target in targets.by_ref().take(MAX_CONCURRENT_PINGS - running.len()) {
             let driver = driver.clone();
             running.spawn_local(async move { driver.ping(target).await });
         }
         match running.join_next().await {
-            Some(Ok(Ok(Ok(report)))) => results.push(result(&report, is_rpc_port(&report).await)),
+            Some(Ok(Ok(Ok(report)))) => results.push(to_ping_result(&report, is_rpc_port(&report).await)),
             // The member was reaped meanwhile.
             Some(Ok(Ok(Err(PingError::UnknownMember(_))))) if request.all => {}
             Some(Ok(Ok(Err(error)))) => return Err(error.to_string().into()),
@@ -62,7 +62,8 @@ fn live_peers(node: &Node) -> Vec<PingTarget> {
         .collect()
 }
 
-/// An RPC server hangs up on a ping, as an agent with another label does. Only a handshake tells them apart.
+/// True if the target is an RPC port. An RPC server closes the connection on a ping, but so does an agent
+/// with another cluster label, so this tries an RPC handshake.
 async fn is_rpc_port(report: &PingReport) -> bool {
     let has_hung_up = matches!(report.tcp, TcpResult::Failed(Cause::Closed | Cause::Reset));
     if !has_hung_up || report.udp.is_some() || report.name.is_some() {
@@ -73,7 +74,7 @@ async fn is_rpc_port(report: &PingReport) -> bool {
     matches!(handshake.await, Ok(Ok(_)))
 }
 
-fn result(report: &PingReport, is_rpc_port: bool) -> PingResult {
+fn to_ping_result(report: &PingReport, is_rpc_port: bool) -> PingResult {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (path, gateway) = match &report.route {
         Route::Inside => ("inside", None),
@@ -84,16 +85,16 @@ fn result(report: &PingReport, is_rpc_port: bool) -> PingResult {
         TcpResult::Answered(time) => Some(micros(time)),
         _ => None,
     };
-    let seen = verdict::Seen {
-        udp: report.udp.is_some(),
-        full_udp: report.full_udp.is_some(),
+    let seen = verdict::PingObservations {
+        udp_answered: report.udp.is_some(),
+        full_size_udp_answered: report.full_udp.is_some(),
         tcp: report.tcp,
-        is_relayed: report.through.is_some(),
-        is_unreached: report.unreached.is_some(),
+        is_reached_indirectly: report.through.is_some(),
+        is_advertised_addr_unreachable: report.unreached.is_some(),
         is_rpc_port,
         lost: report.sent - report.answered,
     };
-    let faults = verdict::faults(&seen);
+    let faults = verdict::diagnose(&seen);
     PingResult {
         address: report.to.to_string(),
         answered: report.answered,

@@ -1,4 +1,5 @@
-//! Performs the RPC requests about rotations. A rotation belongs to the connection that has started it, and ends with it.
+//! Executes the RPC requests for key rotation. A rotation belongs to the connection that started it, and ends
+//! when that connection closes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,10 +22,11 @@ use fyrd_runtime::hosts::{Exclusion, away};
 use fyrd_runtime::members::report::field_of;
 use fyrd_runtime::problem::Problem;
 
-/// The time for which a request waits for progress. The server notices only between two requests that a client is gone.
-const POLL_TIME: Duration = Duration::from_millis(200);
+/// How long a request waits for progress. It is short, because the server notices a disconnected client only
+/// between two requests.
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The error if the agent keeps no keys of hosts.
+/// The error for an agent that does not store host keys.
 pub(super) const NO_HOST_KEYS: &str = "This agent keeps no host keys, because it has no keyring_file or cannot write to \
     that file's directory. To lock out a stolen host without them, start with 'fyrd keys install -here' (see 'fyrd \
     keys -help')";
@@ -60,7 +62,7 @@ pub(super) async fn rotate(
             };
             let options = ExclusiveOptions {
                 chosen: Some((members, exclusion)),
-                cipher: cipher(&request.cipher)?,
+                cipher: parse_cipher(&request.cipher)?,
             };
             *slot = None;
             *slot =
@@ -87,7 +89,7 @@ pub(super) async fn rotate(
         }
         RotateAction::Finish => Some(Command::Finish),
         RotateAction::Wait => None,
-        RotateAction::Inspect => return Ok(inspect(agent).await),
+        RotateAction::Inspect => return Ok(inspect_member_keys(agent).await),
         RotateAction::Grants => {
             let (granted, behind) = hosts.ok_or(NO_HOST_KEYS)?.absent_hosts().await?;
             return Ok(RotateResponse {
@@ -102,9 +104,9 @@ pub(super) async fn rotate(
         rotation.command(command).await?;
     }
     let mut response = rotation
-        .progress(POLL_TIME)
+        .progress(PROGRESS_TIMEOUT)
         .await?
-        .map(response)
+        .map(progress_response)
         .unwrap_or_default();
     if let (RotateEvent::Done, Ok(leading)) = (response.event, rotation.leading()) {
         response.key = leading.key.to_text();
@@ -113,7 +115,7 @@ pub(super) async fn rotate(
 }
 
 /// Takes one step of a rotation that the client drives itself, as the CLI of older releases does.
-pub(super) async fn take_step(
+pub(super) async fn run_client_driven_step(
     agent: &Agent,
     slot: &mut Option<Rotation>,
     step: &str,
@@ -147,8 +149,8 @@ pub(super) async fn take_step(
     let members = members.into_iter().collect();
     rotation.command(Command::Step { step, members }).await?;
     loop {
-        match rotation.progress(POLL_TIME).await? {
-            Some(Progress::Stepped(doubts)) => answer.doubts = texts(doubts),
+        match rotation.progress(PROGRESS_TIMEOUT).await? {
+            Some(Progress::Stepped(doubts)) => answer.doubts = reasons_by_member(doubts),
             Some(Progress::Stopped(Stop {
                 cause: Cause::Rival(leader),
                 ..
@@ -160,7 +162,7 @@ pub(super) async fn take_step(
     }
 }
 
-async fn inspect(agent: &Agent) -> RotateResponse {
+async fn inspect_member_keys(agent: &Agent) -> RotateResponse {
     let mut response = RotateResponse::default();
     let note = |name: &Arc<str>, report: Option<&[u8]>| {
         let field = |key| field_of(report?, key);
@@ -174,7 +176,7 @@ async fn inspect(agent: &Agent) -> RotateResponse {
     response
 }
 
-fn cipher(name: &str) -> Result<Option<Cipher>, Problem> {
+fn parse_cipher(name: &str) -> Result<Option<Cipher>, Problem> {
     match name {
         "" => Ok(None),
         "aes256gcm" => Ok(Some(Cipher::Aes256Gcm)),
@@ -183,15 +185,15 @@ fn cipher(name: &str) -> Result<Option<Cipher>, Problem> {
     }
 }
 
-fn response(progress: Progress) -> RotateResponse {
+fn progress_response(progress: Progress) -> RotateResponse {
     let mut response = RotateResponse::default();
     response.event = match progress {
         Progress::Began(stage) => {
-            note_stage(&mut response, stage);
+            set_stage(&mut response, stage);
             RotateEvent::Began
         }
         Progress::Waiting(doubts) => {
-            response.doubts = texts(doubts);
+            response.doubts = reasons_by_member(doubts);
             RotateEvent::Waiting
         }
         Progress::Surveyed(report) => {
@@ -205,7 +207,7 @@ fn response(progress: Progress) -> RotateResponse {
             RotateEvent::Done
         }
         Progress::Stopped(stop) => {
-            note_stop(&mut response, stop);
+            set_stop_details(&mut response, stop);
             RotateEvent::Stopped
         }
         _ => RotateEvent::None,
@@ -213,7 +215,7 @@ fn response(progress: Progress) -> RotateResponse {
     response
 }
 
-fn note_stage(response: &mut RotateResponse, stage: Stage) {
+fn set_stage(response: &mut RotateResponse, stage: Stage) {
     response.stage = match stage {
         Stage::Install => RotationStage::Install,
         Stage::Use => RotationStage::Use,
@@ -226,9 +228,9 @@ fn note_stage(response: &mut RotateResponse, stage: Stage) {
     };
 }
 
-fn note_stop(response: &mut RotateResponse, stop: Stop) {
+fn set_stop_details(response: &mut RotateResponse, stop: Stop) {
     if let Some(stage) = stop.stage {
-        note_stage(response, stage);
+        set_stage(response, stage);
     }
     response.superseded = stop.cause == Cause::Superseded;
     (response.cause, response.reason) = match stop.cause {
@@ -252,10 +254,10 @@ fn note_stop(response: &mut RotateResponse, stop: Stop) {
     response.holders = stop.holders as u64;
     let unsaved = stop.doubts.iter().filter(|(_, doubt)| **doubt == Doubt::Unsaved);
     response.cannot_save = unsaved.map(|(name, _)| name.clone()).collect();
-    response.doubts = texts(stop.doubts);
+    response.doubts = reasons_by_member(stop.doubts);
 }
 
-fn texts(doubts: Doubts) -> BTreeMap<String, String> {
+fn reasons_by_member(doubts: Doubts) -> BTreeMap<String, String> {
     doubts
         .into_iter()
         .map(|(name, doubt)| (name, doubt.to_string()))

@@ -6,66 +6,72 @@ use fyrd_core::envelope::Mismatch;
 use fyrd_core::node::Cause;
 use fyrd_runtime::address::DEFAULT_PORT;
 
-/// A single datagram is lost on any network now and then.
+/// The number of lost datagrams that is not reported, because every network loses one now and then.
 const TOLERATED_LOSS: u32 = 1;
 
 /// The parts of a ping that were answered.
-pub(super) struct Seen {
-    pub udp: bool,
-    pub full_udp: bool,
+pub(super) struct PingObservations {
+    pub udp_answered: bool,
+    pub full_size_udp_answered: bool,
     pub tcp: TcpResult,
-    /// Another member has reached the target.
-    pub is_relayed: bool,
-    /// The target answers to the source of a ping, but not to this host's announced address.
-    pub is_unreached: bool,
+    /// True if another member has reached the target with an indirect ping.
+    pub is_reached_indirectly: bool,
+    /// True if the target's replies reach the source address of a ping, but not this host's advertised
+    /// address.
+    pub is_advertised_addr_unreachable: bool,
     /// The target has answered an RPC handshake.
     pub is_rpc_port: bool,
     /// The number of small datagrams without an answer.
     pub lost: u32,
 }
 
+/// The likely cause of a failed or partly failed ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     UdpBlocked,
-    Unreached,
-    Loss,
-    RpcPort,
-    Mtu,
+    AdvertisedAddrUnreachable,
+    PacketLoss,
+    TargetIsRpcPort,
+    MtuTooSmall,
     TcpBlocked,
     TcpDropped,
     LinkBlocked,
-    Down,
+    HostDown,
     NoRoute,
     NotListening,
     NotAnAgent,
-    Local,
-    Label,
+    LocalConnectFailure,
+    LabelMismatch,
     Rejected,
     Encryption(Mismatch),
 }
 
-pub(super) fn faults(seen: &Seen) -> Vec<Fault> {
+pub(super) fn diagnose(seen: &PingObservations) -> Vec<Fault> {
     let cause = match seen.tcp {
         TcpResult::Answered(_) => None,
         TcpResult::Failed(cause) => Some(cause),
         _ => return vec![Fault::Rejected],
     };
-    let mut faults = Vec::from_iter((seen.udp && !seen.full_udp).then_some(Fault::Mtu));
-    faults.extend((seen.udp && seen.lost > TOLERATED_LOSS).then_some(Fault::Loss));
-    faults.extend(seen.is_unreached.then_some(Fault::Unreached));
-    let passes_udp = seen.udp || seen.is_unreached;
+    let mut faults =
+        Vec::from_iter((seen.udp_answered && !seen.full_size_udp_answered).then_some(Fault::MtuTooSmall));
+    faults.extend((seen.udp_answered && seen.lost > TOLERATED_LOSS).then_some(Fault::PacketLoss));
+    faults.extend(
+        seen.is_advertised_addr_unreachable
+            .then_some(Fault::AdvertisedAddrUnreachable),
+    );
+    let passes_udp = seen.udp_answered || seen.is_advertised_addr_unreachable;
     faults.extend(cause.map_or((!passes_udp).then_some(Fault::UdpBlocked), |cause| {
         Some(match cause {
-            _ if seen.is_rpc_port => Fault::RpcPort,
+            _ if seen.is_rpc_port => Fault::TargetIsRpcPort,
             Cause::Encryption(mismatch) => Fault::Encryption(mismatch),
-            Cause::Local => Fault::Local,
+            Cause::Local => Fault::LocalConnectFailure,
             Cause::Refused | Cause::Unanswered | Cause::Unreachable if passes_udp => Fault::TcpBlocked,
             _ if passes_udp => Fault::TcpDropped,
-            _ if seen.is_relayed => Fault::LinkBlocked,
+            _ if seen.is_reached_indirectly => Fault::LinkBlocked,
             Cause::Refused => Fault::NotListening,
-            Cause::Unanswered => Fault::Down,
+            Cause::Unanswered => Fault::HostDown,
             Cause::Unreachable => Fault::NoRoute,
-            Cause::Closed | Cause::Reset => Fault::Label,
+            Cause::Closed | Cause::Reset => Fault::LabelMismatch,
             Cause::Stalled | Cause::Protocol => Fault::NotAnAgent,
         })
     }));
@@ -73,20 +79,20 @@ pub(super) fn faults(seen: &Seen) -> Vec<Fault> {
 }
 
 impl Fault {
-    /// The name for programs.
+    /// The machine-readable name of the fault.
     fn kind(self) -> &'static str {
         match self {
             Fault::UdpBlocked => "udp-blocked",
-            Fault::Unreached => "advertise",
-            Fault::Loss => "loss",
-            Fault::Mtu => "mtu",
+            Fault::AdvertisedAddrUnreachable => "advertise",
+            Fault::PacketLoss => "loss",
+            Fault::MtuTooSmall => "mtu",
             Fault::TcpBlocked | Fault::TcpDropped => "tcp-blocked",
             Fault::LinkBlocked => "link-blocked",
-            Fault::Down => "no-answer",
+            Fault::HostDown => "no-answer",
             Fault::NoRoute => "no-route",
-            Fault::NotListening | Fault::NotAnAgent | Fault::RpcPort => "no-agent",
-            Fault::Local => "local",
-            Fault::Label => "label",
+            Fault::NotListening | Fault::NotAnAgent | Fault::TargetIsRpcPort => "no-agent",
+            Fault::LocalConnectFailure => "local",
+            Fault::LabelMismatch => "label",
             Fault::Rejected | Fault::Encryption(_) => "key",
         }
     }
@@ -99,21 +105,21 @@ impl Fault {
                 "TCP works, but UDP gets no answer, so events are slow and queries get lost. Allow UDP to port \
                  {port} on the target, and to the gossip port on this host, in all firewalls and security groups."
             ),
-            Fault::Unreached => format!(
+            Fault::AdvertisedAddrUnreachable => format!(
                 "The target receives this host's pings, but its answers to the advertise address {} do not arrive. \
                  This host is behind NAT, or advertises the wrong address. Correct -advertise, forward the port, or \
                  run a gateway (-gateway).",
                 report.unreached.map(|addr| addr.to_string()).unwrap_or_default()
             ),
-            Fault::Loss => format!(
+            Fault::PacketLoss => format!(
                 "Only {} of {} pings were answered. Packet loss slows gossip and causes false suspicions. Check the \
                  links between these two hosts, and the load on both.",
                 report.answered, report.sent
             ),
-            Fault::RpcPort => format!(
+            Fault::TargetIsRpcPort => format!(
                 "Port {port} is an agent's RPC port. Use its gossip port (-bind, {DEFAULT_PORT} by default)."
             ),
-            Fault::Mtu => format!(
+            Fault::MtuTooSmall => format!(
                 "Datagrams of {size} bytes are dropped in transit, so some gossip is lost. The path MTU is probably \
                  too small, as in a VPN or tunnel. Lower the interface MTU on both hosts to that of the path, for \
                  example 1280, or clamp the TCP MSS; otherwise joins can hang too. If datagrams are still dropped, \
@@ -131,7 +137,7 @@ impl Fault {
                 "Other members can reach the target, but this host cannot. Check the routes and firewalls between \
                  these two hosts, for UDP and TCP port {port}."
             ),
-            Fault::Down => format!(
+            Fault::HostDown => format!(
                 "No answer at all. The host is down, or a firewall drops UDP and TCP to port {port}."
             ),
             Fault::NoRoute => format!(
@@ -146,11 +152,11 @@ impl Fault {
                 "TCP port {port} is open, but does not answer like a gossip port. Check that it is not the RPC port \
                  or another program's port, and that the agent is not frozen."
             ),
-            Fault::Local => "This host could not open a connection. Check its outbound firewall rules and the \
+            Fault::LocalConnectFailure => "This host could not open a connection. Check its outbound firewall rules and the \
                              agent's limit on open files. With IPv6, a firewall that rejects the port has the same \
                              effect."
                 .to_owned(),
-            Fault::Label => "The target closes the connection without an answer. It probably has a different \
+            Fault::LabelMismatch => "The target closes the connection without an answer. It probably has a different \
                              -label, or is not the agent that you expect. Use the same label on all members."
                 .to_owned(),
             Fault::Rejected => "The target rejects this host's messages. It probably lacks this host's primary key: \
@@ -171,7 +177,10 @@ impl Fault {
         if report.has_label && self == Fault::Encryption(Mismatch::OtherKey) {
             advice += " If it runs Serf, the label is the cause: Serf does not support labels.";
         }
-        if matches!(report.route, Route::Gateway(_)) && self.kind() != "key" && self != Fault::Unreached {
+        if matches!(report.route, Route::Gateway(_))
+            && self.kind() != "key"
+            && self != Fault::AdvertisedAddrUnreachable
+        {
             advice += " The target is a guest, so this address and port belong to its gateway.";
         }
         let kind = self.kind().to_owned();
@@ -186,31 +195,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_combination_of_answers_has_its_likely_cause() {
+    fn ping_results_are_diagnosed_with_their_likely_cause() {
         use Fault::*;
         let (ok, failed) = (TcpResult::Answered(Duration::ZERO), TcpResult::Failed);
         for (udp, full_udp, tcp, is_relayed, expected) in [
             (true, true, ok, false, &[][..]),
-            (true, false, ok, false, &[Mtu]),
+            (true, false, ok, false, &[MtuTooSmall]),
             (false, false, ok, true, &[UdpBlocked]),
-            (true, false, failed(Cause::Unanswered), false, &[Mtu, TcpBlocked]),
+            (
+                true,
+                false,
+                failed(Cause::Unanswered),
+                false,
+                &[MtuTooSmall, TcpBlocked],
+            ),
             (true, true, failed(Cause::Closed), false, &[TcpDropped]),
             (false, false, failed(Cause::Unanswered), true, &[LinkBlocked]),
-            (false, false, failed(Cause::Unanswered), false, &[Down]),
+            (false, false, failed(Cause::Unanswered), false, &[HostDown]),
             (false, false, failed(Cause::Refused), false, &[NotListening]),
-            (false, false, failed(Cause::Closed), false, &[Label]),
+            (false, false, failed(Cause::Closed), false, &[LabelMismatch]),
             (false, false, TcpResult::Rejected, false, &[Rejected]),
         ] {
-            let seen = Seen {
-                udp,
-                full_udp,
+            let seen = PingObservations {
+                udp_answered: udp,
+                full_size_udp_answered: full_udp,
                 tcp,
-                is_relayed,
-                is_unreached: false,
+                is_reached_indirectly: is_relayed,
+                is_advertised_addr_unreachable: false,
                 is_rpc_port: false,
                 lost: TOLERATED_LOSS,
             };
-            assert_eq!(faults(&seen), expected, "{udp} {full_udp} {tcp:?} {is_relayed}");
+            assert_eq!(diagnose(&seen), expected, "{udp} {full_udp} {tcp:?} {is_relayed}");
         }
     }
 }
