@@ -179,7 +179,7 @@ fn completed_values_are_taken() {
             let variable = format!("FYRD_{}", flag.to_uppercase());
             let found = validate(&[], &[(variable, value.to_owned())], &Options::default());
             let refused = found
-                .mistakes
+                .errors
                 .iter()
                 .find(|mistake| mistake.to_string().contains(value));
             assert_eq!(refused, None, "{flag}={value}");

@@ -43,7 +43,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let given = environment.iter().find(|(name, _)| name == wanted);
         given.map(|(_, value)| value.clone())
     };
-    let running = variable(validate::MAIN_PROCESS);
+    let running = variable(validate::MAIN_PID_VARIABLE);
     let agent = if words.is_empty() {
         running.as_deref()
     } else {
@@ -89,10 +89,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let warning = warning.trim_start_matches("Warning: ");
         terminal.line(format_for_stdout(Level::Warn, &format!("warning: {warning}")));
     };
-    for warning in &found.of_files {
+    for warning in &found.file_warnings {
         warn(terminal, warning);
     }
-    for problem in &found.mistakes {
+    for problem in &found.errors {
         let mut text = format!("error: {problem}");
         for cause in problem.causes() {
             text += &format!("\n{cause}");
@@ -105,7 +105,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     for warning in &found.warnings {
         warn(terminal, warning);
     }
-    let is_valid = found.mistakes.is_empty();
+    let is_valid = found.errors.is_empty();
     if is_valid {
         terminal.line("The configuration is valid");
     }

@@ -24,7 +24,7 @@ use tracing::{error, info};
 
 pub use lifecycle::startup::{run, run_with};
 pub use lifecycle::{service_manager, signals};
-pub use setup::keys::next_keys;
+pub use setup::keys::keyring_at_next_start;
 pub use setup::{findings, validate};
 pub use status::member_reports::read_report;
 pub(crate) use status::stats::uptime;

@@ -21,7 +21,7 @@ use super::staging::{self, Staging, failed};
 use super::unit::Unit;
 use crate::cli::Terminal;
 use crate::daemon::config::options::Options;
-use crate::daemon::next_keys;
+use crate::daemon::keyring_at_next_start;
 use fyrd_runtime::problem::Problem;
 
 const ETC: &str = "/etc/fyrd";
@@ -169,7 +169,7 @@ fn stage_state(old: &Options, state: &mut Staging) -> Result<(Option<Keyring>, V
     // Reading the keys cleans up the snapshot, which the old agent may still be using.
     let snapshot_path = state.path("snapshot");
     let stored = StoredKeyring::in_directory(Path::new(&snapshot_path));
-    let keys = next_keys(&Options {
+    let keys = keyring_at_next_start(&Options {
         snapshot_path,
         ..old.clone()
     })?;
@@ -266,7 +266,7 @@ fn resolve_after(
     let problem = format!(
         "fyrd.service would not use Serf's keys; remove the key settings from it and from your files in {ETC}"
     );
-    match next_keys(&probe) {
+    match keyring_at_next_start(&probe) {
         Ok(found) if found.as_ref().map(to_json) == keys.map(to_json) => Ok(after),
         _ => Err(problem.into()),
     }

@@ -16,9 +16,9 @@ use super::service_manager::{self, Notification, STATUS_SERVING};
 use crate::daemon::config::files::{self, Sources};
 use crate::daemon::config::options::{Options, parse_key};
 use crate::daemon::log::console::Console;
-use crate::daemon::setup::Reloadable;
+use crate::daemon::setup::ReloadableSettings;
 use crate::daemon::setup::dry_run::{self, placeholder_key};
-use crate::daemon::setup::findings::{Findings, Occasion};
+use crate::daemon::setup::findings::{CheckMode, Findings};
 use crate::daemon::tags::readiness;
 use crate::daemon::{Agent, encryption};
 use fyrd_core::node::limits;
@@ -146,12 +146,12 @@ impl Reloader {
             console.warning(remark);
         }
         sources.check_not_emptied_since(&self.sources.borrow())?;
-        let mut found = Findings::new(Occasion::Reload);
-        let new = Reloadable::resolve(&mut options, &mut found);
+        let mut found = Findings::new(CheckMode::Reload);
+        let new = ReloadableSettings::resolve(&mut options, &mut found);
         for warning in &found.warnings {
             console.warning(warning);
         }
-        found.verdict()?;
+        found.to_result()?;
         let next_start_warnings = dry_run(options.clone(), new.clone()).await?;
         let tags = agent
             .0
@@ -269,11 +269,11 @@ fn defer_new_seeds(wanted: &mut Vec<String>, current: &[String]) -> bool {
 
 /// Checks that the agent could start with these options, and returns the warnings. This runs on another
 /// thread, because it may wait for a DNS server.
-async fn dry_run(options: Options, reloadable: Reloadable) -> Result<Vec<String>, Problem> {
+async fn dry_run(options: Options, reloadable: ReloadableSettings) -> Result<Vec<String>, Problem> {
     let checked = tokio::task::spawn_blocking(move || {
-        let mut found = Findings::new(Occasion::Reload);
+        let mut found = Findings::new(CheckMode::Reload);
         dry_run::dry_run(options, reloadable, &mut found);
-        found.verdict().map(|()| found.warnings)
+        found.to_result().map(|()| found.warnings)
     });
     checked.await.map_err(|error| error.to_string())?
 }

@@ -26,9 +26,9 @@ use crate::daemon::log::form::LogFormat;
 use crate::daemon::servers::admin_socket;
 use crate::daemon::servers::dns::DnsListener;
 use crate::daemon::servers::http::HttpListener;
-use crate::daemon::setup::findings::{Findings, Occasion};
-use crate::daemon::setup::own_address::{self, Offline};
-use crate::daemon::setup::{self, Reloadable, Setup};
+use crate::daemon::setup::findings::{CheckMode, Findings};
+use crate::daemon::setup::own_address::{self, AddressWaiter};
+use crate::daemon::setup::{self, ReloadableSettings, Setup};
 use crate::daemon::status::silent_sites;
 use crate::daemon::tags::OwnTags;
 use crate::daemon::{Agent, Shared, telemetry};
@@ -131,12 +131,12 @@ fn configure_and_run(
     }
     let hidden = sources.hidden_file_notices.clone();
     let explain = |problem: Problem| problem.with_causes(hidden.clone());
-    let mut found = Findings::new(Occasion::Start);
-    let reloadable = Reloadable::resolve(&mut options, &mut found);
+    let mut found = Findings::new(CheckMode::Start);
+    let reloadable = ReloadableSettings::resolve(&mut options, &mut found);
     for warning in &found.warnings {
         console.warning(warning);
     }
-    found.verdict().map_err(explain)?;
+    found.to_result().map_err(explain)?;
     console.set_level(reloadable.level);
     setup::open_logs(&options, console).map_err(explain)?;
     setup::clean_up(&options);
@@ -144,7 +144,7 @@ fn configure_and_run(
     for line in &found.headlines {
         console.headline(line);
     }
-    let setup = setup.ok_or_else(|| explain(found.verdict().err().unwrap_or_default()))?;
+    let setup = setup.ok_or_else(|| explain(found.to_result().err().unwrap_or_default()))?;
     let reload = Reloader::new(paths, sources, flags, options);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -186,7 +186,7 @@ async fn start_agent(
     let Some(parts) = open_parts(&mut setup, &reload, &mut signals, console).await? else {
         return Ok(StartOutcome::Exited(EXIT_FAILURE));
     };
-    let offline = Offline::detect(&mut setup);
+    let offline = AddressWaiter::detect(&mut setup);
     let advice = parts.has_members_to_rejoin.then(|| RETRY_JOIN_ADVICE.to_owned());
     let running = spawn_tasks(parts, &mut setup, reload, signals, console).await?;
     let joined = finish_start(running, &setup, offline, console).await;
@@ -324,7 +324,7 @@ async fn spawn_tasks(
 async fn finish_start(
     mut running: RunningAgent,
     setup: &Setup,
-    offline: Option<Offline>,
+    offline: Option<AddressWaiter>,
     console: &Console,
 ) -> Result<StartOutcome, Problem> {
     if let Some(outcome) = first_join(setup, &mut running, console).await {
@@ -406,7 +406,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     config.has_seeds = !setup.options.start_join.is_empty() || !setup.options.retry_join.is_empty();
     config.discovers = setup.discover.is_some();
     config.site = setup.site.clone();
-    config.inside = setup.inside.take();
+    config.inside = setup.site_advertise.take();
     config.nat_mode = match (&setup.gateway, setup.options.via.as_str()) {
         (Some(limits), _) => NatMode::Gateway(limits.clone()),
         (None, "") => NatMode::Auto,
@@ -557,7 +557,7 @@ async fn spawn_subscribers(
 }
 
 /// Gives the node its seeds once the host has an address, and again when a reload changes them.
-async fn forward_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offline: Option<Offline>) {
+async fn forward_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offline: Option<AddressWaiter>) {
     if let Some(offline) = offline {
         offline.wait().await;
     }

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use tracing::subscriber::{NoSubscriber, with_default};
 
-use super::findings::Fault::StopsStart;
 use super::findings::Findings;
-use super::{Reloadable, Setup, own_address};
+use super::findings::Severity::PreventsStartup;
+use super::{ReloadableSettings, Setup, own_address};
 use crate::daemon::config::options::Options;
 use crate::daemon::log::syslog;
 use crate::daemon::servers::admin_socket;
@@ -22,9 +22,9 @@ use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::Restored;
 
-/// Performs a start up to the first socket, and probes the ports and directories that the rest of it needs. This
-/// blocks.
-pub(crate) fn dry_run(mut options: Options, reloadable: Reloadable, found: &mut Findings) {
+/// Runs the steps of startup that precede opening sockets, and probes the ports and directories that the
+/// remaining steps need. This blocks.
+pub(crate) fn dry_run(mut options: Options, reloadable: ReloadableSettings, found: &mut Findings) {
     if found.is_for_running_agent() {
         skip_pipes(&mut options);
     }
@@ -32,25 +32,27 @@ pub(crate) fn dry_run(mut options: Options, reloadable: Reloadable, found: &mut 
     with_default(NoSubscriber::new(), || {
         if let Some(setup) = Setup::resolve(options.clone(), reloadable, found) {
             let created = create_node(setup, found);
-            found.take(StopsStart, created);
+            found.ok_or_record(PreventsStartup, created);
         }
     });
     if options.enable_syslog {
-        found.take(StopsStart, syslog::parse_facility(&options.syslog_facility));
+        found.ok_or_record(PreventsStartup, syslog::parse_facility(&options.syslog_facility));
     }
-    if let Some(settings) = super::discovery(&options) {
-        found.take(StopsStart, settings.check());
+    if let Some(settings) = super::mdns_settings(&options) {
+        found.ok_or_record(PreventsStartup, settings.check());
     }
     probe_ports(&options, found);
     probe_directories(&options, found);
 }
 
-/// Stands in for a key that the agent has accepted at its start, and cannot read again. It never encrypts anything.
+/// A dummy that replaces a key that the agent read at startup and cannot read again. It never encrypts
+/// anything.
 pub(crate) fn placeholder_key() -> Secret {
     Secret::new("AAAAAAAAAAAAAAAAAAAAAA==".to_owned())
 }
 
-/// The running agent has emptied the pipes with its secrets, and opening one again may block.
+/// Clears the paths of secrets that are pipes. The running agent has already drained them, and opening one
+/// again may block.
 fn skip_pipes(options: &mut Options) {
     let is_pipe = |path: &str| std::fs::metadata(path).is_ok_and(|file| !file.is_file() && !file.is_dir());
     for path in [&mut options.encrypt_key_file, &mut options.keyring_file] {
@@ -64,7 +66,7 @@ fn skip_pipes(options: &mut Options) {
     }
 }
 
-/// Chooses the address and creates the node, as a start does.
+/// Chooses the address and creates the node, as startup does.
 fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
     if !setup.reloadable.checks.is_empty() {
         readiness::check_room(&setup.node().tags)?;
@@ -82,30 +84,38 @@ fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
             "Warning: the interface '{name}' is missing or has no address; the agent will wait for one"
         )]),
         _ if has_chosen || has_any && setup.driver.is_encrypted() => {}
-        _ => found.warn([NO_ADDRESS]),
+        _ => found.warn([NO_ADDRESS_WARNING]),
     }
     setup.driver.check()
 }
 
-const NO_ADDRESS: &str = "Warning: this host has no private IP address; the agent will wait for one, or for a \
+const NO_ADDRESS_WARNING: &str = "Warning: this host has no private IP address; the agent will wait for one, or for a \
     public one if gossip is encrypted (or set -bind or -advertise)";
 
-/// Binds each port for a moment.
+/// Checks that each configured port is usable, by binding it briefly.
 fn probe_ports(options: &Options, found: &mut Findings) {
     let interface = &options.interface;
     let bind = address::parse_bind(&options.bind).and_then(|bind| address::with_scope(bind, interface));
-    let bind = bind.map(|bind| super::address_on(bind, interface).map_or(bind, |(chosen, _)| chosen));
+    let bind =
+        bind.map(|bind| super::bind_addr_on_interface(bind, interface).map_or(bind, |(chosen, _)| chosen));
     let mut ports = Vec::from_iter(bind.map(|addr| ("bind", addr)));
     for (key, text) in [("rpc_addr", &options.rpc_addr), ("http_addr", &options.http_addr)] {
         if !text.is_empty() && !text.starts_with(UNIX_PREFIX) {
-            let addr = found.take(StopsStart, address::parse(text, None).map_err(|e| e.about(key)));
+            let addr = found.ok_or_record(
+                PreventsStartup,
+                address::parse(text, None).map_err(|e| e.about(key)),
+            );
             ports.extend(addr.map(|addr| (key, addr)));
         }
     }
     ports.extend(address::parse(&options.dns_addr, None).map(|addr| ("dns_addr", addr)));
     for (place, &(key, addr)) in ports.iter().enumerate() {
-        if let Some((other, _)) = ports[..place].iter().find(|(_, other)| collide(addr, *other)) {
-            found.warn_of_start(format!("{key} and {other} both use port {}", addr.port()).into());
+        if let Some((other, _)) = ports[..place]
+            .iter()
+            .find(|(_, other)| addresses_conflict(addr, *other))
+        {
+            found
+                .warn_next_start_will_fail(format!("{key} and {other} both use port {}", addr.port()).into());
         }
         let udp = ["bind", "dns_addr"].contains(&key).then(|| UdpSocket::bind(addr));
         let Err(error) = udp.transpose().and_then(|_| TcpListener::bind(addr)) else {
@@ -119,28 +129,28 @@ fn probe_ports(options: &Options, found: &mut Findings) {
             )]),
             ErrorKind::AddrNotAvailable => {
                 let ip = addr.ip();
-                found.add(StopsStart, format!("{key}: {ip} is not an address of this host"));
+                found.add(PreventsStartup, format!("{key}: {ip} is not an address of this host"));
             }
-            _ => found.add(StopsStart, format!("{key}: {addr}: {}", go::os_error(&error))),
+            _ => found.add(PreventsStartup, format!("{key}: {addr}: {}", go::os_error(&error))),
         }
     }
 }
 
 /// True if a process cannot listen on both addresses. Only on Linux does a wildcard exclude a specific address.
-fn collide(a: SocketAddr, b: SocketAddr) -> bool {
+fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let covers = |a: SocketAddr, b: SocketAddr| a.ip().is_unspecified() && (a.is_ipv6() || b.is_ipv4());
     let overlap = a.ip() == b.ip() || cfg!(target_os = "linux") && (covers(a, b) || covers(b, a));
     overlap && a.port() == b.port() && a.port() != 0
 }
 
-/// Checks the directories in which a start creates files.
+/// Checks the directories in which the agent creates files at startup.
 fn probe_directories(options: &Options, found: &mut Findings) {
     let socket = admin_socket::socket_path(options);
     let [rpc, http] = [&options.rpc_addr, &options.http_addr].map(|text| text.strip_prefix(UNIX_PREFIX));
     if let Some(path) = http
         && (http == rpc || http == socket.as_deref())
     {
-        found.warn_of_start(format!("http_addr and RPC both use the socket {path}").into());
+        found.warn_next_start_will_fail(format!("http_addr and RPC both use the socket {path}").into());
     }
     // Before the first start, the packaged service has no directory for its socket yet.
     let socket = if found.is_for_running_agent() {
@@ -157,7 +167,7 @@ fn probe_directories(options: &Options, found: &mut Findings) {
         ("rpc_socket", socket),
         ("http_addr", http),
     ] {
-        found.take(StopsStart, can_write(key, path.unwrap_or_default()));
+        found.ok_or_record(PreventsStartup, can_write(key, path.unwrap_or_default()));
     }
 }
 

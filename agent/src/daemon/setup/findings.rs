@@ -1,13 +1,14 @@
-//! Collects what is wrong with a configuration, and decides for each occasion what is an error and what a warning.
+//! Collects the problems in a configuration. Whether a problem is an error or a warning depends on whether
+//! the agent is starting, reloading or only validating.
 
 use fyrd_runtime::problem::Problem;
 
 /// The reason why a configuration is checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Occasion {
+pub(crate) enum CheckMode {
     #[default]
     Start,
-    /// SIGHUP.
+    /// A running agent reloads its configuration, as on SIGHUP.
     Reload,
     /// `validate`, run by systemd before it sends SIGHUP.
     BeforeReload,
@@ -16,87 +17,92 @@ pub(crate) enum Occasion {
 
 /// The effect of a fault in the configuration.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Fault {
-    /// No agent accepts the configuration.
+pub(crate) enum Severity {
+    /// The configuration is always rejected.
     Invalid,
-    /// A start fails, but a running agent does not need the setting.
-    StopsStart,
-    /// The agent runs, but a part of it does not work. One configuration may serve hosts with different programs.
+    /// The agent cannot start with this setting, but a running agent does not use it.
+    PreventsStartup,
+    /// The agent runs, but a feature does not work. This is not fatal, because hosts that share a
+    /// configuration may have different programs installed.
     Degrades,
 }
 
-/// The result of a check. Each text may have several lines.
+/// The errors and warnings from checking a configuration. Each message may have several lines.
 #[derive(Debug, Default)]
 pub struct Findings {
     /// Warnings about the configuration files, for example about a file that is not read. They may explain the other
     /// findings.
-    pub of_files: Vec<String>,
-    /// The errors, in Serf's order.
-    pub mistakes: Vec<Problem>,
+    pub file_warnings: Vec<String>,
+    /// The errors, in the order in which Serf would detect them.
+    pub errors: Vec<Problem>,
     /// The warnings. Those that an agent prints have their prefix, such as `Warning: `.
     pub warnings: Vec<String>,
-    /// The lines that a start prints before its first error.
+    /// The status lines that a starting agent prints before its first error.
     pub(crate) headlines: Vec<String>,
-    pub(crate) occasion: Occasion,
-    /// The words that Serf puts before an error at this point of a start.
-    pub(crate) context: Option<&'static str>,
+    pub(crate) mode: CheckMode,
+    /// The prefix that Serf puts before an error in the current phase of startup.
+    pub(crate) error_prefix: Option<&'static str>,
     /// True if a file could not be read. Options that seem to be missing may be in that file.
-    pub(crate) is_partial: bool,
+    pub(crate) has_unreadable_file: bool,
 }
 
 impl Findings {
-    pub(crate) fn new(occasion: Occasion) -> Findings {
+    pub(crate) fn new(occasion: CheckMode) -> Findings {
         Findings {
-            occasion,
+            mode: occasion,
             ..Findings::default()
         }
     }
 
-    pub(crate) fn add(&mut self, fault: Fault, problem: impl Into<Problem>) {
+    pub(crate) fn add(&mut self, fault: Severity, problem: impl Into<Problem>) {
         let problem = problem.into();
-        match (fault, self.occasion, self.context) {
-            _ if self.mistakes.contains(&problem) => {}
-            (Fault::Degrades, ..) if self.occasion != Occasion::Validate => self.warn([problem.to_string()]),
-            (Fault::StopsStart, Occasion::Reload, _) => self.warn_of_start(problem),
-            (_, Occasion::Start, Some(context)) => self.mistakes.push(problem.about(context)),
-            _ => self.mistakes.push(problem),
+        match (fault, self.mode, self.error_prefix) {
+            _ if self.errors.contains(&problem) => {}
+            (Severity::Degrades, ..) if self.mode != CheckMode::Validate => self.warn([problem.to_string()]),
+            (Severity::PreventsStartup, CheckMode::Reload, _) => self.warn_next_start_will_fail(problem),
+            (_, CheckMode::Start, Some(context)) => self.errors.push(problem.about(context)),
+            _ => self.errors.push(problem),
         }
     }
 
-    /// Returns the value, or adds the error.
-    pub(crate) fn take<T>(&mut self, fault: Fault, result: Result<T, impl Into<Problem>>) -> Option<T> {
+    /// Returns the `Ok` value, or records the error and returns `None`.
+    pub(crate) fn ok_or_record<T>(
+        &mut self,
+        fault: Severity,
+        result: Result<T, impl Into<Problem>>,
+    ) -> Option<T> {
         result.map_err(|problem| self.add(fault, problem)).ok()
     }
 
     /// Adds warnings. Like Serf, an agent prints none after its first error.
     pub(crate) fn warn(&mut self, lines: impl IntoIterator<Item = impl Into<String>>) {
-        if self.mistakes.is_empty() || matches!(self.occasion, Occasion::Validate | Occasion::BeforeReload) {
+        if self.errors.is_empty() || matches!(self.mode, CheckMode::Validate | CheckMode::BeforeReload) {
             self.warnings.extend(lines.into_iter().map(Into::into));
         }
     }
 
-    pub(crate) fn warn_of_start(&mut self, problem: Problem) {
+    pub(crate) fn warn_next_start_will_fail(&mut self, problem: Problem) {
         self.warn([format!("Warning: the next start will fail: {problem}")]);
     }
 
     /// Adds a warning about a missing option, unless that option may be in an unreadable file.
-    pub(crate) fn miss(&mut self, warning: Option<impl Into<String>>) {
-        if !self.is_partial {
+    pub(crate) fn warn_of_missing_option(&mut self, warning: Option<impl Into<String>>) {
+        if !self.has_unreadable_file {
             self.warn(warning);
         }
     }
 
-    pub(crate) fn headline(&mut self, line: String) {
-        self.headlines.extend(self.mistakes.is_empty().then_some(line));
+    pub(crate) fn add_headline(&mut self, line: String) {
+        self.headlines.extend(self.errors.is_empty().then_some(line));
     }
 
     /// True if the configuration is for a running agent, which already uses the ports.
     pub(crate) fn is_for_running_agent(&self) -> bool {
-        matches!(self.occasion, Occasion::Reload | Occasion::BeforeReload)
+        matches!(self.mode, CheckMode::Reload | CheckMode::BeforeReload)
     }
 
-    /// Fails with the first error.
-    pub(crate) fn verdict(&self) -> Result<(), Problem> {
-        self.mistakes.first().cloned().map_or(Ok(()), Err)
+    /// Returns the first error, if there is one.
+    pub(crate) fn to_result(&self) -> Result<(), Problem> {
+        self.errors.first().cloned().map_or(Ok(()), Err)
     }
 }

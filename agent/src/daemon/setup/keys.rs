@@ -5,19 +5,19 @@ use std::path::Path;
 use fyrd_keys::Keyring;
 use fyrd_keys::stored::{Found, StoredKeyring};
 
-use super::findings::{Findings, Occasion};
+use super::findings::{CheckMode, Findings};
 use super::{check_key_size, encryption_key, stored_keyring};
 use crate::daemon::config::options::Options;
 use fyrd_runtime::problem::Problem;
 
 /// The keys for these options; `None` without encryption. This removes temporary files from the snapshot, so no agent
 /// may be using it.
-pub fn next_keys(options: &Options) -> Result<Option<Keyring>, Problem> {
-    let mut found = Findings::new(Occasion::Validate);
+pub fn keyring_at_next_start(options: &Options) -> Result<Option<Keyring>, Problem> {
+    let mut found = Findings::new(CheckMode::Validate);
     let key = encryption_key(options)?;
     let key = check_key_size(key, &mut found);
     let from_file = stored_keyring(options, &mut found);
-    found.verdict()?;
+    found.to_result()?;
     let Some(key) = key.flatten() else {
         return Ok(from_file.flatten());
     };

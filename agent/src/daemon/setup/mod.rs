@@ -1,7 +1,9 @@
-//! Resolves the options into the values that an agent needs, for a start, a reload and `validate` alike. It reads files,
-//! but opens no socket. The order is Serf's, so that the same invalid configuration causes the same first error.
+//! Validates the options and resolves them into the values that an agent needs, for startup, reload and
+//! `fyrd validate`. It reads files, but opens no socket. The checks run in the same order as in Serf, so that
+//! an invalid configuration causes the same first error.
 //!
-//! `Reloadable::resolve` comes first, then `Setup::resolve`. Between them, a start opens its logs.
+//! `ReloadableSettings::resolve` comes first, then `Setup::resolve`. Between them, a starting agent opens its
+//! logs. Both collect their errors and warnings in [`Findings`].
 
 pub(super) mod dry_run;
 pub mod findings;
@@ -32,8 +34,8 @@ use crate::events::spec::HandlerSpec;
 use crate::scripts::shell::Shell;
 use crate::secret::Secret;
 use crate::templates::Spec;
-use findings::Fault::{Invalid, StopsStart};
-use findings::{Findings, Occasion};
+use findings::Severity::{Invalid, PreventsStartup};
+use findings::{CheckMode, Findings};
 use fyrd_core::node::{GatewayLimits, NodeConfig, SiteSettings, limits};
 use fyrd_core::serf::Tags;
 use fyrd_core::swim::profile::Profile;
@@ -44,7 +46,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The settings that a reload can replace.
 #[derive(Clone, Debug)]
-pub(crate) struct Reloadable {
+pub(crate) struct ReloadableSettings {
     pub level: Level,
     pub handlers: Vec<HandlerSpec>,
     pub handler_order: Order,
@@ -54,24 +56,25 @@ pub(crate) struct Reloadable {
     pub templates: Vec<Spec>,
 }
 
-impl Reloadable {
-    /// Completes the options, and performs the first checks. The result leaves out what is invalid.
-    pub fn resolve(options: &mut Options, found: &mut Findings) -> Reloadable {
+impl ReloadableSettings {
+    /// Fills in derived options such as the node name, and runs the first checks. Invalid settings are
+    /// reported in `found`, and left out of the result.
+    pub fn resolve(options: &mut Options, found: &mut Findings) -> ReloadableSettings {
         if options.node_name.is_empty() {
             options.node_name = gethostname::gethostname().to_string_lossy().into_owned();
         }
-        let shell = found.take(Invalid, Shell::parse(&options.handler_shell));
-        let parse = |text: &String| found.take(Invalid, HandlerSpec::parse(text, shell?));
+        let shell = found.ok_or_record(Invalid, Shell::parse(&options.handler_shell));
+        let parse = |text: &String| found.ok_or_record(Invalid, HandlerSpec::parse(text, shell?));
         let handlers = options.event_handlers.iter().filter_map(parse).collect();
-        let order = found.take(Invalid, Order::parse(&options.handler_order));
-        let checks = found.take(Invalid, checks::Spec::parse_all(&options.checks));
+        let order = found.ok_or_record(Invalid, Order::parse(&options.handler_order));
+        let checks = found.ok_or_record(Invalid, checks::Spec::parse_all(&options.checks));
         for name in reserved::take(&mut options.tags).keys() {
             found.warn(reserved::refusal(name).map(|reason| format!("Warning: {reason}")));
         }
-        if !options.interface.is_empty() && !may_wait(options) {
-            found.take(Invalid, address::interface_addresses(&options.interface));
+        if !options.interface.is_empty() && !may_wait_for_address(options) {
+            found.ok_or_record(Invalid, address::interface_addresses(&options.interface));
         }
-        found.take(Invalid, check_mdns(options));
+        found.ok_or_record(Invalid, check_mdns(options));
         if !options.role.is_empty() {
             found.warn(["Deprecation warning: 'Role' has been replaced with 'Tags'"]);
             let role = std::mem::take(&mut options.role);
@@ -82,7 +85,7 @@ impl Reloadable {
             found.warn([format!("Warning: '{name}' is too low. Setting to {seconds}s")]);
         });
         if options.rejoin_after_leave && options.snapshot_path.is_empty() {
-            found.miss(Some("Warning: 'RejoinAfterLeave' enabled without snapshot file"));
+            found.warn_of_missing_option(Some("Warning: 'RejoinAfterLeave' enabled without snapshot file"));
         }
         let name = &options.node_name;
         if address::is_of_each_host(name) {
@@ -90,34 +93,35 @@ impl Reloadable {
                 "Warning: the node name '{name}' is not unique to this host; set a unique name with -node (node_name)"
             )]);
         }
-        let level = found.take(Invalid, Level::parse(&options.log_level));
-        Reloadable {
+        let level = found.ok_or_record(Invalid, Level::parse(&options.log_level));
+        ReloadableSettings {
             level: level.unwrap_or(Level::Info),
             handlers,
             handler_order: order.unwrap_or_default(),
             handler_timeout: Some(options.handler_timeout).filter(|limit| !limit.is_zero()),
             checks: checks.unwrap_or_default(),
-            templates: templates(options, found),
+            templates: parse_templates(options, found),
         }
     }
 }
 
-/// The checked options, in the form that the start needs.
+/// The validated options, resolved into the values that the agent needs to start.
 #[derive(Debug)]
 pub struct Setup {
     /// The options, without the encryption key.
     pub options: Options,
     /// The address to which the agent binds.
     pub bind: SocketAddr,
-    /// The interface whose address the sockets follow. While it has none, `bind` is a wildcard.
+    /// The network interface whose current address the sockets bind to. While it has none, `bind` is a
+    /// wildcard.
     pub interface: Option<String>,
     /// The address to announce, if it differs from the bound address.
     pub advertise: Option<SocketAddr>,
-    /// The address for hosts of the same site, if it differs, and the tag that names the site.
-    pub inside: Option<(SocketAddr, String)>,
-    /// The limits for guests, if this host is a gateway.
+    /// The address to advertise within this host's site (`advertise_site`), and the tag that names the site.
+    pub site_advertise: Option<(SocketAddr, String)>,
+    /// The ports and the rate limit for relayed hosts, if this host is a gateway (relay).
     pub gateway: Option<GatewayLimits>,
-    /// The site of this host, if sites have a tag.
+    /// The settings for failure detection within a site, if `site_tag` is set.
     pub site: Option<SiteSettings>,
     /// The configuration of the node, with its keys and label.
     pub driver: DriverConfig,
@@ -127,7 +131,7 @@ pub struct Setup {
     pub tags_file: Option<String>,
     /// The sources of the node's tags.
     pub(super) tag_layers: Layers,
-    pub(super) reloadable: Reloadable,
+    pub(super) reloadable: ReloadableSettings,
     /// The settings of mDNS, if it is on.
     pub discover: Option<mdns::Settings>,
     /// The settings of the HTTP port, if it is on.
@@ -140,28 +144,31 @@ impl Setup {
     /// Reads the files that the options name, and completes the checks. `None` after an error.
     pub(super) fn resolve(
         mut options: Options,
-        reloadable: Reloadable,
+        reloadable: ReloadableSettings,
         found: &mut Findings,
     ) -> Option<Setup> {
-        let lacks_key = !options.has_key() && !found.is_partial;
+        let lacks_key = !options.has_key() && !found.has_unreadable_file;
         if lacks_key && let Some(refusal) = &options.ignored_key_flag {
-            found.add(StopsStart, refusal.as_str());
+            found.add(PreventsStartup, refusal.as_str());
         }
         let invalid = |problem: Problem| problem.about("Invalid bind address");
-        let bind = found.take(StopsStart, address::parse_bind(&options.bind).map_err(invalid));
-        let advertise = found.take(StopsStart, advertise(&options));
-        let key = found.take(StopsStart, encryption_key(&options));
+        let bind = found.ok_or_record(
+            PreventsStartup,
+            address::parse_bind(&options.bind).map_err(invalid),
+        );
+        let advertise = found.ok_or_record(PreventsStartup, advertise_addr(&options));
+        let key = found.ok_or_record(PreventsStartup, encryption_key(&options));
         let scoped = |bind| address::with_scope(bind, &options.interface).map_err(invalid);
-        let bind = bind.and_then(|bind| found.take(StopsStart, scoped(bind)));
+        let bind = bind.and_then(|bind| found.ok_or_record(PreventsStartup, scoped(bind)));
         let is_wildcard = bind.is_some_and(|bind| bind.ip().is_unspecified());
         let bind = bind.and_then(|bind| bind_to_interface(bind, &options, found));
-        let profile = found.take(Invalid, profile(&options));
-        found.headline("Starting Serf agent...".to_owned());
+        let profile = found.ok_or_record(Invalid, timing_profile(&options));
+        found.add_headline("Starting Serf agent...".to_owned());
 
-        found.context = Some("Failed to setup the Serf agent");
-        let tags = found.take(StopsStart, starting_tags(&options));
+        found.error_prefix = Some("Failed to setup the Serf agent");
+        let tags = found.ok_or_record(PreventsStartup, starting_tags(&options));
         let stored = stored_keyring(&options, found);
-        found.context = Some("Failed to start the Serf agent: Error creating Serf");
+        found.error_prefix = Some("Failed to start the Serf agent: Error creating Serf");
         for mistake in options.validation_errors() {
             found.add(Invalid, mistake);
         }
@@ -169,16 +176,16 @@ impl Setup {
         let replay_window = Some(options.replay_window).filter(|window| !window.is_zero());
         if replay_window.is_some() && lacks_key {
             let problem = "replay_window requires encryption: configure a key, or remove replay_window";
-            found.add(StopsStart, problem);
+            found.add(PreventsStartup, problem);
         }
-        let seed = found.take(StopsStart, SysRng.try_next_u64().map_err(|e| e.to_string()));
-        found.context = None;
-        let site = found.take(Invalid, site(&options));
+        let seed = found.ok_or_record(PreventsStartup, SysRng.try_next_u64().map_err(|e| e.to_string()));
+        found.error_prefix = None;
+        let site = found.ok_or_record(Invalid, site_settings(&options));
         let port = bind.map_or(DEFAULT_PORT, |bind| bind.port());
-        let inside = found.take(StopsStart, inside(&options, port));
-        let http = found.take(StopsStart, HttpConfig::from_options(&options));
-        let dns = found.take(StopsStart, DnsConfig::from_options(&options));
-        found.verdict().ok()?;
+        let inside = found.ok_or_record(PreventsStartup, site_advertise_addr(&options, port));
+        let http = found.ok_or_record(PreventsStartup, HttpConfig::from_options(&options));
+        let dns = found.ok_or_record(PreventsStartup, DnsConfig::from_options(&options));
+        found.to_result().ok()?;
 
         let bind = bind?;
         let advertise = advertise?;
@@ -194,9 +201,9 @@ impl Setup {
                 rate: limit_to_usize(options.gateway_rate) as u64,
             }),
             site: site?,
-            inside: inside?,
+            site_advertise: inside?,
             reloadable,
-            discover: discovery(&options),
+            discover: mdns_settings(&options),
             http: http?,
             dns: dns?,
             driver: DriverConfig {
@@ -280,10 +287,10 @@ fn node_config(
 }
 
 /// Parses the templates. Two templates cannot have the same output file.
-fn templates(options: &Options, found: &mut Findings) -> Vec<Spec> {
+fn parse_templates(options: &Options, found: &mut Findings) -> Vec<Spec> {
     let mut specs: Vec<Spec> = Vec::new();
     for text in &options.templates {
-        match found.take(Invalid, Spec::parse(text)) {
+        match found.ok_or_record(Invalid, Spec::parse(text)) {
             Some(spec) if specs.iter().any(|other| other.dst == spec.dst) => {
                 let name = spec.name();
                 let problem = format!("Invalid template: another template already writes {name}");
@@ -315,7 +322,7 @@ fn check_mdns(options: &Options) -> Result<(), Problem> {
 }
 
 /// The settings of mDNS. If they name no interface, mDNS uses the interface of the agent.
-pub(super) fn discovery(options: &Options) -> Option<mdns::Settings> {
+pub(super) fn mdns_settings(options: &Options) -> Option<mdns::Settings> {
     let interface = match options.mdns_interface.as_str() {
         "" => &options.interface,
         own => own,
@@ -328,7 +335,7 @@ pub(super) fn discovery(options: &Options) -> Option<mdns::Settings> {
     })
 }
 
-fn advertise(options: &Options) -> Result<Option<SocketAddr>, Problem> {
+fn advertise_addr(options: &Options) -> Result<Option<SocketAddr>, Problem> {
     if options.advertise.is_empty() {
         return Ok(None);
     }
@@ -337,8 +344,8 @@ fn advertise(options: &Options) -> Result<Option<SocketAddr>, Problem> {
     addr.map(Some).map_err(invalid)
 }
 
-/// The address for hosts of the same site, and the tag that names the site. `port` is the one to announce by default.
-fn inside(options: &Options, port: u16) -> Result<Option<(SocketAddr, String)>, Problem> {
+/// Parses `advertise_site`, and returns it with the tag that names the site. `port` is the default port.
+fn site_advertise_addr(options: &Options, port: u16) -> Result<Option<(SocketAddr, String)>, Problem> {
     if options.advertise_site.is_empty() {
         return Ok(None);
     }
@@ -364,12 +371,12 @@ fn encryption_key(options: &Options) -> Result<Option<Result<Key, KeyError>>, Pr
 }
 
 fn check_key_size(key: Option<Result<Key, KeyError>>, found: &mut Findings) -> Option<Option<Key>> {
-    let about = match found.occasion {
-        Occasion::Start => "Failed to create memberlist",
+    let about = match found.mode {
+        CheckMode::Start => "Failed to create memberlist",
         _ => "Invalid encryption key",
     };
     let key = key.transpose().map_err(|e| Problem::from(e).about(about));
-    found.take(StopsStart, key)
+    found.ok_or_record(PreventsStartup, key)
 }
 
 /// Applies the interface option: if no address is given, an address of the interface is chosen.
@@ -378,32 +385,35 @@ fn bind_to_interface(bind: SocketAddr, options: &Options, found: &mut Findings) 
     if name.is_empty() {
         return Some(bind);
     }
-    let (bind, chosen) = match address_on(bind, name) {
-        Err(_) if bind.ip().is_unspecified() && may_wait(options) => (bind, false),
-        result => found.take(StopsStart, result)?,
+    let (bind, chosen) = match bind_addr_on_interface(bind, name) {
+        Err(_) if bind.ip().is_unspecified() && may_wait_for_address(options) => (bind, false),
+        result => found.ok_or_record(PreventsStartup, result)?,
     };
     if chosen {
-        found.headline(format!("Using interface '{name}' address '{}'", bind.ip()));
+        found.add_headline(format!("Using interface '{name}' address '{}'", bind.ip()));
     }
     Some(bind)
 }
 
 /// The address of an interface to bind to, and whether it replaces a wildcard.
-pub(super) fn address_on(bind: SocketAddr, interface: &str) -> Result<(SocketAddr, bool), Problem> {
+pub(super) fn bind_addr_on_interface(
+    bind: SocketAddr,
+    interface: &str,
+) -> Result<(SocketAddr, bool), Problem> {
     address::bind_to_interface(bind, interface, &address::interface_addresses(interface)?)
 }
 
-/// True if the agent waits for an address even without members in its snapshot.
-pub(super) fn waits(options: &Options) -> bool {
+/// True if the agent waits for the host to get an IP address, even if its snapshot lists no members.
+pub(super) fn always_waits_for_address(options: &Options) -> bool {
     !["", options::NO_GATEWAY].contains(&&*options.via) || !options.retry_join.is_empty()
 }
 
-fn may_wait(options: &Options) -> bool {
-    waits(options) || !options.snapshot_path.is_empty()
+fn may_wait_for_address(options: &Options) -> bool {
+    always_waits_for_address(options) || !options.snapshot_path.is_empty()
 }
 
-/// The timing profile, with the values that single options override.
-fn profile(options: &Options) -> Result<Profile, Problem> {
+/// Reads the timing profile, and applies the options that override its values.
+fn timing_profile(options: &Options) -> Result<Profile, Problem> {
     let mut profile = files::read_profile(&options.profile)?;
     let serf = &mut profile.serf;
     for (place, said) in [
@@ -419,8 +429,8 @@ fn profile(options: &Options) -> Result<Profile, Problem> {
     Ok(profile)
 }
 
-/// The site of this host. `None` if no tag for sites is set.
-fn site(options: &Options) -> Result<Option<SiteSettings>, Problem> {
+/// The settings for failure detection within a site. `None` if `site_tag` is not set.
+fn site_settings(options: &Options) -> Result<Option<SiteSettings>, Problem> {
     let profile = files::read_profile(&options.site_profile);
     let profile = profile.map_err(|problem| problem.about("site_profile"))?;
     let tag = &options.site_tag;
@@ -451,11 +461,11 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
     }
     if !options.encrypt_key.is_empty() || !options.encrypt_key_file.is_empty() {
         let problem = Problem::from("Encryption key not allowed while using a keyring");
-        found.add(StopsStart, problem.with_causes(options.key_conflict.clone()));
+        found.add(PreventsStartup, problem.with_causes(options.key_conflict.clone()));
     }
     let explain = |error| Problem::from(error).with_causes(files::keyring_file_advice(path));
     let ring = fyrd_keys::file::load(Path::new(path)).map_err(explain);
-    let ring = found.take(StopsStart, ring)?;
+    let ring = found.ok_or_record(PreventsStartup, ring)?;
     files::warn_if_exposed(path);
     tracing::info!(target: "agent", "Restored keyring with {} keys from {path}", ring.len());
     Some(Some(ring))
@@ -467,21 +477,21 @@ mod tests {
     use crate::daemon::config::decode;
     use crate::daemon::config::options::{DefaultValue, Kind, TABLE};
 
-    fn make(json: &str) -> Result<Setup, Problem> {
+    fn setup_from_json(json: &str) -> Result<Setup, Problem> {
         let mut options = Options::defaults()?;
         options.merge(decode::decode(json.as_bytes()).unwrap());
         resolve(options)
     }
 
     fn resolve(mut options: Options) -> Result<Setup, Problem> {
-        let mut found = Findings::new(Occasion::Start);
-        let reloadable = Reloadable::resolve(&mut options, &mut found);
-        Setup::resolve(options, reloadable, &mut found).ok_or_else(|| found.mistakes.remove(0))
+        let mut found = Findings::new(CheckMode::Start);
+        let reloadable = ReloadableSettings::resolve(&mut options, &mut found);
+        Setup::resolve(options, reloadable, &mut found).ok_or_else(|| found.errors.remove(0))
     }
 
     #[test]
-    fn defaults_are_serfs() {
-        let setup = make("{}").unwrap();
+    fn defaults_match_serf() {
+        let setup = setup_from_json("{}").unwrap();
         let node = setup.node();
         assert_eq!(setup.bind.to_string(), "0.0.0.0:7946");
         assert_eq!(
@@ -506,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_of_the_core_and_of_the_profile_lan() {
+    fn documented_defaults_match_the_core_and_the_lan_profile() {
         let options = Options::defaults().unwrap();
         assert_eq!(options.protocol, i64::from(*limits::SERF_PROTOCOLS.end()));
         let (low, high) = limits::SERF_PROTOCOLS.into_inner();
@@ -538,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_beside_a_keyring_file_names_both_sources() {
+    fn conflict_between_a_key_and_a_keyring_file_names_both_sources() {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, json: &str| {
             let path = directory.path().join(name).display().to_string();
@@ -566,8 +576,8 @@ mod tests {
     }
 
     #[test]
-    fn settings_take_effect() {
-        let setup = make(
+    fn options_are_applied_to_the_node_config_and_the_profile() {
+        let setup = setup_from_json(
             r#"{"profile":"wan","broadcast_timeout":"9s","reconnect_interval":"1m","reconnect_timeout":"1h",
                 "tombstone_timeout":"2h","retry_interval":"1ms","retry_max_attempts":3,"role":"web",
                 "tags":{"role":"db","dc":"x"},"disable_coordinates":true,"disable_name_resolution":true,
@@ -592,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_settings_are_refused_in_serfs_words() {
+    fn invalid_settings_get_the_same_error_messages_as_in_serf() {
         let create = "Failed to start the Serf agent: Error creating Serf: ";
         let setup = "Failed to setup the Serf agent: ";
         #[rustfmt::skip]
@@ -638,11 +648,16 @@ mod tests {
              "mDNS interface specified without enabling mDNS discovery".to_string()),
         ];
         for (json, expected) in table {
-            assert_eq!(make(json).unwrap_err().to_string(), expected, "{json}");
+            assert_eq!(setup_from_json(json).unwrap_err().to_string(), expected, "{json}");
         }
         let long = format!(r#"{{"node_name":"{}"}}"#, "n".repeat(129));
-        assert!(make(&long).unwrap_err().to_string().starts_with(&format!(
-            "{create}node name is 129 bytes long, must be at most 128: n"
-        )));
+        assert!(
+            setup_from_json(&long)
+                .unwrap_err()
+                .to_string()
+                .starts_with(&format!(
+                    "{create}node name is 129 bytes long, must be at most 128: n"
+                ))
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses the agent's first address, and lets an agent without one wait.
+//! Chooses the agent's initial IP address, and waits for one if the host has none yet.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,12 +11,11 @@ use fyrd_runtime::driver::Patience;
 use fyrd_runtime::problem::Problem;
 
 /// The interval at which a waiting agent looks for an address before its first join.
-const POLL: Duration = Duration::from_millis(250);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Sets the address that the node announces first. `remembers` is true if the snapshot has members. Returns the address
-/// to bind to.
-pub(crate) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, Problem> {
-    let patience = if remembers || super::waits(&setup.options) {
+/// Sets the address that the node advertises first, and returns the address to bind to.
+pub(crate) fn choose(setup: &mut Setup, snapshot_has_members: bool) -> Result<SocketAddr, Problem> {
+    let patience = if snapshot_has_members || super::always_waits_for_address(&setup.options) {
         Patience::Waits
     } else if setup.options.start_join.is_empty() {
         Patience::None
@@ -28,28 +27,28 @@ pub(crate) fn choose(setup: &mut Setup, remembers: bool) -> Result<SocketAddr, P
         && patience != Patience::Waits
         && setup.bind.ip().is_unspecified()
     {
-        (setup.bind, _) = super::address_on(setup.bind, name)?;
+        (setup.bind, _) = super::bind_addr_on_interface(setup.bind, name)?;
     }
     setup
         .driver
         .follow((setup.bind, interface), setup.advertise, patience)
 }
 
-/// An agent that has started before its host has an address.
-pub(crate) struct Offline {
+/// Waits for an IP address, for an agent that has started before its host has one.
+pub(crate) struct AddressWaiter {
     scope: Scope,
     bind: SocketAddr,
 }
 
-impl Offline {
-    /// `None` if the host has an address. Otherwise the seeds of `-join` become seeds of `-retry-join`, because the first
-    /// attempt must not end the agent.
-    pub fn detect(setup: &mut Setup) -> Option<Offline> {
-        let offline = Offline {
+impl AddressWaiter {
+    /// Returns `None` if the host has an address. Otherwise moves the seeds of `-join` to `-retry-join`, so
+    /// that a failed first attempt does not make the agent exit.
+    pub fn detect(setup: &mut Setup) -> Option<AddressWaiter> {
+        let offline = AddressWaiter {
             scope: setup.driver.scope.clone()?,
             bind: setup.bind,
         };
-        if !offline.lasts() {
+        if !offline.has_no_address() {
             return None;
         }
         match &offline.scope {
@@ -64,16 +63,16 @@ impl Offline {
         Some(offline)
     }
 
-    fn lasts(&self) -> bool {
+    fn has_no_address(&self) -> bool {
         self.scope
             .list(self.bind.ip(), None)
             .is_ok_and(|list| list.is_empty())
     }
 
-    /// Waits for an address, so that no attempt to join is used up before.
+    /// Waits until the host has an address, so that no join attempts are wasted before then.
     pub async fn wait(self) {
-        while self.lasts() {
-            tokio::time::sleep(POLL).await;
+        while self.has_no_address() {
+            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
     }
 }

@@ -1,14 +1,15 @@
-//! Checks a configuration without starting an agent. To the checks of a start, it adds those of the programs, templates
-//! and seeds that the configuration names. It writes no file, and contacts no other host except to look up names.
+//! Checks a configuration without starting an agent. It runs the checks of startup, and also checks the
+//! configured programs, templates and seeds. It writes no file, and contacts no other host except for DNS
+//! lookups.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use super::Reloadable;
+use super::ReloadableSettings;
 use super::dry_run::{can_write, dry_run};
-use super::findings::Fault::{Degrades, StopsStart};
-use super::findings::{Findings, Occasion};
+use super::findings::Severity::{Degrades, PreventsStartup};
+use super::findings::{CheckMode, Findings};
 use crate::checks;
 use crate::daemon::config::files;
 use crate::daemon::config::options::{Entry, NO_GATEWAY, Options, TABLE};
@@ -29,10 +30,10 @@ use crate::templates;
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 
 /// The timeout for the lookup of a seed, and for a request to the running agent.
-const LOOK_UP: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The variable with the process number of the agent. systemd sets it for the commands of `ExecReload=`.
-pub const MAIN_PROCESS: &str = "MAINPID";
+/// The environment variable with the agent's PID. systemd sets it for the commands of `ExecReload=`.
+pub const MAIN_PID_VARIABLE: &str = "MAINPID";
 
 /// Checks the options from the files at `paths`, from the environment, and from `flags`.
 pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Options) -> Findings {
@@ -43,10 +44,10 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
     let (mut options, sources, mistakes) = files::read_all(paths, variable, flags);
     let unread = mistakes.len();
     let mut found = Findings {
-        of_files: sources.notices,
-        is_partial: unread > 0,
-        mistakes,
-        ..Findings::new(variable(MAIN_PROCESS).map_or(Occasion::Validate, |_| Occasion::BeforeReload))
+        file_warnings: sources.notices,
+        has_unreadable_file: unread > 0,
+        errors: mistakes,
+        ..Findings::new(variable(MAIN_PID_VARIABLE).map_or(CheckMode::Validate, |_| CheckMode::BeforeReload))
     };
     found.warn(
         sources
@@ -54,23 +55,23 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
             .iter()
             .filter_map(|path| files::exposed(path)),
     );
-    found.unknown_variables(environment);
+    found.check_unknown_variables(environment);
     #[cfg(windows)]
     found.warn(crate::daemon::config::permissions::warnings(paths, &options));
-    let reloadable = Reloadable::resolve(&mut options, &mut found);
+    let reloadable = ReloadableSettings::resolve(&mut options, &mut found);
     dry_run(options.clone(), reloadable.clone(), &mut found);
-    found.security(&options);
-    found.state_files(&options);
-    found.handlers(&options, reloadable.handlers);
-    found.checks(&reloadable.checks);
-    found.templates(&reloadable.templates);
-    found.telemetry(&options);
+    found.check_security(&options);
+    found.check_state_files(&options);
+    found.check_handlers(&options, reloadable.handlers);
+    found.check_health_checks(&reloadable.checks);
+    found.check_templates(&reloadable.templates);
+    found.check_telemetry(&options);
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        runtime.block_on(found.new_interface(&options));
-        runtime.block_on(found.seeds(&options));
+        runtime.block_on(found.check_changed_interface(&options));
+        runtime.block_on(found.check_seeds(&options));
         runtime.shutdown_background();
     }
-    for mistake in &mut found.mistakes[unread..] {
+    for mistake in &mut found.errors[unread..] {
         *mistake = std::mem::take(mistake).with_causes(sources.hidden_file_notices.clone());
     }
     found
@@ -78,7 +79,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
 
 impl Findings {
     /// Warns about unknown variables `FYRD_...`. They are not errors, because other programs may use them.
-    fn unknown_variables(&mut self, environment: &[(String, String)]) {
+    fn check_unknown_variables(&mut self, environment: &[(String, String)]) {
         let known: Vec<String> = TABLE.iter().filter_map(|entry| entry.env_var_name()).collect();
         for (name, _) in environment {
             if name.starts_with("FYRD_") && !known.contains(name) {
@@ -95,24 +96,24 @@ impl Findings {
         }
     }
 
-    /// Warns of secrets and ports that strangers can reach.
-    fn security(&mut self, options: &Options) {
-        self.miss(if options.has_key() { options.encryption_step().ok().and_then(encryption::warning) } else { Some(
+    /// Warns about missing encryption, world-readable secrets, and ports without authentication.
+    fn check_security(&mut self, options: &Options) {
+        self.warn_of_missing_option(if options.has_key() { options.encryption_step().ok().and_then(encryption::warning) } else { Some(
                 "gossip is not encrypted: anyone who can reach this host can join, read and forge messages; create a \
                  key with 'fyrd keygen' and set encrypt_key_file or keyring_file",
             ) });
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
         self.warn(secrets.filter_map(|path| files::exposed(path)));
-        self.miss(admin_socket::warning(options, options.has_key()));
+        self.warn_of_missing_option(admin_socket::warning(options, options.has_key()));
         if token_file.is_empty() {
-            self.miss(
+            self.warn_of_missing_option(
                 HttpConfig::from_options(options)
                     .ok()
                     .and_then(|http| http?.warning()),
             );
         }
-        self.miss(
+        self.warn_of_missing_option(
             DnsConfig::from_options(options)
                 .ok()
                 .and_then(|dns| dns?.warning()),
@@ -120,14 +121,14 @@ impl Findings {
     }
 
     /// Checks that the agent can replace the files with its state.
-    fn state_files(&mut self, options: &Options) {
+    fn check_state_files(&mut self, options: &Options) {
         self.warn(files::tags_encoding_warning(&options.tags_file));
-        self.take(Degrades, can_write("keyring_file", &options.keyring_file));
-        self.take(Degrades, can_write("tags_file", &options.tags_file));
-        self.take(Degrades, can_write("snapshot_path", &options.snapshot_path));
+        self.ok_or_record(Degrades, can_write("keyring_file", &options.keyring_file));
+        self.ok_or_record(Degrades, can_write("tags_file", &options.tags_file));
+        self.ok_or_record(Degrades, can_write("snapshot_path", &options.snapshot_path));
     }
 
-    fn handlers(&mut self, options: &Options, mut handlers: Vec<HandlerSpec>) {
+    fn check_handlers(&mut self, options: &Options, mut handlers: Vec<HandlerSpec>) {
         for spec in &handlers {
             // An object may contain a long command with a password, so only its events are shown.
             let name = if options.event_handlers.contains(&spec.text) {
@@ -135,25 +136,25 @@ impl Findings {
             } else {
                 spec.events()
             };
-            self.has_program(&format!("event handler '{name}'"), &spec.script, spec.shell);
+            self.check_program(&format!("event handler '{name}'"), &spec.script, spec.shell);
         }
         if !options.handler_dir.is_empty() {
-            handlers.extend(self.handler_files(&options.handler_dir).unwrap_or_default());
+            handlers.extend(self.check_handler_files(&options.handler_dir).unwrap_or_default());
         }
         self.warn(handlers.iter().filter_map(|spec| spec.doubt.as_ref()));
         let filters = || handlers.iter().flat_map(|spec| &spec.filters);
         let takes = |event: &str| filters().any(|filter| filter.event == event);
         if takes("member-join") && !takes("member-update") && !takes("*") {
-            self.miss(Some(
+            self.warn_of_missing_option(Some(
                 "event handlers take member-join, but none takes member-update, which is the only event when a member \
                  quickly returns at a new address; add it to handlers that keep addresses",
             ));
         }
     }
 
-    fn handler_files(&mut self, path: &str) -> Option<Vec<HandlerSpec>> {
+    fn check_handler_files(&mut self, path: &str) -> Option<Vec<HandlerSpec>> {
         let unread = |error| format!("handler_dir: {path}: {}", go::os_error(&error));
-        let read = self.take(Degrades, HandlerDirectory::read(Path::new(path)).map_err(unread))?;
+        let read = self.ok_or_record(Degrades, HandlerDirectory::read(Path::new(path)).map_err(unread))?;
         for file in &read.ignored {
             let path = file.path.display();
             self.add(Degrades, format!("event handler {path}: {}", file.reason));
@@ -165,9 +166,9 @@ impl Findings {
         Some(read.handlers)
     }
 
-    fn checks(&mut self, checks: &[checks::Spec]) {
+    fn check_health_checks(&mut self, checks: &[checks::Spec]) {
         for spec in checks {
-            self.has_program(&format!("check '{}'", spec.name), &spec.command, Shell::System);
+            self.check_program(&format!("check '{}'", spec.name), &spec.command, Shell::System);
             if spec.finds_itself() {
                 self.warnings.push(format!(
                     "check '{}' always passes, because its command matches its own command line: put one letter in \
@@ -178,7 +179,7 @@ impl Findings {
         }
     }
 
-    fn has_program(&mut self, what: &str, line: &str, shell: Shell) {
+    fn check_program(&mut self, what: &str, line: &str, shell: Shell) {
         if let Some(trouble) = program::trouble(line, shell) {
             self.add(Degrades, format!("{what}: {trouble}"));
         } else if cfg!(windows)
@@ -188,7 +189,7 @@ impl Findings {
         }
     }
 
-    fn templates(&mut self, templates: &[templates::Spec]) {
+    fn check_templates(&mut self, templates: &[templates::Spec]) {
         for spec in templates {
             let source = spec.src.display().to_string();
             let name = spec.name();
@@ -197,18 +198,18 @@ impl Findings {
             let checked = text.and_then(|text| {
                 templates::check(&source, &text).map_err(|e| format!("template {name}: {e}"))
             });
-            self.take(Degrades, checked);
-            self.take(Degrades, can_write(&format!("template {name}"), &name));
+            self.ok_or_record(Degrades, checked);
+            self.ok_or_record(Degrades, can_write(&format!("template {name}"), &name));
             for (what, line) in [("check", &spec.check), ("command", &spec.command)] {
                 if let Some(line) = line {
-                    self.has_program(&format!("{what} of the template {name}"), line, Shell::System);
+                    self.check_program(&format!("{what} of the template {name}"), line, Shell::System);
                 }
             }
         }
     }
 
     /// Checks the addresses of metrics servers. The servers themselves are not contacted.
-    fn telemetry(&mut self, options: &Options) {
+    fn check_telemetry(&mut self, options: &Options) {
         for (key, text) in [
             ("statsd_addr", &options.statsd_addr),
             ("statsite_addr", &options.statsite_addr),
@@ -221,22 +222,21 @@ impl Findings {
         }
     }
 
-    /// Refuses to reload with a change to a missing interface. It is probably a typo, and the restarted agent would
-    /// wait for it forever.
-    async fn new_interface(&mut self, options: &Options) {
-        let applies =
-            self.is_for_running_agent() && self.mistakes.is_empty() && !options.interface.is_empty();
+    /// Rejects a reload that changes `interface` to one that does not exist. That is probably a typo, and
+    /// after a restart the agent would wait for the interface forever.
+    async fn check_changed_interface(&mut self, options: &Options) {
+        let applies = self.is_for_running_agent() && self.errors.is_empty() && !options.interface.is_empty();
         if applies
             && let Err(error) = address::interface_addresses(&options.interface)
-            && is_interface_in_force(options).await != Some(true)
+            && running_agent_uses_interface(options).await != Some(true)
         {
-            self.add(StopsStart, error);
+            self.add(PreventsStartup, error);
         }
     }
 
     /// Checks the seeds, and the gateway of this host. An unknown name is only a warning, because it may be created
     /// later, or be meant for other hosts.
-    async fn seeds(&mut self, options: &Options) {
+    async fn check_seeds(&mut self, options: &Options) {
         let seeds = options.start_join.iter().chain(&options.retry_join);
         let gateway = Some(&options.via).filter(|via| !["", NO_GATEWAY].contains(&&***via));
         let named = seeds
@@ -244,7 +244,7 @@ impl Findings {
             .chain(gateway.map(|via| ("via", via)));
         for (option, seed) in named {
             if let Some(line) = seeds::exec_command(seed) {
-                self.has_program(&format!("{option} '{seed}'"), line, Shell::System);
+                self.check_program(&format!("{option} '{seed}'"), line, Shell::System);
                 continue;
             }
             let host = seed.split_once('/').map_or(seed.as_str(), |(_, host)| host);
@@ -257,12 +257,12 @@ impl Findings {
             if self.is_for_running_agent() {
                 continue;
             }
-            match tokio::time::timeout(LOOK_UP, resolve_seed(seed, DEFAULT_PORT)).await {
+            match tokio::time::timeout(LOOKUP_TIMEOUT, resolve_seed(seed, DEFAULT_PORT)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => self.warnings.push(format!("{option} '{seed}': {error}")),
                 Err(_) => self.warnings.push(format!(
                     "{option} '{seed}': DNS lookup timed out after {}s",
-                    LOOK_UP.as_secs()
+                    LOOKUP_TIMEOUT.as_secs()
                 )),
             }
         }
@@ -270,8 +270,10 @@ impl Findings {
 }
 
 /// Asks the running agent whether it was started with the interface of these options. `None` if it does not answer.
-async fn is_interface_in_force(options: &Options) -> Option<bool> {
-    let mut client = Client::connect(&options.rpc_addr, Some(LOOK_UP)).await.ok()?;
+async fn running_agent_uses_interface(options: &Options) -> Option<bool> {
+    let mut client = Client::connect(&options.rpc_addr, Some(LOOKUP_TIMEOUT))
+        .await
+        .ok()?;
     if !options.rpc_auth.is_empty() {
         let token = options.rpc_auth.expose().to_owned();
         client.auth(token.into()).await.ok()?;
@@ -280,7 +282,8 @@ async fn is_interface_in_force(options: &Options) -> Option<bool> {
     let ip = stats::GOSSIP_ADDR.get(&stats)?.parse::<SocketAddr>().ok()?.ip();
     Some(match stats::INTERFACE.get(&stats) {
         Some(name) => name == options.interface,
-        // Versions before 0.1.6 do not name their interface. Without an address, they have nothing to lose.
+        // Versions before 0.1.6 do not report their interface. Accept the change if such an agent has no
+        // usable address anyway.
         None => ip.is_unspecified() || UdpSocket::bind((ip, 0)).is_err(),
     })
 }
