@@ -11,7 +11,7 @@ use tracing::info;
 
 use super::Agent;
 use super::status::profile_check::ProfileCheck;
-use super::status::service_log::ServiceLog;
+use super::status::service_log::OutOfServiceLog;
 use crate::events::coalesce::MemberCoalescer;
 use crate::events::filter;
 use crate::events::handlers::{Readiness, Reserved};
@@ -44,7 +44,7 @@ pub struct EventLoop {
     /// The handler runs that the last agent has left, until they are queued.
     stored_runs: Vec<(RunId, Arc<Run>)>,
     profile_check: ProfileCheck,
-    service_log: ServiceLog,
+    service_log: OutOfServiceLog,
     agent: Agent,
 }
 
@@ -60,7 +60,7 @@ impl EventLoop {
             members: MemberCoalescer::new(profile.coalesce_period, profile.quiescent_period),
             users: UserCoalescer::new(profile.user_coalesce_period, profile.user_quiescent_period),
             profile_check: ProfileCheck::default(),
-            service_log: ServiceLog::default(),
+            service_log: OutOfServiceLog::default(),
             agent,
         }
     }
@@ -133,9 +133,9 @@ impl EventLoop {
                     hosts.note_members(*kind, members);
                 }
                 if *kind == MemberEventKind::Join {
-                    self.profile_check.note_joined(&self.agent, members);
+                    self.profile_check.on_members_joined(&self.agent, members);
                 }
-                self.service_log.note(&self.agent.0.name, *kind, members);
+                self.service_log.log_changes(&self.agent.0.name, *kind, members);
                 self.members.handle(self.now(), *kind, members);
                 // Coalescing drops the failure of a member that returns quickly.
                 if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {

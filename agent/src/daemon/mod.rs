@@ -26,8 +26,8 @@ pub use lifecycle::startup::{run, run_with};
 pub use lifecycle::{service_manager, signals};
 pub use setup::keys::keyring_at_next_start;
 pub use setup::{findings, validate};
-pub use status::member_reports::read_report;
-pub(crate) use status::stats::uptime;
+pub use status::member_reports::parse_report;
+pub(crate) use status::stats::format_uptime;
 
 use crate::checks::Checks;
 use crate::daemon::log::console::Console;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
-use fyrd_agent::daemon::read_report;
+use fyrd_agent::daemon::parse_report;
 use fyrd_agent::rpc::types::MemberReport;
 use fyrd_core::endpoint::{Config, Endpoint, Link, Output};
 use fyrd_core::node::{CommandId, Effect, Input, NodeConfig};
@@ -61,7 +61,7 @@ pub fn report(input: &[u8]) {
         return assert!(input.len() > 512, "a short report is lost");
     };
     let mut report = MemberReport::default();
-    read_report(&payload, &mut report);
+    parse_report(&payload, &mut report);
     // A report becomes a row of a table. An invalid byte is shown as a character of three bytes.
     for text in [&report.version, &report.config] {
         assert!(text.len() <= 3 * 256 && !text.contains([' ', '\n']), "{text:?}");

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::{JsonMember, Order, address, json_member, tags};
 use crate::cli::info::Format;
 use crate::cli::{Failure, Terminal, rpc, table};
-use crate::daemon::uptime;
+use crate::daemon::format_uptime;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MemberReport, MembersFilteredRequest, SiteReport};
 use fyrd_runtime::members::sites::lookalike_warnings;
@@ -89,7 +89,7 @@ fn site_table(sites: &[SiteReport]) -> String {
         .to_vec();
     let row = |site: &SiteReport| {
         let note = match site.silent {
-            Some(seconds) => format!("silent for {}", uptime(Duration::from_secs(seconds))),
+            Some(seconds) => format!("silent for {}", format_uptime(Duration::from_secs(seconds))),
             None if site.own => "this host's".to_owned(),
             None => String::new(),
         };
@@ -151,7 +151,7 @@ fn encryption(report: &MemberReport) -> String {
 }
 
 fn row((member, report): &(Member, MemberReport)) -> Vec<String> {
-    let for_seconds = |seconds| uptime(Duration::from_secs(seconds));
+    let for_seconds = |seconds| format_uptime(Duration::from_secs(seconds));
     let told = if report.version.is_empty() {
         let is_silent = member.status == "alive" && !report.answered;
         [(); 4].map(|()| if is_silent { "?" } else { "-" }.to_owned())

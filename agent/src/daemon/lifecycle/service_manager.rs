@@ -99,7 +99,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
                 &agent.0.checks.failing(),
                 &tags,
                 &doubts,
-                agent.0.silent_sites.remark(),
+                agent.0.silent_sites.status_message(),
                 &outdated_templates(&agent, &doubts),
             );
             if let Some(trouble) = &trouble {

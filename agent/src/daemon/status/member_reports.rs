@@ -1,5 +1,5 @@
-//! Collects the members' reports: version, health, uptime, and the fingerprint of the configuration. The whole cluster
-//! is only asked when a client wants to see the reports.
+//! Queries members for their status reports: version, health, uptime, and the fingerprint of the
+//! configuration. The whole cluster is only queried when a client requests the reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,15 +18,17 @@ use fyrd_runtime::driver::QueryReply;
 use fyrd_runtime::members::report::{KeysAtRestart, host_of};
 
 /// The maximum size of a report.
-const ANSWER_MAX: usize = 256;
+const MAX_REPORT_BYTES: usize = 256;
 
-/// The maximum size of all names that a query can list as its receivers. If there are more, the query goes to all
-/// members.
-const NAMES_MAX: usize = 600;
+/// The maximum total size of the names in a query's node filter. With more, the query has no filter and goes
+/// to all members.
+const NODE_FILTER_MAX_BYTES: usize = 600;
 
-/// Parses an answer and fills in the report. Unknown words are ignored.
-pub fn read_report(payload: &[u8], report: &mut MemberReport) {
-    let text = payload.get(..ANSWER_MAX.min(payload.len())).unwrap_or_default();
+/// Parses a query response of `key=value` pairs into `report`. Unknown keys are ignored.
+pub fn parse_report(payload: &[u8], report: &mut MemberReport) {
+    let text = payload
+        .get(..MAX_REPORT_BYTES.min(payload.len()))
+        .unwrap_or_default();
     let text = String::from_utf8_lossy(text);
     for (key, value) in text
         .split_ascii_whitespace()
@@ -48,27 +50,28 @@ pub fn read_report(payload: &[u8], report: &mut MemberReport) {
             _ => {}
         }
     }
-    // Released agents do not report on their keys, but only those with a keyring file have a host key.
+    // Older releases do not report whether their keys survive a restart. But they have a host key only if
+    // they have a keyring file, which keeps the keys.
     if report.keys.is_empty() && host_of(payload).is_some() {
         KeysAtRestart::Kept.as_str().clone_into(&mut report.keys);
     }
 }
 
-/// The reports so far, by the member's name.
+/// The reports received so far, by member name.
 type Reports = BTreeMap<Arc<str>, MemberReport>;
 
 /// Collects the reports of the members in this list that are alive. The result has an entry for each member, in the
 /// same order.
-pub(crate) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
+pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
     let mut reports = Reports::new();
     let note = |name: &Arc<str>, payload: Option<&[u8]>| {
         let report = reports.entry(Arc::clone(name)).or_default();
         report.answered = true;
         if let Some(payload) = payload {
-            read_report(payload, report);
+            parse_report(payload, report);
         }
     };
-    ask_live(agent, members, note).await;
+    query_live_members(agent, members, note).await;
     let names: Vec<Arc<str>> = members.iter().map(|member| Arc::clone(&member.name)).collect();
     let since = move |node: &fyrd_core::node::Node| -> Vec<Option<Time>> {
         names.iter().map(|name| node.since(name)).collect()
@@ -79,7 +82,8 @@ pub(crate) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<Member
     let reports = members.iter().zip(since).map(|(member, since)| {
         let report = reports.remove(&member.name).unwrap_or_default();
         let age = since.map_or(0, |since| now.since(since).as_secs());
-        // The member may have restarted while this agent was away. So its status cannot be older than its uptime.
+        // The member may have restarted while this agent was offline, so limit the age of its status to its
+        // uptime.
         let longest = if report.version.is_empty() {
             age
         } else {
@@ -93,27 +97,32 @@ pub(crate) async fn survey(agent: &Agent, members: &[Arc<Member>]) -> Vec<Member
     reports.collect()
 }
 
-/// Asks the members in this list that are alive. `note` gets each report, and `None` for each acknowledgement.
-pub(crate) async fn ask_live(
+/// Queries the live members in this list for their reports. Calls `on_reply` with each report, and with
+/// `None` for each ack.
+pub(crate) async fn query_live_members(
     agent: &Agent,
     members: &[Arc<Member>],
-    note: impl FnMut(&Arc<str>, Option<&[u8]>),
+    on_reply: impl FnMut(&Arc<str>, Option<&[u8]>),
 ) {
     let is_here =
         |member: &&Arc<Member>| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
     let here = members.iter().filter(is_here);
     let asked: BTreeSet<Arc<str>> = here.map(|member| Arc::clone(&member.name)).collect();
-    // After the timeout, the reports so far count.
-    let _ = timeout(SURVEY_TIME_MAX, ask(agent, &asked, note)).await;
+    // On timeout, keep the reports that have arrived so far.
+    let _ = timeout(SURVEY_TIME_MAX, query_members(agent, &asked, on_reply)).await;
 }
 
-/// Asks these members for their reports. Returns when all have answered, or when the query ends. The node repeats it
-/// for silent members, and ends it early if only members that run Serf are left.
-async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, mut note: impl FnMut(&Arc<str>, Option<&[u8]>)) {
+/// Queries these members for their reports. Returns when all have responded, or when the query ends. The node
+/// repeats the query for unresponsive members, and ends it early if only members that run Serf remain.
+async fn query_members(
+    agent: &Agent,
+    asked: &BTreeSet<Arc<str>>,
+    mut note: impl FnMut(&Arc<str>, Option<&[u8]>),
+) {
     if asked.is_empty() {
         return;
     }
-    let filter_nodes = if fits(asked) {
+    let filter_nodes = if fits_in_node_filter(asked) {
         asked.iter().map(|name| name.to_string()).collect()
     } else {
         Vec::new()
@@ -150,10 +159,14 @@ async fn ask(agent: &Agent, asked: &BTreeSet<Arc<str>>, mut note: impl FnMut(&Ar
     }
 }
 
-/// True if a query can list all these names as its receivers.
-fn fits(names: &BTreeSet<Arc<str>>) -> bool {
-    const AROUND: usize = 5;
-    names.iter().map(|name| name.len() + AROUND).sum::<usize>() <= NAMES_MAX
+/// True if all these names fit into the node filter of a query.
+fn fits_in_node_filter(names: &BTreeSet<Arc<str>>) -> bool {
+    const OVERHEAD_PER_NAME: usize = 5;
+    names
+        .iter()
+        .map(|name| name.len() + OVERHEAD_PER_NAME)
+        .sum::<usize>()
+        <= NODE_FILTER_MAX_BYTES
 }
 
 #[cfg(test)]
@@ -166,7 +179,7 @@ mod tests {
     use fyrd_runtime::members::report::Report;
 
     #[test]
-    fn an_answer_is_read_as_it_was_written() {
+    fn report_survives_a_format_and_parse_round_trip() {
         let answer = Report {
             commit: Some("0123456789abcdef"),
             config: Some(0xab),
@@ -188,7 +201,7 @@ mod tests {
             host: "x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=".parse().ok(),
         };
         let (mut report, text) = (MemberReport::default(), answer.to_string());
-        read_report(text.as_bytes(), &mut report);
+        parse_report(text.as_bytes(), &mut report);
         assert!(
             text.contains(" commit=0123456789ab step=3 host=x25519:"),
             "{text}"
@@ -205,33 +218,33 @@ mod tests {
     }
 
     #[test]
-    fn a_released_agent_is_known_to_keep_its_keys_only_if_it_has_a_host_key() {
+    fn report_of_an_older_release_implies_saved_keys_only_with_a_host_key() {
         let host = " host=x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
         for (more, expected) in [("", ""), (host, "kept")] {
             let mut report = MemberReport::default();
-            read_report(format!("version=0.1.0 health=0{more}").as_bytes(), &mut report);
+            parse_report(format!("version=0.1.0 health=0{more}").as_bytes(), &mut report);
             assert_eq!(report.keys, expected);
         }
     }
 
     #[test]
-    fn any_survey_answer_can_be_read() {
+    fn malformed_and_oversized_reports_are_parsed_safely() {
         let mut report = MemberReport::default();
-        read_report(b"\xff= new=1 health=x uptime version=2.0", &mut report);
+        parse_report(b"\xff= new=1 health=x uptime version=2.0", &mut report);
         assert_eq!((report.version.as_str(), report.health), ("2.0", 0));
         let mut flood = b"version=".to_vec();
         flood.resize(1 << 20, b'9');
-        read_report(&flood, &mut report);
-        assert_eq!(report.version.len(), ANSWER_MAX - "version=".len());
+        parse_report(&flood, &mut report);
+        assert_eq!(report.version.len(), MAX_REPORT_BYTES - "version=".len());
     }
 
     #[test]
-    fn a_survey_query_names_a_few_members_or_none() {
+    fn node_filter_fits_twenty_names_but_not_forty() {
         let names = |count: usize| {
             (0..count)
                 .map(|i| format!("web-{i:04}.example.com").into())
                 .collect()
         };
-        assert!(fits(&names(20)) && !fits(&names(40)));
+        assert!(fits_in_node_filter(&names(20)) && !fits_in_node_filter(&names(40)));
     }
 }

@@ -1,8 +1,9 @@
 //! Warns if this agent has joined a cluster that runs another timing profile.
 //!
-//! Mixed profiles work together, but a `lan` member of a `wan` cluster suspects distant members that are healthy. The
-//! agent asks the first few members that it meets for their reports, directly and once, so the cost does not depend on
-//! the size of the cluster. Serf and older releases do not report their timing, and cause no warning.
+//! Mixed profiles work together, but a `lan` member of a `wan` cluster suspects distant members that are
+//! healthy. The agent requests a status report from the first few members that it sees join, directly and
+//! once, so the cost does not depend on the size of the cluster. Serf and older releases do not report their
+//! timing, and cause no warning.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,30 +22,30 @@ use fyrd_runtime::driver::QueryReply;
 use fyrd_runtime::members::probe_timing::ProbeTiming;
 
 /// The number of members that are asked for their profile after a start. More than one, because some may run Serf.
-const PROFILES_ASKED: usize = 3;
+const MEMBERS_TO_QUERY: usize = 3;
 
-/// The delay before a member is asked. It only answers once gossip has told it about this agent.
-const DELAY: Duration = Duration::from_secs(3);
+/// The delay before a member is queried. It only responds once it has learned of this agent through gossip.
+const QUERY_DELAY: Duration = Duration::from_secs(3);
 
-/// The state of the check, which runs once after each start.
+/// Compares this agent's timing profile with those of a few members, once after startup.
 #[derive(Debug, Default)]
 pub(crate) struct ProfileCheck {
-    asked: usize,
+    queried_count: usize,
     has_warned: Rc<Cell<bool>>,
 }
 
 impl ProfileCheck {
-    /// Takes note of members that have joined. Call this within a `LocalRuntime`.
-    pub(crate) fn note_joined(&mut self, agent: &Agent, members: &[Arc<Member>]) {
+    /// Schedules the comparison for members that have joined. Call this within a `LocalRuntime`.
+    pub(crate) fn on_members_joined(&mut self, agent: &Agent, members: &[Arc<Member>]) {
         let others = members.iter().filter(|member| *member.name != agent.0.name);
-        for member in others.take(PROFILES_ASKED - self.asked) {
-            self.asked += 1;
+        for member in others.take(MEMBERS_TO_QUERY - self.queried_count) {
+            self.queried_count += 1;
             let agent = agent.clone();
             let name = Arc::clone(&member.name);
             let has_warned = Rc::clone(&self.has_warned);
             spawn_local(async move {
-                sleep(DELAY).await;
-                if let Some(warning) = compare(&agent, &name).await
+                sleep(QUERY_DELAY).await;
+                if let Some(warning) = compare_with_member(&agent, &name).await
                     && !has_warned.replace(true)
                 {
                     warn!(target: "agent", "{warning}");
@@ -54,19 +55,19 @@ impl ProfileCheck {
     }
 }
 
-/// A warning if the member reports other timing than this agent's.
-async fn compare(agent: &Agent, name: &str) -> Option<String> {
+/// Queries a member, and returns a warning if its probe timing differs from this agent's.
+async fn compare_with_member(agent: &Agent, name: &str) -> Option<String> {
     let driver = &agent.0.driver;
     let own = driver.read(|node| ProbeTiming::of(node.profile())).await.ok()?;
     let mut answers = driver.ask(name, Request::Report.encode()).await.ok()?;
     loop {
         if let QueryReply::Response { payload, .. } = answers.recv().await? {
-            return warning(name, ProbeTiming::in_report(&payload)?, own);
+            return mismatch_warning(name, ProbeTiming::in_report(&payload)?, own);
         }
     }
 }
 
-fn warning(name: &str, theirs: ProbeTiming, own: ProbeTiming) -> Option<String> {
+fn mismatch_warning(name: &str, theirs: ProbeTiming, own: ProbeTiming) -> Option<String> {
     (theirs != own).then(|| {
         format!(
             "{name} uses {}, but this agent uses {}. The faster profile may mark healthy members as failed: set \
@@ -95,7 +96,7 @@ mod tests {
     #[test]
     fn only_reported_timing_that_differs_causes_a_warning() {
         let lan = ProbeTiming::of(&Profile::builtin("lan").unwrap());
-        let said = |report: &str| warning("n2", ProbeTiming::in_report(report.as_bytes())?, lan);
+        let said = |report: &str| mismatch_warning("n2", ProbeTiming::in_report(report.as_bytes())?, lan);
         for report in [
             "version=0.1.0",
             "probe=1000,500",

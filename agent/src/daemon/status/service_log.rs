@@ -1,4 +1,5 @@
-//! Logs why members go out of service, and when they return. Serf's line for a change of tags gives no reason.
+//! Logs when and why members go out of service (a drain or failing health checks), and when they return.
+//! Serf's log line for a change of tags gives no reason.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,17 +14,17 @@ use fyrd_runtime::members::ready::{DRAIN, UNREADY, is_drained};
 
 /// The live members that are out of service, each with the reason that was last logged.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceLog(HashMap<Arc<str>, String>);
+pub(crate) struct OutOfServiceLog(HashMap<Arc<str>, String>);
 
-impl ServiceLog {
-    /// Logs what a member event changes. `me` is the name of this node.
-    pub fn note(&mut self, me: &str, kind: MemberEventKind, members: &[Arc<Member>]) {
+impl OutOfServiceLog {
+    /// Logs the members that this event takes out of service or back into service. `me` is this node's name.
+    pub fn log_changes(&mut self, me: &str, kind: MemberEventKind, members: &[Arc<Member>]) {
         for member in members {
             let before = self.0.remove(&member.name);
             if !matches!(kind, MemberEventKind::Join | MemberEventKind::Update) {
                 continue;
             }
-            let reason = reason(&member.tags);
+            let reason = out_of_service_reason(&member.tags);
             if reason != before {
                 let state = match &reason {
                     Some(reason) => format!("is out of service: {reason}"),
@@ -41,7 +42,7 @@ impl ServiceLog {
     }
 }
 
-fn reason(tags: &Tags) -> Option<String> {
+fn out_of_service_reason(tags: &Tags) -> Option<String> {
     let drain = if is_drained(tags) { tags.get(DRAIN) } else { None };
     let drain = drain.map(|reason| format!("drained with reason {}", go::quote(reason)));
     let checks = tags.get(UNREADY).map(|names| match names.as_str() {

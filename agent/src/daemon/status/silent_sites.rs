@@ -1,5 +1,5 @@
-//! Reports a site that has become silent as a whole in one line, beside the events for each of its members. Also
-//! warns of site names that look like typos.
+//! Logs one line when a site (datacenter) becomes silent, which means that all its hosts have failed. Also
+//! warns about site names that look like typos.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,15 +13,15 @@ use crate::daemon::Agent;
 use fyrd_runtime::members::sites::lookalike_warnings;
 
 /// The interval at which the agent looks for silent sites.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The silent sites, with the number of their hosts.
+/// The sites in which all hosts have failed, each with its number of hosts.
 #[derive(Debug, Default)]
 pub(crate) struct SilentSites(RefCell<BTreeMap<String, usize>>);
 
 impl SilentSites {
-    /// A remark about the silent sites for the agent's status; `None` if there are none.
-    pub(crate) fn remark(&self) -> Option<String> {
+    /// A message for the agent's status that lists the silent sites; `None` if there are none.
+    pub(crate) fn status_message(&self) -> Option<String> {
         let sites = self.0.borrow();
         let named = sites
             .iter()
@@ -43,7 +43,7 @@ impl SilentSites {
     }
 }
 
-/// Follows the sites until the agent ends. Call this within a `LocalRuntime`.
+/// Spawns a task that monitors the sites until the agent stops. Call this within a `LocalRuntime`.
 pub(crate) fn watch(agent: Agent) {
     if agent.0.site_tag.is_none() {
         return;
@@ -63,7 +63,7 @@ pub(crate) fn watch(agent: Agent) {
                 }
                 warned = warnings;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     });
 }

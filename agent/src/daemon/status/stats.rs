@@ -23,20 +23,25 @@ use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
 
-/// All groups of statistics.
+/// Collects all groups of statistics that `fyrd info` shows.
 pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let Shared { driver, handlers, .. } = agent;
     let ports = agent.guest_ports;
     let read = driver.read_outlook(move |node| {
-        let groups = (gateway(node, ports), dead_links(node), node.early_event_count());
+        let groups = (
+            gateway_group(node, ports),
+            dead_links_group(node),
+            node.early_event_count(),
+        );
         let own = (node.stats(), Some(node.reachability()), node.missed_switch());
-        let states = (restarting(node), node.is_overloaded(clock::now()));
+        let states = (restarting_members(node), node.is_overloaded(clock::now()));
         (own, node.tags().clone(), groups, states)
     });
     // Together, the requests wake the driver only once.
-    let (read, keys, held) = tokio::join!(read, driver.installed_keys(), held_back(driver));
+    let (read, keys, held) = tokio::join!(read, driver.installed_keys(), withheld_key_fingerprints(driver));
     if agent.snapshot.is_some() {
-        // Waits for the snapshot first, because a clock that was shown must not go back after a crash.
+        // Wait for the snapshot first, so that a Lamport time that a client has seen cannot go back after a
+        // crash.
         let _ = driver.settled().await;
     }
     let (outlook, (own, tags, (gateway, site_links, early_events), states)) = read.unwrap_or_default();
@@ -45,16 +50,19 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let keys = keys.unwrap_or_default();
     let is_encrypted = keys.is_some() && warning_for(keys).is_none();
     let mut groups = Pairs::from_iter([
-        (stats::NAME.group, group([(stats::NAME.key, text(&agent.name))])),
-        ("runtime", runtime()),
-        (stats::ENCRYPTED.group, serf(&stats, is_encrypted)),
-        (stats::TAGS, texts(tags)),
-        ("event_handlers", texts(handlers.scripts())),
-        (stats::FYRD, fyrd(agent, reachability.as_ref())),
+        (
+            stats::NAME.group,
+            group([(stats::NAME.key, to_text(&agent.name))]),
+        ),
+        ("runtime", runtime_group()),
+        (stats::ENCRYPTED.group, serf_group(&stats, is_encrypted)),
+        (stats::TAGS, group_from_map(tags)),
+        ("event_handlers", group_from_map(handlers.scripts())),
+        (stats::FYRD, fyrd_group(agent, reachability.as_ref())),
     ]);
     let status = driver.key_store().status().await;
     let encryption = match keys {
-        Some(keys) => keyring(agent, keys, status, missed, held, restarting),
+        Some(keys) => keyring_group(agent, keys, status, missed, held, restarting),
         None => Group::from_iter(
             status
                 .danger
@@ -70,18 +78,21 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     };
     add_filled(stats::ENCRYPTION, encryption);
     add_filled("gateway", gateway);
-    add_filled("handlers", texts(handlers.statistics()));
-    add_filled("checks", agent.checks.reports().iter().map(check).collect());
+    add_filled("handlers", group_from_map(handlers.statistics()));
+    add_filled(
+        "checks",
+        agent.checks.reports().iter().map(health_check_entry).collect(),
+    );
     add_filled("site_links", site_links);
-    add_filled("refused", refused(&counters, &stats));
-    add_filled("templates", texts(agent.templates.reports()));
+    add_filled("refused", refused_group(&counters, &stats));
+    add_filled("templates", group_from_map(agent.templates.reports()));
     let others = [counters.datagrams_mislabelled, counters.streams_mislabelled];
     if !agent.label.is_empty() || others != [0, 0] {
-        groups.add("label", label(&agent.label, others));
+        groups.add("label", label_group(&agent.label, others));
     }
     let mut add_alone = |stat: Stat, value| groups.add(stat.group, group([(stat.key, value)]));
     if early_events > 0 {
-        add_alone(stats::WAITING_FOR_JOIN, text(early_events));
+        add_alone(stats::WAITING_FOR_JOIN, to_text(early_events));
     }
     let doubts = outlook.doubts(User::Owner);
     if !doubts.is_empty() {
@@ -109,13 +120,13 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
         groups.add("accused", group([("warning", warning.into())]));
     }
     if let Some(watch) = &agent.snapshot {
-        groups.add(stats::SNAPSHOT_STATE.group, snapshot(&watch.status()));
+        groups.add(stats::SNAPSHOT_STATE.group, snapshot_group(&watch.status()));
     }
     groups
 }
 
-/// The keys of an agent that has some, and the warnings about them.
-fn keyring(
+/// The statistics and warnings about the keyring, for an agent that has encryption keys.
+fn keyring_group(
     agent: &Shared,
     keys: KeySummary,
     status: KeyStatus,
@@ -123,9 +134,9 @@ fn keyring(
     held: String,
     restarting: Option<String>,
 ) -> Group {
-    let mut group = encryption(agent.driver.sealed_by_primary(), agent.driver.sealed_by_all());
-    group.add("cipher", text(keys.cipher));
-    group.add("primary_key", text(keys.fingerprint));
+    let mut group = key_usage_group(agent.driver.sealed_by_primary(), agent.driver.sealed_by_all());
+    group.add("cipher", to_text(keys.cipher));
+    group.add("primary_key", to_text(keys.fingerprint));
     group.add(stats::HELD_BACK.key, held.into());
     group.add("source", status.source.into());
     let host_key = agent.hosts.as_ref().map(|hosts| hosts.own().fingerprint());
@@ -149,23 +160,23 @@ fn keyring(
 }
 
 /// The sites that this host reaches only through relays.
-fn dead_links(node: &Node) -> Group {
+fn dead_links_group(node: &Node) -> Group {
     let links = node.dead_links().into_iter();
-    texts(
+    group_from_map(
         links
             .map(|link| (link.site, format!("down; relayed through {}", link.relay)))
             .collect(),
     )
 }
 
-/// The facts that matter most to operators and that Serf does not report.
-fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
+/// The main statistics that Serf does not have, such as the uptime, the profile and the addresses.
+fn fyrd_group(agent: &Shared, reachability: Option<&Reachability>) -> Group {
     let options = agent.options.borrow();
     let mut group = group([
-        ("started", time_of_day(agent.started)),
-        ("uptime", uptime(agent.uptime()).into()),
+        ("started", format_timestamp(agent.started)),
+        ("uptime", format_uptime(agent.uptime()).into()),
         ("profile", agent.profile.clone().into()),
-        (stats::GOSSIP_ADDR.key, text(agent.driver.address().local)),
+        (stats::GOSSIP_ADDR.key, to_text(agent.driver.address().local)),
         ("rpc_addr", options.rpc_addr.clone().into()),
     ]);
     if let Some(state) = reachability {
@@ -177,7 +188,7 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
         ("dns_addr", &options.dns_addr),
     ];
     for (key, value) in optional.into_iter().filter(|(_, value)| !value.is_empty()) {
-        group.add(key, text(value));
+        group.add(key, to_text(value));
     }
     if let Some(path) = agent.tags.file() {
         group.add(stats::TAGS_FILE.key, path.to_owned().into());
@@ -194,21 +205,21 @@ fn fyrd(agent: &Shared, reachability: Option<&Reachability>) -> Group {
         group.add(stats::STARTS_DRAINED.key, "true".into());
     }
     #[cfg(unix)]
-    group.add(stats::UID.key, text(nix::unistd::geteuid()));
+    group.add(stats::UID.key, to_text(nix::unistd::geteuid()));
     group
 }
 
-/// On a gateway: its guests, and its ports for them. On a guest: its gateway, and the address that it announces. Empty on
-/// other hosts.
-fn gateway(node: &Node, ports: usize) -> Group {
+/// The relay statistics. On a gateway (relay): the numbers of guests (hosts behind NAT) and of ports. On a
+/// guest: its gateway and its advertised address. Empty on other hosts.
+fn gateway_group(node: &Node, ports: usize) -> Group {
     if ports > 0 {
         let counts = node.guest_counts(clock::now());
         return group([
-            ("guests", text(counts.active)),
-            ("guests_spare", text(counts.spare)),
-            ("guests_departed", text(counts.departed)),
-            ("ports", text(ports)),
-            ("ports_taken", text(node.allocated_ports().count())),
+            ("guests", to_text(counts.active)),
+            ("guests_spare", to_text(counts.spare)),
+            ("guests_departed", to_text(counts.departed)),
+            ("ports", to_text(ports)),
+            ("ports_taken", to_text(node.allocated_ports().count())),
         ]);
     }
     let Some((gateway, is_waiting)) = node.via() else {
@@ -216,26 +227,26 @@ fn gateway(node: &Node, ports: usize) -> Group {
     };
     let mut group = Group::default();
     if let Some(addr) = gateway {
-        group.add("addr", text(addr));
+        group.add("addr", to_text(addr));
     }
     if is_waiting {
         let warning = "the gateway has not allocated a port for this host yet, so no other host can reach it; see the log for \
              the reason";
         group.add("warning", warning.into());
     } else {
-        group.add("announced_addr", text(node.address()));
+        group.add("announced_addr", to_text(node.address()));
     }
     if let Reach::Relayed {
         spare: Some(spare), ..
     } = node.reachability().reach
     {
-        group.add("spare_addr", text(spare.address));
+        group.add("spare_addr", to_text(spare.address));
     }
     group
 }
 
 /// The number of packets and messages that this agent has refused, by reason.
-fn refused(counters: &DriverCounters, stats: &Stats) -> Group {
+fn refused_group(counters: &DriverCounters, stats: &Stats) -> Group {
     let statistics = [
         ("datagrams_malformed", counters.datagrams_refused),
         ("datagrams_stale", counters.datagrams_stale),
@@ -246,11 +257,11 @@ fn refused(counters: &DriverCounters, stats: &Stats) -> Group {
         ("streams_yielded", counters.streams_yielded),
     ];
     let there = statistics.into_iter().filter(|(_, count)| *count > 0);
-    there.map(|(name, count)| (name.into(), text(count))).collect()
+    there.map(|(name, count)| (name.into(), to_text(count))).collect()
 }
 
-/// The fingerprints of the keys that the agent holds back from other members.
-async fn held_back(driver: &Handle) -> String {
+/// The fingerprints of the encryption keys that the agent does not share with other members, or "none".
+async fn withheld_key_fingerprints(driver: &Handle) -> String {
     let keys = driver.own_keys(None).await;
     let held = keys.into_iter().flatten().flatten().filter(|key| key.is_held);
     let held: Vec<String> = held
@@ -269,17 +280,21 @@ async fn held_back(driver: &Handle) -> String {
     }
 }
 
-/// The first few members that may be restarting, for which `keys use` and `keys remove` wait.
-fn restarting(node: &Node) -> Option<String> {
+/// Up to ten members that have left recently and may be restarting. `keys use` and `keys remove` wait for
+/// them.
+fn restarting_members(node: &Node) -> Option<String> {
     let names = node.recently_left(clock::now());
     let names: BTreeSet<&str> = names.take(10).map(|name| &**name).collect();
     (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
 }
 
-/// The number of packets that the primary key has sealed since the start. `own` counts this agent's packets, and `all`
-/// those of all members together, because a key's limit applies to all of them.
-fn encryption(own: u64, all: u64) -> Group {
-    let mut group = group([("sealed_by_primary", text(own)), ("sealed_by_all", text(all))]);
+/// The numbers of packets that the primary key has encrypted since startup: `own` by this agent, and `all` by
+/// all members together. A key's usage limit applies to the total.
+fn key_usage_group(own: u64, all: u64) -> Group {
+    let mut group = group([
+        ("sealed_by_primary", to_text(own)),
+        ("sealed_by_all", to_text(all)),
+    ]);
     if all >= SEALED_BY_ONE_KEY {
         let warning = format!("the primary key is nearing its safe limit of encrypted packets; {ROTATE}");
         group.add("warning", warning.into());
@@ -288,23 +303,23 @@ fn encryption(own: u64, all: u64) -> Group {
 }
 
 /// The cluster's label, and the numbers of packets and streams that came with another label.
-fn label(own: &str, [packets, streams]: [u64; 2]) -> Group {
+fn label_group(own: &str, [packets, streams]: [u64; 2]) -> Group {
     group([
         ("name", own.to_owned().into()),
-        ("discarded_packets", text(packets)),
-        ("discarded_streams", text(streams)),
+        ("discarded_packets", to_text(packets)),
+        ("discarded_streams", to_text(streams)),
     ])
 }
 
-/// The name of a check, and a text with its state, the time since then, the duration of the last run, and for a failure
-/// the reason and the output.
-fn check(report: &checks::Report) -> (Text, Text) {
+/// The name of a health check, and a summary: its state and since when, the duration of the last run, and for
+/// a failure the reason and the output.
+fn health_check_entry(report: &checks::Report) -> (Text, Text) {
     let state = match report.state {
         CheckState::Pending => "pending",
         CheckState::Passing => "passing",
         CheckState::Failing => "failing",
     };
-    let since = time_of_day(report.since);
+    let since = format_timestamp(report.since);
     let mut text = format!("{state} since {since}, last run {:.3}s", report.seconds);
     let first = report.first_line.as_str();
     let last = report.last_line.as_str();
@@ -320,25 +335,25 @@ fn check(report: &checks::Report) -> (Text, Text) {
 }
 
 /// The state of the snapshot.
-fn snapshot(status: &Status) -> Group {
+fn snapshot_group(status: &Status) -> Group {
     let mut group = group([
-        ("path", text(status.path.display())),
-        ("bytes", text(status.bytes)),
-        ("records", text(status.records)),
-        ("flushes", text(status.flushes)),
-        ("failures", text(status.failures)),
+        ("path", to_text(status.path.display())),
+        ("bytes", to_text(status.bytes)),
+        ("records", to_text(status.records)),
+        ("flushes", to_text(status.flushes)),
+        ("failures", to_text(status.failures)),
         // If the disk is slow or fails, these clocks lag behind the node's.
-        ("event_time", text(status.durable.event)),
-        ("member_time", text(status.durable.member)),
-        ("query_time", text(status.durable.query)),
+        ("event_time", to_text(status.durable.event)),
+        ("member_time", to_text(status.durable.member)),
+        ("query_time", to_text(status.durable.query)),
     ]);
     if let Some(at) = status.last_flush {
-        group.add("last_flush", time_of_day(at));
+        group.add("last_flush", format_timestamp(at));
     }
     let state = match &status.state {
         State::Recording => stats::RECORDING,
         State::Degraded { since, reason } => {
-            group.add("degraded_since", time_of_day(*since));
+            group.add("degraded_since", format_timestamp(*since));
             group.add("reason", reason.clone().into());
             "degraded"
         }
@@ -348,7 +363,7 @@ fn snapshot(status: &Status) -> Group {
 }
 
 /// Formats a duration in days, hours, minutes and seconds.
-pub fn uptime(time: Duration) -> String {
+pub fn format_uptime(time: Duration) -> String {
     let seconds = time.as_secs();
     let days = seconds / 86_400;
     let hours = seconds / 3600 % 24;
@@ -361,14 +376,14 @@ pub fn uptime(time: Duration) -> String {
     }
 }
 
-/// Formats a time of day in UTC, to the second.
-pub(crate) fn time_of_day(at: Time) -> Text {
+/// Formats a time as an RFC 3339 timestamp in UTC, to the second.
+pub(crate) fn format_timestamp(at: Time) -> Text {
     let at = DateTime::<Utc>::from(clock::time_of_day(at));
     at.to_rfc3339_opts(SecondsFormat::Secs, true).into()
 }
 
-/// Facts about the process. The keys are the names of Go's runtime, because clients know them.
-fn runtime() -> Group {
+/// Statistics about the process. The keys are those that Serf reports for Go's runtime, which clients expect.
+fn runtime_group() -> Group {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -380,34 +395,34 @@ fn runtime() -> Group {
     } else {
         std::env::consts::OS
     };
-    // Read only once, because the system keeps this number in files.
+    // Cached, because the standard library reads files to get this number.
     static CPUS: OnceLock<usize> = OnceLock::new();
     let cpus = CPUS.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from));
     let tasks = tokio::runtime::Handle::try_current().map_or(0, |handle| handle.metrics().num_alive_tasks());
     group([
         ("arch", arch.into()),
-        ("cpu_count", text(cpus)),
-        ("goroutines", text(tasks)),
-        ("max_procs", text(cpus)),
+        ("cpu_count", to_text(cpus)),
+        ("goroutines", to_text(tasks)),
+        ("max_procs", to_text(cpus)),
         ("os", os.into()),
         ("version", concat!("fyrd", env!("CARGO_PKG_VERSION")).into()),
     ])
 }
 
-fn serf(stats: &Stats, encrypted: bool) -> Group {
+fn serf_group(stats: &Stats, encrypted: bool) -> Group {
     group([
-        ("coordinate_resets", text(stats.coordinate_resets)),
-        (stats::ENCRYPTED.key, text(encrypted)),
-        ("event_queue", text(stats.event_queue)),
-        ("event_time", text(stats.event_time)),
-        ("failed", text(stats.failed)),
-        ("health_score", text(stats.health_score)),
-        ("intent_queue", text(stats.intent_queue)),
-        ("left", text(stats.left)),
-        ("member_time", text(stats.member_time)),
-        ("members", text(stats.members)),
-        ("query_queue", text(stats.query_queue)),
-        ("query_time", text(stats.query_time)),
+        ("coordinate_resets", to_text(stats.coordinate_resets)),
+        (stats::ENCRYPTED.key, to_text(encrypted)),
+        ("event_queue", to_text(stats.event_queue)),
+        ("event_time", to_text(stats.event_time)),
+        ("failed", to_text(stats.failed)),
+        ("health_score", to_text(stats.health_score)),
+        ("intent_queue", to_text(stats.intent_queue)),
+        ("left", to_text(stats.left)),
+        ("member_time", to_text(stats.member_time)),
+        ("members", to_text(stats.members)),
+        ("query_queue", to_text(stats.query_queue)),
+        ("query_time", to_text(stats.query_time)),
     ])
 }
 
@@ -418,13 +433,13 @@ fn group<const N: usize>(pairs: [(&'static str, Text); N]) -> Group {
         .collect()
 }
 
-/// Converts texts to a group. This is for names that are known only at run time.
-fn texts<T: ToString>(named: BTreeMap<String, T>) -> Group {
+/// Converts a map to a group of statistics, for keys that are known only at run time.
+fn group_from_map<T: ToString>(named: BTreeMap<String, T>) -> Group {
     let named = named.into_iter();
-    named.map(|(name, value)| (name.into(), text(value))).collect()
+    named.map(|(name, value)| (name.into(), to_text(value))).collect()
 }
 
-fn text(value: impl ToString) -> Text {
+fn to_text(value: impl ToString) -> Text {
     Cow::Owned(value.to_string())
 }
 
@@ -435,7 +450,7 @@ mod tests {
     use serde_json::Value;
 
     /// The group as clients see it.
-    fn seen(group: Group) -> Value {
+    fn to_json(group: Group) -> Value {
         serde_json::to_value(group).unwrap()
     }
 
@@ -458,7 +473,7 @@ mod tests {
             last_flush: None,
         };
         assert_eq!(
-            seen(snapshot(&status)),
+            to_json(snapshot_group(&status)),
             serde_json::json!({
                 "bytes": "7", "records": "3", "flushes": "2", "failures": "1", "path": "/var/lib/fyrd",
                 "event_time": "5", "member_time": "0", "query_time": "0",
@@ -470,7 +485,7 @@ mod tests {
             state: State::Recording,
             ..status
         };
-        let seen = seen(snapshot(&well));
+        let seen = to_json(snapshot_group(&well));
         assert_eq!(
             (&seen["state"], &seen["reason"]),
             (&"recording".into(), &Value::Null)
@@ -478,11 +493,11 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_used_too_often_is_reported() {
-        let fresh = seen(encryption(9, SEALED_BY_ONE_KEY - 1));
+    fn key_at_its_usage_limit_gets_a_rotation_warning() {
+        let fresh = to_json(key_usage_group(9, SEALED_BY_ONE_KEY - 1));
         let expected = serde_json::json!({"sealed_by_primary": "9", "sealed_by_all": "2147483647"});
         assert_eq!(fresh, expected);
-        let worn = seen(encryption(9, SEALED_BY_ONE_KEY));
+        let worn = to_json(key_usage_group(9, SEALED_BY_ONE_KEY));
         let warning = worn["warning"].as_str().unwrap();
         assert!(warning.ends_with("with `fyrd keys rotate`"), "{warning}");
     }
@@ -496,7 +511,7 @@ mod tests {
             (86_399, "23h59m"),
             (90_061, "1d1h1m"),
         ] {
-            assert_eq!(uptime(Duration::from_secs(seconds)), expected);
+            assert_eq!(format_uptime(Duration::from_secs(seconds)), expected);
         }
     }
 
@@ -512,7 +527,7 @@ mod tests {
                 .join(" ")
         };
         assert_eq!(
-            keys(&seen(runtime())),
+            keys(&to_json(runtime_group())),
             "arch cpu_count goroutines max_procs os version"
         );
         let stats = Stats {
@@ -520,7 +535,7 @@ mod tests {
             health_score: 1,
             ..Stats::default()
         };
-        let seen = seen(serf(&stats, true));
+        let seen = to_json(serf_group(&stats, true));
         assert_eq!(
             ["members", "health_score", "encrypted"].map(|key| &seen[key]),
             ["3", "1", "true"]

@@ -71,7 +71,7 @@ impl Backend for Agent {
     }
 
     async fn survey(&self, members: &[Arc<Member>]) -> Vec<MemberReport> {
-        member_reports::survey(self, members).await
+        member_reports::collect_reports(self, members).await
     }
 
     async fn sites(&self) -> Vec<SiteReport> {
@@ -97,7 +97,7 @@ impl Backend for Agent {
         let handlers = handlers.into_iter().map(|(handler, mistake)| HandlerReport {
             mistake: mistake.unwrap_or_default(),
             last_failure: (self.0.handlers.last_failure(&handler))
-                .map(|(at, reason)| format!("{}: {reason}", stats::time_of_day(at)))
+                .map(|(at, reason)| format!("{}: {reason}", stats::format_timestamp(at)))
                 .unwrap_or_default(),
             on: handler.events(),
             only: handler.rule.to_string(),

@@ -172,7 +172,7 @@ async fn inspect_member_keys(agent: &Agent) -> RotateResponse {
         }
     };
     let members = agent.0.driver.read(Node::members).await.unwrap_or_default();
-    member_reports::ask_live(agent, &members, note).await;
+    member_reports::query_live_members(agent, &members, note).await;
     response
 }
 
