@@ -6,7 +6,7 @@ use super::boot;
 use super::signals::Signals;
 use crate::checks::Checks;
 use crate::daemon::setup::Setup;
-use crate::daemon::tags::readiness::{add_drain, check_room, marked};
+use crate::daemon::tags::readiness::{add_drain, check_room_for_unready, with_failing_checks};
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::NodeConfig;
 use fyrd_runtime::problem::Problem;
@@ -32,11 +32,11 @@ pub(super) async fn start(
     let socket = Some(&setup.options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let checks = Checks::new(name.clone(), socket.cloned(), tags.clone());
     let specs = std::mem::take(&mut setup.reloadable.checks);
-    boot::wait_for_web_servers(&checks, check_room(tags));
+    boot::wait_for_web_servers(&checks, check_room_for_unready(tags));
     if specs.is_empty() && !checks.is_booting() {
         return Ok(Some(checks));
     }
-    check_room(tags).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
+    check_room_for_unready(tags).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
     checks.replace(specs);
     tokio::select! {
         () = checks.first_results(FIRST_RESULTS_TIMEOUT) => {}
@@ -45,7 +45,7 @@ pub(super) async fn start(
             return Ok(None);
         }
     }
-    *tags = marked(tags, &checks);
+    *tags = with_failing_checks(tags, &checks);
     checks.learn_tags(tags);
     Ok(Some(checks))
 }

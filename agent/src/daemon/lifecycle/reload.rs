@@ -221,7 +221,7 @@ impl Reloader {
         let tags = readiness::without_unready(tags);
         let protocol = limits::check_protocol(self.current_options().protocol)?;
         let room = if has_checks {
-            readiness::check_room(&tags)
+            readiness::check_room_for_unready(&tags)
         } else {
             tags::write(&tags, protocol).map(drop).map_err(Problem::from)
         };

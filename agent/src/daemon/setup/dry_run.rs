@@ -69,7 +69,7 @@ fn skip_pipes(options: &mut Options) {
 /// Chooses the address and creates the node, as startup does.
 fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
     if !setup.reloadable.checks.is_empty() {
-        readiness::check_room(&setup.node().tags)?;
+        readiness::check_room_for_unready(&setup.node().tags)?;
     }
     // The snapshot may be large, and matters only on a host without an address.
     if own_address::choose(&mut setup, false).is_err() {

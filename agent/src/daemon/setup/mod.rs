@@ -27,7 +27,7 @@ use super::log::form::LogFormat;
 use super::log::syslog;
 use super::servers::dns::DnsConfig;
 use super::servers::http::HttpConfig;
-use super::tags::layers::Layers;
+use super::tags::layers::TagLayers;
 use crate::checks;
 use crate::events::handlers::Order;
 use crate::events::spec::HandlerSpec;
@@ -130,7 +130,7 @@ pub struct Setup {
     /// The path of the tags file, if there is one.
     pub tags_file: Option<String>,
     /// The sources of the node's tags.
-    pub(super) tag_layers: Layers,
+    pub(super) tag_layers: TagLayers,
     pub(super) reloadable: ReloadableSettings,
     /// The settings of mDNS, if it is on.
     pub discover: Option<mdns::Settings>,
@@ -438,9 +438,9 @@ fn site_settings(options: &Options) -> Result<Option<SiteSettings>, Problem> {
 }
 
 /// The tags with which the node starts, and their sources.
-fn starting_tags(options: &Options) -> Result<(Tags, Layers), Problem> {
+fn starting_tags(options: &Options) -> Result<(Tags, TagLayers), Problem> {
     let mut tags = Tags::new();
-    let mut layers = Layers::default();
+    let mut layers = TagLayers::default();
     let path = &options.tags_file;
     if !path.is_empty()
         && let Some(file) =

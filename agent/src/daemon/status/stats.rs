@@ -193,7 +193,7 @@ fn fyrd_group(agent: &Shared, reachability: Option<&Reachability>) -> Group {
     if let Some(path) = agent.tags.file() {
         group.add(stats::TAGS_FILE.key, path.to_owned().into());
     }
-    if let Some(reason) = agent.tags.unsaved_drain() {
+    if let Some(reason) = agent.tags.drain_save_error() {
         group.add(stats::DRAIN_UNSAVED.key, reason.into());
     }
     let configured = &options.tags;

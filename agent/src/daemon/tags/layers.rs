@@ -9,23 +9,23 @@ use fyrd_runtime::members::reserved;
 
 /// The sources of the tags. The methods also apply each change to `live`, the tags that the node advertises.
 #[derive(Clone, Debug, Default)]
-pub struct Layers {
+pub struct TagLayers {
     pub configured: Tags,
-    /// The tags that belong in the tags file. Empty without one.
+    /// The tags that were set at run time, and should be saved in the tags file. Empty without a tags file.
     pub run_time: Tags,
     /// The tags file as the agent last read or wrote it. Any difference on disk is an operator's edit.
     pub in_file: Tags,
 }
 
-impl Layers {
+impl TagLayers {
     /// Applies the edits in the tags file, and returns the names of the edited tags. A tag that was removed from the
     /// file returns to its configured value.
     pub fn apply_file(&mut self, path: &str, file: Tags, live: &mut Tags) -> Vec<String> {
-        let edited = changed(&self.in_file, &file);
+        let edited = changed_names(&self.in_file, &file);
         for name in &edited {
-            put(&mut self.run_time, name, file.get(name));
+            set_or_remove(&mut self.run_time, name, file.get(name));
             match reserved::refusal(name) {
-                None => put(live, name, file.get(name).or(self.configured.get(name))),
+                None => set_or_remove(live, name, file.get(name).or(self.configured.get(name))),
                 Some(reason) if file.contains_key(name) => {
                     warn!(target: "agent", "The tag '{name}' in {path} is kept in the file, but not advertised: {reason}");
                 }
@@ -39,14 +39,14 @@ impl Layers {
     /// Applies the changes in the configured tags. A tag that was removed from the configuration stays if a command has
     /// changed its value.
     pub fn configure(&mut self, configured: &Tags, live: &mut Tags) {
-        for name in &changed(&self.configured, configured) {
+        for name in &changed_names(&self.configured, configured) {
             match (self.run_time.get(name), configured.get(name)) {
                 (Some(own), Some(value)) if own != value => {
                     warn!(target: "agent", "The tags file overrides the configured tag {name}={value} with '{own}'");
                 }
                 (Some(_), _) => {}
                 (None, None) if live.get(name) != self.configured.get(name) => {}
-                (None, value) => put(live, name, value),
+                (None, value) => set_or_remove(live, name, value),
             }
         }
         self.configured.clone_from(configured);
@@ -54,7 +54,7 @@ impl Layers {
 }
 
 /// The names of the tags that were added, changed or removed.
-pub fn changed(old: &Tags, new: &Tags) -> BTreeSet<String> {
+pub fn changed_names(old: &Tags, new: &Tags) -> BTreeSet<String> {
     let names = old.keys().chain(new.keys());
     names
         .filter(|name| old.get(*name) != new.get(*name))
@@ -63,7 +63,7 @@ pub fn changed(old: &Tags, new: &Tags) -> BTreeSet<String> {
 }
 
 /// Sets or removes a tag.
-pub fn put(tags: &mut Tags, name: &str, value: Option<&String>) {
+pub fn set_or_remove(tags: &mut Tags, name: &str, value: Option<&String>) {
     match value {
         Some(value) => tags.insert(name.to_owned(), value.clone()),
         None => tags.remove(name),
@@ -99,7 +99,7 @@ mod tests {
             ("a=1", "", "a=1", "a=1", "a=1"),
         ];
         for (old, new, file, before, after) in table {
-            let mut layers = Layers {
+            let mut layers = TagLayers {
                 configured: tags(old),
                 run_time: tags(file),
                 in_file: tags(file),
@@ -112,8 +112,9 @@ mod tests {
 
     #[test]
     fn only_the_edited_tags_of_the_file_are_applied() {
-        // The drain could not be saved, and a command has deleted the configured tag `gone`.
-        let mut layers = Layers {
+        // The `drain` tag could not be saved to the file, and a command has deleted the configured tag
+        // `gone`.
+        let mut layers = TagLayers {
             configured: tags("role=web gone=1"),
             run_time: tags("role=db a=1 b=1 drain=disk"),
             in_file: tags("role=db a=1 b=1"),

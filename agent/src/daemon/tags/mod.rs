@@ -1,4 +1,11 @@
-//! The tags of this node. Users and checks change them, and some must be kept over a restart.
+//! Manages this node's tags. Operators and health checks change them, and some must survive a restart.
+//!
+//! Terms that the files of this directory share:
+//!
+//! * The *live* tags are those that the node advertises. *Run-time* tags were set by a command or in the tags
+//!   file, and override the *configured* tags.
+//! * A *drain* is an operator's request to take the host out of service, advertised in the tag `drain`. The
+//!   tag `unready` lists the failing health checks.
 
 pub(super) mod layers;
 pub(super) mod readiness;
@@ -20,38 +27,38 @@ use fyrd_runtime::members::ready::{DRAIN, UNREADY, is_drained};
 use fyrd_runtime::members::reserved;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::Watch;
-use layers::{Layers, changed, put};
+use layers::{TagLayers, changed_names, set_or_remove};
 
-/// The time after a join in which a change of tags would hide the join from handlers of Serf. Serf bundles
-/// events for up to 3 s, and delivers only the last event of each member. One second is added because the
-/// news must spread. Another second is added because the time of the join is only known to the second.
-const SERF_BUNDLE: Duration = Duration::from_secs(5);
+/// How long after a join a change of tags would hide the join from the handlers of Serf members. Serf
+/// coalesces events for up to 3 s, and delivers only the last event of each member. One second is added for
+/// gossip to spread, and another because the time of the join is only known to the second.
+const SERF_COALESCE_WINDOW: Duration = Duration::from_secs(5);
 
-/// Changes the node's tags.
+/// Applies changes to this node's tags, and persists them.
 #[derive(Debug)]
 pub(super) struct OwnTags {
     driver: Handle,
     /// The node's name.
     name: String,
     file: Option<String>,
-    /// The snapshot, if there is one. It keeps a drain over a restart.
+    /// The snapshot, if there is one. It persists the drain state across restarts.
     snapshot: Option<Watch>,
     /// Locked during a change, because each change builds on the current tags.
-    layers: Mutex<Layers>,
+    layers: Mutex<TagLayers>,
     /// Notifies when an operator drains this host.
-    drains: watch::Sender<()>,
-    /// True while a drain is being ended. During this time the drain is not stored, so a restart ends it as well. A
-    /// restart runs the checks, too.
-    drain_ends: Cell<bool>,
-    /// Why the last change of the drain is not on the disk.
-    unsaved_drain: RefCell<Option<String>>,
+    drain_notifier: watch::Sender<()>,
+    /// True while `drain -off` waits for the health checks. The drain is not persisted during this time, so a
+    /// restart ends it too, which is safe because a restart also runs the checks.
+    is_drain_ending: Cell<bool>,
+    /// The error that prevented saving the last change of the drain state.
+    drain_save_error: RefCell<Option<String>>,
 }
 
 /// The tags that result from the edits in the tags file and the configuration. No other change can start while this
 /// value exists.
-pub(super) struct Reloaded<'a> {
-    locked: MutexGuard<'a, Layers>,
-    layers: Layers,
+pub(super) struct ReloadedTags<'a> {
+    layers_guard: MutexGuard<'a, TagLayers>,
+    layers: TagLayers,
     pub tags: Tags,
     /// The names of the tags that were edited in the tags file.
     pub edited: Vec<String>,
@@ -62,7 +69,7 @@ impl OwnTags {
         driver: Handle,
         name: String,
         file: Option<String>,
-        layers: Layers,
+        layers: TagLayers,
         snapshot: Option<Watch>,
     ) -> OwnTags {
         OwnTags {
@@ -71,9 +78,9 @@ impl OwnTags {
             file,
             snapshot,
             layers: Mutex::new(layers),
-            drains: watch::Sender::new(()),
-            drain_ends: Cell::new(false),
-            unsaved_drain: RefCell::default(),
+            drain_notifier: watch::Sender::new(()),
+            is_drain_ending: Cell::new(false),
+            drain_save_error: RefCell::default(),
         }
     }
 
@@ -82,45 +89,45 @@ impl OwnTags {
         self.file.as_deref()
     }
 
-    /// Why the last change of the drain is not on the disk; `None` if it is.
-    pub fn unsaved_drain(&self) -> Option<String> {
-        self.unsaved_drain.borrow().clone()
+    /// The error that prevented saving the last change of the drain state; `None` if it was saved.
+    pub fn drain_save_error(&self) -> Option<String> {
+        self.drain_save_error.borrow().clone()
     }
 
-    /// Deletes tags, then sets other tags. Tags that must outlive the agent are stored first, so that a
-    /// change that cannot be saved is not made. A change of the drain alone is made anyway, because a full disk is a
-    /// common reason for it.
+    /// Deletes tags, then sets other tags. Persistent tags are saved first, and the change fails if they
+    /// cannot be saved. A change of only the `drain` tag is made anyway, because a full disk is a common
+    /// reason to drain a host.
     pub async fn change(&self, checks: &Checks, set: Tags, delete: &[String]) -> Result<(), Problem> {
         // Deleting an address tag changes nothing, and programs do it when they delete all tags that they see.
         let mut names = set.keys().chain(delete.iter().filter(|name| *name == UNREADY));
         if let Some(reason) = names.find_map(|name| reserved::refusal(name)) {
             return Err(reason.into());
         }
-        // An invalid edit must not prevent a drain, so a drain leaves edits for later.
+        // An invalid edit in the tags file must not prevent a drain, so a drain does not reload that file.
         let is_drain_alone = set.keys().chain(delete).all(|name| name == DRAIN);
         if !is_drain_alone && self.file.is_some() {
             self.apply(checks, self.reload(None).await?).await?;
         }
         if set.contains_key(DRAIN) {
-            self.note_drain(&set);
+            self.on_drain_changed(&set);
         }
         let mut layers = self.layers.lock().await;
-        let mut new = self.read().await?;
+        let mut new = self.live_tags().await?;
         let before = layers.run_time.clone();
         let mut run_time = before.clone();
         for name in delete.iter().chain(set.keys()) {
-            put(&mut new, name, set.get(name));
+            set_or_remove(&mut new, name, set.get(name));
             if self.file.is_some() && reserved::refusal(name).is_none() {
-                put(&mut run_time, name, set.get(name));
+                set_or_remove(&mut run_time, name, set.get(name));
             }
         }
-        let new = with_checks(&new, checks)?;
-        self.keep(&mut layers, run_time, &new, is_drain_alone).await?;
+        let new = with_check_results(&new, checks)?;
+        self.persist(&mut layers, run_time, &new, is_drain_alone).await?;
         if let Err(problem) = self.publish(checks, &new).await {
             // After a timeout, the node may have the new tags. After another error, it has the old tags. The
             // stored tags must agree with the node's.
-            if let Some(old) = self.read().await.ok().filter(|tags| *tags != new) {
-                self.keep(&mut layers, before, &old, true).await?;
+            if let Some(old) = self.live_tags().await.ok().filter(|tags| *tags != new) {
+                self.persist(&mut layers, before, &old, true).await?;
             }
             return Err(problem);
         }
@@ -135,23 +142,23 @@ impl OwnTags {
         Ok(())
     }
 
-    /// Reads the tags file, and works out the tags for it and the `configured` tags. Nothing changes until
-    /// [`OwnTags::apply`].
-    pub async fn reload(&self, configured: Option<&Tags>) -> Result<Reloaded<'_>, Problem> {
+    /// Reads the tags file, and computes the tags that result from it and the `configured` tags. Nothing
+    /// changes until [`OwnTags::apply`].
+    pub async fn reload(&self, configured: Option<&Tags>) -> Result<ReloadedTags<'_>, Problem> {
         let locked = self.layers.lock().await;
         let mut layers = locked.clone();
-        let mut tags = self.read().await?;
+        let mut tags = self.live_tags().await?;
         let mut edited = Vec::new();
         if let Some(path) = &self.file
-            && let Some(file) = on_disk(path, read_edited).await?
+            && let Some(file) = spawn_file_io(path, read_tags_file).await?
         {
             edited = layers.apply_file(path, file, &mut tags);
         }
         if let Some(configured) = configured {
             layers.configure(configured, &mut tags);
         }
-        Ok(Reloaded {
-            locked,
+        Ok(ReloadedTags {
+            layers_guard: locked,
             layers,
             tags,
             edited,
@@ -159,14 +166,17 @@ impl OwnTags {
     }
 
     /// Makes reloaded tags the node's tags. The tags file is not written. After an error, the next reload tries again.
-    pub async fn apply(&self, checks: &Checks, mut reloaded: Reloaded<'_>) -> Result<(), Problem> {
-        let old = self.read().await?;
+    pub async fn apply(&self, checks: &Checks, mut reloaded: ReloadedTags<'_>) -> Result<(), Problem> {
+        let old = self.live_tags().await?;
         let path = self.file().unwrap_or_default();
         if reloaded.tags != old {
             if reloaded.tags.get(DRAIN) != old.get(DRAIN) {
-                self.note_drain(&reloaded.tags);
+                self.on_drain_changed(&reloaded.tags);
             }
-            let published = async { self.publish(checks, &with_checks(&reloaded.tags, checks)?).await };
+            let published = async {
+                self.publish(checks, &with_check_results(&reloaded.tags, checks)?)
+                    .await
+            };
             published.await.map_err(|problem| {
                 if reloaded.edited.is_empty() {
                     problem
@@ -175,26 +185,26 @@ impl OwnTags {
                 }
             })?;
             if self.file.is_none() {
-                self.keep(&mut reloaded.layers, Tags::new(), &reloaded.tags, true)
+                self.persist(&mut reloaded.layers, Tags::new(), &reloaded.tags, true)
                     .await?;
             }
         }
         if !reloaded.edited.is_empty() {
             info!(target: "agent", "Applied the edits in {path}: {}", reloaded.edited.join(", "));
         }
-        *reloaded.locked = reloaded.layers;
+        *reloaded.layers_guard = reloaded.layers;
         Ok(())
     }
 
-    /// Ends the drain of this host once all checks have passed in a new run. After `timeout`, the drain ends
-    /// nevertheless. The failing checks then keep the host out of service, and the error names them.
+    /// Reruns the health checks, and ends the drain of this host once all have passed, or after `timeout`.
+    /// Checks that still fail then keep the host out of service, and the error names them.
     pub async fn end_drain(&self, checks: &Checks, timeout: Duration) -> Result<(), Problem> {
-        let mut drains = self.drains.subscribe();
-        self.drain_ends.set(true);
+        let mut drains = self.drain_notifier.subscribe();
+        self.is_drain_ending.set(true);
         {
             let mut layers = self.layers.lock().await;
             let run_time = layers.run_time.clone();
-            self.keep(&mut layers, run_time, &self.read().await?, true)
+            self.persist(&mut layers, run_time, &self.live_tags().await?, true)
                 .await?;
         }
         tokio::select! {
@@ -213,9 +223,9 @@ impl OwnTags {
         }
     }
 
-    /// Updates the tag that lists the failing checks. Returns false if the caller must try again later. This only
-    /// happens to a host that is already listed as unfit, soon after its join.
-    pub async fn announce(&self, checks: &Checks) -> Result<bool, Problem> {
+    /// Updates the `unready` tag, which lists the failing health checks. Returns false if the caller must try
+    /// again later, which only happens soon after the join, to a host that already has that tag.
+    pub async fn update_unready_tag(&self, checks: &Checks) -> Result<bool, Problem> {
         let _alone = self.layers.lock().await;
         let me = self.name.clone();
         let read = self.driver.read(move |node| {
@@ -226,15 +236,15 @@ impl OwnTags {
             };
             (node.tags().clone(), node.status_of(&me), joined)
         });
-        // A node that is leaving or has ended does not announce its checks any more.
+        // A node that is leaving or has stopped no longer advertises the results of its checks.
         let Ok((old, Some(MemberStatus::Alive), joined)) = read.await else {
             return Ok(true);
         };
-        let new = readiness::marked(&old, checks);
+        let new = readiness::with_failing_checks(&old, checks);
         if new == old {
             return Ok(true);
         }
-        let is_early = joined.is_some_and(|joined| clock::now() < joined + SERF_BUNDLE);
+        let is_early = joined.is_some_and(|joined| clock::now() < joined + SERF_COALESCE_WINDOW);
         if is_early && old.contains_key(UNREADY) {
             return Ok(false);
         }
@@ -243,39 +253,39 @@ impl OwnTags {
         Ok(true)
     }
 
-    async fn read(&self) -> Result<Tags, Problem> {
+    async fn live_tags(&self) -> Result<Tags, Problem> {
         let tags = self.driver.read(|node| node.tags().clone()).await;
         tags.map_err(|stopped| stopped.to_string().into())
     }
 
-    /// Lets a new value of the drain tag overrule a `drain -off` that waits for the checks.
-    fn note_drain(&self, tags: &Tags) {
-        self.drain_ends.set(false);
+    /// Lets a new value of the `drain` tag override a `drain -off` that is waiting for the health checks.
+    fn on_drain_changed(&self, tags: &Tags) {
+        self.is_drain_ending.set(false);
         if is_drained(tags) {
-            self.drains.send_replace(());
+            self.drain_notifier.send_replace(());
         }
     }
 
     async fn publish(&self, checks: &Checks, tags: &Tags) -> Result<(), Problem> {
         done(self.driver.command(Command::SetTags(tags.clone())).await)?;
         checks.learn_tags(tags);
-        // A drain often comes before work on the host.
+        // A drain often precedes maintenance, so a drained gateway prepares to stop relaying.
         let _ = self.driver.tell(Input::GatewayEnds(is_drained(tags))).await;
         Ok(())
     }
 
-    /// Stores what must outlive the agent: the `run_time` tags in the tags file, and the drain of `live` in the
-    /// snapshot. With `is_optional`, an error is only noted.
-    async fn keep(
+    /// Persists the `run_time` tags in the tags file, and the drain state of `live` in the snapshot. With
+    /// `is_optional`, a failure to write is recorded but not returned.
+    async fn persist(
         &self,
-        layers: &mut Layers,
+        layers: &mut TagLayers,
         run_time: Tags,
         live: &Tags,
         is_optional: bool,
     ) -> Result<(), Problem> {
         let lasting = |tags: &Tags| {
             let mut tags = tags.clone();
-            tags.retain(|name, _| name != DRAIN || !self.drain_ends.get());
+            tags.retain(|name, _| name != DRAIN || !self.is_drain_ending.get());
             tags
         };
         let mut unsaved = None;
@@ -283,14 +293,14 @@ impl OwnTags {
             let old = layers.in_file.clone();
             let new = lasting(&run_time);
             let wanted = lasting(&run_time);
-            match on_disk(path, move |path| update_file(path, old, &new)).await {
+            match spawn_file_io(path, move |path| update_file(path, old, &new)).await {
                 Ok(()) => layers.in_file = wanted,
                 Err(problem) if !is_optional => {
                     error!(target: "agent", "{problem}");
                     return Err(problem);
                 }
                 Err(problem) => {
-                    let stored = on_disk(path, files::read_tags).await.ok().flatten();
+                    let stored = spawn_file_io(path, files::read_tags).await.ok().flatten();
                     if stored.unwrap_or_default().get(DRAIN) != wanted.get(DRAIN) {
                         warn!(target: "agent", "The drain state was not saved, so a restart will undo the change: {problem}");
                         unsaved = Some(problem.to_string());
@@ -300,27 +310,28 @@ impl OwnTags {
         }
         layers.run_time = run_time;
         if let Some(watch) = &self.snapshot {
-            let problem = readiness::keep_drain(&watch.status().path, &self.name, &lasting(live)).await;
+            let problem = readiness::save_drain(&watch.status().path, &self.name, &lasting(live)).await;
             // With a tags file, a start ignores the drain in the snapshot.
             if self.file.is_none() {
                 unsaved = unsaved.or(problem);
             }
         }
-        self.unsaved_drain.replace(unsaved);
+        self.drain_save_error.replace(unsaved);
         Ok(())
     }
 }
 
-/// These tags with the current results of the checks. Fails if they leave no room for these results.
-fn with_checks(tags: &Tags, checks: &Checks) -> Result<Tags, Problem> {
+/// Returns the tags with `unready` set from the current health checks. Fails if there is no room for that
+/// tag.
+fn with_check_results(tags: &Tags, checks: &Checks) -> Result<Tags, Problem> {
     if !checks.is_empty() {
-        readiness::check_room(tags)?;
+        readiness::check_room_for_unready(tags)?;
     }
-    Ok(readiness::marked(tags, checks))
+    Ok(readiness::with_failing_checks(tags, checks))
 }
 
-/// Works on the tags file on another thread, because a slow disk would delay gossip.
-async fn on_disk<T: Send + 'static>(
+/// Runs I/O on the tags file on a blocking thread, because a slow disk would delay gossip.
+async fn spawn_file_io<T: Send + 'static>(
     path: &str,
     work: impl FnOnce(&str) -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
@@ -330,19 +341,20 @@ async fn on_disk<T: Send + 'static>(
 }
 
 /// Reads the tags file of a running agent. `None` if it does not exist.
-fn read_edited(path: &str) -> Result<Option<Tags>, Problem> {
+fn read_tags_file(path: &str) -> Result<Option<Tags>, Problem> {
     files::read_tags(path).map_err(|problem| {
         let problem = problem.with_causes(files::tags_file_advice(path));
         problem.about(format!("Fix or delete {path}"))
     })
 }
 
-/// Writes the change from `old` to `new` to the tags file, and the drain. Edits of other tags stay in the file.
+/// Writes the tags that differ between `old` and `new` to the tags file, and always the `drain` tag. An
+/// operator's edits of other tags are preserved.
 fn update_file(path: &str, old: Tags, new: &Tags) -> Result<(), Problem> {
-    let names = changed(&old, new);
-    let mut tags = read_edited(path)?.unwrap_or(old);
+    let names = changed_names(&old, new);
+    let mut tags = read_tags_file(path)?.unwrap_or(old);
     for name in names.iter().map(String::as_str).chain([DRAIN]) {
-        put(&mut tags, name, new.get(name));
+        set_or_remove(&mut tags, name, new.get(name));
     }
     files::write_tags(path, &tags)
 }

@@ -13,27 +13,30 @@ use fyrd_runtime::members::ready::{DRAIN, UNREADY, drain_for, is_drained};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot;
 
-/// The time that the disk gets to store a drain. If the disk hangs, the host must go out of service nevertheless.
+/// The timeout for saving the drain state. If the disk hangs, the host must still go out of service.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Adds the tag of a drain. If the other tags leave no room for the reason, the drain is kept without it.
+/// Adds the `drain` tag with a reason. If the other tags leave no room for the reason, the value is `1`.
 pub(crate) fn add_drain(tags: &mut Tags, reason: String, has_checks: bool) {
-    // Released agents also stored tags such as `drain=no`, and such a tag drained their host. If the value comes from
-    // the configuration, no operator has ordered the drain.
+    // Older releases also stored tags such as `drain=no` as a drain. If the stored value equals the
+    // configured one, no operator has requested a drain.
     if tags.get(DRAIN) == Some(&reason) {
         return;
     }
     tags.insert(DRAIN.to_owned(), drain_for(&reason));
-    let room = if has_checks { check_room(tags) } else { write(tags) };
+    let room = if has_checks {
+        check_room_for_unready(tags)
+    } else {
+        check_encodable(tags)
+    };
     if room.is_err() {
         tags.insert(DRAIN.to_owned(), "1".to_owned());
     }
 }
 
-/// Fails if the tags leave no room for the tag `unready`, by which a node with checks tells the cluster that it is not
-/// fit.
-pub(crate) fn check_room(tags: &Tags) -> Result<(), Problem> {
-    write(&with(tags, checks::MANY)).map_err(|reason| {
+/// Fails if the tags leave no room for the `unready` tag, with which a node advertises failing health checks.
+pub(crate) fn check_room_for_unready(tags: &Tags) -> Result<(), Problem> {
+    check_encodable(&with_unready(tags, checks::MANY)).map_err(|reason| {
         format!(
             "{reason}, including the space that health checks reserve for the tag '{UNREADY}': shorten or remove \
              other tags"
@@ -42,17 +45,19 @@ pub(crate) fn check_room(tags: &Tags) -> Result<(), Problem> {
     })
 }
 
-/// These tags with the current value of `unready`: the failing checks, if there are any.
-pub(crate) fn marked(tags: &Tags, checks: &Checks) -> Tags {
+/// Returns the tags with `unready` set to the failing health checks, or without it if none fails.
+pub(crate) fn with_failing_checks(tags: &Tags, checks: &Checks) -> Tags {
     let failing = checks.failing();
     let names: Vec<&str> = failing.iter().map(String::as_str).collect();
-    match checks::tag(&names, |names| write(&with(tags, names)).is_ok()) {
-        Some(value) => with(tags, &value),
+    match checks::tag(&names, |names| {
+        check_encodable(&with_unready(tags, names)).is_ok()
+    }) {
+        Some(value) => with_unready(tags, &value),
         None => without_unready(tags),
     }
 }
 
-fn with(tags: &Tags, unready: &str) -> Tags {
+fn with_unready(tags: &Tags, unready: &str) -> Tags {
     let mut tags = tags.clone();
     tags.insert(UNREADY.to_owned(), unready.to_owned());
     tags
@@ -65,20 +70,20 @@ pub(crate) fn without_unready(tags: &Tags) -> Tags {
     tags
 }
 
-fn write(all: &Tags) -> Result<(), Problem> {
+fn check_encodable(all: &Tags) -> Result<(), Problem> {
     tags::write(all, *SERF_PROTOCOLS.end())?;
     Ok(())
 }
 
 impl Host for Agent {
     async fn announce(&self) -> Result<bool, Problem> {
-        self.0.tags.announce(&self.0.checks).await
+        self.0.tags.update_unready_tag(&self.0.checks).await
     }
 }
 
-/// Stores the drain in the snapshot, so that it holds over a restart. If the disk does not work, the host still goes
-/// out of service, and the result is the reason.
-pub(crate) async fn keep_drain(path: &Path, node: &str, tags: &Tags) -> Option<String> {
+/// Saves the drain state in the snapshot, so that it survives a restart. Returns the error message if that
+/// fails; the host still goes out of service.
+pub(crate) async fn save_drain(path: &Path, node: &str, tags: &Tags) -> Option<String> {
     let reason = if is_drained(tags) {
         tags.get(DRAIN).cloned()
     } else {
@@ -103,24 +108,24 @@ pub(crate) async fn keep_drain(path: &Path, node: &str, tags: &Tags) -> Option<S
 mod tests {
     use super::*;
 
-    fn tags(pairs: &[(&str, usize)]) -> Tags {
+    fn tags_with_lengths(pairs: &[(&str, usize)]) -> Tags {
         let pair = |(name, length): &(&str, usize)| ((*name).to_owned(), "x".repeat(*length));
         pairs.iter().map(pair).collect()
     }
 
     #[test]
-    fn checks_reserve_room_for_their_tag() {
-        // The tag takes 13 bytes, and what else there is 7.
+    fn health_checks_reserve_room_for_the_unready_tag() {
+        // The `unready` tag takes 13 bytes, and the rest of the encoding 7.
         for (length, has_room) in [(492, true), (493, false)] {
-            let result = check_room(&tags(&[("a", length)]));
+            let result = check_room_for_unready(&tags_with_lengths(&[("a", length)]));
             assert_eq!(result.is_ok(), has_room, "{length}: {result:?}");
         }
     }
 
     #[test]
-    fn a_drain_without_room_for_its_reason_is_kept_without_it() {
+    fn drain_tag_drops_its_reason_if_the_tags_are_full() {
         for (length, has_checks, kept) in [(480, false, 1), (400, false, 90), (400, true, 1)] {
-            let mut full = tags(&[("a", length)]);
+            let mut full = tags_with_lengths(&[("a", length)]);
             add_drain(&mut full, "x".repeat(90), has_checks);
             assert_eq!(
                 full.get(DRAIN).map(String::len),
