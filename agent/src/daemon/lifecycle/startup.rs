@@ -544,7 +544,7 @@ async fn spawn_subscribers(
 ) -> Result<(JoinHandle<()>, oneshot::Sender<()>), Problem> {
     let shared = &agent.0;
     let node = &shared.driver;
-    if let Ok(events) = node.subscribe(telemetry::EVENT_QUEUE).await {
+    if let Ok(events) = node.subscribe(telemetry::EVENT_QUEUE_CAPACITY).await {
         spawn_local(telemetry::run(shared.telemetry.clone(), node.clone(), events));
     }
     let (finish_events, finish) = oneshot::channel();

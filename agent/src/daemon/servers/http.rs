@@ -135,7 +135,7 @@ impl http::Backend for Agent {
             handlers: shared.handlers.statistics().into_iter().collect(),
             templates: shared.templates.reports().into_iter().collect(),
             snapshot: shared.snapshot.as_ref().map(|watch| watch.status()),
-            memory: telemetry::memory(),
+            memory: telemetry::memory_usage(),
             sites: self.sites().await,
         })
     }

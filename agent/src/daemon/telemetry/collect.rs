@@ -9,34 +9,33 @@ use chrono::{DateTime, Local};
 use tokio::time::sleep_until;
 
 use super::Metrics;
-use super::intervals::LENGTH;
+use super::intervals::INTERVAL_LENGTH;
 use crate::events::hub::Subscription;
 use fyrd_core::serf::measures::SerfMeasures;
 use fyrd_core::serf::{Event, Member, MemberEventKind};
 use fyrd_core::swim::measures::{SwimMeasures, Tally};
 use fyrd_runtime::driver::{Handle, Stopped, Traffic};
 
-/// The interval at which statistics are fetched while a server gets them.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How often statistics are fetched if they are exported to statsd or statsite.
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time before the end of each interval in memory at which statistics are fetched, if no server gets the
-/// metrics.
-const AHEAD: Duration = Duration::from_millis(100);
+/// If metrics are not exported, statistics are fetched this long before each in-memory interval ends.
+const FETCH_LEAD_TIME: Duration = Duration::from_millis(100);
 
-/// The maximum number of events that wait. It is the same as for the event loop, because otherwise the log would report
-/// a slow listener.
-pub const EVENT_QUEUE: usize = crate::daemon::event_loop::EVENT_QUEUE;
+/// The capacity of the queue of events to count. It equals that of the event loop, or the log would report a
+/// slow subscriber.
+pub const EVENT_QUEUE_CAPACITY: usize = crate::daemon::event_loop::EVENT_QUEUE;
 
 /// A member is flapping if it comes back within this time after a failure.
-const FLAP_TIME: Duration = Duration::from_secs(60);
+const FLAP_WINDOW: Duration = Duration::from_secs(60);
 
 /// The maximum number of failures that are remembered for the detection of flapping.
 const FAILURES_MAX: usize = 4096;
 
-/// Fetches statistics and counts events until the node has ended. SIGUSR1 prints the metrics.
+/// Fetches statistics and counts events until the node stops. SIGUSR1 prints the metrics.
 pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
     let mut next = Instant::now();
-    let mut asked = Asked::new();
+    let mut asked = DumpSignal::new();
     let mut failures = Failures::default();
     loop {
         tokio::select! {
@@ -49,36 +48,43 @@ pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
                     return;
                 }
                 metrics.flush();
-                next = Instant::now() + until_next(metrics.are_sent(), Local::now());
+                next = Instant::now() + time_until_next_fetch(metrics.has_exporters(), Local::now());
             }
-            () = asked.next() => show(metrics.dump()),
+            () = asked.next() => print_to_stderr(metrics.dump()),
         }
     }
 }
 
-/// The time until statistics are fetched again. If no server gets them, one fetch for each interval in memory suffices,
-/// and the process wakes up less often.
-fn until_next(are_sent: bool, now: DateTime<Local>) -> Duration {
+/// The time until statistics are fetched again. If they are not exported, one fetch for each in-memory
+/// interval is enough, and the process wakes up less often.
+fn time_until_next_fetch(are_sent: bool, now: DateTime<Local>) -> Duration {
     if are_sent {
-        return INTERVAL;
+        return EXPORT_INTERVAL;
     }
-    let into = Duration::from_millis(now.timestamp_millis().rem_euclid(LENGTH.as_millis() as i64) as u64);
-    let left = LENGTH.saturating_sub(into + AHEAD);
-    if left.is_zero() { left + LENGTH } else { left }
+    let into = Duration::from_millis(
+        now.timestamp_millis()
+            .rem_euclid(INTERVAL_LENGTH.as_millis() as i64) as u64,
+    );
+    let left = INTERVAL_LENGTH.saturating_sub(into + FETCH_LEAD_TIME);
+    if left.is_zero() {
+        left + INTERVAL_LENGTH
+    } else {
+        left
+    }
 }
 
-/// Fetches the statistics of node and driver since the last call.
+/// Fetches the statistics of the node and the driver since the last call, and adds them to `metrics`.
 pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     let (swim, serf, traffic) = driver.take_measures().await?;
     let read = driver.read(|node| (node.stats().health_score, node.in_states()));
     let (health, in_states) = read.await?;
-    metrics.add(|totals| {
+    metrics.update_totals(|totals| {
         totals.swim.merge(&swim);
         totals.serf.merge(&serf);
         totals.traffic.merge(&traffic);
     });
-    let commands = std::mem::take(&mut metrics.0.borrow_mut().commands);
-    count_times(metrics, "agent.ipc.command", commands);
+    let commands = std::mem::take(&mut metrics.0.borrow_mut().rpc_command_count);
+    increment_counter(metrics, "agent.ipc.command", commands);
     count_swim(metrics, &swim, &traffic);
     count_serf(metrics, &serf);
     metrics.gauge("memberlist.health.score", f64::from(health));
@@ -91,7 +97,7 @@ pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     }
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
     metrics.gauge("runtime.num_goroutines", tasks as f64);
-    if let Some((all, resident)) = memory() {
+    if let Some((all, resident)) = memory_usage() {
         metrics.gauge("runtime.sys_bytes", all);
         metrics.gauge("runtime.alloc_bytes", resident);
     }
@@ -108,7 +114,7 @@ fn count_swim(metrics: &Metrics, swim: &SwimMeasures, traffic: &Traffic) {
         ("memberlist.tcp.accept", traffic.tcp_accepted),
         ("memberlist.tcp.connect", traffic.tcp_connected),
     ] {
-        count_times(metrics, name, times);
+        increment_counter(metrics, name, times);
     }
     metrics.count("memberlist.udp.sent", &traffic.udp_sent);
     metrics.count("memberlist.udp.received", &traffic.udp_received);
@@ -125,7 +131,7 @@ fn count_serf(metrics: &Metrics, serf: &SerfMeasures) {
         ("serf.coordinate.rejected", serf.rejected_coordinates),
         ("serf.coordinate.zero-rtt", serf.zero_round_trips),
     ] {
-        count_times(metrics, name, times);
+        increment_counter(metrics, name, times);
     }
     for (name, tally) in [
         ("serf.msgs.sent", &serf.sent),
@@ -139,7 +145,7 @@ fn count_serf(metrics: &Metrics, serf: &SerfMeasures) {
     }
 }
 
-fn count_times(metrics: &Metrics, name: &str, times: u64) {
+fn increment_counter(metrics: &Metrics, name: &str, times: u64) {
     if times > 0 {
         metrics.count(name, &Tally::ones(times));
     }
@@ -157,12 +163,12 @@ fn count_event(metrics: &Metrics, event: &Event, failures: &mut Failures) {
             }
         }
         Event::User { name, .. } => {
-            metrics.add(|totals| totals.user_events += 1);
+            metrics.update_totals(|totals| totals.user_events += 1);
             metrics.count("serf.events", &once);
             metrics.count(&format!("serf.events.{name}"), &once);
         }
         Event::Isolation { isolated } => {
-            metrics.add(|totals| totals.isolations += u64::from(*isolated));
+            metrics.update_totals(|totals| totals.isolations += u64::from(*isolated));
             metrics.count("fyrd.isolated", &Tally::ones(u64::from(*isolated)));
         }
         // The count of all queries comes from the node, because it includes queries that are not for this node.
@@ -172,7 +178,7 @@ fn count_event(metrics: &Metrics, event: &Event, failures: &mut Failures) {
 
 fn count_member(metrics: &Metrics, kind: MemberEventKind, member: &Member, failures: &mut Failures) {
     let once = Tally::ones(1);
-    metrics.add(|totals| {
+    metrics.update_totals(|totals| {
         let changes = &mut totals.members;
         *match kind {
             MemberEventKind::Join => &mut changes.join,
@@ -191,7 +197,7 @@ fn count_member(metrics: &Metrics, kind: MemberEventKind, member: &Member, failu
     };
     metrics.count(name, &once);
     if kind == MemberEventKind::Failed {
-        failures.retain(|_, at| at.elapsed() < FLAP_TIME);
+        failures.retain(|_, at| at.elapsed() < FLAP_WINDOW);
         if failures.len() < FAILURES_MAX {
             failures.insert(Arc::clone(&member.name), Instant::now());
         }
@@ -199,15 +205,15 @@ fn count_member(metrics: &Metrics, kind: MemberEventKind, member: &Member, failu
     let failed = (kind == MemberEventKind::Join)
         .then(|| failures.remove(&member.name))
         .flatten();
-    if failed.is_some_and(|at| at.elapsed() < FLAP_TIME) {
-        metrics.add(|totals| totals.members.flap += 1);
+    if failed.is_some_and(|at| at.elapsed() < FLAP_WINDOW) {
+        metrics.update_totals(|totals| totals.members.flap += 1);
         metrics.count("serf.member.flap", &once);
     }
 }
 
 /// The size of this process's address space and of its resident memory, in bytes. `None` if the system does not report
 /// them.
-pub fn memory() -> Option<(f64, f64)> {
+pub fn memory_usage() -> Option<(f64, f64)> {
     let text = std::fs::read_to_string("/proc/self/status").ok()?;
     let bytes = |key: &str| {
         let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
@@ -218,7 +224,7 @@ pub fn memory() -> Option<(f64, f64)> {
 }
 
 /// Writes the metrics to standard error. Another thread does this, because writing may block.
-fn show(text: String) {
+fn print_to_stderr(text: String) {
     let _ = std::thread::Builder::new()
         .name("metrics".to_string())
         .spawn(move || {
@@ -229,15 +235,15 @@ fn show(text: String) {
         });
 }
 
-/// Waits for the signal that prints the metrics.
+/// Waits for SIGUSR1, which requests a dump of the metrics.
 #[cfg(unix)]
-struct Asked(Option<tokio::signal::unix::Signal>);
+struct DumpSignal(Option<tokio::signal::unix::Signal>);
 
 #[cfg(unix)]
-impl Asked {
-    fn new() -> Asked {
+impl DumpSignal {
+    fn new() -> DumpSignal {
         use tokio::signal::unix::{SignalKind, signal};
-        Asked(signal(SignalKind::user_defined1()).ok())
+        DumpSignal(signal(SignalKind::user_defined1()).ok())
     }
 
     async fn next(&mut self) {
@@ -252,12 +258,12 @@ impl Asked {
 
 /// Never completes, because this system has no such signal.
 #[cfg(not(unix))]
-struct Asked;
+struct DumpSignal;
 
 #[cfg(not(unix))]
-impl Asked {
-    fn new() -> Asked {
-        Asked
+impl DumpSignal {
+    fn new() -> DumpSignal {
+        DumpSignal
     }
 
     async fn next(&mut self) {
@@ -271,18 +277,18 @@ mod tests {
     use fyrd_core::serf::{MemberStatus, RawAddr, Tags};
 
     #[test]
-    fn statistics_are_read_once_an_interval_unless_they_are_sent() {
+    fn statistics_are_fetched_once_per_interval_unless_they_are_exported() {
         let at = |millis: i64| {
             DateTime::from_timestamp_millis(millis)
                 .unwrap()
                 .with_timezone(&Local)
         };
-        let wait = |millis: i64| until_next(false, at(millis)).as_millis();
+        let wait = |millis: i64| time_until_next_fetch(false, at(millis)).as_millis();
         assert_eq!(
             [0, 4_000, 9_899, 9_901, 19_950].map(wait),
             [9_900, 5_900, 1, 10_000, 10_000]
         );
-        assert_eq!(until_next(true, at(4_000)), INTERVAL);
+        assert_eq!(time_until_next_fetch(true, at(4_000)), EXPORT_INTERVAL);
     }
 
     #[test]
@@ -338,8 +344,8 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn the_process_uses_memory() {
-        let (all, resident) = memory().unwrap();
+    fn memory_usage_reports_resident_and_virtual_size() {
+        let (all, resident) = memory_usage().unwrap();
         assert!(resident > 0.0 && all >= resident);
     }
 }

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Local};
 
-use super::Kind;
+use super::MetricKind;
 use crate::go;
 use fyrd_core::swim::measures::Tally;
 
 /// The length of an interval.
-pub const LENGTH: Duration = Duration::from_secs(10);
+pub const INTERVAL_LENGTH: Duration = Duration::from_secs(10);
 
 /// The length of an interval in seconds.
-const INTERVAL: i64 = LENGTH.as_secs() as i64;
+const INTERVAL_SECS: i64 = INTERVAL_LENGTH.as_secs() as i64;
 
 /// The maximum number of intervals, including the current one.
 const INTERVALS_MAX: usize = 6;
@@ -23,7 +23,7 @@ const INTERVALS_MAX: usize = 6;
 /// any member can invent those.
 const NAMES_MAX: usize = 1000;
 
-/// All intervals, oldest first.
+/// The metrics of the last minute, in intervals of ten seconds, oldest first.
 #[derive(Debug)]
 pub struct Intervals {
     started: Instant,
@@ -33,22 +33,22 @@ pub struct Intervals {
 #[derive(Debug, Default)]
 struct Interval {
     /// The start of the interval, in seconds since 1970.
-    begin: i64,
+    start_unix_secs: i64,
     gauges: BTreeMap<String, f64>,
-    counters: BTreeMap<String, Entry>,
-    samples: BTreeMap<String, Entry>,
+    counters: BTreeMap<String, AggregatedMetric>,
+    samples: BTreeMap<String, AggregatedMetric>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct AggregatedMetric {
     tally: Tally,
     updated: DateTime<Local>,
-    /// The time since the program's start. Go prints it as well.
+    /// The process's uptime at the last update. Go prints it in timestamps, as `m=+...`.
     uptime: Duration,
 }
 
 impl Intervals {
-    /// Creates the value without any interval.
+    /// Creates an empty history. `started` is the time at which the process started.
     pub fn new(started: Instant) -> Intervals {
         Intervals {
             started,
@@ -57,24 +57,24 @@ impl Intervals {
     }
 
     /// Adds a value to the current interval. Returns false if the name is new and there are already too many.
-    pub fn record(&mut self, now: DateTime<Local>, kind: Kind, name: &str, tally: &Tally) -> bool {
+    pub fn record(&mut self, now: DateTime<Local>, kind: MetricKind, name: &str, tally: &Tally) -> bool {
         let uptime = self.started.elapsed();
         let interval = self.current(now);
-        if kind == Kind::Gauge {
-            return place(&mut interval.gauges, name, || 0.0)
+        if kind == MetricKind::Gauge {
+            return get_or_insert_bounded(&mut interval.gauges, name, || 0.0)
                 .map(|gauge| *gauge = tally.sum)
                 .is_some();
         }
         let entries = match kind {
-            Kind::Sample => &mut interval.samples,
-            Kind::Counter | Kind::Gauge => &mut interval.counters,
+            MetricKind::Sample => &mut interval.samples,
+            MetricKind::Counter | MetricKind::Gauge => &mut interval.counters,
         };
-        let new = || Entry {
+        let new = || AggregatedMetric {
             tally: Tally::default(),
             updated: now,
             uptime,
         };
-        let Some(entry) = place(entries, name, new) else {
+        let Some(entry) = get_or_insert_bounded(entries, name, new) else {
             return false;
         };
         entry.tally.merge(tally);
@@ -83,11 +83,15 @@ impl Intervals {
         true
     }
 
-    /// Prints all intervals that have ended by `now`.
+    /// Formats all intervals that have ended by `now`.
     pub fn dump(&self, now: DateTime<Local>) -> String {
-        let current = begin_of(now);
+        let current = interval_start(now);
         let mut text = String::new();
-        for interval in self.intervals.iter().filter(|interval| interval.begin < current) {
+        for interval in self
+            .intervals
+            .iter()
+            .filter(|interval| interval.start_unix_secs < current)
+        {
             // Writing to a string cannot fail.
             let _ = interval.dump(&mut text);
         }
@@ -95,14 +99,18 @@ impl Intervals {
     }
 
     fn current(&mut self, now: DateTime<Local>) -> &mut Interval {
-        let begin = begin_of(now);
+        let begin = interval_start(now);
         // If the clock was set back, the last interval simply continues.
-        if self.intervals.back().is_none_or(|last| last.begin < begin) {
+        if self
+            .intervals
+            .back()
+            .is_none_or(|last| last.start_unix_secs < begin)
+        {
             if self.intervals.len() >= INTERVALS_MAX {
                 self.intervals.pop_front();
             }
             self.intervals.push_back(Interval {
-                begin,
+                start_unix_secs: begin,
                 ..Interval::default()
             });
         }
@@ -113,7 +121,7 @@ impl Intervals {
 
 impl Interval {
     fn dump(&self, out: &mut String) -> std::fmt::Result {
-        let begin = DateTime::from_timestamp(self.begin, 0)
+        let begin = DateTime::from_timestamp(self.start_unix_secs, 0)
             .unwrap_or_default()
             .with_timezone(&Local);
         let begin = go::time(&begin);
@@ -122,15 +130,15 @@ impl Interval {
         }
         for (kind, entries) in [("C", &self.counters), ("S", &self.samples)] {
             for (name, entry) in entries {
-                writeln!(out, "[{begin}][{kind}] '{name}': {}", entry.text())?;
+                writeln!(out, "[{begin}][{kind}] '{name}': {}", entry.format_summary())?;
             }
         }
         Ok(())
     }
 }
 
-impl Entry {
-    fn text(&self) -> String {
+impl AggregatedMetric {
+    fn format_summary(&self) -> String {
         let Tally {
             count, sum, min, max, ..
         } = self.tally;
@@ -148,8 +156,13 @@ impl Entry {
     }
 }
 
-/// The value for a name. A new name gets a new value. `None` if there are already too many names.
-fn place<'a, T>(all: &'a mut BTreeMap<String, T>, name: &str, new: impl FnOnce() -> T) -> Option<&'a mut T> {
+/// Returns the value for `name`, inserting `new()` if there is none. `None` if the name is new and the map is
+/// full.
+fn get_or_insert_bounded<'a, T>(
+    all: &'a mut BTreeMap<String, T>,
+    name: &str,
+    new: impl FnOnce() -> T,
+) -> Option<&'a mut T> {
     if !all.contains_key(name) {
         if all.len() >= NAMES_MAX {
             return None;
@@ -159,8 +172,8 @@ fn place<'a, T>(all: &'a mut BTreeMap<String, T>, name: &str, new: impl FnOnce()
     all.get_mut(name)
 }
 
-fn begin_of(time: DateTime<Local>) -> i64 {
-    time.timestamp().div_euclid(INTERVAL) * INTERVAL
+fn interval_start(time: DateTime<Local>) -> i64 {
+    time.timestamp().div_euclid(INTERVAL_SECS) * INTERVAL_SECS
 }
 
 #[cfg(test)]
@@ -174,15 +187,15 @@ mod tests {
     }
 
     #[test]
-    fn the_dump_has_serfs_form_and_omits_the_current_interval() {
+    fn dump_has_serf_format_and_omits_the_current_interval() {
         let mut intervals = Intervals::new(Instant::now());
         let mut sizes = Tally::of(1.0);
         sizes.add(3.0);
-        intervals.record(at(1), Kind::Sample, "s", &sizes);
-        intervals.record(at(2), Kind::Gauge, "g", &Tally::of(7.0));
-        intervals.record(at(3), Kind::Gauge, "g", &Tally::of(2.5));
-        intervals.record(at(4), Kind::Counter, "c", &Tally::ones(1));
-        intervals.record(at(5), Kind::Counter, "c", &Tally::ones(2));
+        intervals.record(at(1), MetricKind::Sample, "s", &sizes);
+        intervals.record(at(2), MetricKind::Gauge, "g", &Tally::of(7.0));
+        intervals.record(at(3), MetricKind::Gauge, "g", &Tally::of(2.5));
+        intervals.record(at(4), MetricKind::Counter, "c", &Tally::ones(1));
+        intervals.record(at(5), MetricKind::Counter, "c", &Tally::ones(2));
         assert_eq!(intervals.dump(at(9)), "");
         let dump = intervals.dump(at(10));
         let lines: Vec<&str> = dump.lines().collect();
@@ -207,7 +220,7 @@ mod tests {
         for number in 0..20 {
             intervals.record(
                 at(number * 10),
-                Kind::Counter,
+                MetricKind::Counter,
                 &format!("c{number}"),
                 &Tally::ones(1),
             );
@@ -222,11 +235,11 @@ mod tests {
         let mut intervals = Intervals::new(Instant::now());
         let one = Tally::ones(1);
         for number in 0..NAMES_MAX {
-            assert!(intervals.record(at(0), Kind::Counter, &number.to_string(), &one));
+            assert!(intervals.record(at(0), MetricKind::Counter, &number.to_string(), &one));
         }
-        assert!(!intervals.record(at(1), Kind::Counter, "one too many", &one));
-        assert!(intervals.record(at(1), Kind::Counter, "7", &one));
-        assert!(intervals.record(at(1), Kind::Gauge, "g", &one));
-        assert!(intervals.record(at(10), Kind::Counter, "in the next interval", &one));
+        assert!(!intervals.record(at(1), MetricKind::Counter, "one too many", &one));
+        assert!(intervals.record(at(1), MetricKind::Counter, "7", &one));
+        assert!(intervals.record(at(1), MetricKind::Gauge, "g", &one));
+        assert!(intervals.record(at(10), MetricKind::Counter, "in the next interval", &one));
     }
 }

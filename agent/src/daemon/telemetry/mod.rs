@@ -17,19 +17,19 @@ use chrono::{DateTime, Local};
 use crate::http::Totals;
 use fyrd_core::swim::measures::Tally;
 use intervals::Intervals;
-use statsd::Outlet;
+use statsd::Exporter;
 
-pub use collect::{EVENT_QUEUE, fetch, memory, run};
+pub use collect::{EVENT_QUEUE_CAPACITY, fetch, memory_usage, run};
 
 /// The prefix of every metric's name.
-const SERVICE: &str = "serf-agent";
+const METRIC_PREFIX: &str = "serf-agent";
 
 /// The maximum length of a name in bytes. Users choose parts of the names, and a line must fit into a datagram.
 const NAME_MAX: usize = 256;
 
 /// The kind of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum MetricKind {
     Counter,
     Sample,
     Gauge,
@@ -43,9 +43,9 @@ pub struct Metrics(Rc<RefCell<Inner>>);
 struct Inner {
     intervals: Intervals,
     totals: Totals,
-    /// The number of commands since the last [`fetch`].
-    commands: u64,
-    outlets: Vec<Outlet>,
+    /// The number of RPC commands since the last [`fetch`].
+    rpc_command_count: u64,
+    exporters: Vec<Exporter>,
     /// The host's name in gauges that are sent to a server, because the server collects the gauges of many hosts.
     host: Option<String>,
 }
@@ -56,43 +56,43 @@ impl Metrics {
     pub fn new(statsd: &str, statsite: &str) -> Metrics {
         let mut outlets = Vec::new();
         if !statsite.is_empty() {
-            outlets.push(Outlet::statsite(statsite));
+            outlets.push(Exporter::statsite(statsite));
         }
         if !statsd.is_empty() {
-            outlets.push(Outlet::statsd(statsd));
+            outlets.push(Exporter::statsd(statsd));
         }
         let host = (!outlets.is_empty()).then(|| gethostname::gethostname().to_string_lossy().into_owned());
         Metrics(Rc::new(RefCell::new(Inner {
             intervals: Intervals::new(Instant::now()),
             totals: Totals::default(),
-            commands: 0,
-            outlets,
+            rpc_command_count: 0,
+            exporters: outlets,
             host,
         })))
     }
 
-    /// Counts a client's command. There may be a hundred thousand in a second, so they are only added up here until the
-    /// next fetch.
-    pub fn note_command(&self) {
-        self.0.borrow_mut().commands += 1;
+    /// Counts an RPC command. There may be a hundred thousand in a second, so this only increments a number
+    /// until the next [`fetch`].
+    pub fn count_rpc_command(&self) {
+        self.0.borrow_mut().rpc_command_count += 1;
     }
 
-    /// Adds to a counter. `by` has the number of times and the sum.
+    /// Adds to a counter. `by` holds the number of increments and their sum.
     pub fn count(&self, name: &str, by: &Tally) {
-        self.record(Kind::Counter, name, by);
+        self.record(MetricKind::Counter, name, by);
     }
 
     /// Adds measurements to a sample.
     pub fn sample(&self, name: &str, measured: &Tally) {
-        self.record(Kind::Sample, name, measured);
+        self.record(MetricKind::Sample, name, measured);
     }
 
     /// Sets a gauge.
     pub fn gauge(&self, name: &str, value: f64) {
-        self.record(Kind::Gauge, name, &Tally::of(value));
+        self.record(MetricKind::Gauge, name, &Tally::of(value));
     }
 
-    /// Prints the intervals that have ended.
+    /// Formats the metrics of all completed ten-second intervals.
     pub fn dump(&self) -> String {
         self.0.borrow().intervals.dump(Local::now())
     }
@@ -102,16 +102,16 @@ impl Metrics {
         self.0.borrow().totals
     }
 
-    fn add(&self, to_totals: impl FnOnce(&mut Totals)) {
+    fn update_totals(&self, to_totals: impl FnOnce(&mut Totals)) {
         to_totals(&mut self.0.borrow_mut().totals);
     }
 
-    fn record(&self, kind: Kind, name: &str, tally: &Tally) {
+    fn record(&self, kind: MetricKind, name: &str, tally: &Tally) {
         if tally.count == 0 {
             return;
         }
         let mut inner = self.0.borrow_mut();
-        let host = if kind == Kind::Gauge {
+        let host = if kind == MetricKind::Gauge {
             inner.host.as_deref()
         } else {
             None
@@ -119,20 +119,20 @@ impl Metrics {
         let name = full_name(host, name);
         let now: DateTime<Local> = Local::now();
         if inner.intervals.record(now, kind, &name, tally) {
-            for outlet in &mut inner.outlets {
+            for outlet in &mut inner.exporters {
                 outlet.record(kind, &name, tally);
             }
         }
     }
 
     /// True if metrics are sent to a server.
-    fn are_sent(&self) -> bool {
-        !self.0.borrow().outlets.is_empty()
+    fn has_exporters(&self) -> bool {
+        !self.0.borrow().exporters.is_empty()
     }
 
     /// Sends the collected metrics to the servers.
     fn flush(&self) {
-        for outlet in &mut self.0.borrow_mut().outlets {
+        for outlet in &mut self.0.borrow_mut().exporters {
             outlet.flush();
         }
     }
@@ -141,8 +141,8 @@ impl Metrics {
 /// The full name of a metric. Underscores replace blanks, as in Serf, and characters that could end a line.
 fn full_name(host: Option<&str>, name: &str) -> String {
     let mut full = match host {
-        Some(host) => format!("{SERVICE}.{host}.{name}"),
-        None => format!("{SERVICE}.{name}"),
+        Some(host) => format!("{METRIC_PREFIX}.{host}.{name}"),
+        None => format!("{METRIC_PREFIX}.{name}"),
     };
     if full.len() > NAME_MAX {
         let end = full.floor_char_boundary(NAME_MAX);
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names() {
+    fn metric_names_are_prefixed_sanitized_and_truncated() {
         assert_eq!(full_name(None, "serf.events.a b"), "serf-agent.serf.events.a_b");
         assert_eq!(full_name(Some("h"), "runtime.x"), "serf-agent.h.runtime.x");
         assert_eq!(full_name(None, "a\n[x]\0\u{85}"), "serf-agent.a_[x]__");
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn without_sinks_gauges_have_no_host() {
+    fn gauge_names_omit_the_host_without_a_metrics_server() {
         let metrics = Metrics::new("", "");
         metrics.gauge("runtime.x", 1.0);
         metrics.count("c", &Tally::default());

@@ -13,7 +13,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-use super::Kind;
+use super::MetricKind;
 use crate::go;
 use fyrd_core::swim::measures::Tally;
 use fyrd_runtime::queue;
@@ -22,49 +22,49 @@ use fyrd_runtime::queue;
 const PACKET_MAX: usize = 1400;
 
 /// The maximum number of packets that wait for a server.
-const WAITING_MAX: usize = 256;
+const MAX_QUEUED_PACKETS: usize = 256;
 
 /// The pause before the next attempt to reach a server.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time limit for opening a connection, and for sending a packet.
+/// The timeout for opening a connection, and for sending a packet.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of lines for one name at a time. The core keeps only sums of its samples, not each value. The
-/// lines have the lowest and the highest value, and repeat the mean of the remaining values. With these, statsd
-/// computes the same statistics.
-const LINES_MAX: u64 = 100;
+/// The maximum number of lines that are sent for one sample metric at a time. The core keeps only aggregates,
+/// not each value, so the lines are the minimum, the maximum, and repeats of the mean of the other values.
+/// From these, statsd computes the same statistics.
+const MAX_LINES_PER_SAMPLE: u64 = 100;
 
-/// Collects lines and passes them to the task of a server.
+/// Batches metric lines into packets, and queues them for the task that sends to one metrics server.
 #[derive(Debug)]
-pub struct Outlet {
+pub struct Exporter {
     lines: String,
     packets: queue::Sender<String>,
 }
 
-impl Outlet {
-    /// Creates the outlet for a statsd server.
-    pub fn statsd(addr: &str) -> Outlet {
-        Outlet::start(Server::new("statsd", addr))
+impl Exporter {
+    /// Creates an exporter for a statsd server.
+    pub fn statsd(addr: &str) -> Exporter {
+        Exporter::start(Server::new("statsd", addr))
     }
 
-    /// Creates the outlet for a statsite server.
-    pub fn statsite(addr: &str) -> Outlet {
-        Outlet::start(Server::new("statsite", addr))
+    /// Creates an exporter for a statsite server.
+    pub fn statsite(addr: &str) -> Exporter {
+        Exporter::start(Server::new("statsite", addr))
     }
 
-    fn start(server: Server) -> Outlet {
-        let (packets, waiting) = queue::bounded(WAITING_MAX);
+    fn start(server: Server) -> Exporter {
+        let (packets, waiting) = queue::bounded(MAX_QUEUED_PACKETS);
         spawn_local(server.serve(waiting));
-        Outlet {
+        Exporter {
             lines: String::new(),
             packets,
         }
     }
 
     /// Adds the lines for a metric.
-    pub fn record(&mut self, kind: Kind, name: &str, tally: &Tally) {
-        for line in lines(kind, name, tally) {
+    pub fn record(&mut self, kind: MetricKind, name: &str, tally: &Tally) {
+        for line in format_lines(kind, name, tally) {
             if self.lines.len() + line.len() > PACKET_MAX {
                 self.flush();
             }
@@ -81,7 +81,7 @@ impl Outlet {
     }
 }
 
-fn lines(kind: Kind, name: &str, tally: &Tally) -> Vec<String> {
+fn format_lines(kind: MetricKind, name: &str, tally: &Tally) -> Vec<String> {
     let name = name.replace([':', '|', ' ', '@'], "_");
     let line = |value: f64, suffix: &str| {
         let mut line = String::new();
@@ -90,14 +90,14 @@ fn lines(kind: Kind, name: &str, tally: &Tally) -> Vec<String> {
         line
     };
     match kind {
-        Kind::Counter => vec![line(tally.sum, "c")],
-        Kind::Gauge => vec![line(tally.sum, "g")],
-        Kind::Sample if tally.count < 2 => vec![line(tally.sum, "ms")],
-        Kind::Sample => {
+        MetricKind::Counter => vec![line(tally.sum, "c")],
+        MetricKind::Gauge => vec![line(tally.sum, "g")],
+        MetricKind::Sample if tally.count < 2 => vec![line(tally.sum, "ms")],
+        MetricKind::Sample => {
             let others = tally.count - 2;
             let mean = (tally.sum - tally.min - tally.max) / others.max(1) as f64;
             let mut all = vec![line(tally.min, "ms"), line(tally.max, "ms")];
-            all.extend((0..others.min(LINES_MAX - 2)).map(|_| line(mean, "ms")));
+            all.extend((0..others.min(MAX_LINES_PER_SAMPLE - 2)).map(|_| line(mean, "ms")));
             all
         }
     }
@@ -105,13 +105,13 @@ fn lines(kind: Kind, name: &str, tally: &Tally) -> Vec<String> {
 
 /// A statsd or statsite server, and the connection to it.
 struct Server {
-    what: &'static str,
+    protocol_name: &'static str,
     addr: String,
     connection: Option<Connection>,
     /// False from the first error until the server can be reached again.
-    is_reached: bool,
+    is_reachable: bool,
     /// The time of the next attempt to connect.
-    try_at: Instant,
+    next_connect_at: Instant,
 }
 
 enum Connection {
@@ -122,39 +122,39 @@ enum Connection {
 impl Server {
     fn new(what: &'static str, addr: &str) -> Server {
         Server {
-            what,
+            protocol_name: what,
             addr: addr.to_string(),
             connection: None,
-            is_reached: true,
-            try_at: Instant::now(),
+            is_reachable: true,
+            next_connect_at: Instant::now(),
         }
     }
 
     async fn serve(mut self, mut packets: queue::Receiver<String>) {
         while let Some(packet) = packets.recv().await {
-            if self.connection.is_some() || Instant::now() >= self.try_at {
+            if self.connection.is_some() || Instant::now() >= self.next_connect_at {
                 let sent = self.send(&packet).await;
-                self.note(sent, Instant::now());
+                self.record_send_result(sent, Instant::now());
             }
         }
     }
 
-    /// Notes whether a packet was sent. Logs the beginning and the end of a failure.
-    fn note(&mut self, sent: io::Result<()>, now: Instant) {
-        let what = self.what;
+    /// Records the result of a send. Logs when the server becomes unreachable, and when it recovers.
+    fn record_send_result(&mut self, sent: io::Result<()>, now: Instant) {
+        let what = self.protocol_name;
         let addr = &self.addr;
         let is_udp = matches!(self.connection, Some(Connection::Udp(_)));
         match sent {
-            Ok(()) if self.is_reached => {}
+            Ok(()) if self.is_reachable => {}
             // After a server has gone down, sending the first datagram still succeeds, and only a later
             // datagram reports the refusal. So this success may mean nothing.
-            Ok(()) if is_udp && now < self.try_at + RETRY => {}
+            Ok(()) if is_udp && now < self.next_connect_at + RETRY_INTERVAL => {}
             Ok(()) => {
                 info!(target: "agent", "telemetry: {what} at {addr} is reachable again");
-                self.is_reached = true;
+                self.is_reachable = true;
             }
             Err(error) => {
-                if self.is_reached {
+                if self.is_reachable {
                     let reason = go::os_error(&error);
                     warn!(
                         target: "agent",
@@ -162,8 +162,8 @@ impl Server {
                     );
                 }
                 self.connection = None;
-                self.is_reached = false;
-                self.try_at = now + RETRY;
+                self.is_reachable = false;
+                self.next_connect_at = now + RETRY_INTERVAL;
             }
         }
     }
@@ -171,7 +171,7 @@ impl Server {
     async fn send(&mut self, packet: &str) -> io::Result<()> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            none => none.insert(connect(self.what, &self.addr).await?),
+            none => none.insert(connect(self.protocol_name, &self.addr).await?),
         };
         let sent = async {
             match connection {
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_have_the_form_that_statsd_reads() {
+    fn metrics_are_formatted_as_statsd_lines() {
         let tally = |values: &[f64]| {
             let mut tally = Tally::default();
             values.iter().for_each(|value| tally.add(*value));
@@ -215,18 +215,21 @@ mod tests {
         };
         #[rustfmt::skip]
         let table = [
-            (Kind::Counter, tally(&[1.0, 1.0]), vec!["a_b_c:2.000000|c\n"]),
-            (Kind::Gauge, tally(&[0.5]), vec!["a_b_c:0.500000|g\n"]),
-            (Kind::Sample, tally(&[3.0]), vec!["a_b_c:3.000000|ms\n"]),
-            (Kind::Sample, tally(&[3.0, 1.0]), vec!["a_b_c:1.000000|ms\n", "a_b_c:3.000000|ms\n"]),
-            (Kind::Sample, tally(&[3.0, 1.0, 7.0, 2.0]),
+            (MetricKind::Counter, tally(&[1.0, 1.0]), vec!["a_b_c:2.000000|c\n"]),
+            (MetricKind::Gauge, tally(&[0.5]), vec!["a_b_c:0.500000|g\n"]),
+            (MetricKind::Sample, tally(&[3.0]), vec!["a_b_c:3.000000|ms\n"]),
+            (MetricKind::Sample, tally(&[3.0, 1.0]), vec!["a_b_c:1.000000|ms\n", "a_b_c:3.000000|ms\n"]),
+            (MetricKind::Sample, tally(&[3.0, 1.0, 7.0, 2.0]),
                 vec!["a_b_c:1.000000|ms\n", "a_b_c:7.000000|ms\n", "a_b_c:2.500000|ms\n", "a_b_c:2.500000|ms\n"]),
         ];
         for (kind, tally, expected) in table {
-            assert_eq!(lines(kind, "a:b|c", &tally), expected);
+            assert_eq!(format_lines(kind, "a:b|c", &tally), expected);
         }
         let many = Tally::ones(1_000_000);
-        assert_eq!(lines(Kind::Sample, "x", &many).len() as u64, LINES_MAX);
+        assert_eq!(
+            format_lines(MetricKind::Sample, "x", &many).len() as u64,
+            MAX_LINES_PER_SAMPLE
+        );
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -238,15 +241,15 @@ mod tests {
         for _ in 0..10 {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             server.connection = Some(Connection::Udp(socket));
-            server.note(Ok(()), now);
+            server.record_send_result(Ok(()), now);
             now += Duration::from_secs(1);
-            server.note(refused(), now);
-            now += RETRY;
+            server.record_send_result(refused(), now);
+            now += RETRY_INTERVAL;
         }
         assert_eq!(lines.count(), 1);
         server.connection = Some(Connection::Udp(UdpSocket::bind("127.0.0.1:0").await.unwrap()));
         for _ in 0..10 {
-            server.note(Ok(()), now);
+            server.record_send_result(Ok(()), now);
             now += Duration::from_secs(1);
         }
         assert_eq!(lines.count(), 2);
@@ -254,14 +257,14 @@ mod tests {
 
     #[test]
     fn packets_fit_a_datagram() {
-        let (packets, mut waiting) = queue::bounded(WAITING_MAX);
-        let mut outlet = Outlet {
+        let (packets, mut waiting) = queue::bounded(MAX_QUEUED_PACKETS);
+        let mut outlet = Exporter {
             lines: String::new(),
             packets,
         };
         for number in 0..200 {
             outlet.record(
-                Kind::Counter,
+                MetricKind::Counter,
                 &format!("serf-agent.serf.events.{number}"),
                 &Tally::ones(1),
             );

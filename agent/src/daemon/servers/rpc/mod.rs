@@ -269,7 +269,7 @@ impl Backend for Agent {
     }
 
     fn note_request(&self) {
-        self.0.telemetry.note_command();
+        self.0.telemetry.count_rpc_command();
     }
 }
 
