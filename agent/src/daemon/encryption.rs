@@ -1,4 +1,5 @@
-//! The warning of an agent that is turning encryption on (docs/keys.md#encrypt-an-existing-cluster).
+//! Warnings and reload rules for the three steps of enabling encryption in a running cluster
+//! (docs/keys.md#encrypt-an-existing-cluster).
 
 use tracing::warn;
 
@@ -7,8 +8,8 @@ use fyrd_core::envelope::EncryptionStep;
 use fyrd_runtime::driver::{Handle, KeySummary};
 use fyrd_runtime::problem::Problem;
 
-/// What is still open at this step, and what to do next.
-pub(super) fn warning(step: EncryptionStep) -> Option<&'static str> {
+/// A warning that says which plaintext this step still allows, and what to do next. `None` at the last step.
+pub(super) fn step_warning(step: EncryptionStep) -> Option<&'static str> {
     match step {
         EncryptionStep::Decrypts => Some(
             "Encryption is at step 1 of 3: this agent sends and accepts plaintext. When 'fyrd members -long' shows \
@@ -22,19 +23,21 @@ pub(super) fn warning(step: EncryptionStep) -> Option<&'static str> {
     }
 }
 
-/// The warning for an agent with these keys.
-pub(super) fn warning_for(keys: Option<KeySummary>) -> Option<&'static str> {
-    warning(keys?.step)
+/// The warning for the encryption step of these keys. `None` without keys, or at the last step.
+pub(super) fn step_warning_for_keys(keys: Option<KeySummary>) -> Option<&'static str> {
+    step_warning(keys?.step)
 }
 
-/// Fails before the last step. The errors for an agent without a key would send the operator the wrong way.
+/// Fails with the step's warning while encryption is only partly enabled. Otherwise key commands would report
+/// that the agent has no key, which would mislead the operator.
 pub(super) async fn require_last_step(driver: &Handle) -> Result<(), Problem> {
-    warning_for(driver.installed_keys().await.unwrap_or_default())
+    step_warning_for_keys(driver.installed_keys().await.unwrap_or_default())
         .map_or(Ok(()), |warning| Err(warning.into()))
 }
 
-/// The step for these reloaded options. A key that they no longer name stays in use until the restart, so the defaults
-/// must not advance its step: that would isolate a host on which encryption is being turned off.
+/// The encryption step to use after a reload. A key that was removed from the options stays in use until the
+/// restart, and then the default options must not advance the step: that would isolate a host on which
+/// encryption is being turned off.
 pub(super) async fn step_after_reload(
     driver: &Handle,
     options: &mut Options,
@@ -56,11 +59,11 @@ pub(super) async fn step_after_reload(
     options.encryption_step()
 }
 
-/// Applies the step of a reload.
-pub(super) async fn apply(driver: &Handle, step: EncryptionStep) {
+/// Sets the encryption step after a reload, and logs its warning.
+pub(super) async fn apply_step(driver: &Handle, step: EncryptionStep) {
     // An error means that the agent is stopping.
     let _ = driver.set_encryption_step(step).await;
-    if let Some(warning) = warning_for(driver.installed_keys().await.unwrap_or_default()) {
+    if let Some(warning) = step_warning_for_keys(driver.installed_keys().await.unwrap_or_default()) {
         warn!(target: "agent", "{warning}");
     }
 }

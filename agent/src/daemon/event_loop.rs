@@ -26,22 +26,23 @@ use fyrd_runtime::hosts;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::snapshot::{Run, RunId};
 
-/// The maximum number of events that wait for this loop. The loop only runs after an exchange of states, so the queue
-/// has room for everything that one exchange can cause: a join of every member, and a full buffer of user events.
-pub const EVENT_QUEUE: usize = bounds::MAX_MEMBERS + RING_EVENTS_MAX;
+/// The capacity of the loop's event queue. The loop cannot run during a push/pull, so the queue holds all
+/// events that one push/pull can cause: a join of every member, and a full buffer of user events.
+pub const EVENT_QUEUE_CAPACITY: usize = bounds::MAX_MEMBERS + RING_EVENTS_MAX;
 
-/// The interval at which a starting agent checks whether it is ready for the handler runs of the last agent.
-const READY_POLL: Duration = Duration::from_millis(100);
+/// How often a starting agent checks whether it can resume the handler runs from before the restart.
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The interval at which an agent that keeps `once` jobs checks whether it can trust its member list again.
-const CONTACT_POLL: Duration = Duration::from_millis(250);
+/// How often an agent with deferred runs of `once` handlers checks whether it can trust its member list
+/// again.
+const JOB_REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The loop between the node and the subscribers.
+/// Receives the node's events, coalesces them, and dispatches them to handlers and subscribers.
 pub struct EventLoop {
     start: Instant,
-    members: MemberCoalescer,
-    users: UserCoalescer<Reserved>,
-    /// The handler runs that the last agent has left, until they are queued.
+    member_coalescer: MemberCoalescer,
+    user_coalescer: UserCoalescer<Reserved>,
+    /// The unfinished handler runs from before the restart, until they are queued again.
     stored_runs: Vec<(RunId, Arc<Run>)>,
     profile_check: ProfileCheck,
     service_log: OutOfServiceLog,
@@ -57,26 +58,29 @@ impl EventLoop {
                 .map(|watch| agent.0.handlers.store_in(watch))
                 .unwrap_or_default(),
             start: Instant::now(),
-            members: MemberCoalescer::new(profile.coalesce_period, profile.quiescent_period),
-            users: UserCoalescer::new(profile.user_coalesce_period, profile.user_quiescent_period),
+            member_coalescer: MemberCoalescer::new(profile.coalesce_period, profile.quiescent_period),
+            user_coalescer: UserCoalescer::new(profile.user_coalesce_period, profile.user_quiescent_period),
             profile_check: ProfileCheck::default(),
             service_log: OutOfServiceLog::default(),
             agent,
         }
     }
 
-    /// Runs until the node has ended, or until `finish` is sent or dropped. Then all events that were held back are
-    /// delivered.
+    /// Runs until the node stops, or until `finish` is sent or dropped. Then delivers all events that are
+    /// still held for coalescing.
     pub async fn run(mut self, mut events: Subscription, mut finish: oneshot::Receiver<()>) {
         let handlers = Rc::clone(&self.agent.0.handlers);
-        let mut contact_poll = interval(CONTACT_POLL);
+        let mut contact_poll = interval(JOB_REVIEW_INTERVAL);
         contact_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let deadline = [self.members.next_deadline(), self.users.next_deadline()]
-                .into_iter()
-                .flatten()
-                .min()
-                .map(|at| self.start + at.since(Time::ZERO));
+            let deadline = [
+                self.member_coalescer.next_deadline(),
+                self.user_coalescer.next_deadline(),
+            ]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|at| self.start + at.since(Time::ZERO));
             let timer = async {
                 match deadline {
                     Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
@@ -86,31 +90,31 @@ impl EventLoop {
             tokio::select! {
                 event = events.recv() => match event {
                     None => break,
-                    Some(event) => self.take(event).await,
+                    Some(event) => self.process_event(event).await,
                 },
                 () = timer => {}
                 _ = contact_poll.tick(), if handlers.keeps_jobs() => handlers.review_jobs().await,
                 () = handlers.coalescing_must_end() => {
-                    self.take_queued(&mut events).await;
+                    self.process_queued_events(&mut events).await;
                     if handlers.keeps_jobs() {
                         handlers.review_jobs().await;
                     }
-                    for (event, reserved) in self.users.release_until(u64::MAX) {
-                        self.announce(&event, reserved).await;
+                    for (event, reserved) in self.user_coalescer.release_until(u64::MAX) {
+                        self.dispatch(&event, reserved).await;
                     }
                     handlers.note_coalescing_ended();
                 }
                 _ = &mut finish => break,
             }
-            self.deliver(self.now()).await;
+            self.dispatch_due_events(self.now()).await;
         }
-        self.take_queued(&mut events).await;
-        self.deliver(Time::from_nanos(u64::MAX)).await;
+        self.process_queued_events(&mut events).await;
+        self.dispatch_due_events(Time::from_nanos(u64::MAX)).await;
     }
 
-    async fn take_queued(&mut self, events: &mut Subscription) {
+    async fn process_queued_events(&mut self, events: &mut Subscription) {
         while let Ok(event) = events.try_recv() {
-            self.take(event).await;
+            self.process_event(event).await;
         }
     }
 
@@ -118,7 +122,7 @@ impl EventLoop {
         Time::ZERO + self.start.elapsed()
     }
 
-    async fn take(&mut self, event: Arc<Event>) {
+    async fn process_event(&mut self, event: Arc<Event>) {
         match &*event {
             Event::Member { kind, members } => {
                 self.agent.0.handlers.learn_tags(*kind, members);
@@ -136,7 +140,7 @@ impl EventLoop {
                     self.profile_check.on_members_joined(&self.agent, members);
                 }
                 self.service_log.log_changes(&self.agent.0.name, *kind, members);
-                self.members.handle(self.now(), *kind, members);
+                self.member_coalescer.handle(self.now(), *kind, members);
                 // Coalescing drops the failure of a member that returns quickly.
                 if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
                     self.agent.0.handlers.note_gone(members).await;
@@ -146,48 +150,48 @@ impl EventLoop {
                 let handlers = &self.agent.0.handlers;
                 let reserved = handlers.reserve(&event).await;
                 if coalesce {
-                    let superseded = self.users.handle(self.now(), event, reserved);
+                    let superseded = self.user_coalescer.handle(self.now(), event, reserved);
                     for runs in superseded {
                         handlers.cancel(runs);
                     }
                 } else {
-                    let older = self.users.release_until(ltime);
+                    let older = self.user_coalescer.release_until(ltime);
                     for (event, reserved) in older.into_iter().chain([(event, reserved)]) {
-                        self.announce(&event, reserved).await;
+                        self.dispatch(&event, reserved).await;
                     }
                 }
             }
-            _ => match self.answer(&event) {
+            _ => match self.respond_to_internal_query(&event) {
                 Some(answer) => {
                     tokio::task::spawn_local(answer);
                 }
-                None => self.announce(&event, Reserved::default()).await,
+                None => self.dispatch(&event, Reserved::default()).await,
             },
         }
     }
 
-    /// The answer to a question of another agent, if the event is such a question.
-    fn answer(&self, event: &Event) -> Option<impl Future<Output = ()> + use<>> {
+    /// If the event is an internal query from another agent, returns a future that responds to it.
+    fn respond_to_internal_query(&self, event: &Event) -> Option<impl Future<Output = ()> + use<>> {
         let agent = &self.agent.0;
-        let config = agent.configuration.get();
+        let config = agent.config_fingerprint.get();
         let uptime = agent.uptime();
         hosts::answer(event, &agent.driver, agent.hosts.as_ref(), Some(config), uptime)
     }
 
-    async fn deliver(&mut self, now: Time) {
-        for event in self.members.poll_events(now) {
-            self.announce(&Arc::new(event), Reserved::default()).await;
+    async fn dispatch_due_events(&mut self, now: Time) {
+        for event in self.member_coalescer.poll_events(now) {
+            self.dispatch(&Arc::new(event), Reserved::default()).await;
         }
-        for (event, reserved) in self.users.poll_events(now) {
-            self.announce(&event, reserved).await;
+        for (event, reserved) in self.user_coalescer.poll_events(now) {
+            self.dispatch(&event, reserved).await;
         }
     }
 
-    async fn announce(&self, event: &Arc<Event>, reserved: Reserved) {
-        if let Some(title) = title(event) {
+    async fn dispatch(&self, event: &Arc<Event>, reserved: Reserved) {
+        if let Some(title) = event_log_name(event) {
             info!(target: "agent", "Received event: {title}");
             let handlers = &self.agent.0.handlers;
-            let hub = &self.agent.0.hub;
+            let hub = &self.agent.0.event_hub;
             match **event {
                 Event::Query { .. } => handlers.handle_query(event, hub.has_subscribers()),
                 _ => handlers.handle(event, reserved).await,
@@ -197,7 +201,7 @@ impl EventLoop {
     }
 }
 
-/// Reports the agent's state to the handlers until it is ready. Call this once the start has succeeded.
+/// Reports the agent's readiness to the handlers until it is ready. Call this once startup has succeeded.
 pub(super) async fn report_readiness(agent: Agent) {
     let shared = &agent.0;
     while let Ok((outlook, ())) = shared.driver.read_outlook(|_| ()).await {
@@ -209,12 +213,12 @@ pub(super) async fn report_readiness(agent: Agent) {
         if shared.handlers.observe(readiness) {
             return;
         }
-        tokio::time::sleep(READY_POLL).await;
+        tokio::time::sleep(READINESS_POLL_INTERVAL).await;
     }
 }
 
 /// The name of an event in the log; `None` for internal events.
-fn title(event: &Event) -> Option<String> {
+fn event_log_name(event: &Event) -> Option<String> {
     match event {
         Event::Member { kind, .. } => Some(kind.as_str().to_string()),
         Event::User { name, .. } => Some(format!("user-event: {name}")),
@@ -229,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_titles_are_those_of_serf() {
+    fn event_names_in_the_log_match_serf() {
         let query = |name: &str| Event::Query {
             ltime: 1,
             id: 1,
@@ -243,8 +247,8 @@ mod tests {
             payload: Vec::new(),
             coalesce: false,
         };
-        assert_eq!(title(&user).as_deref(), Some("user-event: deploy"));
-        assert_eq!(title(&query("load")).as_deref(), Some("query: load"));
-        assert_eq!(title(&query("_serf_ping")), None);
+        assert_eq!(event_log_name(&user).as_deref(), Some("user-event: deploy"));
+        assert_eq!(event_log_name(&query("load")).as_deref(), Some("query: load"));
+        assert_eq!(event_log_name(&query("_serf_ping")), None);
     }
 }

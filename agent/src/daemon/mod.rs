@@ -45,69 +45,74 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Seeker;
 use fyrd_runtime::snapshot::Watch;
 
-/// The error for requests to an agent that is about to end.
-const STOPPED: &str = "Serf is shutting down";
+/// The error for requests to an agent that is shutting down.
+const SHUTDOWN_ERROR: &str = "Serf is shutting down";
 
 /// A running agent. Clones refer to the same agent.
 #[derive(Clone, Debug)]
-pub struct Agent(Rc<Shared>);
+pub struct Agent(Rc<AgentState>);
 
+/// The state of a running agent, which all clones of an [`Agent`] share.
 #[derive(Debug)]
-struct Shared {
+struct AgentState {
     driver: Handle,
     /// Publishes events to the subscribers of streams.
-    hub: Rc<Hub>,
-    /// Gives monitors access to the log.
+    event_hub: Rc<Hub>,
+    /// The log output, to which `fyrd monitor` clients subscribe.
     console: Console,
     handlers: Rc<Handlers>,
     checks: Checks,
     telemetry: telemetry::Metrics,
     name: String,
     rpc_auth: Secret,
-    /// The token for the agent's own event handlers, if there is a socket for orders.
+    /// The RPC token for the agent's own event handlers. Set if there is an admin socket (`rpc_socket`).
     handlers_token: Option<Secret>,
-    /// A warning if strangers have rights at the RPC port.
+    /// A warning if unauthenticated clients can read or control the agent through the RPC port.
     rpc_warning: Option<String>,
-    started: Time,
+    started_at: Time,
     /// The name of the timing profile.
     profile: String,
     templates: crate::templates::Templates,
     rpc_limits: Limits,
     tags: tags::OwnTags,
-    /// The keys of hosts; `None` without encryption, and if this host has no key pair.
+    /// The store of the hosts' public keys. `None` without encryption, or if this host has no key pair.
     hosts: Option<Arc<Hosts>>,
-    /// The number of ports that this gateway has for guests. 0 if this host is no gateway.
-    guest_ports: usize,
+    /// The number of ports that this host, as a gateway (relay), can allocate to hosts behind NAT. 0 if it is
+    /// not a gateway.
+    guest_port_count: usize,
     /// The cluster's label; empty if it has none.
     label: String,
     seeker: Seeker,
     /// True once the agent has left the cluster.
-    left: Cell<bool>,
+    has_left: Cell<bool>,
     /// The state of the snapshot, if there is one.
     snapshot: Option<Watch>,
     /// The tag that names the site of a host, if there is one.
     site_tag: Option<String>,
     silent_sites: status::silent_sites::SilentSites,
-    /// The fingerprint of the options in force.
-    configuration: Cell<u32>,
-    /// The options in force, without secrets.
+    /// The fingerprint of the current options.
+    config_fingerprint: Cell<u32>,
+    /// The current options, without secrets.
     options: RefCell<config::options::Options>,
 }
 
-impl Shared {
+impl AgentState {
     fn uptime(&self) -> std::time::Duration {
-        fyrd_runtime::clock::now().since(self.started)
+        fyrd_runtime::clock::now().since(self.started_at)
     }
 }
 
 impl Agent {
-    /// Updates the values that the agent derives from its options. Call this when the options in force have changed.
-    fn note_configuration(&self, options: &config::options::Options) {
-        self.0.configuration.set(config::fingerprint::compute(options));
+    /// Stores the current options and their fingerprint. Call this whenever the options change.
+    fn set_current_options(&self, options: &config::options::Options) {
+        self.0
+            .config_fingerprint
+            .set(config::fingerprint::compute(options));
         self.0.options.replace(options.clone());
     }
 
-    /// Runs this host's `once` jobs, and leaves the cluster. Returns when the node has left.
+    /// Finishes the runs of `once` handlers that are assigned to this host, and leaves the cluster. Returns
+    /// when the node has left.
     pub async fn leave_cluster(&self) -> Result<(), Problem> {
         self.retry_snapshot().await;
         self.0.handlers.begin_leave();
@@ -115,8 +120,8 @@ impl Agent {
         self.announce_leave().await
     }
 
-    /// Tries a failed snapshot again. Call this first in a stop, because its state decides whether queued handlers run now or
-    /// after the restart.
+    /// Retries writing the snapshot if it has failed. Call this first in a shutdown, because the snapshot's
+    /// state decides whether queued handlers run now or after the restart.
     async fn retry_snapshot(&self) {
         const MAX_WAIT: Duration = Duration::from_secs(2);
         if let Some(snapshot) = &self.0.snapshot {
@@ -128,7 +133,7 @@ impl Agent {
         info!(target: "agent", "requesting graceful leave from Serf");
         let result = self.command(Command::Leave).await;
         match &result {
-            Ok(()) => self.0.left.set(true),
+            Ok(()) => self.0.has_left.set(true),
             Err(reason) => error!(target: "agent", "failed to leave: {reason}"),
         }
         result
@@ -136,33 +141,33 @@ impl Agent {
 
     /// True if this agent has left the cluster.
     pub fn has_left(&self) -> bool {
-        self.0.left.get()
+        self.0.has_left.get()
     }
 
-    /// The sites. `None` if no tag names them, or if the node has ended.
+    /// The members, grouped by site. `None` if `site_tag` is not set, or if the node has stopped.
     async fn sites(&self) -> Option<Sites> {
         let tag = self.0.site_tag.clone()?;
         self.0.driver.read(move |node| Sites::of(node, &tag)).await.ok()
     }
 
-    async fn ask(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
+    async fn send_query(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
         let asked = self.0.driver.query(params).await;
         asked.map_err(|error| match error {
             CommandError::Refused(reason) => reason.into(),
-            CommandError::Stopped(_) => STOPPED.into(),
+            CommandError::Stopped(_) => SHUTDOWN_ERROR.into(),
         })
     }
 
     async fn command(&self, command: Command) -> Result<(), Problem> {
-        done(self.0.driver.command(command).await)
+        command_result(self.0.driver.command(command).await)
     }
 }
 
-/// Converts the answer to a command that returns no data.
-fn done(answer: Result<Answer, Stopped>) -> Result<(), Problem> {
+/// Converts the node's answer to a command that returns no data into a `Result`.
+fn command_result(answer: Result<Answer, Stopped>) -> Result<(), Problem> {
     match answer {
         Ok(Answer::Failed(reason)) => Err(reason.into()),
         Ok(_) => Ok(()),
-        Err(Stopped) => Err(STOPPED.into()),
+        Err(Stopped) => Err(SHUTDOWN_ERROR.into()),
     }
 }

@@ -21,7 +21,7 @@ use crate::cli::{FAILED, service_directory as directory};
 use crate::daemon::config::options::Options;
 use crate::daemon::log::console::{Console, Level};
 use crate::daemon::log::event_log;
-use crate::daemon::run_on;
+use crate::daemon::run_with;
 use crate::daemon::service_manager::ON_READY;
 use crate::daemon::signals::{Signal, SignalSource};
 use fyrd_runtime::problem::Problem;
@@ -296,7 +296,7 @@ fn run_agent(config: &Path, signals: SignalSource) -> u8 {
         console.add_sink(sink);
     }
     let paths = [config.to_string_lossy().into_owned()];
-    let problem = match run_on(console, signals, &paths, Options::default()) {
+    let problem = match run_with(console, signals, &paths, Options::default()) {
         Ok(code) => return code,
         Err(problem) => problem,
     };

@@ -187,7 +187,7 @@ impl Reloader {
         next.reload(options);
 
         console.set_level(new.level);
-        encryption::apply(&agent.0.driver, step).await;
+        encryption::apply_step(&agent.0.driver, step).await;
         let handlers = &agent.0.handlers;
         handlers.replace(new.handlers, new.handler_order, new.handler_timeout);
         // The checks get the new tags first, because new checks run at once.
@@ -197,7 +197,7 @@ impl Reloader {
         agent.0.templates.replace(new.templates, agent);
         let before = self.current_options.replace(next);
         self.sources.replace(sources);
-        agent.note_configuration(&self.current_options());
+        agent.set_current_options(&self.current_options());
         if before.retry_join != self.current_options().retry_join {
             self.replace_seeds(agent, &self.current_options(), is_alone);
         }

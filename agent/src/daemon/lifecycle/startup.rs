@@ -31,7 +31,7 @@ use crate::daemon::setup::own_address::{self, AddressWaiter};
 use crate::daemon::setup::{self, ReloadableSettings, Setup};
 use crate::daemon::status::silent_sites;
 use crate::daemon::tags::OwnTags;
-use crate::daemon::{Agent, Shared, telemetry};
+use crate::daemon::{Agent, AgentState, telemetry};
 use crate::events::directory::HandlerDirectory;
 use crate::events::handlers::Handlers;
 use crate::go::{self, printable};
@@ -268,7 +268,7 @@ async fn spawn_tasks(
 ) -> Result<RunningAgent, Problem> {
     let agent = parts.agent;
     let handle = agent.0.driver.clone();
-    agent.note_configuration(&reload.current_options());
+    agent.set_current_options(&reload.current_options());
     let handler_dir = &setup.options.handler_dir;
     if !handler_dir.is_empty() {
         // The path must be absolute, because commands show it to users in other working directories.
@@ -395,7 +395,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
         warn!(target: "memberlist", "Binding to public address without encryption!");
     }
     if config.keyring.is_some() {
-        if let Some(warning) = crate::daemon::encryption::warning(config.step) {
+        if let Some(warning) = crate::daemon::encryption::step_warning(config.step) {
             warn!(target: "agent", "{warning}");
         }
     } else {
@@ -498,9 +498,9 @@ fn create_agent(
         setup.reloadable.handler_timeout,
     );
     let node = setup.node();
-    Ok(Agent(Rc::new(Shared {
+    Ok(Agent(Rc::new(AgentState {
         driver: driver.clone(),
-        hub: Rc::default(),
+        event_hub: Rc::default(),
         console: console.clone(),
         handlers: Rc::new(handlers),
         checks,
@@ -509,7 +509,7 @@ fn create_agent(
         rpc_auth: options.rpc_auth.clone(),
         handlers_token: token,
         rpc_warning: admin_socket::warning(options, has_keys),
-        started: clock::now(),
+        started_at: clock::now(),
         profile: node.profile.name.clone(),
         templates: Default::default(),
         rpc_limits: file_limit::fit_rpc_limits(server::Limits {
@@ -524,14 +524,14 @@ fn create_agent(
             watch.clone(),
         ),
         hosts: instance.hosts.clone(),
-        guest_ports: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
+        guest_port_count: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
         label: setup.driver.label.clone(),
         seeker: instance.seeker.clone(),
-        left: Cell::new(false),
+        has_left: Cell::new(false),
         snapshot: watch,
         site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
         silent_sites: Default::default(),
-        configuration: Default::default(),
+        config_fingerprint: Default::default(),
         options: Default::default(),
     })))
 }
@@ -550,7 +550,7 @@ async fn spawn_subscribers(
     let (finish_events, finish) = oneshot::channel();
     let event_loop = EventLoop::new(&setup.node().profile.serf, agent.clone());
     let events = node
-        .subscribe(event_loop::EVENT_QUEUE)
+        .subscribe(event_loop::EVENT_QUEUE_CAPACITY)
         .await
         .map_err(|stopped| format!("Failed to start the Serf agent: {stopped}"))?;
     Ok((spawn_local(event_loop.run(events, finish)), finish_events))

@@ -57,6 +57,10 @@ impl Source for Agent {
     }
 
     async fn events(&self) -> Option<Subscription> {
-        self.0.driver.subscribe(event_loop::EVENT_QUEUE).await.ok()
+        self.0
+            .driver
+            .subscribe(event_loop::EVENT_QUEUE_CAPACITY)
+            .await
+            .ok()
     }
 }

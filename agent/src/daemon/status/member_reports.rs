@@ -134,7 +134,7 @@ async fn query_members(
         request_ack: true,
         ..QueryParams::default()
     };
-    let mut answers = match agent.ask(params).await {
+    let mut answers = match agent.send_query(params).await {
         Ok(answers) => answers,
         Err(reason) => {
             warn!(target: "agent", "Failed to request reports from the members: {reason}");

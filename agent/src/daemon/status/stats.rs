@@ -8,8 +8,8 @@ use std::time::Duration;
 use chrono::{DateTime, SecondsFormat, Utc};
 
 use crate::checks::{self, State as CheckState};
-use crate::daemon::Shared;
-use crate::daemon::encryption::warning_for;
+use crate::daemon::AgentState;
+use crate::daemon::encryption::step_warning_for_keys;
 use crate::rpc::server::{Group, Pairs, Text};
 use crate::rpc::stats::{self, Stat};
 use fyrd_core::node::{Node, Reach, Reachability};
@@ -24,9 +24,9 @@ use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
 
 /// Collects all groups of statistics that `fyrd info` shows.
-pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
-    let Shared { driver, handlers, .. } = agent;
-    let ports = agent.guest_ports;
+pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
+    let AgentState { driver, handlers, .. } = agent;
+    let ports = agent.guest_port_count;
     let read = driver.read_outlook(move |node| {
         let groups = (
             gateway_group(node, ports),
@@ -48,7 +48,7 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
     let (restarting, is_overloaded) = states;
     let (stats, reachability, missed) = own;
     let keys = keys.unwrap_or_default();
-    let is_encrypted = keys.is_some() && warning_for(keys).is_none();
+    let is_encrypted = keys.is_some() && step_warning_for_keys(keys).is_none();
     let mut groups = Pairs::from_iter([
         (
             stats::NAME.group,
@@ -127,7 +127,7 @@ pub(crate) async fn collect(agent: &Shared) -> Pairs<&'static str, Group> {
 
 /// The statistics and warnings about the keyring, for an agent that has encryption keys.
 fn keyring_group(
-    agent: &Shared,
+    agent: &AgentState,
     keys: KeySummary,
     status: KeyStatus,
     missed: Option<MissedSwitch>,
@@ -142,7 +142,10 @@ fn keyring_group(
     let host_key = agent.hosts.as_ref().map(|hosts| hosts.own().fingerprint());
     let (missed_key, missed_at) = missed.map(|missed| (missed.key, missed.member)).unzip();
     for (name, text) in [
-        ("step_warning", warning_for(Some(keys)).map(str::to_owned)),
+        (
+            "step_warning",
+            step_warning_for_keys(Some(keys)).map(str::to_owned),
+        ),
         ("stored_keyring", status.stored),
         ("restart_warning", status.warning),
         (stats::KEY_WARNING.key, status.danger),
@@ -170,10 +173,10 @@ fn dead_links_group(node: &Node) -> Group {
 }
 
 /// The main statistics that Serf does not have, such as the uptime, the profile and the addresses.
-fn fyrd_group(agent: &Shared, reachability: Option<&Reachability>) -> Group {
+fn fyrd_group(agent: &AgentState, reachability: Option<&Reachability>) -> Group {
     let options = agent.options.borrow();
     let mut group = group([
-        ("started", format_timestamp(agent.started)),
+        ("started", format_timestamp(agent.started_at)),
         ("uptime", format_uptime(agent.uptime()).into()),
         ("profile", agent.profile.clone().into()),
         (stats::GOSSIP_ADDR.key, to_text(agent.driver.address().local)),

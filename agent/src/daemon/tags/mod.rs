@@ -16,8 +16,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tracing::{error, info, warn};
 
+use super::command_result;
 use super::config::files;
-use super::done;
 use crate::checks::Checks;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{Command, MemberStatus, Tags};
@@ -249,7 +249,7 @@ impl OwnTags {
             return Ok(false);
         }
         checks.learn_tags(&new);
-        done(self.driver.command(Command::SetTags(new)).await)?;
+        command_result(self.driver.command(Command::SetTags(new)).await)?;
         Ok(true)
     }
 
@@ -267,7 +267,7 @@ impl OwnTags {
     }
 
     async fn publish(&self, checks: &Checks, tags: &Tags) -> Result<(), Problem> {
-        done(self.driver.command(Command::SetTags(tags.clone())).await)?;
+        command_result(self.driver.command(Command::SetTags(tags.clone())).await)?;
         checks.learn_tags(tags);
         // A drain often precedes maintenance, so a drained gateway prepares to stop relaying.
         let _ = self.driver.tell(Input::GatewayEnds(is_drained(tags))).await;

@@ -24,7 +24,7 @@ const FETCH_LEAD_TIME: Duration = Duration::from_millis(100);
 
 /// The capacity of the queue of events to count. It equals that of the event loop, or the log would report a
 /// slow subscriber.
-pub const EVENT_QUEUE_CAPACITY: usize = crate::daemon::event_loop::EVENT_QUEUE;
+pub const EVENT_QUEUE_CAPACITY: usize = crate::daemon::event_loop::EVENT_QUEUE_CAPACITY;
 
 /// A member is flapping if it comes back within this time after a failure.
 const FLAP_WINDOW: Duration = Duration::from_secs(60);

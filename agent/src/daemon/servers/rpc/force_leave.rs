@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::daemon::{Agent, STOPPED};
+use crate::daemon::{Agent, SHUTDOWN_ERROR};
 use crate::rpc::server::Backend;
 use fyrd_core::node::Node;
 use fyrd_core::serf::MemberStatus;
@@ -30,7 +30,7 @@ pub(super) async fn force_leave_failed(
         let old = all.filter(|(_, since)| now.since(*since) >= age);
         old.map(|(member, _)| Arc::clone(&member.name)).collect()
     };
-    let mut names = agent.0.driver.read(failed).await.map_err(|_| STOPPED)?;
+    let mut names = agent.0.driver.read(failed).await.map_err(|_| SHUTDOWN_ERROR)?;
     names.sort();
     for batch in names.chunks(MAX_CONCURRENT_LEAVES) {
         let mut running = JoinSet::new();

@@ -15,7 +15,7 @@ use tracing::{debug, info};
 
 use crate::daemon::log::console::Level;
 use crate::daemon::status::{member_reports, stats};
-use crate::daemon::{Agent, STOPPED, done, encryption};
+use crate::daemon::{Agent, SHUTDOWN_ERROR, command_result, encryption};
 use crate::events::hub::Subscription;
 use crate::go;
 use crate::rpc::server::{Backend, Group, Limits, LogTap, Pairs, RespondError};
@@ -177,11 +177,11 @@ impl Backend for Agent {
             payload,
             coalesce,
         };
-        done(self.0.driver.event_within(USER_EVENT_TIMEOUT, event).await)
+        command_result(self.0.driver.event_within(USER_EVENT_TIMEOUT, event).await)
     }
 
     fn events(&self, capacity: usize) -> Subscription {
-        self.0.hub.subscribe(capacity)
+        self.0.event_hub.subscribe(capacity)
     }
 
     fn log(&self, level: &str, capacity: usize) -> Result<LogTap, Problem> {
@@ -194,14 +194,14 @@ impl Backend for Agent {
     async fn query(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
         let payload = QuotedPayload(&params.payload);
         debug!(target: "agent", "Requesting query send: {}. Payload: {payload}", params.name);
-        self.ask(params).await
+        self.send_query(params).await
     }
 
     async fn respond(&self, (ltime, id): QueryKey, payload: Vec<u8>) -> Result<(), RespondError> {
         let answer = Command::Respond { ltime, id, payload };
         match self.0.driver.command(answer).await {
             Ok(Answer::Failed(reason)) if reason == PAST_DEADLINE => Err(RespondError::Over),
-            answer => done(answer).map_err(RespondError::Refused),
+            answer => command_result(answer).map_err(RespondError::Refused),
         }
     }
 
@@ -216,14 +216,14 @@ impl Backend for Agent {
         match self.0.driver.command(Command::Keys { op, key }).await {
             Ok(Answer::Keys(report)) => Ok(report),
             Ok(Answer::Failed(reason)) => Err(reason.into()),
-            Ok(_) | Err(Stopped) => Err(STOPPED.into()),
+            Ok(_) | Err(Stopped) => Err(SHUTDOWN_ERROR.into()),
         }
     }
 
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
         encryption::require_last_step(&self.0.driver).await?;
         let changed = self.0.driver.own_keys(change).await;
-        changed.map_err(|Stopped| STOPPED)?.map_err(Problem::from)
+        changed.map_err(|Stopped| SHUTDOWN_ERROR)?.map_err(Problem::from)
     }
 
     async fn open_key(&self, text: &str) -> Result<Vec<OwnKey>, Problem> {

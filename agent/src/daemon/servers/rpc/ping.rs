@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::daemon::STOPPED;
+use crate::daemon::SHUTDOWN_ERROR;
 use crate::rpc::client::Client;
 use crate::rpc::types::{PingRequest, PingResult};
 use fyrd_core::endpoint::{PingError, PingReport, PingTarget, Route, TcpResult};
@@ -23,7 +23,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<PingResult>, Problem> {
     let targets = if request.all {
-        driver.read(live_peers).await.map_err(|_| STOPPED)?
+        driver.read(live_peers).await.map_err(|_| SHUTDOWN_ERROR)?
     } else if request.address.is_empty() {
         vec![PingTarget::Member(request.node)]
     } else {
@@ -45,7 +45,7 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
             // The member was reaped meanwhile.
             Some(Ok(Ok(Err(PingError::UnknownMember(_))))) if request.all => {}
             Some(Ok(Ok(Err(error)))) => return Err(error.to_string().into()),
-            Some(_) => return Err(STOPPED.into()),
+            Some(_) => return Err(SHUTDOWN_ERROR.into()),
             None => break,
         }
     }
