@@ -1,7 +1,17 @@
 //! `keys`: changes or lists the encryption keys of all members.
 //!
-//! The command has two forms. The form with flags and its output are Serf's. The form with subcommands is Fyrd's: it
-//! shows fingerprints, and accepts a fingerprint instead of a key if a member holds that key.
+//! The command has two forms. The form with flags, such as `-install=KEY`, has Serf's output. The form with
+//! subcommands shows fingerprints, and accepts a fingerprint instead of a key if a member holds that key.
+//!
+//! Terms that the files of this directory share (see also docs/internals/keyring.md):
+//!
+//! * A *survey* is the result of one key operation on all members, together with the agent's member list.
+//! * An *absent* member is failed or leaving, so it is not asked but may return. A *silent* member is listed
+//!   as alive but does not answer. Both are *unconfirmed*, like a member that refuses an operation.
+//! * A *held-back* key is a new key that a member has installed but does not reveal to its peers until the
+//!   rotation is complete. `-without` and `-here` install such keys.
+//! * A *host key* is a host's own key pair. A *recovery token* is the cluster's new key, encrypted to the
+//!   host key of an offline host. A *grant* lets that host fetch its token automatically when it returns.
 
 mod action;
 mod guard;
@@ -34,9 +44,9 @@ use super::{FAILED, Failure, Terminal, flags, rpc, table};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::{KeyResponse, Member};
-use action::{Action, Verb};
+use action::{Action, KeyChange};
 use fyrd_runtime::problem::Problem;
-use request::{perform, perform_or_show};
+use request::{perform, perform_or_show_partial};
 use survey::Survey;
 
 pub(super) fn define() -> Command {
@@ -191,7 +201,7 @@ fn serf_flags() -> [Arg; 4] {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let (action, flags) = Action::parse(words)?;
-    for flag in action.ignored(&flags) {
+    for flag in action.ignored_flags(&flags) {
         terminal.help(&format!("Warning: -{flag} has no effect on this command\n"));
     }
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
@@ -200,8 +210,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             rpc::warn_of_doubts(terminal, client).await;
         }
         match action {
-            Action::Serf(operation, wording) => run_flag(terminal, client, operation, &wording, &flags).await,
-            Action::Change(verb, key) => change(terminal, client, verb, &key, &flags).await,
+            Action::Serf(operation, wording) => {
+                run_serf_form(terminal, client, operation, &wording, &flags).await
+            }
+            Action::Change(verb, key) => change_keys(terminal, client, verb, &key, &flags).await,
             Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
             Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
             Action::Rotate(options) => rotate::rotate(terminal, client, &options).await,
@@ -212,74 +224,76 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     })
 }
 
-/// The texts that the command prints before and after an operation.
+/// The messages that the command prints at the start of a key operation, on success and on failure.
 #[derive(Clone, Copy, Debug)]
-struct Wording {
+struct OperationMessages {
     start: &'static str,
     success: &'static str,
     failure: &'static str,
 }
 
-const INSTALL: Wording = Wording {
+const INSTALL_MESSAGES: OperationMessages = OperationMessages {
     start: "Installing key on all members...",
     success: "Successfully installed key!",
     failure: "Error installing key",
 };
-const USE: Wording = Wording {
+const USE_MESSAGES: OperationMessages = OperationMessages {
     start: "Changing primary key on all members...",
     success: "Successfully changed primary key!",
     failure: "Error changing primary key",
 };
-const REMOVE: Wording = Wording {
+const REMOVE_MESSAGES: OperationMessages = OperationMessages {
     start: "Removing key on all members...",
     success: "Successfully removed key!",
     failure: "Error removing key",
 };
-const LIST: Wording = Wording {
+const LIST_MESSAGES: OperationMessages = OperationMessages {
     start: "Asking all members for installed keys...",
     success: "Keys gathered, listing cluster keys...",
     failure: "Failed to gather member keys",
 };
 
-/// Runs the form with flags, with Serf's output.
-async fn run_flag(
+/// Runs `-install`, `-use`, `-remove` or `-list`, with the same output as Serf.
+async fn run_serf_form(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
-    wording: &Wording,
+    messages: &OperationMessages,
     flags: &Flags,
 ) -> Result<(), Failure> {
     if let KeyOperation::Remove(word) = &operation
-        && withdraw::withdraw(terminal, client, word, flags).await?
+        && withdraw::remove_if_held_back(terminal, client, word, flags).await?
     {
         return Ok(());
     }
-    terminal.line(format!("==> {}", wording.start));
-    let operation = with_key(terminal, client, operation).await.map_err(|problem| {
-        terminal.line("");
-        Failure::Error(problem.about(wording.failure))
-    })?;
+    terminal.line(format!("==> {}", messages.start));
+    let operation = resolve_fingerprint(terminal, client, operation)
+        .await
+        .map_err(|problem| {
+            terminal.line("");
+            Failure::Error(problem.about(messages.failure))
+        })?;
     let mut warning = None;
     if let KeyOperation::Remove(text) = &operation
         && !flags.is_set("force")
         && let Ok(key) = Key::parse(text)
     {
         let survey = check_removal(terminal, client, &key).await?;
-        warning = guard::nothing_to_remove(&key, &survey);
+        warning = guard::nothing_removed_warning(&key, &survey);
     }
-    let installs = matches!(operation, KeyOperation::Install(_));
-    let cuts_off = operation.cuts_off();
-    let response = perform_or_show(terminal, client, operation, wording, print_keys).await?;
-    terminal.line(format!("==> {}", wording.success));
+    let is_install = matches!(operation, KeyOperation::Install(_));
+    let can_lock_out = operation.cuts_off();
+    let response = perform_or_show_partial(terminal, client, operation, messages, print_keys).await?;
+    terminal.line(format!("==> {}", messages.success));
     if let Some(warning) = warning {
         terminal.help(&warning);
     }
-    if installs {
-        missed::tell_not_installed(terminal, client).await;
+    if is_install {
+        missed::warn_of_missed_install(terminal, client).await;
     }
-    if cuts_off {
-        missed::tell(terminal, client, &response).await;
-        restart::warn(terminal, client).await;
+    if can_lock_out {
+        missed::warn_of_lockout(terminal, client, &response).await;
+        restart::warn_if_not_persisted(terminal, client).await;
     }
     print_keys(terminal, &response);
     Ok(())
@@ -297,9 +311,9 @@ fn print_keys(terminal: &mut Terminal<'_>, response: &KeyResponse) {
     }
 }
 
-/// Replaces a fingerprint in an operation by its key. Without this, members would take the fingerprint for a key: it is
-/// valid base64 but too short, and members accept the removal of such a text without an error.
-async fn with_key(
+/// Replaces a fingerprint in a `use` or `remove` operation by its key. Members would otherwise parse the
+/// fingerprint as a key: it is valid base64 but too short, and removing such a key succeeds without effect.
+async fn resolve_fingerprint(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
@@ -311,106 +325,119 @@ async fn with_key(
         return Ok(operation);
     }
     let survey = request::survey(terminal, client).await?;
-    let key = survey.find(text)?.to_text();
+    let key = survey.resolve_key(text)?.to_text();
     Ok(match operation {
         KeyOperation::Use(_) => KeyOperation::Use(key),
         _ => KeyOperation::Remove(key),
     })
 }
 
-/// Runs `install`, `use` or `remove`.
-async fn change(
+/// Runs the subcommand `install`, `use` or `remove`. `key_argument` is a key, or the fingerprint of one.
+async fn change_keys(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    verb: Verb,
-    word: &str,
+    verb: KeyChange,
+    key_argument: &str,
     flags: &Flags,
 ) -> Result<(), Failure> {
-    let wording = match verb {
-        Verb::Install => &INSTALL,
-        Verb::Use => &USE,
-        Verb::Remove => &REMOVE,
+    let messages = match verb {
+        KeyChange::Install => &INSTALL_MESSAGES,
+        KeyChange::Use => &USE_MESSAGES,
+        KeyChange::Remove => &REMOVE_MESSAGES,
     };
-    if verb == Verb::Remove && withdraw::withdraw(terminal, client, word, flags).await? {
+    if verb == KeyChange::Remove
+        && withdraw::remove_if_held_back(terminal, client, key_argument, flags).await?
+    {
         return Ok(());
     }
-    terminal.line(format!("==> {}", wording.start));
+    terminal.line(format!("==> {}", messages.start));
     let mut warning = None;
     let operation = match verb {
-        Verb::Install => {
-            let key = Key::parse(word).map_err(rpc::failed(wording.failure))?;
+        KeyChange::Install => {
+            let key = Key::parse(key_argument).map_err(rpc::failed(messages.failure))?;
             KeyOperation::Install(key.to_text())
         }
-        Verb::Use | Verb::Remove => {
-            if verb == Verb::Use && rejoin::with_key(terminal, client, word).await? {
+        KeyChange::Use | KeyChange::Remove => {
+            if verb == KeyChange::Use
+                && rejoin::switch_if_rotation_missed(terminal, client, key_argument).await?
+            {
                 return Ok(());
             }
             if !flags.is_set("force") {
-                let waited = missed::await_restarts(terminal, client, progress::timeout(flags)).await;
-                waited.map_err(rpc::failed(wording.failure))?;
+                let waited =
+                    missed::await_restarts(terminal, client, progress::timeout_from_flags(flags)).await;
+                waited.map_err(rpc::failed(messages.failure))?;
             }
             let survey = request::survey(terminal, client)
                 .await
-                .map_err(rpc::failed(wording.failure))?;
-            let key = survey.find(word).map_err(rpc::failed(wording.failure))?;
+                .map_err(rpc::failed(messages.failure))?;
+            let key = survey
+                .resolve_key(key_argument)
+                .map_err(rpc::failed(messages.failure))?;
             if !flags.is_set("force") {
-                object(terminal, client, verb, &key, &survey).await?;
+                refuse_lockout(terminal, client, verb, &key, &survey).await?;
             }
             match verb {
-                Verb::Use => {
-                    if survey.users(&key) == 0 {
-                        offline::warn_of_grants(terminal, client).await;
+                KeyChange::Use => {
+                    if survey.primary_users(&key) == 0 {
+                        offline::warn_of_cancelled_grants(terminal, client).await;
                     }
                     KeyOperation::Use(key.to_text())
                 }
                 _ => {
-                    warning = guard::nothing_to_remove(&key, &survey);
+                    warning = guard::nothing_removed_warning(&key, &survey);
                     KeyOperation::Remove(key.to_text())
                 }
             }
         }
     };
-    let response = perform(terminal, client, operation, wording).await?;
-    terminal.line(format!("==> {}", wording.success));
+    let response = perform(terminal, client, operation, messages).await?;
+    terminal.line(format!("==> {}", messages.success));
     if let Some(warning) = warning {
         terminal.help(&warning);
     }
-    if verb == Verb::Install {
-        missed::tell_not_installed(terminal, client).await;
+    if verb == KeyChange::Install {
+        missed::warn_of_missed_install(terminal, client).await;
     } else {
-        missed::tell(terminal, client, &response).await;
+        missed::warn_of_lockout(terminal, client, &response).await;
     }
-    tell_absent(terminal, client)
+    print_absent_members(terminal, client)
         .await
-        .map_err(rpc::failed(wording.failure))?;
-    if matches!(verb, Verb::Use | Verb::Remove) {
-        restart::warn(terminal, client).await;
+        .map_err(rpc::failed(messages.failure))?;
+    if matches!(verb, KeyChange::Use | KeyChange::Remove) {
+        restart::warn_if_not_persisted(terminal, client).await;
     }
     Ok(())
 }
 
-async fn list_as_text(terminal: &mut Terminal<'_>, client: &mut Client, print: bool) -> Result<(), Failure> {
-    terminal.line(format!("==> {}", LIST.start));
-    let show =
-        |terminal: &mut Terminal<'_>, response: &KeyResponse| print_fingerprints(terminal, response, print);
-    let mut response = perform_or_show(terminal, client, KeyOperation::List, &LIST, show).await?;
-    terminal.line(format!("==> {}", LIST.success));
+async fn list_as_text(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    reveals_keys: bool,
+) -> Result<(), Failure> {
+    terminal.line(format!("==> {}", LIST_MESSAGES.start));
+    let show = |terminal: &mut Terminal<'_>, response: &KeyResponse| {
+        print_fingerprints(terminal, response, reveals_keys)
+    };
+    let mut response =
+        perform_or_show_partial(terminal, client, KeyOperation::List, &LIST_MESSAGES, show).await?;
+    terminal.line(format!("==> {}", LIST_MESSAGES.success));
     show(terminal, &response);
-    held::show(terminal, &held::take_from(&mut response.messages));
+    held::print_held_back_keys(terminal, &held::extract_from_messages(&mut response.messages));
     for (node, text) in &response.messages {
         terminal.line(format!("{}: {}", word(node), word(text)));
     }
-    let told = tell_absent(terminal, client).await;
-    told.map_err(rpc::failed(LIST.failure))
+    let printed = print_absent_members(terminal, client).await;
+    printed.map_err(rpc::failed(LIST_MESSAGES.failure))
 }
 
 /// The output of `keys list -format=json`.
 #[derive(Serialize)]
 struct JsonKeys<'a> {
     keys: Vec<JsonKey<'a>>,
-    /// The keys that members hold back.
+    /// The keys of an unfinished rotation, which members have installed but do not reveal.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    held_back: Vec<held::HeldKey>,
+    held_back: Vec<held::HeldBackKey>,
     /// The number of members that were asked.
     members: i64,
     /// The errors that members reported, by the member's name.
@@ -430,29 +457,33 @@ struct JsonKey<'a> {
     members: i64,
     /// True if any member encrypts with the key; null if the agent does not report that.
     primary: Option<bool>,
-    /// The number of members that encrypt with the key; null likewise.
+    /// The number of members that encrypt with the key; null if the agent does not report that.
     primary_members: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
 }
 
-async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: bool) -> Result<(), Failure> {
-    let failed = rpc::failed(LIST.failure);
+async fn list_as_json(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    reveals_keys: bool,
+) -> Result<(), Failure> {
+    let failed = rpc::failed(LIST_MESSAGES.failure);
     let (mut response, error) = request::send(terminal, client, KeyOperation::List)
         .await
         .map_err(&failed)?;
-    let held_back = held::take_from(&mut response.messages);
+    let held_back = held::extract_from_messages(&mut response.messages);
     let members = client.members().await.map_err(&failed)?;
     let keys = response.keys.iter().flatten().map(|(text, count)| {
         let key = Key::parse(text).ok();
-        let users = users(&response, text);
+        let users = primary_key_users(&response, text);
         JsonKey {
             fingerprint: key.as_ref().map(|key| key.fingerprint().to_string()),
             cipher: key.as_ref().map(|key| key.cipher().to_string()),
             members: *count,
             primary: users.map(|users| users > 0),
             primary_members: users,
-            key: print.then_some(text.as_str()),
+            key: reveals_keys.then_some(text.as_str()),
         }
     });
     let absent = members.iter().filter(|member| is_absent(member));
@@ -471,11 +502,11 @@ async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: b
         error: &error,
     };
     // The buffer is large enough from the start. Growing it would leave a copy of the keys in memory.
-    let mut json = Zeroizing::new(Vec::with_capacity(JSON_ROOM));
+    let mut json = Zeroizing::new(Vec::with_capacity(JSON_BUFFER_BYTES));
     let written = serde_json::to_writer_pretty(&mut *json, &all);
     written.map_err(|error| Failure::error(format!("Encoding error: {error}")))?;
     terminal.raw(json.as_slice());
-    missed::tell_unanswered(terminal, client, &response).await;
+    missed::warn_if_unanswered(terminal, client, &response).await;
     if error.is_empty() {
         Ok(())
     } else {
@@ -483,23 +514,24 @@ async fn list_as_json(terminal: &mut Terminal<'_>, client: &mut Client, print: b
     }
 }
 
-/// The size of the buffer for JSON. A full keyring takes less.
-const JSON_ROOM: usize = 64 * 1024;
+/// The initial capacity of the buffer for JSON output. The listing of a full keyring fits without
+/// reallocation.
+const JSON_BUFFER_BYTES: usize = 64 * 1024;
 
-/// True for a member that is not alive but may come back.
+/// True for a member that is neither alive nor has left, such as a failed one. It may still return.
 fn is_absent(member: &Member) -> bool {
     !["alive", "left"].contains(&member.status.as_str())
 }
 
 /// The number of members that encrypt with a key; `None` if the agent is Serf's, which does not report it.
-fn users(response: &KeyResponse, key: &str) -> Option<i64> {
+fn primary_key_users(response: &KeyResponse, key: &str) -> Option<i64> {
     let mut primary = response.primary_keys.as_ref()?.iter();
     let found = primary.find(|(text, _)| text.as_str() == key);
     Some(found.map_or(0, |(_, users)| *users))
 }
 
 /// Prints the keys by fingerprint. The primary key is marked only on a terminal, because scripts read the columns.
-fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, print: bool) {
+fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, reveals_keys: bool) {
     let nodes = response.num_nodes;
     let rows: Vec<Zeroizing<String>> = response
         .keys
@@ -510,14 +542,15 @@ fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, print
                 Ok(key) => format!("{}|{}|[{count}/{nodes}]", key.fingerprint(), key.cipher()),
                 Err(_) => format!("?|unknown|[{count}/{nodes}]"),
             });
-            let mark = match users(response, text) {
+            let mark = match primary_key_users(response, text) {
                 _ if !terminal.is_screen() => String::new(),
                 None | Some(0) => String::new(),
                 Some(users) if users == nodes => "|primary".to_owned(),
                 Some(users) => format!("|primary on {users} of {nodes}"),
             };
-            if print {
-                // The row gets its room first. Growing it later would leave a copy of the key in memory.
+            if reveals_keys {
+                // Reserve before appending the key: a later reallocation would leave a copy of it in freed
+                // memory.
                 row.reserve_exact(text.len() + 1 + mark.len());
                 row.push('|');
                 row.push_str(text);
@@ -535,8 +568,8 @@ fn print_table(terminal: &mut Terminal<'_>, rows: &[Zeroizing<String>]) {
     terminal.line(Zeroizing::new(table::columns(&rows)).as_str());
 }
 
-/// Names the members that were not asked: they are not alive but may come back.
-async fn tell_absent(terminal: &mut Terminal<'_>, client: &mut Client) -> Result<(), ClientError> {
+/// Prints the members that were not asked because they are failed or leaving.
+async fn print_absent_members(terminal: &mut Terminal<'_>, client: &mut Client) -> Result<(), ClientError> {
     let absent: Vec<String> = client
         .members()
         .await?
@@ -551,6 +584,7 @@ async fn tell_absent(terminal: &mut Terminal<'_>, client: &mut Client) -> Result
     Ok(())
 }
 
+/// Lists the keys of all members, and fails if removing `key` could lock one of them out.
 async fn check_removal(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
@@ -560,46 +594,46 @@ async fn check_removal(
         Ok(survey) => survey,
         Err(error) => {
             terminal.line("");
-            return Err(rpc::failed(REMOVE.failure)(error));
+            return Err(rpc::failed(REMOVE_MESSAGES.failure)(error));
         }
     };
-    object(terminal, client, Verb::Remove, key, &survey).await?;
+    refuse_lockout(terminal, client, KeyChange::Remove, key, &survey).await?;
     Ok(survey)
 }
 
-/// Fails if removing or using the key could cut a member off.
-async fn object(
+/// Fails if removing or using the key could lock a member out, and prints the members at risk.
+async fn refuse_lockout(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    verb: Verb,
+    verb: KeyChange,
     key: &Key,
     survey: &Survey,
 ) -> Result<(), Failure> {
-    let silent = missed::find_silent(terminal, client, survey).await;
+    let silent = missed::find_silent_members(terminal, client, survey).await;
     let (objections, advice, failure) = match verb {
-        Verb::Use => (
-            guard::objections_to_use(key, survey, &silent),
+        KeyChange::Use => (
+            guard::lockout_risks_of_use(key, survey, &silent),
             guard::use_advice(key),
-            USE.failure,
+            USE_MESSAGES.failure,
         ),
         _ => (
-            guard::objections_to_removal(key, survey, &silent),
+            guard::lockout_risks_of_removal(key, survey, &silent),
             guard::removal_advice(key),
-            REMOVE.failure,
+            REMOVE_MESSAGES.failure,
         ),
     };
     if objections.is_empty() {
-        if verb == Verb::Remove
-            && let Some(why) = guard::still_used(key, survey)
+        if verb == KeyChange::Remove
+            && let Some(why) = guard::still_primary_error(key, survey)
         {
             return Err(Failure::error(format!("\n{failure}: {why}")));
         }
         return Ok(());
     }
     terminal.line(table::columns(&objections));
-    // On a terminal, the table has just named them.
+    // On a terminal, the table above already shows the missing members, so do not repeat them on stderr.
     if !terminal.is_screen() && survey.answered < survey.asked {
-        missed::tell_missing(terminal, survey, &silent);
+        missed::warn_of_missing_members(terminal, survey, &silent);
     }
     // If all members have answered, the only objection is that some of them lack a key.
     if survey.is_unanimous() {

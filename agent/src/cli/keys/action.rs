@@ -4,19 +4,22 @@ use std::ffi::OsString;
 
 use zeroize::Zeroizing;
 
-use super::{INSTALL, LIST, REMOVE, USE, Wording, define, here, hosts, offline, rotate, without};
+use super::{
+    INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES, define, here, hosts,
+    offline, rotate, without,
+};
 use crate::cli::flags::{self, Flags};
 use crate::cli::info::Format;
 use crate::cli::{Failure, WrongWord, rpc};
 use crate::rpc::client::KeyOperation;
 use crate::rpc::types::{HostsRequest, OwnKeysRequest};
 
-/// What the operator asks for.
+/// The operation that a `keys` command line requests.
 pub(super) enum Action {
     /// `-install`, `-use`, `-remove` or `-list`.
-    Serf(KeyOperation, Wording),
-    /// A step on all members, with a key or its fingerprint.
-    Change(Verb, Zeroizing<String>),
+    Serf(KeyOperation, OperationMessages),
+    /// The subcommand `install`, `use` or `remove` on all members, with a key or its fingerprint.
+    Change(KeyChange, Zeroizing<String>),
     List {
         json: bool,
     },
@@ -32,9 +35,9 @@ pub(super) enum Action {
     Here(OwnKeysRequest),
 }
 
-/// A step of a key change.
+/// The subcommands that change the keyrings of all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum KeyChange {
     Install,
     Use,
     Remove,
@@ -42,81 +45,86 @@ pub(super) enum Verb {
 
 impl Action {
     pub fn parse(line: &[OsString]) -> Result<(Action, Flags), Failure> {
-        // In Serf's form, everything from the first argument on is ignored. In Fyrd's, flags may follow arguments.
-        let (flags, words) = match operation(&flags::parse_front(define(), line)?)? {
+        // Serf's form ignores everything from the first positional argument on. In the form with subcommands,
+        // flags may follow arguments.
+        let (flags, words) = match serf_operation(&flags::parse_front(define(), line)?)? {
             Some(_) => (flags::parse(define(), line)?, Vec::new()),
             None => flags::parse_between(define, line)?,
         };
-        let serf = operation(&flags)?;
+        let serf = serf_operation(&flags)?;
         let is_here = flags.is_set("here");
         // Ignoring -without would give the key to the very host that must not get it.
         let is_without = |word: &OsString| word.to_string_lossy().contains("-without");
         let locks_out = !flags.list("without").is_empty() || flags.words().iter().any(is_without);
         let is_rotation = serf.is_none() && !is_here && words.first().is_some_and(|verb| verb == "rotate");
         let action = match serf {
-            _ if locks_out && !is_rotation => return usage(WITHOUT),
-            Some(_) if is_here => return usage(HERE),
-            Some((operation, _)) if conflicts(&words, &operation) => return usage(CONFLICT),
+            _ if locks_out && !is_rotation => return usage_error(WITHOUT_USAGE_ERROR),
+            Some(_) if is_here => return usage_error(HERE_USAGE_ERROR),
+            Some((operation, _)) if conflicts_with_subcommand(&words, &operation) => {
+                return usage_error(CONFLICTING_FORMS_ERROR);
+            }
             Some((operation, wording)) => Action::Serf(operation, wording),
-            None if is_here && is_json(&flags)? => return usage("-format cannot be used with -here."),
-            None if is_here => Action::Here(here::read(&words)?),
-            None => Action::of_subcommand(&words, &flags)?,
+            None if is_here && is_json(&flags)? => return usage_error("-format cannot be used with -here."),
+            None if is_here => Action::Here(here::read_request(&words)?),
+            None => Action::from_subcommand(&words, &flags)?,
         };
         Ok((action, flags))
     }
 
-    /// The given flags that have no effect on this action.
-    pub fn ignored(&self, flags: &Flags) -> Vec<String> {
-        let taken: &[&str] = match self {
+    /// The names of the flags on the command line that have no effect on this action.
+    pub fn ignored_flags(&self, flags: &Flags) -> Vec<String> {
+        let accepted: &[&str] = match self {
             Action::Serf(KeyOperation::Use(_), _) => &["force"],
             Action::Serf(KeyOperation::Remove(_), _) => &["force", "timeout"],
-            Action::Change(Verb::Use | Verb::Remove, _) => &["force", "timeout"],
+            Action::Change(KeyChange::Use | KeyChange::Remove, _) => &["force", "timeout"],
             Action::List { .. } => &["format", "print"],
             Action::Rotate(_) => &["cipher", "print", "timeout", "old", "offline"],
             Action::LockOut(_) => &["cipher", "print", "timeout", "without", "since", "trust"],
             Action::Hosts { .. } => &["format"],
             Action::Here(_) => &["here"],
-            Action::Serf(..) | Action::Change(Verb::Install, _) => &[],
+            Action::Serf(..) | Action::Change(KeyChange::Install, _) => &[],
         };
         let all = super::general_flags().into_iter().chain(super::rotation_flags());
         all.map(|flag| flag.get_id().to_string())
-            .filter(|name| !taken.contains(&name.as_str()) && flags.texts(name).next().is_some())
+            .filter(|name| !accepted.contains(&name.as_str()) && flags.texts(name).next().is_some())
             .collect()
     }
 
-    fn of_subcommand(words: &[OsString], flags: &Flags) -> Result<Action, Failure> {
-        if let Some(request) = hosts::read(words)? {
+    fn from_subcommand(words: &[OsString], flags: &Flags) -> Result<Action, Failure> {
+        if let Some(request) = hosts::parse_request(words)? {
             let json = is_json(flags)?;
             if json && request != HostsRequest::default() {
-                return usage(FORMAT);
+                return usage_error(FORMAT_USAGE_ERROR);
             }
             return Ok(Action::Hosts { request, json });
         }
-        let verb = verb(words).ok_or_else(|| WrongWord::of(words.first(), VERBS))?;
+        let verb = subcommand(words).ok_or_else(|| WrongWord::of(words.first(), SUBCOMMANDS))?;
         let key = words.get(1).map(|word| rpc::text_word(word)).transpose()?;
         let key = key.filter(|key| !key.is_empty()).map(Zeroizing::new);
-        if offline::duration(flags)?.is_some() && (verb != "rotate" || !flags.list("without").is_empty()) {
-            return usage(OFFLINE);
+        if offline::duration_from_flags(flags)?.is_some()
+            && (verb != "rotate" || !flags.list("without").is_empty())
+        {
+            return usage_error(OFFLINE_USAGE_ERROR);
         }
-        match (verb, key, without::Options::of(flags)?) {
-            ("list", ..) if words.len() > 1 => usage("list takes no key."),
-            _ if words.len() > 2 => usage("Too many command line arguments."),
+        match (verb, key, without::Options::from_flags(flags)?) {
+            ("list", ..) if words.len() > 1 => usage_error("list takes no key."),
+            _ if words.len() > 2 => usage_error("Too many command line arguments."),
             ("list", ..) => is_json(flags).map(|json| Action::List { json }),
-            ("rotate", key, None) => rotate::Options::of(flags, key).map(Action::Rotate),
+            ("rotate", key, None) => rotate::Options::from_flags(flags, key).map(Action::Rotate),
             ("rotate", None, Some(options)) => Ok(Action::LockOut(options)),
-            (.., Some(_)) => usage(WITHOUT),
-            (_, None, _) => usage("A key must be specified."),
-            _ if is_json(flags)? => usage(FORMAT),
-            ("install", Some(key), _) => Ok(Action::Change(Verb::Install, key)),
-            ("use", Some(key), _) => Ok(Action::Change(Verb::Use, key)),
-            ("remove", Some(key), _) => Ok(Action::Change(Verb::Remove, key)),
-            _ => Err(WrongWord::of(words.first(), VERBS)),
+            (.., Some(_)) => usage_error(WITHOUT_USAGE_ERROR),
+            (_, None, _) => usage_error("A key must be specified."),
+            _ if is_json(flags)? => usage_error(FORMAT_USAGE_ERROR),
+            ("install", Some(key), _) => Ok(Action::Change(KeyChange::Install, key)),
+            ("use", Some(key), _) => Ok(Action::Change(KeyChange::Use, key)),
+            ("remove", Some(key), _) => Ok(Action::Change(KeyChange::Remove, key)),
+            _ => Err(WrongWord::of(words.first(), SUBCOMMANDS)),
         }
     }
 }
 
 /// The operation that the flags of Serf's form ask for, if any. A flag with an empty value counts as not given.
-fn operation(flags: &Flags) -> Result<Option<(KeyOperation, Wording)>, Failure> {
+fn serf_operation(flags: &Flags) -> Result<Option<(KeyOperation, OperationMessages)>, Failure> {
     let key = |name| {
         flags
             .string(name)
@@ -124,10 +132,14 @@ fn operation(flags: &Flags) -> Result<Option<(KeyOperation, Wording)>, Failure> 
             .map(|key| Zeroizing::new(key.to_owned()))
     };
     let mut chosen = Vec::new();
-    chosen.extend(key("install").map(|key| (KeyOperation::Install(key), INSTALL)));
-    chosen.extend(key("use").map(|key| (KeyOperation::Use(key), USE)));
-    chosen.extend(key("remove").map(|key| (KeyOperation::Remove(key), REMOVE)));
-    chosen.extend(flags.is_set("list").then_some((KeyOperation::List, LIST)));
+    chosen.extend(key("install").map(|key| (KeyOperation::Install(key), INSTALL_MESSAGES)));
+    chosen.extend(key("use").map(|key| (KeyOperation::Use(key), USE_MESSAGES)));
+    chosen.extend(key("remove").map(|key| (KeyOperation::Remove(key), REMOVE_MESSAGES)));
+    chosen.extend(
+        flags
+            .is_set("list")
+            .then_some((KeyOperation::List, LIST_MESSAGES)),
+    );
     if chosen.len() > 1 {
         return Err(Failure::error(
             "Only one of -install, -use, -remove, or -list allowed".to_owned(),
@@ -137,39 +149,40 @@ fn operation(flags: &Flags) -> Result<Option<(KeyOperation, Wording)>, Failure> 
 }
 
 /// True if a subcommand names another operation or another key than Serf's flag does.
-fn conflicts(words: &[OsString], operation: &KeyOperation) -> bool {
+fn conflicts_with_subcommand(words: &[OsString], operation: &KeyOperation) -> bool {
     let same = match operation {
         KeyOperation::Install(key) => ["install", key],
         KeyOperation::Use(key) => ["use", key],
         KeyOperation::Remove(key) => ["remove", key],
         _ => ["list", ""],
     };
-    verb(words).is_some() && words.iter().zip(same).any(|(word, same)| word != same)
+    subcommand(words).is_some() && words.iter().zip(same).any(|(word, same)| word != same)
 }
 
-fn verb(words: &[OsString]) -> Option<&str> {
-    words.first()?.to_str().filter(|word| VERBS.contains(word))
+fn subcommand(words: &[OsString]) -> Option<&str> {
+    words.first()?.to_str().filter(|word| SUBCOMMANDS.contains(word))
 }
 
 fn is_json(flags: &Flags) -> Result<bool, Failure> {
     Ok(Format::of(flags)? == Format::Json)
 }
 
-fn usage<T>(text: &'static str) -> Result<T, Failure> {
+fn usage_error<T>(text: &'static str) -> Result<T, Failure> {
     Err(Failure::Usage(Some(text)))
 }
 
-const VERBS: &[&str] = &[
+const SUBCOMMANDS: &[&str] = &[
     "install", "use", "remove", "list", "rotate", "hosts", "trust", "renew", "token",
 ];
 
-const CONFLICT: &str = "The subcommand conflicts with -install, -use, -remove or -list. Use only one form.";
-const FORMAT: &str = "-format can only be used with 'list' and 'hosts'.";
-const HERE: &str = "-install, -use, -remove and -list apply to all members. Use -here with a subcommand, as in: \
+const CONFLICTING_FORMS_ERROR: &str =
+    "The subcommand conflicts with -install, -use, -remove or -list. Use only one form.";
+const FORMAT_USAGE_ERROR: &str = "-format can only be used with 'list' and 'hosts'.";
+const HERE_USAGE_ERROR: &str = "-install, -use, -remove and -list apply to all members. Use -here with a subcommand, as in: \
     keys install -here";
-const OFFLINE: &str = "-offline can only be used with 'rotate', and not with -without: an offline host may be the \
+const OFFLINE_USAGE_ERROR: &str = "-offline can only be used with 'rotate', and not with -without: an offline host may be the \
     stolen one.";
-const WITHOUT: &str = "-without can only be used with 'rotate', and without a key argument or -here: it generates \
+const WITHOUT_USAGE_ERROR: &str = "-without can only be used with 'rotate', and without a key argument or -here: it generates \
     the new key.";
 
 #[cfg(test)]
@@ -182,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn one_operation_at_most() {
+    fn serf_form_requires_exactly_one_operation_flag() {
         assert!(matches!(
             parse("-use=abc -install="),
             Ok((Action::Serf(KeyOperation::Use(_), _), _))
@@ -195,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_may_stand_among_the_arguments() {
+    fn flags_are_accepted_before_between_and_after_arguments() {
         for line in [
             "-timeout=5s use abc",
             "use -timeout=5s abc",
@@ -205,7 +218,7 @@ mod tests {
             let (action, flags) = parse(line).unwrap();
             assert!(flags.duration("timeout").is_some(), "{line}");
             assert!(
-                matches!(action, Action::Change(Verb::Use, key) if *key == "abc"),
+                matches!(action, Action::Change(KeyChange::Use, key) if *key == "abc"),
                 "{line}"
             );
         }
@@ -228,31 +241,31 @@ mod tests {
             ("use -here a b", "Too many command line arguments."),
             ("use a b", "Too many command line arguments."),
             ("rotate a b", "Too many command line arguments."),
-            ("-install=abc -here", HERE),
-            ("list -here -install=abc", HERE),
-            ("-without=b -install=abc", WITHOUT),
-            ("-install=abc rotate -without=b", WITHOUT),
-            ("rotate -without=b -install=abc", WITHOUT),
-            ("rotate -without=b abc", WITHOUT),
-            ("install -here -without=b", WITHOUT),
-            ("rotate -here -without=b", WITHOUT),
-            ("token a -without=b", WITHOUT),
-            ("list -remove=abc", CONFLICT),
-            ("rotate -list", CONFLICT),
-            ("remove abc -remove=def", CONFLICT),
-            ("use abc -offline=1h", OFFLINE),
-            ("rotate -without=b -offline=1h", OFFLINE),
+            ("-install=abc -here", HERE_USAGE_ERROR),
+            ("list -here -install=abc", HERE_USAGE_ERROR),
+            ("-without=b -install=abc", WITHOUT_USAGE_ERROR),
+            ("-install=abc rotate -without=b", WITHOUT_USAGE_ERROR),
+            ("rotate -without=b -install=abc", WITHOUT_USAGE_ERROR),
+            ("rotate -without=b abc", WITHOUT_USAGE_ERROR),
+            ("install -here -without=b", WITHOUT_USAGE_ERROR),
+            ("rotate -here -without=b", WITHOUT_USAGE_ERROR),
+            ("token a -without=b", WITHOUT_USAGE_ERROR),
+            ("list -remove=abc", CONFLICTING_FORMS_ERROR),
+            ("rotate -list", CONFLICTING_FORMS_ERROR),
+            ("remove abc -remove=def", CONFLICTING_FORMS_ERROR),
+            ("use abc -offline=1h", OFFLINE_USAGE_ERROR),
+            ("rotate -without=b -offline=1h", OFFLINE_USAGE_ERROR),
             ("rotate -since=2026-03-01", stray),
             ("rotate -trust=b", stray),
-            ("use abc -format=json", FORMAT),
-            ("renew -format=json", FORMAT),
+            ("use abc -format=json", FORMAT_USAGE_ERROR),
+            ("renew -format=json", FORMAT_USAGE_ERROR),
         ] {
             assert_eq!(parse(line).err(), Some(Failure::Usage(Some(problem))), "{line}");
         }
     }
 
     #[test]
-    fn flags_without_an_effect_are_named() {
+    fn flags_that_a_subcommand_ignores_are_reported() {
         for (line, ignored) in [
             ("rotate -format=json -force -print", "force format"),
             ("rotate -cipher=aes256gcm", ""),
@@ -263,7 +276,7 @@ mod tests {
             ("hosts -format=json", ""),
         ] {
             let (action, flags) = parse(line).unwrap();
-            assert_eq!(action.ignored(&flags).join(" "), ignored, "{line}");
+            assert_eq!(action.ignored_flags(&flags).join(" "), ignored, "{line}");
         }
     }
 

@@ -5,77 +5,85 @@ use std::collections::BTreeSet;
 
 use fyrd_keys::Key;
 
-use super::survey::{ListedKey, Survey, name};
+use super::survey::{ListedKey, Survey, display_name};
 
-/// The reasons against using a key, as rows of a table. Empty if the command may go on.
-pub(super) fn objections_to_use(key: &Key, survey: &Survey, silent: &BTreeSet<String>) -> Vec<String> {
+/// The reasons why making `key` the primary key could lock a member out, as table rows. Empty if it is safe,
+/// or if no member has the key, because then all of them refuse it.
+pub(super) fn lockout_risks_of_use(key: &Key, survey: &Survey, silent: &BTreeSet<String>) -> Vec<String> {
     let nobody_has_it = survey.holders(key) == 0 && !survey.is_truncated;
     if nobody_has_it || (survey.is_unanimous() && survey.all_hold(key)) {
         return Vec::new();
     }
     if !survey.is_unanimous() {
-        return survey.doubts(silent);
+        return survey.unconfirmed_rows(silent);
     }
-    vec![lacking(
+    vec![missing_key_row(
         survey.asked - survey.holders(key),
         survey.asked,
-        &name(key),
+        &display_name(key),
     )]
 }
 
-/// The reasons against removing a key, as rows of a table.
+/// The reasons why removing `key` could lock a member out, as table rows. Empty if it is safe.
 ///
-/// The table is also empty if there is nothing to remove, or if the agent itself will refuse: the agent's own answer
-/// then says more.
-pub(super) fn objections_to_removal(key: &Key, survey: &Survey, silent: &BTreeSet<String>) -> Vec<String> {
+/// The result is also empty if there is nothing to remove, or if the agent itself will refuse the removal,
+/// because the agent's error is more specific.
+pub(super) fn lockout_risks_of_removal(key: &Key, survey: &Survey, silent: &BTreeSet<String>) -> Vec<String> {
     let encrypted = !survey.keys.is_empty();
     let others: Vec<&ListedKey> = survey
         .keys
         .iter()
         .filter(|listed| listed.key.as_ref() != Some(key))
         .collect();
-    let last_one = encrypted && others.is_empty();
-    let not_there = survey.is_unanimous() && !survey.is_truncated && survey.holders(key) == 0;
+    let is_only_key = encrypted && others.is_empty();
+    let is_not_installed = survey.is_unanimous() && !survey.is_truncated && survey.holders(key) == 0;
     let nobody_has_keys = survey.is_refused() && !encrypted;
-    if last_one || not_there || nobody_has_keys {
+    if is_only_key || is_not_installed || nobody_has_keys {
         return Vec::new();
     }
     if !survey.is_unanimous() {
-        return survey.doubts(silent);
+        return survey.unconfirmed_rows(silent);
     }
     if others.iter().any(|listed| listed.holders == survey.asked) {
         return Vec::new();
     }
     others
         .iter()
-        .map(|listed| lacking(survey.asked - listed.holders, survey.asked, &listed.name()))
+        .map(|listed| {
+            missing_key_row(
+                survey.asked - listed.holders,
+                survey.asked,
+                &listed.display_name(),
+            )
+        })
         .collect()
 }
 
-/// Returns an error if some members, but not all, encrypt with the key. These members would refuse to remove it, and
-/// the other ones could not read their messages any more. If all members encrypt with the key, all of them refuse, and
-/// nothing changes.
-pub(super) fn still_used(key: &Key, survey: &Survey) -> Option<String> {
-    let users = survey.users(key);
+/// Returns an error message if some members, but not all, encrypt with the key. They would refuse to remove
+/// it, and the others could no longer decrypt their messages. If all members encrypt with the key, all of
+/// them refuse, and nothing changes.
+pub(super) fn still_primary_error(key: &Key, survey: &Survey) -> Option<String> {
+    let users = survey.primary_users(key);
     let asked = survey.asked;
     (users > 0 && users < asked).then(|| {
         format!(
             "{} is still the primary key on {users} of {asked} members, and the others need it to decrypt \
              their messages. Switch all members to another key first ('keys use'), or pass -force to remove \
              it anyway",
-            name(key)
+            display_name(key)
         )
     })
 }
 
-/// The warning after the removal of a key that no member had. The key that the operator meant is still valid then.
-pub(super) fn nothing_to_remove(key: &Key, survey: &Survey) -> Option<String> {
+/// The warning to print if no member had the removed key. The operator probably meant another key, which is
+/// still valid.
+pub(super) fn nothing_removed_warning(key: &Key, survey: &Survey) -> Option<String> {
     let is_complete = survey.answered == survey.asked && !survey.is_truncated;
     (is_complete && survey.holders(key) == 0).then(|| {
         format!(
             "Warning: no member had the key {}, so nothing was removed. 'fyrd keys list' shows the keys that are \
              still valid.\n",
-            name(key)
+            display_name(key)
         )
     })
 }
@@ -83,23 +91,23 @@ pub(super) fn nothing_to_remove(key: &Key, survey: &Survey) -> Option<String> {
 pub(super) fn removal_advice(key: &Key) -> String {
     format!(
         "cannot confirm that every member has a key other than {}; a member without one would be locked out. \
-         {ADVICE}, or pass -force to remove the key anyway",
-        name(key)
+         {MISSING_MEMBERS_ADVICE}, or pass -force to remove the key anyway",
+        display_name(key)
     )
 }
 
 pub(super) fn use_advice(key: &Key) -> String {
     format!(
-        "cannot confirm that every member has {}; a member without it would be locked out. {ADVICE}, or pass \
+        "cannot confirm that every member has {}; a member without it would be locked out. {MISSING_MEMBERS_ADVICE}, or pass \
          -force to use the key anyway",
-        name(key)
+        display_name(key)
     )
 }
 
-const ADVICE: &str =
+const MISSING_MEMBERS_ADVICE: &str =
     "Bring the missing members back and install the new key on all of them, remove them with 'force-leave'";
 
-fn lacking(lacking: i64, asked: i64, key: &str) -> String {
+fn missing_key_row(lacking: i64, asked: i64, key: &str) -> String {
     format!("in doubt: |{lacking} of {asked} members lack key|{key}")
 }
 
@@ -108,15 +116,15 @@ mod tests {
     use super::super::survey::tests::{K1, K2, K3, survey};
     use super::*;
 
-    fn refused(keys: &[(&str, i64)]) -> Survey {
+    fn survey_with_refusal(keys: &[(&str, i64)]) -> Survey {
         Survey {
             refusals: [("n3".to_owned(), "no keyring".to_owned())].into(),
             ..survey(keys, 3, &[])
         }
     }
 
-    /// Members may hold keys that this survey does not list.
-    fn truncated(keys: &[(&str, i64)]) -> Survey {
+    /// A survey whose key list was truncated, so members may hold further keys.
+    fn truncated_survey(keys: &[(&str, i64)]) -> Survey {
         Survey {
             is_truncated: true,
             ..survey(keys, 3, &[])
@@ -134,12 +142,12 @@ mod tests {
             (survey(&[(K1, 3), (K2, 2), (K3, 1)], 3, &[]), Some("2 of 3 members lack key")),
             (survey(&[(K1, 3), (K2, 3)], 3, failed), Some("n4|failed")),
             (survey(&[(K1, 2), (K2, 2)], 2, &[]), Some("2 of 3 members answered")),
-            (truncated(&[(K2, 2)]), Some("1 of 3 members lack key")),
+            (truncated_survey(&[(K2, 2)]), Some("1 of 3 members lack key")),
             (survey(&[(K2, 2)], 2, &[]), Some("2 of 3 members answered")),
             (survey(&[], 0, &[]), Some("0 of 3 members answered")),
-            (refused(&[(K1, 2), (K2, 2)]), Some("n3|no keyring")),
+            (survey_with_refusal(&[(K1, 2), (K2, 2)]), Some("n3|no keyring")),
             // The agent's own error says that encryption is off.
-            (refused(&[]), None),
+            (survey_with_refusal(&[]), None),
             // Serf refuses to remove the only key, and ignores a key that is not there.
             (survey(&[(K1, 3)], 3, &[]), None),
             (survey(&[(K1, 3)], 3, failed), None),
@@ -147,7 +155,7 @@ mod tests {
             (survey(&[(K2, 2), (K3, 2)], 3, &[]), None),
         ];
         for (number, (survey, expected)) in table.into_iter().enumerate() {
-            let found = objections_to_removal(&K1.parse().unwrap(), &survey, &BTreeSet::new());
+            let found = lockout_risks_of_removal(&K1.parse().unwrap(), &survey, &BTreeSet::new());
             match expected {
                 None => assert!(found.is_empty(), "row {number}: {found:?}"),
                 Some(text) => assert!(found.concat().contains(text), "row {number}: {found:?}"),
@@ -156,13 +164,17 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_only_some_members_use_stays() {
+    fn removal_is_refused_while_the_key_is_primary_on_only_some_members() {
         let key = K1.parse().unwrap();
         for (users, is_refused) in [(0, false), (1, true), (2, true), (3, false)] {
             let mut survey = survey(&[(K1, 3), (K2, 3)], 3, &[]);
-            survey.keys[0].users = users;
-            assert!(objections_to_removal(&key, &survey, &BTreeSet::new()).is_empty());
-            assert_eq!(still_used(&key, &survey).is_some(), is_refused, "{users}");
+            survey.keys[0].primary_users = users;
+            assert!(lockout_risks_of_removal(&key, &survey, &BTreeSet::new()).is_empty());
+            assert_eq!(
+                still_primary_error(&key, &survey).is_some(),
+                is_refused,
+                "{users}"
+            );
         }
     }
 
@@ -173,12 +185,12 @@ mod tests {
             (survey(&[(K1, 3), (K2, 3)], 3, &[]), None),
             (survey(&[(K1, 2), (K2, 3)], 3, &[]), Some("1 of 3 members lack key")),
             (survey(&[(K1, 3), (K2, 3)], 3, &[("n4", "failed")]), Some("n4|failed")),
-            (truncated(&[(K2, 3)]), Some("3 of 3 members lack key")),
-            // Every member refuses.
+            (truncated_survey(&[(K2, 3)]), Some("3 of 3 members lack key")),
+            // No member has the key, so all of them refuse it and none is locked out.
             (survey(&[(K2, 3)], 3, &[]), None),
         ];
         for (number, (survey, expected)) in table.into_iter().enumerate() {
-            let found = objections_to_use(&K1.parse().unwrap(), &survey, &BTreeSet::new());
+            let found = lockout_risks_of_use(&K1.parse().unwrap(), &survey, &BTreeSet::new());
             match expected {
                 None => assert!(found.is_empty(), "row {number}: {found:?}"),
                 Some(text) => assert!(found.concat().contains(text), "row {number}: {found:?}"),
@@ -187,11 +199,11 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_list_does_not_show_that_no_member_had_a_key() {
+    fn nothing_removed_warning_requires_a_complete_key_list() {
         let key = K1.parse().unwrap();
-        assert!(nothing_to_remove(&key, &survey(&[(K2, 3)], 3, &[])).is_some());
-        assert!(nothing_to_remove(&key, &survey(&[(K1, 1), (K2, 3)], 3, &[])).is_none());
-        assert!(nothing_to_remove(&key, &truncated(&[(K2, 3)])).is_none());
-        assert!(nothing_to_remove(&key, &survey(&[(K2, 2)], 2, &[])).is_none());
+        assert!(nothing_removed_warning(&key, &survey(&[(K2, 3)], 3, &[])).is_some());
+        assert!(nothing_removed_warning(&key, &survey(&[(K1, 1), (K2, 3)], 3, &[])).is_none());
+        assert!(nothing_removed_warning(&key, &truncated_survey(&[(K2, 3)])).is_none());
+        assert!(nothing_removed_warning(&key, &survey(&[(K2, 2)], 2, &[])).is_none());
     }
 }

@@ -1,25 +1,27 @@
-//! Held-back keys: keys of an unfinished rotation, which a member does not reveal to its peers.
+//! Reports held-back keys: keys of an unfinished rotation, which a member has installed but does not reveal
+//! to its peers.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::names::some;
+use super::names::join_names;
 use crate::cli::Terminal;
 use crate::go::printable::word;
 use fyrd_core::serf::keyring::HOLDS_BACK;
 pub(super) use fyrd_runtime::hosts::is_fingerprint;
 
-/// A key that members hold back.
+/// A key of an unfinished rotation, which members list only by fingerprint.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct HeldKey {
+pub(super) struct HeldBackKey {
     pub fingerprint: String,
-    /// The names of the members that hold it back.
+    /// The names of the members that have installed the key and keep it hidden.
     pub holders: Vec<String>,
 }
 
-/// Takes the remarks about held-back keys out of the messages of a key list.
-pub(super) fn take_from(messages: &mut BTreeMap<String, String>) -> Vec<HeldKey> {
+/// Removes the "holds back FINGERPRINT" messages from the members' answers to a key listing, and returns the
+/// keys that they name.
+pub(super) fn extract_from_messages(messages: &mut BTreeMap<String, String>) -> Vec<HeldBackKey> {
     let mut held: BTreeMap<String, Vec<String>> = BTreeMap::new();
     messages.retain(|member, remark| {
         let words = remark.strip_prefix(HOLDS_BACK).map(|words| words.split(' '));
@@ -37,18 +39,22 @@ pub(super) fn take_from(messages: &mut BTreeMap<String, String>) -> Vec<HeldKey>
     });
     let keys = held
         .into_iter()
-        .map(|(fingerprint, holders)| HeldKey { fingerprint, holders });
+        .map(|(fingerprint, holders)| HeldBackKey { fingerprint, holders });
     keys.collect()
 }
 
-impl HeldKey {
+impl HeldBackKey {
     pub fn describe(&self) -> String {
         let holders: Vec<String> = self.holders.iter().map(|name| word(name).into_owned()).collect();
-        format!("{} is held back on {}", self.fingerprint, some(&holders, " and "))
+        format!(
+            "{} is held back on {}",
+            self.fingerprint,
+            join_names(&holders, " and ")
+        )
     }
 }
 
-pub(super) fn show(terminal: &mut Terminal<'_>, held: &[HeldKey]) {
+pub(super) fn print_held_back_keys(terminal: &mut Terminal<'_>, held: &[HeldBackKey]) {
     for key in held {
         terminal.line(key.describe());
     }
@@ -65,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_keys_are_collected_and_other_remarks_stay() {
+    fn held_back_keys_are_extracted_and_other_messages_are_kept() {
         let remarks = [
             ("a", "holds back 0000000a 0000000b"),
             ("b", "holds back 0000000b (installed by hand)"),
@@ -74,7 +80,10 @@ mod tests {
         let mut messages = remarks
             .map(|(name, text)| (name.to_owned(), text.to_owned()))
             .into();
-        let held: Vec<String> = take_from(&mut messages).iter().map(HeldKey::describe).collect();
+        let held: Vec<String> = extract_from_messages(&mut messages)
+            .iter()
+            .map(HeldBackKey::describe)
+            .collect();
         assert_eq!(
             held,
             ["0000000a is held back on a", "0000000b is held back on a and b"]

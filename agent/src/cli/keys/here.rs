@@ -1,5 +1,5 @@
-//! `keys install|use|remove|list -here`: changes the keys of one agent alone. With this command, a cluster can get a
-//! new key that an attacker with the old key never sees.
+//! `keys install|use|remove|list -here`: changes the keys of the local agent only. This lets an operator give
+//! the cluster a new key that an attacker with the old key never sees.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -17,17 +17,18 @@ use crate::rpc::types::{OwnKeyReport, OwnKeysRequest};
 use fyrd_runtime::hosts::away;
 use fyrd_runtime::problem::Problem;
 
-const VERBS: &[&str] = &["install", "use", "remove", "list"];
+const SUBCOMMANDS: &[&str] = &["install", "use", "remove", "list"];
 
-const REPEATED: &str =
+const ALREADY_DONE_MESSAGE: &str =
     "Nothing was changed: this host has already completed all three steps with this key.\n";
 
-/// The maximum size of the input. It has room for a mail with the texts of a few hundred hosts.
-const INPUT_MAX: u64 = 128 << 10;
+/// The maximum size of standard input. It allows for a pasted email with the recovery tokens of a few hundred
+/// hosts.
+const MAX_INPUT_BYTES: u64 = 128 << 10;
 
-/// Reads the subcommand and its argument, and for `install` the standard input.
-pub(super) fn read(words: &[OsString]) -> Result<OwnKeysRequest, Failure> {
-    request(words, || read_key(std::io::stdin().lock()))
+/// Builds the request from the subcommand and its argument. `install` reads its key from standard input.
+pub(super) fn read_request(words: &[OsString]) -> Result<OwnKeysRequest, Failure> {
+    build_request(words, || read_key(std::io::stdin().lock()))
 }
 
 pub(super) async fn run(
@@ -43,34 +44,34 @@ pub(super) async fn run(
         "open" => "This host has the new key and will rejoin the cluster automatically.\n",
         _ => "",
     };
-    let is_early_round = ["install", "use"].contains(&request.change.as_str());
+    let is_install_or_use = ["install", "use"].contains(&request.change.as_str());
     let keys = client
         .own_keys(request)
         .await
         .map_err(rpc::failed("Error changing keys"))?;
-    show(terminal, &keys);
-    let is_repeated = is_early_round && keys.iter().all(|key| !key.held_back);
-    terminal.help(if is_repeated { REPEATED } else { help });
+    print_keyring(terminal, &keys);
+    let is_repeated = is_install_or_use && keys.iter().all(|key| !key.held_back);
+    terminal.help(if is_repeated { ALREADY_DONE_MESSAGE } else { help });
     // The keys have changed already, so an error of this request does not fail the command.
-    if let Ok(Some(warning)) = progress::stat(client, stats::KEY_WARNING).await {
+    if let Ok(Some(warning)) = progress::read_stat(client, stats::KEY_WARNING).await {
         terminal.help(&format!("Warning: {warning}.\n"));
     }
-    super::hosts::tell_revocations(terminal, client).await;
+    super::hosts::print_revocations(terminal, client).await;
     Ok(())
 }
 
-/// Builds the request from the words. The function `key` reads the key to install, or a text with a sealed one.
-fn request(
+/// Builds the request from the arguments. For `install`, `read_input` supplies the key or a recovery token.
+fn build_request(
     words: &[OsString],
-    key: impl FnOnce() -> Result<Zeroizing<String>, Problem>,
+    read_input: impl FnOnce() -> Result<Zeroizing<String>, Problem>,
 ) -> Result<OwnKeysRequest, Failure> {
     let verb = words.first().and_then(|word| word.to_str()).unwrap_or_default();
-    if !VERBS.contains(&verb) {
-        return Err(WrongWord::of(words.first(), VERBS));
+    if !SUBCOMMANDS.contains(&verb) {
+        return Err(WrongWord::of(words.first(), SUBCOMMANDS));
     }
     let word = words.get(1).map(|word| rpc::text_word(word)).transpose()?;
     let key = match (verb, word) {
-        ("install", None) => key().map_err(rpc::failed("Error reading the key"))?,
+        ("install", None) => read_input().map_err(rpc::failed("Error reading the key"))?,
         // A key on the command line would be visible to other users of the host.
         ("install", Some(_)) => {
             return Err(Failure::Usage(Some(
@@ -97,15 +98,17 @@ fn request(
     })
 }
 
-/// Reads a key in the form in which `keygen` prints it, and in which editors save it. A text with a sealed key stays as it
-/// is.
+/// Reads one key as `keygen` prints it or as an editor saves it. Input that contains a recovery token is
+/// returned unchanged.
 fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
-    // The buffer has room for the whole input. Growing it would leave a copy of the key in memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(INPUT_MAX as usize + 1));
-    let read = input.take(INPUT_MAX + 1).read_to_end(&mut bytes);
+    // Allocate for the largest input at once: a reallocation would leave a copy of the key in freed memory.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_INPUT_BYTES as usize + 1));
+    let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
     read.map_err(|error| go::os_error(&error))?;
-    if bytes.len() as u64 > INPUT_MAX {
-        return Err(format!("standard input is longer than {INPUT_MAX} bytes; expected one key").into());
+    if bytes.len() as u64 > MAX_INPUT_BYTES {
+        return Err(
+            format!("standard input is longer than {MAX_INPUT_BYTES} bytes; expected one key").into(),
+        );
     }
     let text = Text::decode(&bytes);
     if away::is_sealed(text.as_str()) {
@@ -126,7 +129,7 @@ fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
     }
 }
 
-fn show(terminal: &mut Terminal<'_>, keys: &[OwnKeyReport]) {
+fn print_keyring(terminal: &mut Terminal<'_>, keys: &[OwnKeyReport]) {
     let row = |(index, key): (usize, &OwnKeyReport)| {
         let use_of_it = if index == 0 { "encrypts" } else { "decrypts" };
         let held = if key.held_back { "held back" } else { "" };
@@ -142,25 +145,31 @@ mod tests {
 
     const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-    fn ask(words: &[&str]) -> Result<OwnKeysRequest, Failure> {
+    fn request_for(words: &[&str]) -> Result<OwnKeysRequest, Failure> {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-        request(&words, || read_key(format!("{KEY}\r\n").as_bytes()))
+        build_request(&words, || read_key(format!("{KEY}\r\n").as_bytes()))
     }
 
     #[test]
-    fn the_key_comes_from_standard_input_alone() {
-        let request = ask(&["install"]).unwrap();
+    fn install_takes_the_key_only_from_standard_input() {
+        let request = request_for(&["install"]).unwrap();
         assert_eq!((request.change.as_str(), request.key.as_str()), ("install", KEY));
-        assert!(matches!(ask(&["install", KEY]), Err(Failure::Usage(Some(_)))));
-        assert_eq!(ask(&["use"]).unwrap().key.as_str(), "");
-        assert_eq!(ask(&["use", "12ab34cd"]).unwrap().key.as_str(), "12ab34cd");
-        assert_eq!(ask(&["remove"]).unwrap().change, "remove");
-        assert_eq!(ask(&["remove", "12ab34cd"]).unwrap().change, "withdraw");
-        assert!(matches!(ask(&["rotate"]), Err(Failure::Word(_))));
+        assert!(matches!(
+            request_for(&["install", KEY]),
+            Err(Failure::Usage(Some(_)))
+        ));
+        assert_eq!(request_for(&["use"]).unwrap().key.as_str(), "");
+        assert_eq!(
+            request_for(&["use", "12ab34cd"]).unwrap().key.as_str(),
+            "12ab34cd"
+        );
+        assert_eq!(request_for(&["remove"]).unwrap().change, "remove");
+        assert_eq!(request_for(&["remove", "12ab34cd"]).unwrap().change, "withdraw");
+        assert!(matches!(request_for(&["rotate"]), Err(Failure::Word(_))));
     }
 
     #[test]
-    fn input_that_is_no_single_key_is_refused() {
+    fn input_other_than_one_valid_key_is_refused() {
         let two = format!("{KEY}\n{KEY}\n");
         for (input, why) in [
             ("", "is empty"),
@@ -177,8 +186,8 @@ mod tests {
     #[test]
     fn recovery_token_is_passed_on_unchanged_up_to_the_size_limit() {
         let mut mail = "Hello,\n> BEGIN FYRD KEY\n> abc\n> END FYRD KEY\n".to_owned();
-        mail.push_str(&" ".repeat(INPUT_MAX as usize - mail.len()));
-        let request = request(&["install".into()], || read_key(mail.as_bytes())).unwrap();
+        mail.push_str(&" ".repeat(MAX_INPUT_BYTES as usize - mail.len()));
+        let request = build_request(&["install".into()], || read_key(mail.as_bytes())).unwrap();
         assert_eq!(request.change, "open");
         assert!(*request.key == mail);
     }

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use serde::Serialize;
 
-use super::missed::some;
+use super::missed::join_names;
 use super::progress;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::go;
@@ -14,11 +14,12 @@ use crate::rpc::client::Client;
 use crate::rpc::types::{HostReport, HostsRequest, HostsResponse, Member, RotateAction};
 use fyrd_runtime::hosts::Exclusion;
 
-/// A host may have been started by the thief if its key was learned this many days ago or later.
-const YOUNG_DAYS: u64 = 7;
+/// How many days ago a theft is assumed to have happened if `-since` is not given. A host whose key was first
+/// seen since then may belong to the thief.
+const DEFAULT_DAYS_SINCE_THEFT: u64 = 7;
 
-/// Reads the subcommand and its arguments. `None` if it is another subcommand.
-pub(super) fn read(words: &[OsString]) -> Result<Option<HostsRequest>, Failure> {
+/// Parses `hosts`, `trust`, `renew` or `token` with its arguments. Returns `None` for any other subcommand.
+pub(super) fn parse_request(words: &[OsString]) -> Result<Option<HostsRequest>, Failure> {
     let mut request = HostsRequest::default();
     let usage = |text| Err(Failure::Usage(Some(text)));
     match (words.first().and_then(|word| word.to_str()), words) {
@@ -75,21 +76,23 @@ pub(super) async fn run(
         return Ok(());
     }
     if !is_json {
-        terminal.line(table::cells(&answer.hosts.iter().map(row).collect::<Vec<_>>()));
+        terminal.line(table::cells(
+            &answer.hosts.iter().map(table_row).collect::<Vec<_>>(),
+        ));
     }
     if is_json || terminal.is_screen() {
         let members = client.members().await.map_err(rpc::failed(failed))?;
-        let inspected = progress::report(client, RotateAction::Inspect).await;
+        let inspected = progress::query_rotation_state(client, RotateAction::Inspect).await;
         let unable = inspected.map_err(rpc::failed(failed))?.cannot_save;
         let problem = "cannot save its keyring: the directory is read-only, or the disk is full";
         answer
             .problems
             .extend(unable.iter().map(|name| format!("{}: {problem}", word(name))));
-        let readiness = Readiness::of(&answer, &members);
+        let readiness = RotationReadiness::new(&answer, &members);
         if is_json {
             terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?);
         } else {
-            readiness.show(terminal);
+            readiness.print(terminal);
         }
     }
     Ok(())
@@ -108,8 +111,8 @@ pub(super) fn print_tokens(terminal: &mut Terminal<'_>, tokens: &BTreeMap<String
     terminal.line("");
 }
 
-/// Lists the revoked host keys on stderr, so that an operator can undo those of a thief.
-pub(super) async fn tell_revocations(terminal: &mut Terminal<'_>, client: &mut Client) {
+/// Lists the revoked host keys on stderr, so that the operator can undo revocations that a thief has made.
+pub(super) async fn print_revocations(terminal: &mut Terminal<'_>, client: &mut Client) {
     // The agent may keep no host keys.
     let answer = client.hosts(HostsRequest::default()).await.unwrap_or_default();
     if !answer.revocations.is_empty() {
@@ -120,13 +123,14 @@ pub(super) async fn tell_revocations(terminal: &mut Terminal<'_>, client: &mut C
     }
 }
 
-/// The day of the theft, if the operator names none.
+/// The default for `-since`, the assumed date of the theft, as YYYY-MM-DD.
 pub(super) fn default_since() -> String {
-    (chrono::Utc::now().date_naive() - chrono::Days::new(YOUNG_DAYS)).to_string()
+    (chrono::Utc::now().date_naive() - chrono::Days::new(DEFAULT_DAYS_SINCE_THEFT)).to_string()
 }
 
-/// The state of a host's key, even if the agent is too old to report it.
-pub(super) fn state(host: &HostReport) -> &str {
+/// The state of a host key, such as "trusted". It is derived from other fields if the agent is too old to
+/// report it.
+pub(super) fn host_key_state(host: &HostReport) -> &str {
     match host.state.as_str() {
         "" if host.is_usable => "trusted",
         "" if host.fingerprint.is_empty() => "no-key",
@@ -135,8 +139,8 @@ pub(super) fn state(host: &HostReport) -> &str {
     }
 }
 
-fn row(host: &HostReport) -> Vec<String> {
-    let confirmed = (!host.confirmed_by.is_empty()).then(|| confirmation(host));
+fn table_row(host: &HostReport) -> Vec<String> {
+    let confirmed = (!host.confirmed_by.is_empty()).then(|| describe_confirmation(host));
     let remarks: Vec<String> = Some(host.remark.clone())
         .filter(|remark| !remark.is_empty())
         .into_iter()
@@ -150,8 +154,8 @@ fn row(host: &HostReport) -> Vec<String> {
     ]
 }
 
-/// Says who has confirmed the key of a host.
-pub(super) fn confirmation(host: &HostReport) -> String {
+/// Describes when a host's key was renewed by the host itself, or when and by whom it was confirmed.
+pub(super) fn describe_confirmation(host: &HostReport) -> String {
     if host.confirmed_by == host.name {
         format!("renewed on {}", host.confirmed_on)
     } else {
@@ -161,10 +165,10 @@ pub(super) fn confirmation(host: &HostReport) -> String {
 
 /// Whether `keys rotate -without` would reach all live hosts today. This is also the output of `-format=json`.
 #[derive(Debug, Serialize)]
-struct Readiness<'a> {
+struct RotationReadiness<'a> {
     ready: bool,
     problems: &'a [String],
-    /// The live hosts that would need `-trust` or `-since`.
+    /// The live hosts that were first seen too recently to get the key without `-trust` or `-since`.
     young: Vec<String>,
     /// The live members without a host key.
     without_key: Vec<String>,
@@ -186,8 +190,8 @@ struct JsonHost<'a> {
     remark: Option<&'a str>,
 }
 
-impl<'a> Readiness<'a> {
-    fn of(answer: &'a HostsResponse, members: &'a [Member]) -> Readiness<'a> {
+impl<'a> RotationReadiness<'a> {
+    fn new(answer: &'a HostsResponse, members: &'a [Member]) -> RotationReadiness<'a> {
         let statuses: BTreeMap<&str, &str> = members
             .iter()
             .map(|member| (&*member.name, &*member.status))
@@ -200,7 +204,7 @@ impl<'a> Readiness<'a> {
             } else {
                 "offline"
             }),
-            state: state(host),
+            state: host_key_state(host),
             own: host.is_own,
             fingerprint: filled(&host.fingerprint),
             known_since: filled(&host.day),
@@ -220,7 +224,7 @@ impl<'a> Readiness<'a> {
         };
         let young: Vec<String> = live().filter(is_young).map(|host| host.name.to_owned()).collect();
         let without_key = live().filter(|host| host.state == "no-key");
-        Readiness {
+        RotationReadiness {
             ready: answer.problems.is_empty()
                 && young.is_empty()
                 && live().all(|host| host.state == "trusted"),
@@ -232,7 +236,7 @@ impl<'a> Readiness<'a> {
         }
     }
 
-    fn show(&self, terminal: &mut Terminal<'_>) {
+    fn print(&self, terminal: &mut Terminal<'_>) {
         if self.ready {
             terminal.line("\n==> A rotation after a theft would reach all live hosts today.");
             return;
@@ -252,7 +256,7 @@ impl<'a> Readiness<'a> {
             ),
         ] {
             if !names.is_empty() {
-                terminal.line(format!("    {}: {reason}", some(names, ", ")));
+                terminal.line(format!("    {}: {reason}", join_names(names, ", ")));
             }
         }
     }
@@ -264,7 +268,7 @@ mod tests {
 
     #[test]
     fn each_subcommand_checks_its_arguments() {
-        let read = |words: &[&str]| read(&words.iter().map(OsString::from).collect::<Vec<_>>());
+        let read = |words: &[&str]| parse_request(&words.iter().map(OsString::from).collect::<Vec<_>>());
         let request = |words| read(words).unwrap().unwrap();
         assert_eq!(request(&["hosts"]), HostsRequest::default());
         assert_eq!(request(&["trust", "12ab"]).trust, "12ab");

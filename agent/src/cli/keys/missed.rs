@@ -1,13 +1,13 @@
-//! Members that miss a key change keep their old keys, and are locked out when they come back. This module waits for
-//! those that are restarting, and names the others.
+//! Members that miss a key change keep their old keys, and are locked out when they return. This module waits
+//! for those that are restarting, and warns about the others.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::super::Terminal;
-pub(super) use super::names::some;
-use super::progress::{has_host_keys, stat};
-use super::survey::{Survey, counted};
+pub(super) use super::names::join_names;
+use super::progress::{has_host_keys, read_stat};
+use super::survey::{Survey, all_known_members};
 use crate::cli::progress::Progress;
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
@@ -15,16 +15,16 @@ use crate::rpc::stats;
 use crate::rpc::types::{KeyResponse, Member};
 use fyrd_core::rotation::RETURN_WAIT;
 
-const BY_TOKEN: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here and pass the token to \
+const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here and pass the token to \
      'fyrd keys install -here' on that host. If it runs Serf or has no host key, give it the current key or \
      keyring file and restart it.";
 
-const BY_HAND: &str = "To restore a member that missed the key, configure the current key on that host ('fyrd keys \
+const RESTORE_MANUALLY_ADVICE: &str = "To restore a member that missed the key, configure the current key on that host ('fyrd keys \
      list -print' shows it) and restart its agent.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Gives the members that have just left time to return, at most `timeout`.
+/// Waits, at most for `timeout`, for members that have just left and may be restarting.
 pub(super) async fn await_restarts(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
@@ -33,7 +33,7 @@ pub(super) async fn await_restarts(
     let end = Instant::now() + timeout.min(RETURN_WAIT);
     let mut told = String::new();
     while Instant::now() < end
-        && let Some(names) = stat(client, stats::RESTARTING).await?
+        && let Some(names) = read_stat(client, stats::RESTARTING).await?
     {
         if names != told {
             terminal.help(&format!(
@@ -47,18 +47,24 @@ pub(super) async fn await_restarts(
     Ok(())
 }
 
-/// Warns on stderr about the members that have left and are not among `told`, and adds them there.
-pub(super) async fn tell_left(terminal: &mut Terminal<'_>, client: &mut Client, told: &mut BTreeSet<String>) {
+/// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
+/// `reported`.
+pub(super) async fn warn_of_left_members(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    reported: &mut BTreeSet<String>,
+) {
     let mut names = members_that_left(client).await;
-    names.retain(|name| told.insert(name.clone()));
-    if let Some(text) = left(&names) {
-        terminal.help(&format!("{text} {}\n", advice(client).await));
+    names.retain(|name| reported.insert(name.clone()));
+    if let Some(text) = left_members_warning(&names) {
+        terminal.help(&format!("{text} {}\n", restore_advice(client).await));
     }
 }
 
-/// Warns on stderr about the members that have left, while they can still return with their old key.
-pub(super) async fn tell_not_installed(terminal: &mut Terminal<'_>, client: &mut Client) {
-    if let Some(text) = left(&members_that_left(client).await) {
+/// Warns on stderr that the members that have left did not get a newly installed key. Until that key is used,
+/// they can still rejoin with the old one.
+pub(super) async fn warn_of_missed_install(terminal: &mut Terminal<'_>, client: &mut Client) {
+    if let Some(text) = left_members_warning(&members_that_left(client).await) {
         terminal.help(&format!(
             "{text} Before 'keys use', start any host that must return, and repeat 'keys install'.\n"
         ));
@@ -67,34 +73,38 @@ pub(super) async fn tell_not_installed(terminal: &mut Terminal<'_>, client: &mut
 
 async fn members_that_left(client: &mut Client) -> BTreeSet<String> {
     // The names are only for a warning, so an error does not fail the command.
-    let members = counted(client).await.unwrap_or_default().into_iter();
+    let members = all_known_members(client).await.unwrap_or_default().into_iter();
     members
         .filter(|member| member.status == "left")
         .map(|member| member.name)
         .collect()
 }
 
-async fn advice(client: &mut Client) -> &'static str {
+async fn restore_advice(client: &mut Client) -> &'static str {
     if has_host_keys(client).await {
-        BY_TOKEN
+        RESTORE_WITH_TOKEN_ADVICE
     } else {
-        BY_HAND
+        RESTORE_MANUALLY_ADVICE
     }
 }
 
-/// Prints the names of the members that missed a change of keys to stderr. Call this after the change, even if only
-/// some members made it.
-pub(super) async fn tell(terminal: &mut Terminal<'_>, client: &mut Client, response: &KeyResponse) {
+/// Warns on stderr that the members that missed a `use` or `remove` may be locked out. Call this after the
+/// change, even if it succeeded on only some members.
+pub(super) async fn warn_of_lockout(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    response: &KeyResponse,
+) {
     // The keys are changed already, so an error of this request is ignored.
-    let members = counted(client).await.unwrap_or_default();
-    let silent = find_silent(terminal, client, &Survey::of_counts(response, &members)).await;
-    if let Some(text) = missed(&members, &silent) {
-        terminal.help(&format!("{text} {}\n", advice(client).await));
+    let members = all_known_members(client).await.unwrap_or_default();
+    let silent = find_silent_members(terminal, client, &Survey::from_counts(response, &members)).await;
+    if let Some(text) = lockout_warning(&members, &silent) {
+        terminal.help(&format!("{text} {}\n", restore_advice(client).await));
     }
 }
 
-/// Names the missing members on stderr, if answers are missing after an operation that locks nobody out.
-pub(super) async fn tell_unanswered(
+/// Prints to stderr which members did not answer an operation that cannot lock anyone out, such as a listing.
+pub(super) async fn warn_if_unanswered(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     response: &KeyResponse,
@@ -103,14 +113,19 @@ pub(super) async fn tell_unanswered(
         return;
     }
     // The command fails with the operation's error, so an error of this request is ignored.
-    let members = counted(client).await.unwrap_or_default();
-    let survey = Survey::of_counts(response, &members);
-    let silent = find_silent(terminal, client, &survey).await;
-    tell_missing(terminal, &survey, &silent);
+    let members = all_known_members(client).await.unwrap_or_default();
+    let survey = Survey::from_counts(response, &members);
+    let silent = find_silent_members(terminal, client, &survey).await;
+    warn_of_missing_members(terminal, &survey, &silent);
 }
 
-/// Names the silent and the absent members on stderr. An absent one may have failed while the command waited for it.
-pub(super) fn tell_missing(terminal: &mut Terminal<'_>, survey: &Survey, silent: &BTreeSet<String>) {
+/// Prints to stderr the live members that did not answer, and the failed or leaving ones. The latter may have
+/// failed while the command waited for them.
+pub(super) fn warn_of_missing_members(
+    terminal: &mut Terminal<'_>,
+    survey: &Survey,
+    silent: &BTreeSet<String>,
+) {
     let silent = silent.iter().map(|name| word(name).into_owned());
     let absent = survey
         .absent
@@ -120,26 +135,26 @@ pub(super) fn tell_missing(terminal: &mut Terminal<'_>, survey: &Survey, silent:
     if !names.is_empty() {
         terminal.help(&format!(
             "These members did not answer: {}.\n",
-            some(&names, ", ")
+            join_names(&names, ", ")
         ));
     }
 }
 
-/// [`Survey::silent`] with a progress line.
-pub(super) async fn find_silent(
+/// Finds the live members that do not answer a ping, and shows a progress line meanwhile.
+pub(super) async fn find_silent_members(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     survey: &Survey,
 ) -> BTreeSet<String> {
     let text = "Checking which members do not answer";
     Progress::start()
-        .wait(terminal, text, survey.silent(client))
+        .wait(terminal, text, survey.find_silent_members(client))
         .await
 }
 
-/// The message about members that missed the change; `None` if there are none. `silent` are the members that count as
-/// alive but did not answer.
-fn missed(members: &[Member], silent: &BTreeSet<String>) -> Option<String> {
+/// The warning about members that missed a key change; `None` if there are none. `silent` are the members
+/// that are listed as alive but did not answer.
+fn lockout_warning(members: &[Member], silent: &BTreeSet<String>) -> Option<String> {
     let missed = members
         .iter()
         .filter(|member| member.status != "alive" || silent.contains(&member.name));
@@ -154,12 +169,12 @@ fn missed(members: &[Member], silent: &BTreeSet<String>) -> Option<String> {
     }
     Some(format!(
         "These members did not answer: {}. They are locked out unless they already have the key.",
-        some(&missed, ", ")
+        join_names(&missed, ", ")
     ))
 }
 
 /// The warning about members that have left; `None` if there are none.
-fn left(names: &BTreeSet<String>) -> Option<String> {
+fn left_members_warning(names: &BTreeSet<String>) -> Option<String> {
     let names: Vec<String> = names.iter().map(|name| word(name).into_owned()).collect();
     let verb = match names.len() {
         0 => return None,
@@ -168,7 +183,7 @@ fn left(names: &BTreeSet<String>) -> Option<String> {
     };
     Some(format!(
         "{} {verb} left and will not receive the new key.",
-        some(&names, " and ")
+        join_names(&names, " and ")
     ))
 }
 
@@ -176,13 +191,13 @@ fn left(names: &BTreeSet<String>) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn names(count: usize) -> BTreeSet<String> {
+    fn numbered_names(count: usize) -> BTreeSet<String> {
         (1..=count).map(|number| format!("h{number:02}")).collect()
     }
 
     #[test]
-    fn members_that_have_left_are_named() {
-        assert_eq!(left(&names(0)), None);
+    fn warning_lists_at_most_ten_members_that_have_left() {
+        assert_eq!(left_members_warning(&numbered_names(0)), None);
         for (count, beginning) in [
             (1, "h01 has left and will not receive the new key."),
             (2, "h01 and h02 have left and"),
@@ -196,19 +211,19 @@ mod tests {
                 "h01, h02, h03, h04, h05, h06, h07, h08, h09, h10 and 2 others have left and",
             ),
         ] {
-            let text = left(&names(count)).unwrap();
+            let text = left_members_warning(&numbered_names(count)).unwrap();
             assert!(text.starts_with(beginning), "{text}");
         }
     }
 
     #[test]
-    fn members_that_missed_a_change_are_named() {
+    fn lockout_warning_lists_silent_failed_and_left_members() {
         let member = |name: &str, status: &str| Member {
             name: name.to_owned(),
             status: status.to_owned(),
             ..Member::default()
         };
-        assert_eq!(missed(&[member("n1", "alive")], &BTreeSet::new()), None);
+        assert_eq!(lockout_warning(&[member("n1", "alive")], &BTreeSet::new()), None);
         let members = [
             member("n1", "alive"),
             member("n2", "failed"),
@@ -218,7 +233,7 @@ mod tests {
             ("", "n2 (failed), n3 (left)"),
             ("n1", "n1, n2 (failed), n3 (left)"),
         ] {
-            let text = missed(&members, &[silent.to_owned()].into()).unwrap();
+            let text = lockout_warning(&members, &[silent.to_owned()].into()).unwrap();
             assert!(
                 text.starts_with(&format!(
                     "These members did not answer: {expected}. They are locked out"

@@ -1,19 +1,20 @@
-//! Lists of names in messages.
+//! Formats lists of member names for messages.
 
 use crate::cli::plural::counted;
 
 /// The maximum number of names in a message. A longer list would not help the reader.
-const SHOWN: usize = 10;
+const MAX_NAMES_SHOWN: usize = 10;
 
-/// Joins the first names, with `last` before the last one.
-pub(super) fn some(names: &[String], last: &str) -> String {
+/// Joins names with commas, and with `last_separator` before the last one. A list that is too long ends in
+/// "and N others".
+pub(super) fn join_names(names: &[String], last_separator: &str) -> String {
     match names {
-        [first @ .., end] if names.len() <= SHOWN && !first.is_empty() => {
-            format!("{}{last}{end}", first.join(", "))
+        [first @ .., end] if names.len() <= MAX_NAMES_SHOWN && !first.is_empty() => {
+            format!("{}{last_separator}{end}", first.join(", "))
         }
         [only] => only.clone(),
         names => {
-            let shown = names.get(..SHOWN).unwrap_or(names);
+            let shown = names.get(..MAX_NAMES_SHOWN).unwrap_or(names);
             format!(
                 "{} and {}",
                 shown.join(", "),

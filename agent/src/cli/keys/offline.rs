@@ -1,11 +1,12 @@
-//! `keys rotate -offline=DURATION`: rotates without the members that have failed, and lets them return.
+//! `keys rotate -offline=DURATION`: rotates without waiting for failed members. Each of them gets a recovery
+//! token with the new key, and a grant: permission to fetch that token automatically within the duration.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::hosts::{print_tokens, state};
-use super::names::some;
+use super::hosts::{host_key_state, print_tokens};
+use super::names::join_names;
 use super::progress;
 use crate::cli::flags::Flags;
 use crate::cli::{Failure, Terminal, table};
@@ -13,16 +14,16 @@ use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::types::{HostReport, HostsRequest, RotateAction};
 
-/// The number of former members that are named, the last seen first.
-const FORMER_MEMBERS: usize = 50;
+/// The maximum number of former members that the warning lists. The most recently seen ones come first.
+const MAX_FORMER_MEMBERS_SHOWN: usize = 50;
 
 /// The error if the agent has no host key.
-pub(super) const NO_KEYRING_FILE: &str = "-offline needs host keys, and this agent has no keyring_file or cannot \
+pub(super) const NO_HOST_KEYS_ERROR: &str = "-offline needs host keys, and this agent has no keyring_file or cannot \
     write to that file's directory. Rotate without -offline: first start the failed members, or remove them with \
     'fyrd force-leave NAME' and configure the new key on them later";
 
-/// Reads the flag.
-pub(super) fn duration(flags: &Flags) -> Result<Option<Duration>, Failure> {
+/// Reads the value of `-offline`; `None` if the flag is not given.
+pub(super) fn duration_from_flags(flags: &Flags) -> Result<Option<Duration>, Failure> {
     let nanos = flags
         .duration("offline")
         .map(|duration| u64::try_from(duration.nanos));
@@ -32,10 +33,11 @@ pub(super) fn duration(flags: &Flags) -> Result<Option<Duration>, Failure> {
     Ok(nanos.map(Duration::from_nanos))
 }
 
-/// Warns on stderr if a rotation without `-offline` would cancel grants.
-pub(super) async fn warn_of_grants(terminal: &mut Terminal<'_>, client: &mut Client) {
+/// Warns on stderr if offline hosts are still waiting to fetch the key of an earlier rotation. A rotation
+/// without `-offline` cancels their grants.
+pub(super) async fn warn_of_cancelled_grants(terminal: &mut Terminal<'_>, client: &mut Client) {
     // The next request of the rotation reports an error, if there is one.
-    let grants = progress::report(client, RotateAction::Grants)
+    let grants = progress::query_rotation_state(client, RotateAction::Grants)
         .await
         .unwrap_or_default();
     let names: Vec<String> = grants
@@ -47,18 +49,18 @@ pub(super) async fn warn_of_grants(terminal: &mut Terminal<'_>, client: &mut Cli
         terminal.help(&format!(
             "Warning: the new key cancels the pending grants of {}. To return, each will need a token from 'fyrd \
              keys token NAME'.\n",
-            some(&names, " and ")
+            join_names(&names, " and ")
         ));
     }
 }
 
-/// Names the hosts that have left or were reaped from the member list, because they get no grant.
-fn tell_former<'h>(terminal: &mut Terminal<'_>, hosts: impl Iterator<Item = &'h HostReport>) {
-    let mut former: Vec<&HostReport> = hosts.filter(|host| state(host) == "trusted").collect();
+/// Warns about the trusted hosts that have left or were reaped, because they cannot fetch the new key.
+fn warn_of_former_members<'h>(terminal: &mut Terminal<'_>, hosts: impl Iterator<Item = &'h HostReport>) {
+    let mut former: Vec<&HostReport> = hosts.filter(|host| host_key_state(host) == "trusted").collect();
     former.sort_by_key(|host| Reverse(&host.last_seen));
     let names: Vec<_> = former
         .iter()
-        .take(FORMER_MEMBERS)
+        .take(MAX_FORMER_MEMBERS_SHOWN)
         .map(|host| word(&host.name))
         .collect();
     if names.is_empty() {
@@ -79,24 +81,25 @@ fn tell_former<'h>(terminal: &mut Terminal<'_>, hosts: impl Iterator<Item = &'h 
 
 /// The members that a rotation does not wait for.
 #[derive(Debug, Default)]
-pub(super) struct Offline {
+pub(super) struct OfflineMembers {
     pub failed: BTreeSet<String>,
-    /// Those of them that can get a token.
-    known: Vec<String>,
-    /// True if one of those can fetch its token.
-    any_returns: bool,
-    /// The time for which they can fetch it; `None` without the flag.
-    duration: Option<Duration>,
+    /// The failed members whose host key is trusted, so that a recovery token can be encrypted for them.
+    token_recipients: Vec<String>,
+    /// True if at least one recipient can fetch its token automatically: it has missed no earlier key change.
+    can_any_fetch_token: bool,
+    /// How long the recipients may fetch their tokens; `None` if `-offline` is not given.
+    grant_duration: Option<Duration>,
 }
 
-impl Offline {
-    /// Finds and lists the failed members, if the flag is set.
-    pub async fn list(
+impl OfflineMembers {
+    /// Finds the failed members, and prints how each will get the new key. Finds none if `duration` is
+    /// `None`.
+    pub async fn find_and_print(
         terminal: &mut Terminal<'_>,
         client: &mut Client,
         duration: Option<Duration>,
-    ) -> Result<Offline, ClientError> {
-        let mut offline = Offline::default();
+    ) -> Result<OfflineMembers, ClientError> {
+        let mut offline = OfflineMembers::default();
         if duration.is_none() {
             return Ok(offline);
         }
@@ -104,14 +107,14 @@ impl Offline {
         let failed = members.all().filter(|member| member.status == "failed");
         offline.failed = failed.map(|member| member.name.clone()).collect();
         let hosts = client.hosts(HostsRequest::default()).await?.hosts;
-        let grants = progress::report(client, RotateAction::Grants).await?;
+        let grants = progress::query_rotation_state(client, RotateAction::Grants).await?;
         let mut rows = Vec::new();
         for name in &offline.failed {
             let host = hosts.iter().find(|host| host.name == *name);
             let fate = match host {
-                Some(host) if state(host) == "trusted" => {
-                    offline.known.push(name.clone());
-                    offline.any_returns |= !grants.behind.contains(name);
+                Some(host) if host_key_state(host) == "trusted" => {
+                    offline.token_recipients.push(name.clone());
+                    offline.can_any_fetch_token |= !grants.behind.contains(name);
                     let remark = if grants.behind.contains(name) {
                         "needs its recovery token: it has missed an earlier key change, and cannot fetch it"
                     } else {
@@ -132,26 +135,33 @@ impl Offline {
             .map(|member| &member.name)
             .chain(&grants.granted)
             .collect();
-        tell_former(
+        warn_of_former_members(
             terminal,
             hosts.iter().filter(|host| !present.contains(&host.name)),
         );
-        Ok(Offline { duration, ..offline })
+        Ok(OfflineMembers {
+            grant_duration: duration,
+            ..offline
+        })
     }
 
-    /// Prints the tokens, and lets the hosts fetch them. Call this when all members use the new key, and still have the
-    /// old one.
-    pub async fn provide(&self, terminal: &mut Terminal<'_>, client: &mut Client) -> Result<(), ClientError> {
-        let Some(duration) = self.duration else {
+    /// Creates and prints the recovery tokens, and allows the hosts to fetch them. Call this when all live
+    /// members use the new key and still have the old one.
+    pub async fn issue_tokens(
+        &self,
+        terminal: &mut Terminal<'_>,
+        client: &mut Client,
+    ) -> Result<(), ClientError> {
+        let Some(duration) = self.grant_duration else {
             return Ok(());
         };
         let request = HostsRequest {
-            tokens: self.known.clone(),
+            tokens: self.token_recipients.clone(),
             grant: Some(duration.as_secs()),
             ..HostsRequest::default()
         };
         let tokens = client.hosts(request).await?.tokens;
-        if self.any_returns && duration.as_secs() > 0 {
+        if self.can_any_fetch_token && duration.as_secs() > 0 {
             terminal.line(
                 "==> Offline hosts that return in time fetch the new key automatically. Hosts that return \
                  later, have missed an earlier key change, or run an older Fyrd, need a token.",

@@ -1,57 +1,64 @@
-//! `keys use` on a host that has missed the end of a rotation. It has the cluster's key, but encrypts with a removed one.
+//! `keys use` on a host that has missed the end of a rotation. The host has the cluster's new key, but still
+//! encrypts with an old one that the other members have removed.
 
 use fyrd_keys::Key;
 
-use super::progress::stat;
+use super::progress::read_stat;
 use super::survey::Survey;
-use super::{USE, missed, request};
+use super::{USE_MESSAGES, missed, request};
 use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::{Client, KeyOperation};
 use crate::rpc::stats;
 
-/// Switches to the key and joins the cluster, if `word` names the key that the agent has seen its members use, and this
-/// host is in a minority. Otherwise returns false. The usual checks would fail, because those members cannot answer
-/// before the switch.
-pub(super) async fn with_key(
+/// Makes the key primary and rejoins the cluster, if this host is in a minority and `key_argument` names the
+/// key that the agent has seen other members use. Otherwise changes nothing and returns false. This skips the
+/// usual lockout checks, which would fail because those members cannot answer before the switch.
+pub(super) async fn switch_if_rotation_missed(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    word: &str,
+    key_argument: &str,
 ) -> Result<bool, Failure> {
-    let failed = rpc::failed(USE.failure);
-    let fingerprint =
-        Key::parse(word).map_or_else(|_| word.to_ascii_lowercase(), |key| key.fingerprint().to_string());
-    if stat(client, stats::MISSED_KEY).await.map_err(&failed)? != Some(fingerprint) {
+    let failed = rpc::failed(USE_MESSAGES.failure);
+    let fingerprint = Key::parse(key_argument).map_or_else(
+        |_| key_argument.to_ascii_lowercase(),
+        |key| key.fingerprint().to_string(),
+    );
+    if read_stat(client, stats::MISSED_KEY).await.map_err(&failed)? != Some(fingerprint) {
         return Ok(false);
     }
-    let member = stat(client, stats::MISSED_KEY_AT).await.map_err(&failed)?;
+    let member = read_stat(client, stats::MISSED_KEY_AT).await.map_err(&failed)?;
     let survey = request::survey(terminal, client).await.map_err(&failed)?;
-    let key = survey.find(word).map_err(rpc::failed(USE.failure))?;
-    // Otherwise it may be the other member that has missed a change, and the usual checks protect the absent ones.
+    let key = survey
+        .resolve_key(key_argument)
+        .map_err(rpc::failed(USE_MESSAGES.failure))?;
+    // If this host reaches a majority, the other member may be the one that missed a change. Then the usual
+    // lockout checks must apply.
     if !is_minority(&survey) {
         return Ok(false);
     }
-    let silent = missed::find_silent(terminal, client, &survey).await;
+    let silent = missed::find_silent_members(terminal, client, &survey).await;
     if !(silent.is_empty() && survey.absent.is_empty()) {
-        missed::tell_missing(terminal, &survey, &silent);
+        missed::warn_of_missing_members(terminal, &survey, &silent);
         terminal.help(
             "This host seems to have missed a rotation, so it switches without them. Any of them that lacks this \
              key will be locked out.\n",
         );
     }
-    // Other hosts that have missed the rotation may be members, and refuse the key. This one switches all the same.
-    let switched = request::perform(terminal, client, KeyOperation::Use(key.to_text()), &USE).await;
-    // If this fails, the agent finds the members as well, but later.
+    // Other hosts that missed the rotation may lack the key and refuse it. This host switches regardless, so
+    // join before returning the error.
+    let switched = request::perform(terminal, client, KeyOperation::Use(key.to_text()), &USE_MESSAGES).await;
+    // Ignore a failed join: the agent reconnects by itself, only later.
     let _ = client.join(member.into_iter().collect(), false).await;
     switched?;
-    terminal.line(format!("==> {}", USE.success));
+    terminal.line(format!("==> {}", USE_MESSAGES.success));
     terminal.help(
         "This host still accepts the old key. Once it has rejoined, remove that with 'fyrd keys remove'.\n",
     );
     Ok(true)
 }
 
-/// True if this host reaches only itself, or fewer than half of the members. Answers count, not statuses: a host that
-/// was suspended still lists the others as alive.
+/// True if only this host, or fewer than half of the members, answered the survey. Member statuses are not
+/// reliable here: a host that was suspended still lists the others as alive.
 fn is_minority(survey: &Survey) -> bool {
     let reached = usize::try_from(survey.answered).unwrap_or_default();
     reached <= 1 || 2 * reached < survey.alive.len() + survey.absent.len()
@@ -62,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minority_is_one_host_or_fewer_than_half() {
+    fn host_is_in_a_minority_if_alone_or_fewer_than_half_answer() {
         for row @ (answered, alive, absent, expected) in [
             (1, 1, 0, true),
             (1, 1, 1, true),

@@ -1,7 +1,7 @@
 //! Sends one key operation to all members, and reports those that refuse it or do not answer.
 
 use super::survey::Survey;
-use super::{Wording, held, missed};
+use super::{OperationMessages, held, missed};
 use crate::cli::progress::Progress;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::rpc::client::{Client, ClientError, KeyOperation};
@@ -12,24 +12,24 @@ pub(super) async fn perform(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
-    wording: &Wording,
+    messages: &OperationMessages,
 ) -> Result<KeyResponse, Failure> {
-    perform_or_show(terminal, client, operation, wording, |_, _| {}).await
+    perform_or_show_partial(terminal, client, operation, messages, |_, _| {}).await
 }
 
-/// Like [`perform`], but if a listing fails, `show` prints the keys of the members that have answered. That happens
-/// only on a terminal, because a script could take them for the complete list.
-pub(super) async fn perform_or_show(
+/// Like [`perform`], but if a listing fails, `show` prints the keys of the members that have answered. That
+/// happens only on a terminal, because a script could mistake them for the complete list.
+pub(super) async fn perform_or_show_partial(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
-    wording: &Wording,
+    messages: &OperationMessages,
     show: impl FnOnce(&mut Terminal<'_>, &KeyResponse),
 ) -> Result<KeyResponse, Failure> {
-    let cuts_off = operation.cuts_off();
+    let can_lock_out = operation.cuts_off();
     let (mut response, error) = send(terminal, client, operation).await.map_err(|error| {
         terminal.line("");
-        rpc::failed(wording.failure)(error)
+        rpc::failed(messages.failure)(error)
     })?;
     if error.is_empty() {
         return Ok(response);
@@ -38,7 +38,7 @@ pub(super) async fn perform_or_show(
         terminal.line("==> Keys of the members that answered:");
         show(terminal, &response);
     }
-    held::show(terminal, &held::take_from(&mut response.messages));
+    held::print_held_back_keys(terminal, &held::extract_from_messages(&mut response.messages));
     let failures: Vec<String> = response
         .messages
         .iter()
@@ -48,24 +48,24 @@ pub(super) async fn perform_or_show(
         terminal.line(table::columns(&failures));
     }
     terminal.line("");
-    // The members that answered have changed their keys, so the other ones are cut off.
-    if cuts_off && response.num_resp > response.num_err && response.num_resp < response.num_nodes {
-        missed::tell(terminal, client, &response).await;
+    // If some members have changed their keys and others did not answer, the latter may be locked out.
+    if can_lock_out && response.num_resp > response.num_err && response.num_resp < response.num_nodes {
+        missed::warn_of_lockout(terminal, client, &response).await;
     } else {
-        missed::tell_unanswered(terminal, client, &response).await;
+        missed::warn_if_unanswered(terminal, client, &response).await;
     }
-    Err(rpc::failed(wording.failure)(ClientError::Refused(error)))
+    Err(rpc::failed(messages.failure)(ClientError::Refused(error)))
 }
 
-/// [`Client::keys`] with a progress line.
+/// Sends the operation with [`Client::keys`], and shows a progress line while it waits.
 pub(super) async fn send(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
 ) -> Result<(KeyResponse, String), ClientError> {
     let text = match operation {
-        KeyOperation::List => LISTING,
-        _ => CHANGING,
+        KeyOperation::List => LIST_PROGRESS_TEXT,
+        _ => CHANGE_PROGRESS_TEXT,
     };
     Progress::start()
         .wait(terminal, text, client.keys(operation))
@@ -74,9 +74,9 @@ pub(super) async fn send(
 
 /// Lists the keys of all members, with a progress line.
 pub(super) async fn survey(terminal: &mut Terminal<'_>, client: &mut Client) -> Result<Survey, ClientError> {
-    let survey = Survey::take(client, KeyOperation::List);
-    Progress::start().wait(terminal, LISTING, survey).await
+    let survey = Survey::perform(client, KeyOperation::List);
+    Progress::start().wait(terminal, LIST_PROGRESS_TEXT, survey).await
 }
 
-const LISTING: &str = "Waiting for all members to list their keys";
-const CHANGING: &str = "Waiting for all members to confirm the change";
+const LIST_PROGRESS_TEXT: &str = "Waiting for all members to list their keys";
+const CHANGE_PROGRESS_TEXT: &str = "Waiting for all members to confirm the change";

@@ -1,29 +1,30 @@
-//! Names the members that will lose a key change at their next restart.
+//! Warns about the members that will lose a key change at their next restart.
 
 use std::collections::BTreeMap;
 
 use super::super::Terminal;
-use super::names::some;
+use super::names::join_names;
 use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MemberReport, MembersFilteredRequest};
 use fyrd_runtime::members::report::KeysAtRestart;
 
-/// Asks the live members whether they keep their keys, and warns on stderr about those that do not or cannot tell.
-/// Call this last: a Serf agent closes the connection at this request.
-pub(super) async fn warn(terminal: &mut Terminal<'_>, client: &mut Client) {
-    warn_of(terminal, client, |_| true).await;
+/// Asks the live members whether their keyring survives a restart, and warns on stderr if it does not or if
+/// that is unknown. This must be the command's last request, because a Serf agent closes the connection on
+/// it.
+pub(super) async fn warn_if_not_persisted(terminal: &mut Terminal<'_>, client: &mut Client) {
+    warn_if_not_persisted_on(terminal, client, |_| true).await;
 }
 
-/// Like [`warn`], but only about the members that `has_key` accepts.
-pub(super) async fn warn_of(
+/// Like [`warn_if_not_persisted`], but only about the members for whose name `has_key` returns true.
+pub(super) async fn warn_if_not_persisted_on(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     has_key: impl Fn(&str) -> bool,
 ) {
     // The keys have changed already, so errors of these requests do not fail the command.
     let members = client.members().await.unwrap_or_default();
-    // A host that was just locked out is leaving, and would keep the survey waiting.
+    // Ask only live members. A host that was just locked out cannot answer, and would delay the result.
     let alive = MembersFilteredRequest {
         status: "alive".to_owned(),
         ..MembersFilteredRequest::default()
@@ -36,13 +37,13 @@ pub(super) async fn warn_of(
             .collect(),
     };
     reports.retain(|(member, _)| has_key(&member.name));
-    for warning in warnings(&reports) {
+    for warning in warnings_by_cause(&reports) {
         terminal.help(&format!("Warning: {warning}\n"));
     }
 }
 
-/// One warning for each cause.
-fn warnings(reports: &[(Member, MemberReport)]) -> Vec<String> {
+/// Groups the live members by the reason why they may lose their keys, and returns a warning for each group.
+fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
     let mut names: BTreeMap<Option<KeysAtRestart>, Vec<String>> = BTreeMap::new();
     for (member, report) in reports.iter().filter(|(member, _)| member.status == "alive") {
         let group = names.entry(KeysAtRestart::parse(&report.keys)).or_default();
@@ -50,7 +51,7 @@ fn warnings(reports: &[(Member, MemberReport)]) -> Vec<String> {
     }
     let warning = |(cause, mut names): (Option<KeysAtRestart>, Vec<String>)| {
         names.sort();
-        let names = some(&names, " and ");
+        let names = join_names(&names, " and ");
         let (why, advice) = match cause {
             Some(KeysAtRestart::Kept) => return None,
             Some(KeysAtRestart::NoStorage) => (
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn live_members_that_lose_the_key_are_named_by_cause() {
+    fn warnings_group_live_members_by_why_they_lose_the_key() {
         let report = |(name, status, keys): (&str, &str, &str)| {
             let member = Member {
                 name: name.to_owned(),
@@ -113,8 +114,8 @@ mod tests {
             ("f", "alive", "of-a-later-version"),
         ]
         .map(report);
-        assert!(warnings(&reports[..2]).is_empty());
-        let all = warnings(&reports);
+        assert!(warnings_by_cause(&reports[..2]).is_empty());
+        let all = warnings_by_cause(&reports);
         assert_eq!(all.len(), 2, "{all:?}");
         assert!(all[0].starts_with("c and d will lose this change at the next restart: no snapshot"));
         assert!(all[1].starts_with("cannot tell whether e and f will keep"));
@@ -122,16 +123,16 @@ mod tests {
 
     #[test]
     fn warning_can_be_limited_to_the_members_that_got_the_key() {
-        let mut agent = super::super::testing::Agent::new();
+        let mut agent = super::super::testing::MockAgent::new();
         agent.without_storage = vec!["a", "b"];
         let warn_about_b = |terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]| {
             let (_, flags) = super::super::action::Action::parse(words)?;
             crate::cli::rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-                warn_of(terminal, &mut client, |name| name == "b").await;
+                warn_if_not_persisted_on(terminal, &mut client, |name| name == "b").await;
                 Ok(())
             })
         };
-        let outcome = agent.run_as(warn_about_b, "list");
+        let outcome = agent.run_command(warn_about_b, "list");
         outcome
             .transcript
             .assert_is("stderr: Warning: b will lose this change *");

@@ -9,17 +9,17 @@ use std::collections::BTreeSet;
 use fyrd_keys::Key;
 
 use super::super::{Failure, Terminal};
-use super::offline::{self, Offline};
-use super::progress::{self, follow};
-use super::survey::{Survey, name};
+use super::offline::{self, OfflineMembers};
+use super::progress::{self, send_and_print_progress};
+use super::survey::{Survey, display_name};
 use super::{missed, restart};
 use crate::rpc::client::Client;
 use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotationPrimary, RotationStage, StopCause,
 };
-use choice::Choice;
-pub(super) use choice::{Options, cipher};
-use outcome::Stop;
+use choice::RotationKeys;
+pub(super) use choice::{Options, cipher_from_flags};
+use outcome::RotationError;
 
 /// Runs the command.
 pub(super) async fn rotate(
@@ -28,58 +28,63 @@ pub(super) async fn rotate(
     options: &Options,
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
-    let mut again = outcome::again(None, options, 0);
-    let result = match progress::held_back(client).await {
-        Ok(Some(_)) => lead(terminal, client, options, &mut again).await,
-        Ok(None) if options.offline.is_some() => Err(Stop::Error(
+    let mut resume_command = outcome::resume_command(None, options, 0);
+    let result = match progress::held_back_stat(client).await {
+        Ok(Some(_)) => rotate_through_agent(terminal, client, options, &mut resume_command).await,
+        Ok(None) if options.offline.is_some() => Err(RotationError::Other(
             "the agent is too old for -offline; upgrade and restart it".into(),
         )),
-        Ok(None) => fallback::rotate(terminal, client, options, &mut again).await,
+        Ok(None) => fallback::rotate(terminal, client, options, &mut resume_command).await,
         Err(error) => Err(error.into()),
     };
     if let Err(stop) = result {
-        let can_skip = matches!(stop, Stop::Doubt { .. }) && progress::has_host_keys(client).await;
-        return Err(stop.report(terminal, &again, can_skip));
+        let supports_offline =
+            matches!(stop, RotationError::Unconfirmed { .. }) && progress::has_host_keys(client).await;
+        return Err(stop.report(terminal, &resume_command, supports_offline));
     }
-    restart::warn(terminal, client).await;
+    restart::warn_if_not_persisted(terminal, client).await;
     Ok(())
 }
 
-/// Lets the agent lead the rotation. `again` becomes the command that continues it.
-async fn lead(
+/// Has the agent run the rotation, and prints its progress. Sets `resume_command` to the command line that
+/// continues the rotation if it stops.
+async fn rotate_through_agent(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     options: &Options,
-    again: &mut String,
-) -> Result<(), Stop> {
+    resume_command: &mut String,
+) -> Result<(), RotationError> {
     if options.offline.is_some() && !progress::has_host_keys(client).await {
-        return Err(Stop::Error(offline::NO_KEYRING_FILE.into()));
+        return Err(RotationError::Other(offline::NO_HOST_KEYS_ERROR.into()));
     }
-    let offline = Offline::list(terminal, client, options.offline).await?;
+    let offline = OfflineMembers::find_and_print(terminal, client, options.offline).await?;
     let start = RotateRequest {
         action: RotateAction::Start,
         members: offline.failed.iter().cloned().collect(),
-        timeout: progress::nanos(options.timeout),
+        timeout: progress::saturating_nanos(options.timeout),
         ..RotateRequest::default()
     };
-    let surveyed = follow(terminal, client, start, |_| None).await?;
-    let surveyed = expect(RotateEvent::Surveyed, surveyed, None, options)?;
+    let surveyed = send_and_print_progress(terminal, client, start, |_| None).await?;
+    let surveyed = expect_event(RotateEvent::Surveyed, surveyed, None, options)?;
     let survey = Survey::new(surveyed.survey, String::new(), &client.members().await?);
     if options.new.is_none() && survey.keys.len() > 1 {
-        unfinished(client, &survey).await?;
+        fail_if_rotation_unfinished(client, &survey).await?;
     }
-    let mut left = BTreeSet::new();
-    let choice = begin(terminal, client, &survey, options, &mut left).await?;
+    let mut reported_left = BTreeSet::new();
+    let choice = choose_and_announce_keys(terminal, client, &survey, options, &mut reported_left).await?;
     if options.offline.is_none() {
-        offline::warn_of_grants(terminal, client).await;
+        offline::warn_of_cancelled_grants(terminal, client).await;
     }
-    *again = outcome::again(Some(&choice), options, 0);
+    *resume_command = outcome::resume_command(Some(&choice), options, 0);
     let title = |began: &RotateResponse| match began.stage {
-        RotationStage::Install => Some(format!("Installing key {} on all members", name(&choice.new))),
+        RotationStage::Install => Some(format!(
+            "Installing key {} on all members",
+            display_name(&choice.new)
+        )),
         RotationStage::Use => Some("Changing primary key on all members".to_owned()),
         _ => Some(format!(
             "Removing key {} from all members",
-            name(&choice.old[removed(&choice, began)?])
+            display_name(&choice.old[removed_key_count(&choice, began)?])
         )),
     };
     let switch = RotateRequest {
@@ -89,24 +94,29 @@ async fn lead(
         fallback: choice.fallback.as_ref().map(Key::to_text).unwrap_or_default(),
         ..RotateRequest::default()
     };
-    let switched = follow(terminal, client, switch, title).await?;
-    expect(RotateEvent::Switched, switched, Some(&choice), options)?;
-    // All members use the new key, and none has removed the old one.
-    offline.provide(terminal, client).await?;
+    let switched = send_and_print_progress(terminal, client, switch, title).await?;
+    expect_event(RotateEvent::Switched, switched, Some(&choice), options)?;
+    // Issue the recovery tokens now: all members use the new key, and none has removed the old one.
+    offline.issue_tokens(terminal, client).await?;
     let finish = RotateRequest {
         action: RotateAction::Finish,
         ..RotateRequest::default()
     };
-    let done = follow(terminal, client, finish, title).await?;
-    *again = outcome::again(Some(&choice), options, removed(&choice, &done).unwrap_or(0));
-    missed::tell_left(terminal, client, &mut left).await;
-    let done = expect(RotateEvent::Done, done, Some(&choice), options)?;
-    outcome::celebrate(terminal, done.members, &choice.new, options.print);
+    let done = send_and_print_progress(terminal, client, finish, title).await?;
+    *resume_command = outcome::resume_command(
+        Some(&choice),
+        options,
+        removed_key_count(&choice, &done).unwrap_or(0),
+    );
+    missed::warn_of_left_members(terminal, client, &mut reported_left).await;
+    let done = expect_event(RotateEvent::Done, done, Some(&choice), options)?;
+    outcome::print_success(terminal, done.members, &choice.new, options.print);
     Ok(())
 }
 
-/// Fails with the command that finishes an earlier rotation, if members agree on which key they have installed last.
-async fn unfinished(client: &mut Client, survey: &Survey) -> Result<(), Stop> {
+/// Fails if an earlier rotation is unfinished and its new key is certain: members have two keys, and agree on
+/// which they installed last. The error shows the command that finishes that rotation.
+async fn fail_if_rotation_unfinished(client: &mut Client, survey: &Survey) -> Result<(), RotationError> {
     let inspect = RotateRequest {
         action: RotateAction::Inspect,
         ..RotateRequest::default()
@@ -123,60 +133,68 @@ async fn unfinished(client: &mut Client, survey: &Survey) -> Result<(), Stop> {
         "members have 2 keys, possibly from an unfinished rotation, and {new} is the new one. To finish, run 'fyrd \
          keys rotate {new}'; or specify the key to keep"
     );
-    Err(Stop::Error(problem.into()))
+    Err(RotationError::Other(problem.into()))
 }
 
-/// Chooses the keys, and says which they are. `left` becomes the members that have left.
-async fn begin(
+/// Chooses the new and old keys, and prints them. Warns about the members that have left, and adds their
+/// names to `reported_left`.
+async fn choose_and_announce_keys(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     survey: &Survey,
     options: &Options,
-    left: &mut BTreeSet<String>,
-) -> Result<Choice, Stop> {
+    reported_left: &mut BTreeSet<String>,
+) -> Result<RotationKeys, RotationError> {
     if survey.is_truncated {
         let problem = "members have too many keys to list; remove some first";
-        return Err(Stop::Error(problem.into()));
+        return Err(RotationError::Other(problem.into()));
     }
-    let choice = choice::choose(survey, options).map_err(Stop::Error)?;
-    missed::tell_left(terminal, client, left).await;
-    let old = match choice.old.iter().map(name).collect::<Vec<_>>() {
+    let choice = choice::choose_keys(survey, options).map_err(RotationError::Other)?;
+    missed::warn_of_left_members(terminal, client, reported_left).await;
+    let old = match choice.old.iter().map(display_name).collect::<Vec<_>>() {
         names if names.is_empty() => "no other key".to_owned(),
         names => names.join(" and "),
     };
-    terminal.line(format!("==> Rotating from {old} to {}...", name(&choice.new)));
+    terminal.line(format!(
+        "==> Rotating from {old} to {}...",
+        display_name(&choice.new)
+    ));
     Ok(choice)
 }
 
-/// The number of old keys that all members have removed, in the stage of a removal.
-fn removed(choice: &Choice, response: &RotateResponse) -> Option<usize> {
+/// The number of old keys that are already removed, which is the index of the key that `response` is about.
+/// `None` unless the rotation is removing an old key.
+fn removed_key_count(choice: &RotationKeys, response: &RotateResponse) -> Option<usize> {
     let is_current = |key: &Key| key.fingerprint().to_string() == response.removes;
     choice.old.iter().position(is_current)
 }
 
-/// Returns the response if it has this event. Otherwise the rotation has stopped.
-fn expect(
+/// Returns the response if it reports the expected `event`. Otherwise the rotation has stopped, and the error
+/// describes the cause and the state of the keyrings.
+fn expect_event(
     event: RotateEvent,
     response: RotateResponse,
-    choice: Option<&Choice>,
+    choice: Option<&RotationKeys>,
     options: &Options,
-) -> Result<RotateResponse, Stop> {
+) -> Result<RotateResponse, RotationError> {
     if response.event == event {
         return Ok(response);
     }
     let is_unsaved = !response.cannot_save.is_empty();
     let state = match (choice, response.primary) {
-        _ if response.superseded => progress::ABANDONED.to_owned(),
-        (None, _) => outcome::UNCHANGED.to_owned(),
-        (Some(choice), _) if is_unsaved => outcome::unsaved(choice),
+        _ if response.superseded => progress::ABANDONED_ADVICE.to_owned(),
+        (None, _) => outcome::NOTHING_CHANGED.to_owned(),
+        (Some(choice), _) if is_unsaved => outcome::describe_unsaved_key(choice),
         (Some(choice), RotationPrimary::Unchanged) => {
-            outcome::unused(&choice.new, response.holders, response.members)
+            outcome::describe_unused_key(&choice.new, response.holders, response.members)
         }
         (Some(choice), RotationPrimary::New) => format!(
             "The others encrypt with {}, and some members still have the old key.",
-            name(&choice.new)
+            display_name(&choice.new)
         ),
-        (Some(choice), primary) => outcome::switching(choice, primary == RotationPrimary::Restored),
+        (Some(choice), primary) => {
+            outcome::describe_interrupted_switch(choice, primary == RotationPrimary::Restored)
+        }
     };
     let what = match response.stage {
         _ if is_unsaved => "not every member has stored the new key",
@@ -192,21 +210,29 @@ fn expect(
         StopCause::Timeout => format!("{what} (waited for {} s)", options.timeout.as_secs_f64()),
         StopCause::Refused => what.to_owned(),
         StopCause::Rival => {
-            let advice = progress::AFTER_RIVAL;
-            return Err(Stop::Error(
-                format!("{}.\n{state}\n{advice}", progress::rival(&response)).into(),
+            let advice = progress::CONCURRENT_ROTATION_ADVICE;
+            return Err(RotationError::Other(
+                format!(
+                    "{}.\n{state}\n{advice}",
+                    progress::describe_concurrent_rotation(&response)
+                )
+                .into(),
             ));
         }
-        StopCause::Error => return Err(Stop::Error(format!("{}.\n{state}", response.reason).into())),
+        StopCause::Error => {
+            return Err(RotationError::Other(
+                format!("{}.\n{state}", response.reason).into(),
+            ));
+        }
     };
     let rows = response
         .doubts
         .iter()
         .map(|(name, why)| format!("in doubt: |{name}|{why}"));
-    Err(Stop::Doubt {
+    Err(RotationError::Unconfirmed {
         rows: rows.collect(),
-        refused: response.cause == StopCause::Refused || is_unsaved,
-        what,
-        state,
+        is_refused: response.cause == StopCause::Refused || is_unsaved,
+        problem: what,
+        cluster_state: state,
     })
 }

@@ -1,7 +1,8 @@
-//! Finds out what one agent knows about the members and their keys.
+//! Combines the result of a key operation with the agent's member list, to tell whether all members confirmed
+//! it.
 //!
-//! RPC reports the number of members that hold a key, but not their names, and nothing about members that did not
-//! answer. So the survey also lists the members. Those that are neither alive nor left are unconfirmed.
+//! RPC reports the number of members that hold a key, but not their names, and nothing about members that did
+//! not answer. So a survey also lists the members. Those that are neither alive nor left are unconfirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,15 +11,15 @@ use fyrd_keys::{Key, KeyError};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::held::{self, HeldKey, is_fingerprint};
+use super::held::{self, HeldBackKey, is_fingerprint};
 use crate::rpc::client::{Client, ClientError, KeyOperation, Record};
 use crate::rpc::types::QueryRecordKind;
 use crate::rpc::types::{KeyResponse, Member, QueryRequest};
 use fyrd_core::serf::PING_QUERY;
 use fyrd_runtime::problem::Advice;
 
-/// How long a ping waits for another ack, once it has as many acks as the key operation had answers.
-const LATE_ACK: Duration = Duration::from_secs(1);
+/// How long a ping waits for a further ack, once it has as many acks as the key operation had answers.
+const LATE_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a key operation, and the members that it may not have reached.
 #[derive(Default)]
@@ -31,16 +32,16 @@ pub(super) struct Survey {
     pub answered: i64,
     /// The members that refused, with their reasons.
     pub refusals: BTreeMap<String, String>,
-    /// Members that count as alive.
+    /// The members that the agent lists as alive.
     pub alive: BTreeSet<String>,
-    /// Members that are not alive but may come back, with their status.
+    /// The members that are failed or leaving and may return, with their status. They were not asked.
     pub absent: BTreeMap<String, String>,
-    /// The keys, if the operation lists them.
+    /// The installed keys; empty unless the operation was a listing.
     pub keys: Vec<ListedKey>,
     /// True if a member holds more keys than fit into its answer.
     pub is_truncated: bool,
-    /// The keys that members hold back. They are not among `keys`.
-    pub held: Vec<HeldKey>,
+    /// The keys of an unfinished rotation, which members report only by fingerprint. They are not in `keys`.
+    pub held_back: Vec<HeldBackKey>,
 }
 
 /// A key that members hold.
@@ -51,41 +52,43 @@ pub(super) struct ListedKey {
     pub holders: i64,
     /// The number of members that encrypt with the key. It is 0 if the agent is Serf's, because such an agent does not
     /// report it.
-    pub users: i64,
+    pub primary_users: i64,
 }
 
 impl ListedKey {
     /// The name of the key in the output: fingerprint and cipher, but not the key itself.
-    pub fn name(&self) -> String {
+    pub fn display_name(&self) -> String {
         self.key
             .as_ref()
-            .map_or_else(|| "of an unknown type".to_owned(), name)
+            .map_or_else(|| "of an unknown type".to_owned(), display_name)
     }
 }
 
 /// The name of a key in the output: its fingerprint and cipher.
-pub(super) fn name(key: &Key) -> String {
+pub(super) fn display_name(key: &Key) -> String {
     format!("{} ({})", key.fingerprint(), key.cipher())
 }
 
-/// The reason why a word stands for no key.
+/// The reason why a command-line argument cannot be resolved to a key.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FindError {
+pub(super) enum KeyLookupError {
     #[error("two keys have the fingerprint {0}; give the key itself")]
     Ambiguous(String),
     #[error("no member has a key with fingerprint {0}")]
-    NotHeld(String),
+    NotInstalled(String),
     #[error("{0}; to cancel the change, run 'fyrd keys remove FINGERPRINT' there")]
     HeldBack(String),
     #[error(transparent)]
-    NoKey(#[from] KeyError),
+    InvalidKey(#[from] KeyError),
 }
 
-impl Advice for FindError {
+impl Advice for KeyLookupError {
     fn advice(&self) -> Option<&'static str> {
         match self {
-            FindError::NoKey(error) => error.advice(),
-            FindError::Ambiguous(_) | FindError::NotHeld(_) | FindError::HeldBack(_) => None,
+            KeyLookupError::InvalidKey(error) => error.advice(),
+            KeyLookupError::Ambiguous(_) | KeyLookupError::NotInstalled(_) | KeyLookupError::HeldBack(_) => {
+                None
+            }
         }
     }
 }
@@ -95,25 +98,25 @@ impl Survey {
     /// meanwhile.
     ///
     /// # Errors
-    /// Also if the agent itself refuses the operation without asking a member.
-    pub async fn take(client: &mut Client, operation: KeyOperation) -> Result<Survey, ClientError> {
+    /// Fails if an RPC request fails, or if the agent rejects the operation without asking any member.
+    pub async fn perform(client: &mut Client, operation: KeyOperation) -> Result<Survey, ClientError> {
         let (response, error) = client.keys(operation).await?;
         if response.num_nodes == 0 && !error.is_empty() {
             return Err(ClientError::Refused(error));
         }
-        Ok(Survey::new(response, error, &counted(client).await?))
+        Ok(Survey::new(response, error, &all_known_members(client).await?))
     }
 
     pub fn new(mut response: KeyResponse, error: String, members: &[Member]) -> Survey {
-        let held = held::take_from(&mut response.messages);
-        let Presence { alive, absent } = Presence::new(members);
+        let held = held::extract_from_messages(&mut response.messages);
+        let MembersByStatus { alive, absent } = MembersByStatus::new(members);
         let refused = response.num_err > 0;
-        let remarked = !response.messages.is_empty();
+        let has_messages = !response.messages.is_empty();
         let primary_keys = response.primary_keys.unwrap_or_default();
         let listed = |(text, holders): (Zeroizing<String>, i64)| ListedKey {
             key: Key::parse(&text).ok(),
             holders,
-            users: primary_keys
+            primary_users: primary_keys
                 .iter()
                 .find(|(key, _)| *key == text)
                 .map_or(0, |(_, users)| *users),
@@ -128,8 +131,8 @@ impl Survey {
             } else {
                 BTreeMap::new()
             },
-            is_truncated: remarked && !refused,
-            held,
+            is_truncated: has_messages && !refused,
+            held_back: held,
             alive,
             absent,
             keys: response
@@ -141,9 +144,9 @@ impl Survey {
         }
     }
 
-    /// A survey with only the members and the number of answers.
-    pub fn of_counts(response: &KeyResponse, members: &[Member]) -> Survey {
-        let Presence { alive, absent } = Presence::new(members);
+    /// Builds a survey that has only the member list and the numbers of members that were asked and answered.
+    pub fn from_counts(response: &KeyResponse, members: &[Member]) -> Survey {
+        let MembersByStatus { alive, absent } = MembersByStatus::new(members);
         Survey {
             asked: response.num_nodes,
             answered: response.num_resp,
@@ -154,8 +157,8 @@ impl Survey {
     }
 
     /// True if the agent's member list has not changed since the survey. This asks only the agent.
-    pub async fn still_holds(&self, client: &mut Client) -> Result<bool, ClientError> {
-        let now = Presence::new(&counted(client).await?);
+    pub async fn is_member_list_unchanged(&self, client: &mut Client) -> Result<bool, ClientError> {
+        let now = MembersByStatus::new(&all_known_members(client).await?);
         Ok(now.alive == self.alive && now.absent == self.absent)
     }
 
@@ -168,7 +171,7 @@ impl Survey {
             && i64::try_from(self.alive.len()) == Ok(self.asked)
     }
 
-    /// True if members refused the operation. False if the only trouble is that members did not answer.
+    /// True if any member answered with an error. Missing answers are not refusals.
     pub fn is_refused(&self) -> bool {
         !self.refusals.is_empty()
     }
@@ -179,8 +182,8 @@ impl Survey {
     }
 
     /// The number of members that are known to encrypt with the key.
-    pub fn users(&self, key: &Key) -> i64 {
-        self.listed(key).map_or(0, |listed| listed.users)
+    pub fn primary_users(&self, key: &Key) -> i64 {
+        self.listed(key).map_or(0, |listed| listed.primary_users)
     }
 
     fn listed(&self, key: &Key) -> Option<&ListedKey> {
@@ -192,31 +195,32 @@ impl Survey {
         self.holders(key) == self.asked
     }
 
-    /// Finds the key that a word stands for. The word is the key itself, or the fingerprint of a key that a member
-    /// holds.
-    pub fn find(&self, word: &str) -> Result<Key, FindError> {
-        let is_meant = |key: &&Key| key.fingerprint().to_string() == word.to_ascii_lowercase();
+    /// Resolves a command-line argument to a key. The argument is the key itself, or the fingerprint of a key
+    /// that a member holds.
+    pub fn resolve_key(&self, argument: &str) -> Result<Key, KeyLookupError> {
+        let has_fingerprint = |key: &&Key| key.fingerprint().to_string() == argument.to_ascii_lowercase();
         let known = || self.keys.iter().filter_map(|listed| listed.key.as_ref());
-        let mut found = known().filter(is_meant);
+        let mut found = known().filter(has_fingerprint);
         match (found.next(), found.next()) {
             (Some(key), None) => Ok(key.clone()),
-            (Some(_), Some(_)) => Err(FindError::Ambiguous(word.to_owned())),
-            (None, _) if is_fingerprint(word) => {
+            (Some(_), Some(_)) => Err(KeyLookupError::Ambiguous(argument.to_owned())),
+            (None, _) if is_fingerprint(argument) => {
                 let held = self
-                    .held
+                    .held_back
                     .iter()
-                    .find(|key| key.fingerprint.eq_ignore_ascii_case(word));
+                    .find(|key| key.fingerprint.eq_ignore_ascii_case(argument));
                 Err(held.map_or_else(
-                    || FindError::NotHeld(word.to_owned()),
-                    |key| FindError::HeldBack(key.describe()),
+                    || KeyLookupError::NotInstalled(argument.to_owned()),
+                    |key| KeyLookupError::HeldBack(key.describe()),
                 ))
             }
-            (None, _) => Ok(Key::parse(word)?),
+            (None, _) => Ok(Key::parse(argument)?),
         }
     }
 
-    /// A table row for each member in doubt. `silent` are the members that did not answer a ping either.
-    pub fn doubts(&self, silent: &BTreeSet<String>) -> Vec<String> {
+    /// A table row for each member that has not confirmed the operation. `silent` are the live members that
+    /// did not answer a ping either.
+    pub fn unconfirmed_rows(&self, silent: &BTreeSet<String>) -> Vec<String> {
         let row = |name: &String, why: &String| format!("in doubt: |{name}|{why}");
         let mut rows: Vec<String> = self.refusals.iter().map(|(name, why)| row(name, why)).collect();
         rows.extend(self.absent.iter().map(|(name, status)| row(name, status)));
@@ -233,8 +237,9 @@ impl Survey {
         rows
     }
 
-    /// The live members that do not answer a ping. The ping is only sent if answers are missing.
-    pub async fn silent(&self, client: &mut Client) -> BTreeSet<String> {
+    /// Pings all members, and returns the live ones that do not ack. Sends no ping if all answered the
+    /// operation.
+    pub async fn find_silent_members(&self, client: &mut Client) -> BTreeSet<String> {
         if self.answered >= self.asked {
             return BTreeSet::new();
         }
@@ -249,12 +254,13 @@ impl Survey {
         };
         let answered = usize::try_from(self.answered).unwrap_or_default();
         while !silent.is_empty() {
-            // A silent member makes the query run until its timeout, which the operation has already waited for once.
+            // With a silent member, the query runs until its timeout. The key operation has already waited
+            // that long, so stop soon after the expected number of acks.
             let acknowledged = self.alive.len() - silent.len();
             let wait = if acknowledged < answered {
                 Duration::MAX
             } else {
-                LATE_ACK
+                LATE_ACK_TIMEOUT
             };
             let Ok(Ok((seq, Record::Query(answer)))) = timeout(wait, client.next_record()).await else {
                 break;
@@ -272,8 +278,9 @@ impl Survey {
     }
 }
 
-/// All members, including those that the agent has not met in this run.
-pub(super) async fn counted(client: &mut Client) -> Result<Vec<Member>, ClientError> {
+/// All members that a key change affects, including remembered ones that the agent has not seen since it
+/// started.
+pub(super) async fn all_known_members(client: &mut Client) -> Result<Vec<Member>, ClientError> {
     Ok(client
         .counted_members(Default::default())
         .await?
@@ -282,21 +289,21 @@ pub(super) async fn counted(client: &mut Client) -> Result<Vec<Member>, ClientEr
         .collect())
 }
 
-/// The members, divided into those that are alive and those that may come back.
-struct Presence {
+/// The members, divided into those that are alive and those that are failed or leaving, with their status.
+struct MembersByStatus {
     alive: BTreeSet<String>,
     absent: BTreeMap<String, String>,
 }
 
-impl Presence {
-    fn new(members: &[Member]) -> Presence {
+impl MembersByStatus {
+    fn new(members: &[Member]) -> MembersByStatus {
         let named = |wanted: &'static [&'static str]| {
             members
                 .iter()
                 .filter(move |member| wanted.contains(&member.status.as_str()))
                 .map(|member| (member.name.clone(), member.status.clone()))
         };
-        Presence {
+        MembersByStatus {
             alive: named(&["alive"]).map(|(name, _)| name).collect(),
             absent: named(&["failed", "leaving", "none"]).collect(),
         }
@@ -311,7 +318,7 @@ pub(super) mod tests {
     pub const K2: &str = "EBESExQVFhcYGRobHB0eHw==";
     pub const K3: &str = "chacha20poly1305:ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
-    /// A survey of three live members and some others, with the number of members that hold each key.
+    /// A survey of the live members n1 to n3 and of `others`. `keys` has the number of holders of each key.
     pub fn survey(keys: &[(&str, i64)], answered: i64, others: &[(&str, &str)]) -> Survey {
         let live = ["n1", "n2", "n3"].map(|name| (name, "alive"));
         let members: Vec<Member> = live
@@ -340,7 +347,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn members_in_doubt_are_listed() {
+    fn silent_failed_and_leaving_members_are_listed_as_unconfirmed() {
         assert!(survey(&[(K1, 3)], 3, &[]).is_unanimous());
         assert!(survey(&[(K1, 3)], 3, &[("gone", "left")]).is_unanimous());
         let table = [
@@ -354,11 +361,14 @@ pub(super) mod tests {
                 "no answer" => BTreeSet::from([name.to_owned()]),
                 _ => BTreeSet::new(),
             };
-            assert_eq!(survey.doubts(&silent), [format!("in doubt: |{name}|{why}")]);
+            assert_eq!(
+                survey.unconfirmed_rows(&silent),
+                [format!("in doubt: |{name}|{why}")]
+            );
         }
         let newcomer = survey(&[], 3, &[("n4", "alive")]);
         assert!(!newcomer.is_unanimous());
-        let rows = newcomer.doubts(&BTreeSet::new());
+        let rows = newcomer.unconfirmed_rows(&BTreeSet::new());
         assert!(
             rows[0].contains("3 of 3 members answered, 4 are alive"),
             "{rows:?}"
@@ -366,26 +376,29 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_key_is_found_by_text_and_by_fingerprint() {
+    fn key_is_resolved_from_its_base64_or_its_fingerprint() {
         let survey = survey(&[(K1, 3), (K3, 1)], 3, &[]);
         for text in [K1, K3] {
             let key: Key = text.parse().unwrap();
-            assert_eq!(survey.find(text).as_ref(), Ok(&key));
-            assert_eq!(survey.find(&key.fingerprint().to_string()), Ok(key));
+            assert_eq!(survey.resolve_key(text).as_ref(), Ok(&key));
+            assert_eq!(survey.resolve_key(&key.fingerprint().to_string()), Ok(key));
         }
         let of_nobody: Key = K2.parse().unwrap();
-        assert_eq!(survey.find(K2), Ok(of_nobody.clone()));
+        assert_eq!(survey.resolve_key(K2), Ok(of_nobody.clone()));
         let print = of_nobody.fingerprint().to_string();
-        assert_eq!(survey.find(&print), Err(FindError::NotHeld(print)));
         assert_eq!(
-            survey.find("abc"),
-            Err(FindError::NoKey(KeyError::IllegalBase64 { at: 0 }))
+            survey.resolve_key(&print),
+            Err(KeyLookupError::NotInstalled(print))
+        );
+        assert_eq!(
+            survey.resolve_key("abc"),
+            Err(KeyLookupError::InvalidKey(KeyError::IllegalBase64 { at: 0 }))
         );
         assert!(survey.all_hold(&K1.parse().unwrap()) && !survey.all_hold(&K3.parse().unwrap()));
     }
 
     #[test]
-    fn an_error_or_a_missing_answer_alone_leaves_a_step_unconfirmed() {
+    fn survey_is_not_unanimous_after_an_error_or_a_missing_answer() {
         for (answered, error) in [(3, "1/3 nodes reported failure"), (2, "")] {
             let survey = Survey {
                 error: error.to_owned(),
@@ -396,7 +409,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_message_is_a_refusal_if_a_member_has_failed_and_otherwise_marks_a_truncated_list() {
+    fn member_message_means_refusal_with_errors_and_truncation_without() {
         for (num_err, is_refused) in [(0, false), (1, true)] {
             let response = KeyResponse {
                 messages: [("n1".to_owned(), "a message".to_owned())].into(),

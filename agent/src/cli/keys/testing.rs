@@ -1,4 +1,5 @@
-//! An agent with scripted answers, for states that are slow or impossible to reach with a real cluster.
+//! A mock RPC agent with scripted responses, for states that are slow or impossible to reach with a real
+//! cluster.
 
 mod transcript;
 
@@ -17,20 +18,21 @@ use crate::rpc::types::*;
 use transcript::Transcript;
 
 #[derive(Default)]
-pub struct Agent {
+pub struct MockAgent {
     pub members: Vec<Member>,
     pub stats: StatsResponse,
-    /// The answer to each key operation.
+    /// The response to every key operation: list, install, use and remove.
     pub keys: KeyResponse,
     pub hosts: HostsResponse,
-    /// The answer to the requests of a rotation that only report.
-    pub report: RotateResponse,
-    /// The answers to its other requests, in order.
-    pub progress: VecDeque<RotateResponse>,
-    /// The hosts that do not confirm each of the next steps of a stepwise rotation.
-    pub doubts: VecDeque<BTreeMap<String, String>>,
-    /// The changes that the command has requested.
+    /// The response to the read-only `rotate` requests, `Grants` and `Inspect`.
+    pub rotation_state: RotateResponse,
+    /// The responses to all other `rotate` requests, in order.
+    pub rotation_responses: VecDeque<RotateResponse>,
+    /// For each `rotate-without` request in order, the hosts that do not confirm it, with the reasons.
+    pub unconfirmed_by_step: VecDeque<BTreeMap<String, String>>,
+    /// A log of the key changes and rotation steps that the command has requested.
     pub changes: Vec<String>,
+    /// True if the command is to treat its output as a terminal.
     pub is_screen: bool,
     /// The live members that do not ack a ping.
     pub silent: Vec<&'static str>,
@@ -57,28 +59,28 @@ pub struct Outcome {
     pub transcript: Transcript,
 }
 
-impl Agent {
-    /// The live members "a" and "b", which both have two keys.
-    pub fn new() -> Agent {
-        Agent {
+impl MockAgent {
+    /// An agent in a cluster of the live members "a" and "b", which both have the keys `K1` and `K2`.
+    pub fn new() -> MockAgent {
+        MockAgent {
             members: vec![member("a", "alive"), member("b", "alive")],
             keys: listing(&[K1, K2]),
-            ..Agent::default()
+            ..MockAgent::default()
         }
     }
 
-    pub fn set(&mut self, stat: Stat, value: &str) {
+    pub fn set_stat(&mut self, stat: Stat, value: &str) {
         let group = self.stats.0.entry(stat.group.to_owned()).or_default();
         group.insert(stat.key.to_owned(), value.to_owned());
     }
 
     /// Runs `keys` with these arguments.
     pub fn run(&mut self, line: &str) -> Outcome {
-        self.run_as(super::run, line)
+        self.run_command(super::run, line)
     }
 
-    /// Runs a command with these arguments, behind the flag with this agent's address.
-    pub fn run_as(
+    /// Runs `command` with the arguments in `line`, and with `-rpc-addr` set to this agent's address.
+    pub fn run_command(
         &mut self,
         command: fn(&mut Terminal<'_>, &[OsString]) -> Result<(), Failure>,
         line: &str,
@@ -136,7 +138,9 @@ impl Agent {
             };
             let request = Request::decode(&header.command, &body).unwrap().unwrap();
             self.transcript.record_request(&request);
-            if matches!(request, Request::Rotate(_)) && self.stops_during_rotation && self.progress.is_empty()
+            if matches!(request, Request::Rotate(_))
+                && self.stops_during_rotation
+                && self.rotation_responses.is_empty()
             {
                 return;
             }
@@ -152,7 +156,7 @@ impl Agent {
         }
     }
 
-    /// Returns the error and the body.
+    /// Handles one request. Returns the response's error string and its encoded body.
     fn answer(&mut self, command: &str, request: &Request) -> (&'static str, Vec<u8>) {
         let body = match request {
             Request::Handshake(_) | Request::Auth(_) | Request::Query(_) => Vec::new(),
@@ -162,8 +166,8 @@ impl Agent {
             }),
             Request::Stats if self.restart_polls > 0 => {
                 self.restart_polls -= 1;
-                let mut restarting = Agent::default();
-                restarting.set(RESTARTING, "c");
+                let mut restarting = MockAgent::default();
+                restarting.set_stat(RESTARTING, "c");
                 encode(&restarting.stats)
             }
             Request::Stats => encode(&self.stats),
@@ -188,18 +192,18 @@ impl Agent {
             Request::Rotate(RotateRequest {
                 action: RotateAction::Grants | RotateAction::Inspect,
                 ..
-            }) => encode(&self.report),
+            }) => encode(&self.rotation_state),
             Request::Rotate(request) => {
                 if request.action == RotateAction::Finish {
                     self.members.append(&mut self.late_members);
                 }
                 self.changes.push(format!("{:?}", request.action));
-                encode(&self.progress.pop_front().expect("a scripted answer"))
+                encode(&self.rotation_responses.pop_front().expect("a scripted answer"))
             }
             Request::RotateWithout(request) => {
                 self.changes
                     .push(format!("{} {}", request.step, request.members.join(" ")));
-                let doubts = self.doubts.pop_front().unwrap_or_default();
+                let doubts = self.unconfirmed_by_step.pop_front().unwrap_or_default();
                 encode(&RotateWithoutResponse {
                     doubts,
                     texts: self.hosts.tokens.clone(),
@@ -245,7 +249,7 @@ pub fn member(name: &str, status: &str) -> Member {
     }
 }
 
-/// The answer of two members that both have these keys.
+/// The response to a key listing in a cluster of two members that both have these keys.
 pub fn listing(keys: &[&str]) -> KeyResponse {
     KeyResponse {
         keys: Some(keys.iter().map(|key| ((*key).to_owned().into(), 2)).collect()),

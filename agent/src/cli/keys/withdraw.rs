@@ -1,4 +1,5 @@
-//! `keys remove` of a held-back key: cancels an unfinished rotation.
+//! Cancels an unfinished rotation, when `keys remove` is given the fingerprint of that rotation's held-back
+//! key.
 
 use super::held::is_fingerprint;
 use super::progress;
@@ -7,21 +8,23 @@ use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::Client;
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, StopCause};
 
-const FAILED: &str = "Error removing key";
+const ERROR_PREFIX: &str = "Error removing key";
 
-/// Takes a key back on all members if `word` is the fingerprint of a key that the agent holds back. Returns false if it
-/// is not.
-pub(super) async fn withdraw(
+/// Removes a held-back key from all members, if `key_argument` is the fingerprint of a key that the agent
+/// holds back. Otherwise changes nothing and returns false.
+pub(super) async fn remove_if_held_back(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    word: &str,
+    key_argument: &str,
     flags: &Flags,
 ) -> Result<bool, Failure> {
-    let fingerprint = word.to_ascii_lowercase();
-    if !is_fingerprint(word) {
+    let fingerprint = key_argument.to_ascii_lowercase();
+    if !is_fingerprint(key_argument) {
         return Ok(false);
     }
-    let held = progress::held_back(client).await.map_err(rpc::failed(FAILED))?;
+    let held = progress::held_back_stat(client)
+        .await
+        .map_err(rpc::failed(ERROR_PREFIX))?;
     if !held.is_some_and(|held| held.contains(&fingerprint)) {
         return Ok(false);
     }
@@ -32,16 +35,16 @@ pub(super) async fn withdraw(
         action: RotateAction::Withdraw,
         key: fingerprint.clone().into(),
         force: flags.is_set("force"),
-        timeout: progress::nanos(progress::timeout(flags)),
+        timeout: progress::saturating_nanos(progress::timeout_from_flags(flags)),
         ..RotateRequest::default()
     };
-    let response = progress::follow(terminal, client, request, |_| None).await;
-    let response = response.map_err(rpc::failed(FAILED))?;
+    let response = progress::send_and_print_progress(terminal, client, request, |_| None).await;
+    let response = response.map_err(rpc::failed(ERROR_PREFIX))?;
     if response.event == RotateEvent::Done {
         terminal.line("==> Successfully removed key!");
         return Ok(true);
     }
-    progress::show_doubts(terminal, &response.doubts);
+    progress::print_unconfirmed(terminal, &response.doubts);
     let why = match response.cause {
         StopCause::Timeout => {
             "not every member answered. Bring the missing members back or remove them with 'force-leave', \
@@ -52,8 +55,12 @@ pub(super) async fn withdraw(
             "some members refused. Finish the rotation instead or, if the key was installed with -here, run \
              'fyrd keys remove -here {fingerprint}' on each host"
         ),
-        StopCause::Rival => format!("{}.\n{}", progress::rival(&response), progress::AFTER_RIVAL),
+        StopCause::Rival => format!(
+            "{}.\n{}",
+            progress::describe_concurrent_rotation(&response),
+            progress::CONCURRENT_ROTATION_ADVICE
+        ),
         StopCause::Error => response.reason,
     };
-    Err(Failure::error(format!("\n{FAILED}: {why}")))
+    Err(Failure::error(format!("\n{ERROR_PREFIX}: {why}")))
 }

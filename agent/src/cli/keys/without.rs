@@ -1,14 +1,15 @@
 //! `keys rotate -without=NAME`: gives all other hosts a new key that a stolen host does not learn.
 //!
 //! ```text
-//! who gets it? -> the operator agrees -> install -> all have it? -> use -> all use it? -> remove all other keys
+//! choose hosts -> operator confirms -> install -> all have it? -> use -> all use it? -> remove other keys
 //! ```
 //!
-//! Offline hosts get the key by a recovery token, which the command prints before any host removes a key.
+//! Offline hosts get the key through a recovery token, which the command prints before any host removes a
+//! key.
 //!
-//! Each step begins only after all chosen hosts have confirmed the one before. Until the last step they have the old
-//! keys as well, so no host is locked out if the command stops. Each run makes a new key, so the command can be run
-//! again after any interruption, and on any host that has got the key.
+//! Each step begins only after all chosen hosts have confirmed the previous one. Until the last step they
+//! keep the old keys, so no host is locked out if the command stops. Each run generates a new key, so the
+//! command can be repeated after any interruption, on any host that has received the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,9 +17,9 @@ use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
 use super::hosts::print_tokens;
-use super::names::some;
-use super::progress::{self, follow};
-use super::recipients::{Plan, Selection};
+use super::names::join_names;
+use super::progress::{self, send_and_print_progress};
+use super::recipients::{RecipientPlan, Selection};
 use crate::cli::flags::Flags;
 use crate::cli::plural::counted;
 use crate::cli::{Failure, Terminal, rpc};
@@ -27,32 +28,32 @@ use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse, RotationStage, StopCause};
 
 /// The pause before a step is repeated for hosts that have not confirmed it.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-const FAILED: &str = "Error rotating keys";
+const ERROR_PREFIX: &str = "Error rotating keys";
 
 /// The options from the command line.
 #[derive(Debug)]
 pub(super) struct Options {
     selection: Selection,
     timeout: Duration,
-    /// The value of `-cipher`, or nothing.
+    /// The value of `-cipher`; empty if the flag is not given.
     cipher: String,
-    print: bool,
+    print_key: bool,
 }
 
 impl Options {
-    /// Reads the flags. `None` if the command is an ordinary rotation.
-    pub fn of(flags: &Flags) -> Result<Option<Options>, Failure> {
-        let Some(selection) = Selection::of(flags)? else {
+    /// Reads the flags. Returns `None` if `-without` is not given.
+    pub fn from_flags(flags: &Flags) -> Result<Option<Options>, Failure> {
+        let Some(selection) = Selection::from_flags(flags)? else {
             return Ok(None);
         };
-        super::rotate::cipher(flags)?;
+        super::rotate::cipher_from_flags(flags)?;
         Ok(Some(Options {
             selection,
-            timeout: progress::timeout(flags),
+            timeout: progress::timeout_from_flags(flags),
             cipher: flags.string("cipher").unwrap_or_default().to_owned(),
-            print: flags.is_set("print"),
+            print_key: flags.is_set("print"),
         }))
     }
 }
@@ -64,40 +65,40 @@ pub(super) async fn rotate(
     options: &Options,
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
-    let can_lead = progress::held_back(client)
+    let can_lead = progress::held_back_stat(client)
         .await
-        .map_err(rpc::failed(FAILED))?
+        .map_err(rpc::failed(ERROR_PREFIX))?
         .is_some();
-    super::offline::warn_of_grants(terminal, client).await;
-    let plan = Plan::confirmed(terminal, client, &options.selection).await?;
-    let hosts = counted(plan.chosen.len() + 1, "host");
-    let mut steps = Steps {
+    super::offline::warn_of_cancelled_grants(terminal, client).await;
+    let plan = RecipientPlan::build_and_confirm(terminal, client, &options.selection).await?;
+    let hosts = counted(plan.live_recipients.len() + 1, "host");
+    let mut steps = RotationRunner {
         terminal,
         client,
         timeout: options.timeout,
     };
     let done = if can_lead {
-        steps.lead(&plan, options).await?
+        steps.rotate_through_agent(&plan, options).await?
     } else {
-        steps.take_all(&plan, options).await?
+        steps.rotate_step_by_step(&plan, options).await?
     };
     for name in &options.selection.without {
         let pruned = steps.client.force_leave(name.clone(), true).await;
         pruned.map_err(rpc::failed("Error removing the host from the member list"))?;
     }
-    let members = client.members().await.map_err(rpc::failed(FAILED))?;
+    let members = client.members().await.map_err(rpc::failed(ERROR_PREFIX))?;
     let is_listed = members
         .iter()
         .any(|member| options.selection.without.contains(&member.name));
-    let late = members
+    let joined_meanwhile = members
         .into_iter()
         .map(|member| member.name)
-        .filter(|name| !plan.has(name));
-    let late: Vec<String> = late.collect();
+        .filter(|name| !plan.contains(name));
+    let joined_meanwhile: Vec<String> = joined_meanwhile.collect();
     terminal.line(format!(
         "==> Successfully rotated! The new key is now the only key on {hosts}."
     ));
-    if options.print {
+    if options.print_key {
         terminal.line(Zeroizing::new(["    ", &done.key].concat()).as_str());
     }
     if !done.older.is_empty() {
@@ -105,13 +106,13 @@ pub(super) async fn rotate(
         terminal.help(&format!(
             "Warning: an older version of Fyrd runs on {}. A stolen host could have injected its own key \
              there during the rotation. Upgrade, then rotate again.\n",
-            some(&older, " and ")
+            join_names(&older, " and ")
         ));
     }
-    if !late.is_empty() {
+    if !joined_meanwhile.is_empty() {
         terminal.line(format!(
             "    Joined during the rotation, without the new key: {}",
-            late.join(", ")
+            joined_meanwhile.join(", ")
         ));
     }
     if is_listed {
@@ -120,48 +121,55 @@ pub(super) async fn rotate(
              keys list' reports a missing response.\n",
         );
     }
-    if !late.is_empty() || plan.left_out.len() > options.selection.without.len() {
+    if !joined_meanwhile.is_empty() || plan.excluded.len() > options.selection.without.len() {
         terminal.help(
             "To bring another host back, stop its agent, replace its configured key or its keyring file with the key \
              that 'fyrd keys list -print' shows here, and start it again. If its host key is revoked, also \
              run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
-    let has_key = |name: &str| name == plan.own || plan.chosen.contains(name);
-    super::restart::warn_of(terminal, client, has_key).await;
+    let has_key = |name: &str| name == plan.local_name || plan.live_recipients.contains(name);
+    super::restart::warn_if_not_persisted_on(terminal, client, has_key).await;
     Ok(())
 }
 
-struct Steps<'s, 't> {
+/// Runs the steps of the rotation, once the operator has confirmed the recipients.
+struct RotationRunner<'s, 't> {
     terminal: &'s mut Terminal<'t>,
     client: &'s mut Client,
     timeout: Duration,
 }
 
-impl Steps<'_, '_> {
-    /// Lets the agent lead the rotation. Returns its last report.
-    async fn lead(&mut self, plan: &Plan, options: &Options) -> Result<RotateResponse, Failure> {
+impl RotationRunner<'_, '_> {
+    /// Has the agent run the rotation, and prints the recovery tokens. Returns the agent's final response.
+    async fn rotate_through_agent(
+        &mut self,
+        plan: &RecipientPlan,
+        options: &Options,
+    ) -> Result<RotateResponse, Failure> {
         let exclusion = options.selection.exclusion();
         let start = RotateRequest {
             action: RotateAction::Exclude,
-            members: plan.chosen.iter().cloned().collect(),
+            members: plan.live_recipients.iter().cloned().collect(),
             without: exclusion.without.into_iter().collect(),
             since: exclusion.since,
             admit: exclusion.trusted.into_iter().collect(),
             cipher: options.cipher.clone(),
-            timeout: progress::nanos(self.timeout),
+            timeout: progress::saturating_nanos(self.timeout),
             ..RotateRequest::default()
         };
-        self.follow(start, RotateEvent::Switched).await?;
-        self.write_to(&plan.away).await?;
+        self.run_until(start, RotateEvent::Switched).await?;
+        self.print_recovery_tokens(&plan.token_recipients).await?;
         let finish = RotateRequest {
             action: RotateAction::Finish,
             ..RotateRequest::default()
         };
-        self.follow(finish, RotateEvent::Done).await
+        self.run_until(finish, RotateEvent::Done).await
     }
 
-    async fn follow(
+    /// Sends a request and prints the rotation's progress. Fails unless the rotation reaches the event
+    /// `until`.
+    async fn run_until(
         &mut self,
         request: RotateRequest,
         until: RotateEvent,
@@ -174,13 +182,13 @@ impl Steps<'_, '_> {
             };
             Some(title.to_owned())
         };
-        let response = follow(self.terminal, self.client, request, title).await;
+        let response = send_and_print_progress(self.terminal, self.client, request, title).await;
         let response = response.map_err(|error| match error {
             ClientError::Closed | ClientError::Write(_) => Failure::error(format!(
-                "\n{FAILED}: the agent has stopped ({error}), and the stolen host is not locked out yet.\nRun the \
+                "\n{ERROR_PREFIX}: the agent has stopped ({error}), and the stolen host is not locked out yet.\nRun the \
                  command again, after starting the agent or on another host that gets the key."
             )),
-            error => rpc::failed(FAILED)(error),
+            error => rpc::failed(ERROR_PREFIX)(error),
         })?;
         if response.event == until {
             return Ok(response);
@@ -193,50 +201,60 @@ impl Steps<'_, '_> {
         let why = match response.cause {
             _ if response.superseded => {
                 let why = response.reason;
-                let advice = progress::ABANDONED;
-                return Err(Failure::error(format!("\n{FAILED}: {why}.\n{advice}")));
+                let advice = progress::ABANDONED_ADVICE;
+                return Err(Failure::error(format!("\n{ERROR_PREFIX}: {why}.\n{advice}")));
             }
-            StopCause::Timeout | StopCause::Refused => return Err(self.unconfirmed(step, &response.doubts)),
-            StopCause::Rival => format!("{}; both may have stopped", progress::rival(&response)),
+            StopCause::Timeout | StopCause::Refused => {
+                return Err(self.unconfirmed_error(step, &response.doubts));
+            }
+            StopCause::Rival => format!(
+                "{}; both may have stopped",
+                progress::describe_concurrent_rotation(&response)
+            ),
             StopCause::Error => response.reason,
         };
         Err(Failure::error(format!(
-            "\n{FAILED}: {why}. {}\nRun the command again, on one host only.",
-            state(step)
+            "\n{ERROR_PREFIX}: {why}. {}\nRun the command again, on one host only.",
+            describe_cluster_state(step)
         )))
     }
 
-    /// Takes the steps one by one, for an agent of an older release. Returns what a leading agent would report.
-    async fn take_all(&mut self, plan: &Plan, options: &Options) -> Result<RotateResponse, Failure> {
+    /// Requests each step separately, for an older agent that cannot run the whole rotation. Returns the
+    /// final response that a newer agent would give.
+    async fn rotate_step_by_step(
+        &mut self,
+        plan: &RecipientPlan,
+        options: &Options,
+    ) -> Result<RotateResponse, Failure> {
         if !options.cipher.is_empty() {
             let problem = "this agent runs an older version, which cannot change the cipher with -without";
             return Err(Failure::error(format!(
-                "{FAILED}: {problem}. Nothing was changed."
+                "{ERROR_PREFIX}: {problem}. Nothing was changed."
             )));
         }
-        let own = BTreeSet::from([plan.own.clone()]);
+        let own = BTreeSet::from([plan.local_name.clone()]);
         for (step, hosts) in [
             ("begin", &own),
-            ("install", &plan.chosen),
-            ("use", &plan.chosen),
+            ("install", &plan.live_recipients),
+            ("use", &plan.live_recipients),
             ("use", &own),
         ] {
-            self.take(step, hosts.clone()).await?;
+            self.run_step(step, hosts.clone()).await?;
         }
-        self.write_to(&plan.away).await?;
-        for hosts in [&plan.chosen, &own] {
-            self.take("remove", hosts.clone()).await?;
+        self.print_recovery_tokens(&plan.token_recipients).await?;
+        for hosts in [&plan.live_recipients, &own] {
+            self.run_step("remove", hosts.clone()).await?;
         }
         let mut done = RotateResponse {
             older: own.into_iter().collect(),
             ..RotateResponse::default()
         };
-        if options.print {
+        if options.print_key {
             let (list, _) = self
                 .client
                 .keys(KeyOperation::List)
                 .await
-                .map_err(rpc::failed(FAILED))?;
+                .map_err(rpc::failed(ERROR_PREFIX))?;
             let primary = list
                 .primary_keys
                 .into_iter()
@@ -247,49 +265,51 @@ impl Steps<'_, '_> {
         Ok(done)
     }
 
-    /// Names the hosts that have not confirmed a step, and returns the error.
-    fn unconfirmed(&mut self, step: &str, doubts: &BTreeMap<String, String>) -> Failure {
-        progress::show_doubts(self.terminal, doubts);
+    /// Prints the hosts that have not confirmed a step, and returns the command's error.
+    fn unconfirmed_error(&mut self, step: &str, unconfirmed: &BTreeMap<String, String>) -> Failure {
+        progress::print_unconfirmed(self.terminal, unconfirmed);
         Failure::error(format!(
-            "\n{FAILED}: not every host has confirmed the step '{step}'. {}\n\
+            "\n{ERROR_PREFIX}: not every host has confirmed the step '{step}'. {}\n\
              Fix the errors above, then run the command again. A host that stays down gets a recovery token once \
              it is listed as failed. Until then the new key is held back; see 'fyrd keys list'.",
-            state(step)
+            describe_cluster_state(step)
         ))
     }
 
     /// Repeats a step until all hosts have confirmed it, or the timeout has passed.
-    async fn take(&mut self, step: &str, mut open: BTreeSet<String>) -> Result<(), Failure> {
-        let end = Instant::now() + self.timeout;
-        while !open.is_empty() {
-            let hosts = open.iter().cloned().collect();
+    async fn run_step(&mut self, step: &str, mut pending: BTreeSet<String>) -> Result<(), Failure> {
+        let deadline = Instant::now() + self.timeout;
+        while !pending.is_empty() {
+            let hosts = pending.iter().cloned().collect();
             let doubts = self.client.rotate_without(step, hosts).await;
-            let doubts = doubts.map_err(rpc::failed(FAILED))?.doubts;
-            open.retain(|name| doubts.contains_key(name));
-            if !open.is_empty() && Instant::now() >= end {
-                return Err(self.unconfirmed(step, &doubts));
+            let doubts = doubts.map_err(rpc::failed(ERROR_PREFIX))?.doubts;
+            pending.retain(|name| doubts.contains_key(name));
+            if !pending.is_empty() && Instant::now() >= deadline {
+                return Err(self.unconfirmed_error(step, &doubts));
             }
-            if !open.is_empty() {
-                tokio::time::sleep(PAUSE).await;
+            if !pending.is_empty() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     /// Prints a recovery token for each host that is offline.
-    async fn write_to(&mut self, away: &BTreeSet<String>) -> Result<(), Failure> {
-        if away.is_empty() {
+    async fn print_recovery_tokens(&mut self, offline_hosts: &BTreeSet<String>) -> Result<(), Failure> {
+        if offline_hosts.is_empty() {
             return Ok(());
         }
-        let answer = self.client.rotate_without("seal", away.iter().cloned().collect());
-        let texts = answer.await.map_err(rpc::failed(FAILED))?.texts;
-        print_tokens(self.terminal, &texts);
+        let answer = self
+            .client
+            .rotate_without("seal", offline_hosts.iter().cloned().collect());
+        let tokens = answer.await.map_err(rpc::failed(ERROR_PREFIX))?.texts;
+        print_tokens(self.terminal, &tokens);
         Ok(())
     }
 }
 
-/// The state of the cluster if the rotation stops in this step.
-fn state(step: &str) -> &'static str {
+/// Describes the state of the cluster after the rotation has stopped in this step.
+fn describe_cluster_state(step: &str) -> &'static str {
     match step {
         "use" => "The hosts have both the old and the new key, so they can all still communicate.",
         "remove" => "Some hosts still accept messages from the stolen host.",
@@ -300,30 +320,30 @@ fn state(step: &str) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::super::action::Action;
-    use super::super::testing::Agent;
+    use super::super::testing::MockAgent;
     use super::*;
 
-    /// The command for an older agent, after the operator's confirmation on standard input.
-    fn confirmed(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
+    /// Runs the part of the command that follows the operator's confirmation, as it does for an older agent.
+    fn run_confirmed_plan(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
         let (Action::LockOut(options), flags) = Action::parse(words)? else {
             panic!("no -without")
         };
-        let mut plan = Plan::default();
-        plan.own.push('a');
-        plan.chosen.extend(["b", "c"].map(str::to_owned));
-        plan.away.insert("d".to_owned());
+        let mut plan = RecipientPlan::default();
+        plan.local_name.push('a');
+        plan.live_recipients.extend(["b", "c"].map(str::to_owned));
+        plan.token_recipients.insert("d".to_owned());
         rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            let mut steps = Steps {
+            let mut steps = RotationRunner {
                 terminal,
                 client: &mut client,
                 timeout: options.timeout,
             };
-            steps.take_all(&plan, &options).await.map(drop)
+            steps.rotate_step_by_step(&plan, &options).await.map(drop)
         })
     }
 
     #[test]
-    fn an_older_agent_repeats_a_step_for_the_missing_hosts_until_the_timeout() {
+    fn stepwise_rotation_retries_unconfirmed_hosts_until_the_timeout() {
         let all = [
             "begin a",
             "install b c",
@@ -335,9 +355,13 @@ mod tests {
             "remove a",
         ];
         for (timeout, steps) in [("1m", &all[..]), ("0s", &all[..2])] {
-            let mut agent = Agent::new();
-            agent.doubts = [BTreeMap::new(), [("c".to_owned(), "no answer".to_owned())].into()].into();
-            let outcome = agent.run_as(confirmed, &format!("rotate -without=thief -timeout={timeout}"));
+            let mut agent = MockAgent::new();
+            agent.unconfirmed_by_step =
+                [BTreeMap::new(), [("c".to_owned(), "no answer".to_owned())].into()].into();
+            let outcome = agent.run_command(
+                run_confirmed_plan,
+                &format!("rotate -without=thief -timeout={timeout}"),
+            );
             assert_eq!(agent.changes, steps);
             assert_eq!(outcome.is_ok, steps == all, "{outcome:?}");
         }
@@ -350,37 +374,37 @@ mod tests {
         let (Action::LockOut(options), flags) = Action::parse(words)? else {
             panic!("no -without")
         };
-        let mut plan = Plan::default();
-        plan.own.push('a');
-        plan.chosen.extend(["b", "c"].map(str::to_owned));
+        let mut plan = RecipientPlan::default();
+        plan.local_name.push('a');
+        plan.live_recipients.extend(["b", "c"].map(str::to_owned));
         if flags.list("trust").is_empty() {
-            plan.away.insert("d".to_owned());
+            plan.token_recipients.insert("d".to_owned());
         }
         rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            let can_lead = progress::held_back(&mut client).await.unwrap().is_some();
-            let mut steps = Steps {
+            let can_lead = progress::held_back_stat(&mut client).await.unwrap().is_some();
+            let mut steps = RotationRunner {
                 terminal,
                 client: &mut client,
                 timeout: options.timeout,
             };
             let done = if can_lead {
-                steps.lead(&plan, &options).await?
+                steps.rotate_through_agent(&plan, &options).await?
             } else {
-                steps.take_all(&plan, &options).await?
+                steps.rotate_step_by_step(&plan, &options).await?
             };
             terminal.line(&*done.key);
             Ok(())
         })
     }
 
-    fn leader(responses: impl IntoIterator<Item = RotateResponse>) -> Agent {
-        let mut agent = Agent::new();
-        agent.set(crate::rpc::stats::HELD_BACK, "");
+    fn leader(responses: impl IntoIterator<Item = RotateResponse>) -> MockAgent {
+        let mut agent = MockAgent::new();
+        agent.set_stat(crate::rpc::stats::HELD_BACK, "");
         agent
             .hosts
             .tokens
             .insert("d".to_owned(), "token-for-d".to_owned());
-        agent.progress.extend(responses);
+        agent.rotation_responses.extend(responses);
         agent.stops_during_rotation = true;
         agent
     }
@@ -403,7 +427,7 @@ mod tests {
             response(RotateEvent::Done, RotationStage::Remove),
         ]);
         let command = "rotate -without=thief -since=2026-03-01 -cipher=aes256gcm";
-        agent.run_as(run_plan, command).transcript.assert_is(
+        agent.run_command(run_plan, command).transcript.assert_is(
             "request: Exclude members=b,c without=thief since=2026-03-01 cipher=aes256gcm
              ==> Installing the new key on the chosen hosts...
              ==> Changing primary key on the chosen hosts...
@@ -448,21 +472,21 @@ mod tests {
                  error: Run the command again, *",
             ),
         ] {
-            let outcome = leader(response).run_as(run_plan, "rotate -without=thief -trust=c");
+            let outcome = leader(response).run_command(run_plan, "rotate -without=thief -trust=c");
             outcome.transcript.assert_is(&format!("request: Exclude * admit=c\n{ending}"));
         }
     }
 
     #[test]
     fn older_agent_refuses_a_cipher_and_reports_the_new_key_only_on_request() {
-        let mut agent = Agent::new();
+        let mut agent = MockAgent::new();
         agent.keys.primary_keys = Some(vec![("stale".to_owned().into(), 1), ("new".to_owned().into(), 3)]);
-        let outcome = agent.run_as(run_plan, "rotate -without=thief -cipher=aes256gcm");
+        let outcome = agent.run_command(run_plan, "rotate -without=thief -cipher=aes256gcm");
         outcome
             .transcript
             .assert_is("error: Error rotating keys: this agent runs an older version, *");
         for (flag, key) in [("", ""), ("-print", "new")] {
-            let outcome = agent.run_as(run_plan, &format!("rotate -without=thief -trust=c {flag}"));
+            let outcome = agent.run_command(run_plan, &format!("rotate -without=thief -trust=c {flag}"));
             assert_eq!(outcome.stdout.trim(), key);
         }
         assert!(!agent.changes.iter().any(|step| step.starts_with("seal")));

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 use super::super::super::Failure;
 use super::super::super::flags::Flags;
-use super::super::survey::{Survey, name};
+use super::super::survey::{Survey, display_name};
 use super::super::{offline, progress};
 use fyrd_runtime::problem::Problem;
 
@@ -23,13 +23,13 @@ pub struct Options {
     /// Prints the new key at the end.
     pub print: bool,
     pub timeout: Duration,
-    /// With `-offline`, the time for which failed members can fetch the new key.
+    /// The value of `-offline`: how long failed members may still fetch the new key when they return.
     pub offline: Option<Duration>,
 }
 
 impl Options {
-    pub fn of(flags: &Flags, new: Option<Zeroizing<String>>) -> Result<Options, Failure> {
-        let cipher = cipher(flags)?;
+    pub fn from_flags(flags: &Flags, new: Option<Zeroizing<String>>) -> Result<Options, Failure> {
+        let cipher = cipher_from_flags(flags)?;
         if cipher.is_some() && new.is_some() {
             return Err(Failure::error(
                 "Error: -cipher applies only to a generated key; omit either -cipher or the key".to_owned(),
@@ -40,14 +40,14 @@ impl Options {
             old: flags.list("old").into_iter().map(Zeroizing::new).collect(),
             cipher,
             print: flags.is_set("print"),
-            timeout: progress::timeout(flags),
-            offline: offline::duration(flags)?,
+            timeout: progress::timeout_from_flags(flags),
+            offline: offline::duration_from_flags(flags)?,
         })
     }
 }
 
 /// Reads the flag `-cipher`.
-pub fn cipher(flags: &Flags) -> Result<Option<Cipher>, Failure> {
+pub fn cipher_from_flags(flags: &Flags) -> Result<Option<Cipher>, Failure> {
     match flags.string("cipher") {
         None => Ok(None),
         Some("aes256gcm") => Ok(Some(Cipher::Aes256Gcm)),
@@ -58,20 +58,20 @@ pub fn cipher(flags: &Flags) -> Result<Option<Cipher>, Failure> {
     }
 }
 
-/// The keys of a rotation.
-pub(super) struct Choice {
+/// The key that a rotation installs, and the keys that it removes and keeps.
+pub(super) struct RotationKeys {
     pub new: Key,
     /// The keys to remove at the end.
     pub old: Vec<Key>,
-    /// The other keys that members hold. They stay.
+    /// The other keys that members hold, which the rotation does not remove.
     pub kept: Vec<Key>,
-    /// The key that the cluster can return to. It exists only if members hold exactly one key besides the new
-    /// one.
+    /// The key to roll back to if the switch fails. It is set only if there is exactly one key besides the
+    /// new one, and all members hold it.
     pub fallback: Option<Key>,
 }
 
-/// Chooses the keys.
-pub(super) fn choose(survey: &Survey, options: &Options) -> Result<Choice, Problem> {
+/// Determines the new key and the keys to remove. Fails if the options leave that ambiguous.
+pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<RotationKeys, Problem> {
     let known: Vec<&Key> = survey
         .keys
         .iter()
@@ -81,10 +81,10 @@ pub(super) fn choose(survey: &Survey, options: &Options) -> Result<Choice, Probl
         return Err("members have a key of an unknown type; use a newer version of fyrd".into());
     }
     let new = match (&options.new, known.as_slice()) {
-        (Some(word), _) => survey.find(word)?,
+        (Some(word), _) => survey.resolve_key(word)?,
         (None, [only]) => generate(options.cipher, only.cipher())?,
         (None, several) => {
-            let names: Vec<String> = several.iter().map(|key| name(key)).collect();
+            let names: Vec<String> = several.iter().map(|key| display_name(key)).collect();
             return Err(format!(
                 "members have {} keys, {}, possibly from an unfinished rotation: specify the key to keep (or \
                  its fingerprint), or remove the others first",
@@ -97,7 +97,7 @@ pub(super) fn choose(survey: &Survey, options: &Options) -> Result<Choice, Probl
     let others: Vec<Key> = known.into_iter().filter(|key| **key != new).cloned().collect();
     let old = if options.old.is_empty() {
         if others.len() > 1 {
-            let names: Vec<String> = others.iter().map(name).collect();
+            let names: Vec<String> = others.iter().map(display_name).collect();
             return Err(format!(
                 "members have {} other keys, {}: specify which to remove with -old",
                 names.len(),
@@ -107,17 +107,17 @@ pub(super) fn choose(survey: &Survey, options: &Options) -> Result<Choice, Probl
         }
         others.clone()
     } else {
-        let found: Result<Vec<Key>, _> = options.old.iter().map(|word| survey.find(word)).collect();
+        let found: Result<Vec<Key>, _> = options.old.iter().map(|word| survey.resolve_key(word)).collect();
         let found = found?;
         let not_held = found.iter().find(|key| survey.holders(key) == 0);
         // If members hold none but these keys, an earlier run has already completed the rotation.
         if let Some(key) = not_held
             && others.iter().any(|other| !found.contains(other))
         {
-            let names: Vec<String> = others.iter().map(name).collect();
+            let names: Vec<String> = others.iter().map(display_name).collect();
             return Err(format!(
                 "no member has {}, the key given with -old; members have {}",
-                name(key),
+                display_name(key),
                 names.join(" and ")
             )
             .into());
@@ -125,14 +125,14 @@ pub(super) fn choose(survey: &Survey, options: &Options) -> Result<Choice, Probl
         found
     };
     if old.contains(&new) {
-        return Err(format!("{} cannot be both the new key and an old one", name(&new)).into());
+        return Err(format!("{} cannot be both the new key and an old one", display_name(&new)).into());
     }
     let fallback = match others.as_slice() {
         [only] if survey.all_hold(only) => Some(only.clone()),
         _ => None,
     };
     let kept = others.into_iter().filter(|key| !old.contains(key)).collect();
-    Ok(Choice {
+    Ok(RotationKeys {
         new,
         old,
         kept,
@@ -142,8 +142,8 @@ pub(super) fn choose(survey: &Survey, options: &Options) -> Result<Choice, Probl
 
 /// Generates a key. If the user names no cipher, the key is for AES-256-GCM, which Serf's agents understand. If the
 /// cluster already uses ChaCha20-Poly1305, it keeps that cipher.
-fn generate(wanted: Option<Cipher>, present: Cipher) -> Result<Key, Problem> {
-    let cipher = wanted.unwrap_or(match present {
+fn generate(requested_cipher: Option<Cipher>, current_cipher: Cipher) -> Result<Key, Problem> {
+    let cipher = requested_cipher.unwrap_or(match current_cipher {
         Cipher::ChaCha20Poly1305 => Cipher::ChaCha20Poly1305,
         _ => Cipher::Aes256Gcm,
     });
@@ -168,12 +168,12 @@ pub mod tests {
         }
     }
 
-    pub fn keys(texts: &[&str]) -> Vec<Key> {
+    pub fn parse_keys(texts: &[&str]) -> Vec<Key> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 
     #[test]
-    fn the_new_and_the_old_keys_are_chosen() {
+    fn options_and_installed_keys_determine_the_new_old_and_fallback_keys() {
         let one = [(K1, 3)];
         let two = [(K1, 3), (K2, 3)];
         let three = [(K1, 3), (K2, 3), (K3, 3)];
@@ -192,10 +192,10 @@ pub mod tests {
             (&[("rot13:AAAA", 3)], options(Some(K2), &[]), Err("of an unknown type")),
         ];
         for (held, options, expected) in table {
-            match (choose(&survey(held, 3, &[]), &options), expected) {
+            match (choose_keys(&survey(held, 3, &[]), &options), expected) {
                 (Ok(choice), Ok((old, fallback))) => {
                     assert_eq!(choice.new, K2.parse().unwrap());
-                    assert_eq!(choice.old, keys(old));
+                    assert_eq!(choice.old, parse_keys(old));
                     assert_eq!(choice.fallback, fallback.map(|key| key.parse().unwrap()));
                 }
                 (Err(problem), Err(part)) => assert!(problem.to_string().contains(part), "{problem}"),
@@ -217,8 +217,8 @@ pub mod tests {
                 ..options(None, &[])
             };
             let choice =
-                choose(&survey(&[(held, 3)], 3, &[]), &options).unwrap_or_else(|text| panic!("{text}"));
-            assert_eq!((choice.new.cipher(), choice.old), (expected, keys(&[held])));
+                choose_keys(&survey(&[(held, 3)], 3, &[]), &options).unwrap_or_else(|text| panic!("{text}"));
+            assert_eq!((choice.new.cipher(), choice.old), (expected, parse_keys(&[held])));
         }
     }
 }

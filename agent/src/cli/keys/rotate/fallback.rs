@@ -1,4 +1,5 @@
-//! Rotates through the key commands of RPC, for an agent that cannot lead a rotation: Serf, or an older release.
+//! Runs a rotation step by step from the CLI, with the basic key commands of the RPC protocol. This is for an
+//! agent that cannot run a rotation itself: Serf, or an older release.
 //!
 //! ```text
 //! all answer -> install new -> all have it? -> use new -> all still have it? -> remove old
@@ -14,44 +15,44 @@ use std::time::{Duration, Instant};
 use fyrd_keys::Key;
 
 use super::super::missed;
-use super::super::progress::ABANDONED;
-use super::super::survey::{Survey, name};
-use super::outcome::{self, Stop, switching};
-use super::{Choice, Options};
+use super::super::progress::ABANDONED_ADVICE;
+use super::super::survey::{Survey, display_name};
+use super::outcome::{self, RotationError, describe_interrupted_switch};
+use super::{Options, RotationKeys};
 use crate::cli::Terminal;
 use crate::go::printable::word;
 use crate::rpc::client::{Client, KeyOperation};
 
 /// The interval at which the agent's member list is checked, and the shortest pause between two attempts. An attempt
 /// takes up to the query timeout if a member does not answer.
-const PAUSE: Duration = Duration::from_millis(500);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest pause between two attempts while the member list stays the same. Each attempt asks the whole cluster.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// The number of attempts to return to the old key. A single lost datagram must not prevent the return.
-const GO_BACK_TRIES: usize = 3;
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The number of attempts to roll back to the old key, so that a single lost packet does not prevent it.
+const ROLLBACK_ATTEMPTS: usize = 3;
 
-/// Rotates the key. `again` becomes the command that continues the rotation.
+/// Rotates the key. Sets `resume_command` to the command line that continues the rotation if it stops.
 pub(super) async fn rotate(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     options: &Options,
-    again: &mut String,
-) -> Result<(), Stop> {
+    resume_command: &mut String,
+) -> Result<(), RotationError> {
     let mut rotation = Rotation {
         deadline: Instant::now() + options.timeout,
         timeout: options.timeout,
-        told: String::new(),
-        pause: PAUSE,
-        removed: 0,
-        expected: Vec::new(),
-        left: BTreeSet::new(),
+        last_waiting_for: String::new(),
+        retry_interval: MIN_RETRY_INTERVAL,
+        removed_key_count: 0,
+        expected_keys: Vec::new(),
+        reported_left: BTreeSet::new(),
         terminal,
         client,
     };
     let choice = rotation.prepare(options).await?;
-    rotation.expected = [&choice.old[..], &choice.kept, std::slice::from_ref(&choice.new)].concat();
+    rotation.expected_keys = [&choice.old[..], &choice.kept, std::slice::from_ref(&choice.new)].concat();
     let result = rotation.run(&choice, options.print).await;
-    *again = outcome::again(Some(&choice), options, rotation.removed);
+    *resume_command = outcome::resume_command(Some(&choice), options, rotation.removed_key_count);
     result
 }
 
@@ -60,122 +61,140 @@ struct Rotation<'r, 't> {
     client: &'r mut Client,
     deadline: Instant,
     timeout: Duration,
-    /// The last line about waiting members. It is not printed twice in a row.
-    told: String,
+    /// The members named in the last "waiting for" line, so that the same line is not printed twice in a row.
+    last_waiting_for: String,
     /// The pause before the next attempt. A change of the member list ends it early.
-    pause: Duration,
+    retry_interval: Duration,
     /// The number of old keys that all members have removed.
-    removed: usize,
-    /// The keys that members may have; empty until the keys are chosen.
-    expected: Vec<Key>,
-    /// The members that are known to have left.
-    left: BTreeSet<String>,
+    removed_key_count: usize,
+    /// The keys that members may legitimately have. Any other key comes from a concurrent rotation. Empty
+    /// until the keys are chosen.
+    expected_keys: Vec<Key>,
+    /// The members that have left the cluster and have already been named in a warning.
+    reported_left: BTreeSet<String>,
 }
 
 impl Rotation<'_, '_> {
     /// Waits until all members answer, and chooses the keys. This changes no key.
-    async fn prepare(&mut self, options: &Options) -> Result<Choice, Stop> {
+    async fn prepare(&mut self, options: &Options) -> Result<RotationKeys, RotationError> {
         let survey = loop {
-            let survey = self.list().await?;
+            let survey = self.list_keys().await?;
             if survey.is_unanimous() {
                 break survey;
             }
-            if survey.is_refused() || !self.wait_for(&survey).await {
+            if survey.is_refused() || !self.wait_before_retry(&survey).await {
                 let what = if survey.is_refused() {
                     "some members refused to list their keys".to_owned()
                 } else {
-                    format!("not every member answered{}", self.waited())
+                    format!("not every member answered{}", self.timeout_suffix())
                 };
-                let state = outcome::UNCHANGED.to_owned();
-                return Err(self.doubt(&survey, what, state).await);
+                let state = outcome::NOTHING_CHANGED.to_owned();
+                return Err(self.unconfirmed_error(&survey, what, state).await);
             }
         };
-        super::begin(self.terminal, self.client, &survey, options, &mut self.left).await
+        super::choose_and_announce_keys(
+            self.terminal,
+            self.client,
+            &survey,
+            options,
+            &mut self.reported_left,
+        )
+        .await
     }
 
-    /// Gives the next step the full timeout. In a large cluster, the steps before may have taken longer than that.
+    /// Resets the deadline and the retry interval. Each step gets the full timeout, because in a large
+    /// cluster the earlier steps alone may take longer than that.
     fn begin_step(&mut self) {
         self.deadline = Instant::now() + self.timeout;
-        self.pause = PAUSE;
+        self.retry_interval = MIN_RETRY_INTERVAL;
     }
 
-    async fn run(&mut self, choice: &Choice, print: bool) -> Result<(), Stop> {
+    async fn run(&mut self, choice: &RotationKeys, print_key: bool) -> Result<(), RotationError> {
         self.begin_step();
-        self.switch(choice).await?;
+        self.install_and_use(choice).await?;
         for key in &choice.old {
             self.begin_step();
-            self.terminal
-                .line(format!("==> Removing key {} from all members...", name(key)));
+            self.terminal.line(format!(
+                "==> Removing key {} from all members...",
+                display_name(key)
+            ));
             self.remove(key, choice).await?;
-            self.removed += 1;
+            self.removed_key_count += 1;
         }
-        let survey = self.list().await?;
-        missed::tell_left(self.terminal, self.client, &mut self.left).await;
-        outcome::celebrate(self.terminal, survey.alive.len(), &choice.new, print);
+        let survey = self.list_keys().await?;
+        missed::warn_of_left_members(self.terminal, self.client, &mut self.reported_left).await;
+        outcome::print_success(self.terminal, survey.alive.len(), &choice.new, print_key);
         Ok(())
     }
 
     /// Installs the new key and makes it the primary one. Repeats both until every member encrypts with the new key.
-    async fn switch(&mut self, choice: &Choice) -> Result<(), Stop> {
-        let mut went_back = None;
+    async fn install_and_use(&mut self, choice: &RotationKeys) -> Result<(), RotationError> {
+        let mut rolled_back = None;
         loop {
-            let covered = self.install(choice, went_back).await?;
+            let installed_on = self.install(choice, rolled_back).await?;
             self.terminal.line("==> Changing primary key on all members...");
-            let mut survey = Survey::take(self.client, KeyOperation::Use(choice.new.to_text())).await?;
-            if survey.is_unanimous() && survey.alive.is_subset(&covered) {
+            let mut survey = Survey::perform(self.client, KeyOperation::Use(choice.new.to_text())).await?;
+            if survey.is_unanimous() && survey.alive.is_subset(&installed_on) {
                 // A member that has restarted in the meantime may have come back with the old keys.
-                survey = self.list().await?;
+                survey = self.list_keys().await?;
                 if survey.is_unanimous() && survey.all_hold(&choice.new) {
                     return Ok(());
                 }
             }
-            // A member that joined after the installation understands only the old key, so all members return to that.
-            went_back = Some(self.go_back(choice).await);
-            if !self.wait_for(&survey).await {
-                let what = format!("not every member uses the new key{}", self.waited());
-                let state = switching(choice, went_back == Some(true));
-                return Err(self.doubt(&survey, what, state).await);
+            // A member that joined after the installation has only the old key, so roll all members back to
+            // it.
+            rolled_back = Some(self.roll_back(choice).await);
+            if !self.wait_before_retry(&survey).await {
+                let what = format!("not every member uses the new key{}", self.timeout_suffix());
+                let state = describe_interrupted_switch(choice, rolled_back == Some(true));
+                return Err(self.unconfirmed_error(&survey, what, state).await);
             }
-            self.list().await?;
+            self.list_keys().await?;
         }
     }
 
-    /// Installs the new key on all members. Repeats this until every member holds the key, and returns the members'
-    /// names. `went_back` is `None` if the new key was not used yet. Otherwise it tells whether all members have
-    /// returned to the old key.
-    async fn install(&mut self, choice: &Choice, went_back: Option<bool>) -> Result<BTreeSet<String>, Stop> {
+    /// Installs the new key on all members. Repeats this until every member holds the key, and returns the
+    /// members' names. `rolled_back` is `None` if the new key has not been primary yet. Otherwise it says
+    /// whether the rollback to the old key succeeded on all members.
+    async fn install(
+        &mut self,
+        choice: &RotationKeys,
+        rolled_back: Option<bool>,
+    ) -> Result<BTreeSet<String>, RotationError> {
         let key = &choice.new;
-        self.terminal
-            .line(format!("==> Installing key {} on all members...", name(key)));
+        self.terminal.line(format!(
+            "==> Installing key {} on all members...",
+            display_name(key)
+        ));
         loop {
-            let mut survey = Survey::take(self.client, KeyOperation::Install(key.to_text())).await?;
+            let mut survey = Survey::perform(self.client, KeyOperation::Install(key.to_text())).await?;
             if survey.is_unanimous() {
-                survey = self.list().await?;
+                survey = self.list_keys().await?;
                 if survey.is_unanimous() && survey.all_hold(key) {
-                    if went_back.is_none() {
+                    if rolled_back.is_none() {
                         self.begin_step();
                     }
                     return Ok(survey.alive);
                 }
             }
-            if survey.is_refused() || !self.wait_for(&survey).await {
-                let what = format!("not every member has the new key{}", self.waited());
-                let listed = self.list().await?;
-                let state = match went_back {
-                    Some(went_back) => switching(choice, went_back),
-                    None => outcome::unused(key, listed.holders(key), listed.asked),
+            if survey.is_refused() || !self.wait_before_retry(&survey).await {
+                let what = format!("not every member has the new key{}", self.timeout_suffix());
+                let listed = self.list_keys().await?;
+                let state = match rolled_back {
+                    Some(went_back) => describe_interrupted_switch(choice, went_back),
+                    None => outcome::describe_unused_key(key, listed.holders(key), listed.asked),
                 };
-                return Err(self.doubt(&survey, what, state).await);
+                return Err(self.unconfirmed_error(&survey, what, state).await);
             }
-            self.list().await?;
+            self.list_keys().await?;
         }
     }
 
     /// Makes the old key the primary one again. Returns true if all live members have done so.
-    async fn go_back(&mut self, choice: &Choice) -> bool {
+    async fn roll_back(&mut self, choice: &RotationKeys) -> bool {
         let Some(old) = &choice.fallback else { return false };
-        for _ in 0..GO_BACK_TRIES {
-            let used = Survey::take(self.client, KeyOperation::Use(old.to_text())).await;
+        for _ in 0..ROLLBACK_ATTEMPTS {
+            let used = Survey::perform(self.client, KeyOperation::Use(old.to_text())).await;
             if used.is_ok_and(|survey| survey.error.is_empty()) {
                 return true;
             }
@@ -184,60 +203,65 @@ impl Rotation<'_, '_> {
     }
 
     /// Removes the old key from all members. Before each attempt, all members must have confirmed the new key.
-    async fn remove(&mut self, old: &Key, choice: &Choice) -> Result<(), Stop> {
+    async fn remove(&mut self, old: &Key, choice: &RotationKeys) -> Result<(), RotationError> {
         let new = &choice.new;
         loop {
-            let mut survey = self.list().await?;
+            let mut survey = self.list_keys().await?;
             if survey.is_unanimous() && survey.all_hold(new) {
                 if survey.holders(old) == 0 {
                     return Ok(());
                 }
-                survey = Survey::take(self.client, KeyOperation::Remove(old.to_text())).await?;
+                survey = Survey::perform(self.client, KeyOperation::Remove(old.to_text())).await?;
                 if survey.is_unanimous() {
                     continue;
                 }
             }
-            if survey.is_refused() || !self.wait_for(&survey).await {
-                let what = format!("not every member has removed the old key{}", self.waited());
-                let listed = self.list().await?;
-                // A member that comes back may have only the old key. The cluster can return to that key while all
-                // members hold it.
-                let state = if listed.all_hold(old) && self.go_back(choice).await {
-                    switching(choice, true)
+            if survey.is_refused() || !self.wait_before_retry(&survey).await {
+                let what = format!(
+                    "not every member has removed the old key{}",
+                    self.timeout_suffix()
+                );
+                let listed = self.list_keys().await?;
+                // A member that returns may have only the old key. So roll back to that key, provided that
+                // all live members still hold it.
+                let state = if listed.all_hold(old) && self.roll_back(choice).await {
+                    describe_interrupted_switch(choice, true)
                 } else {
                     format!(
                         "The others encrypt with {}; {} is still installed on {} of {} members.",
-                        name(new),
-                        name(old),
+                        display_name(new),
+                        display_name(old),
                         listed.holders(old),
                         listed.asked
                     )
                 };
-                return Err(self.doubt(&survey, what, state).await);
+                return Err(self.unconfirmed_error(&survey, what, state).await);
             }
         }
     }
 
-    /// Lists the keys, and stops the rotation if another one has brought a key. Call this after each wait, before the
-    /// next change.
-    async fn list(&mut self) -> Result<Survey, Stop> {
-        let survey = Survey::take(self.client, KeyOperation::List).await?;
+    /// Lists the keys of all members. Fails if there is an unexpected or held-back key, which indicates a
+    /// concurrent rotation. Call this after each wait, before the next change.
+    async fn list_keys(&mut self) -> Result<Survey, RotationError> {
+        let survey = Survey::perform(self.client, KeyOperation::List).await?;
         let listed = survey.keys.iter().filter_map(|listed| listed.key.as_ref());
-        let foreign = listed.filter(|key| !self.expected.contains(key)).map(name);
-        let held = survey.held.iter().map(|key| key.fingerprint.clone());
+        let foreign = listed
+            .filter(|key| !self.expected_keys.contains(key))
+            .map(display_name);
+        let held = survey.held_back.iter().map(|key| key.fingerprint.clone());
         let foreign: Vec<String> = foreign.chain(held).collect();
-        if self.expected.is_empty() || foreign.is_empty() {
+        if self.expected_keys.is_empty() || foreign.is_empty() {
             return Ok(survey);
         }
         let foreign = foreign.join(" and ");
-        let problem = format!("another rotation or command has installed {foreign}.\n{ABANDONED}");
-        Err(Stop::Error(problem.into()))
+        let problem = format!("another rotation or command has installed {foreign}.\n{ABANDONED_ADVICE}");
+        Err(RotationError::Other(problem.into()))
     }
 
-    /// Waits for the members in doubt. The wait ends when the agent's member list changes, or after a pause that
-    /// doubles each time. Returns false if the timeout is reached.
-    async fn wait_for(&mut self, survey: &Survey) -> bool {
-        if Instant::now() + PAUSE >= self.deadline {
+    /// Waits before a step is retried for unconfirmed members. The wait ends when the agent's member list
+    /// changes, or after an interval that doubles each time. Returns false if the step's timeout is reached.
+    async fn wait_before_retry(&mut self, survey: &Survey) -> bool {
+        if Instant::now() + MIN_RETRY_INTERVAL >= self.deadline {
             return false;
         }
         let absent: Vec<String> = survey
@@ -245,45 +269,59 @@ impl Rotation<'_, '_> {
             .iter()
             .map(|(name, status)| format!("{} ({status})", word(name)))
             .collect();
-        let told = if absent.is_empty() {
+        let waiting_for = if absent.is_empty() {
             "members that do not answer".to_owned()
         } else {
             absent.join(", ")
         };
-        if told != self.told {
-            self.terminal.line(format!("    waiting for {told}"));
-            self.told = told;
-            self.pause = PAUSE;
+        if waiting_for != self.last_waiting_for {
+            self.terminal.line(format!("    waiting for {waiting_for}"));
+            self.last_waiting_for = waiting_for;
+            self.retry_interval = MIN_RETRY_INTERVAL;
         }
-        // Leaves room for a last attempt before the timeout.
-        let last = self.deadline.checked_sub(PAUSE).unwrap_or(self.deadline);
-        let next = (Instant::now() + self.pause).min(last);
-        self.pause = (2 * self.pause).min(LONGEST_PAUSE);
+        // End the wait early enough for one last attempt before the timeout.
+        let last = self
+            .deadline
+            .checked_sub(MIN_RETRY_INTERVAL)
+            .unwrap_or(self.deadline);
+        let next = (Instant::now() + self.retry_interval).min(last);
+        self.retry_interval = (2 * self.retry_interval).min(MAX_RETRY_INTERVAL);
         loop {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(MIN_RETRY_INTERVAL).await;
             if Instant::now() >= next {
                 return true;
             }
-            if !survey.still_holds(self.client).await.unwrap_or(false) {
+            if !survey
+                .is_member_list_unchanged(self.client)
+                .await
+                .unwrap_or(false)
+            {
                 // An error means that the agent is gone. The next attempt reports it.
-                self.pause = PAUSE;
+                self.retry_interval = MIN_RETRY_INTERVAL;
                 return true;
             }
         }
     }
 
-    async fn doubt(&mut self, survey: &Survey, what: String, state: String) -> Stop {
-        let silent = survey.silent(self.client).await;
-        Stop::Doubt {
-            rows: survey.doubts(&silent),
-            refused: survey.is_refused(),
-            what,
-            state,
+    async fn unconfirmed_error(
+        &mut self,
+        survey: &Survey,
+        problem: String,
+        cluster_state: String,
+    ) -> RotationError {
+        let silent = survey.find_silent_members(self.client).await;
+        RotationError::Unconfirmed {
+            rows: survey.unconfirmed_rows(&silent),
+            is_refused: survey.is_refused(),
+            problem,
+            cluster_state,
         }
     }
 
-    fn waited(&self) -> String {
-        if Instant::now() + PAUSE < self.deadline {
+    /// The text " (waited for N s)" for an error message, or an empty string if the timeout has not been
+    /// reached.
+    fn timeout_suffix(&self) -> String {
+        if Instant::now() + MIN_RETRY_INTERVAL < self.deadline {
             return String::new();
         }
         format!(" (waited for {} s)", self.timeout.as_secs_f64())
@@ -296,130 +334,133 @@ mod tests {
     use zeroize::Zeroizing;
 
     use super::super::super::survey::tests::{K1, K2, K3};
-    use super::super::choice::tests::{keys, options};
+    use super::super::choice::tests::{options, parse_keys};
     use super::*;
     use crate::cli::Failure;
     use crate::rpc::codec::encode_into;
     use crate::rpc::frame::{FrameReader, MAX_REQUEST_BYTES};
     use crate::rpc::types::{KeyResponse, Member, MembersResponse, Request, RequestHeader, ResponseHeader};
 
-    /// A member of the simulated cluster: its keys, the primary one first.
+    /// A member of the simulated cluster.
     #[derive(Clone)]
     struct Node {
         name: String,
-        ring: Vec<Key>,
+        /// The member's keys, the primary key first.
+        keyring: Vec<Key>,
         is_up: bool,
     }
 
-    /// A cluster as the agent `n1` sees it.
-    struct Model {
+    /// A simulated cluster, behind a mock RPC server that plays the agent `n1`.
+    struct MockCluster {
         nodes: Vec<Node>,
-        operations: usize,
-        /// The fault, and the operation before which it happens.
+        operation_count: usize,
+        /// The fault to inject, and the number of the key operation (from 1) before which it happens.
         fault: (Fault, usize),
         /// The time that each operation takes.
-        pace: Duration,
-        /// The old keys that the user names.
-        old: &'static [&'static str],
+        operation_duration: Duration,
+        /// The values of the `-old` flag.
+        old_flags: &'static [&'static str],
     }
 
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum Fault {
         None,
         /// A member with only the old key joins.
-        Newcomer,
+        MemberJoins,
         /// A member loses all but the old key.
-        Forgets,
-        /// A member fails for good.
+        MemberLosesKeys,
+        /// A member fails permanently.
         Crash,
         /// A member is down during three operations.
-        Absence,
+        BriefOutage,
         /// A member does not answer once.
-        Silence,
+        LostAnswer,
         /// Another rotation installs its key.
-        Rival,
+        ConcurrentRotation,
         /// One member is down, and another rotation leaves only its key on the others.
-        Replacement,
-        /// The agent asks no member.
-        Refusal,
-        /// A member reports an error from then on.
-        Rejection,
+        KeysReplaced,
+        /// The agent rejects the operation without asking any member.
+        AgentError,
+        /// A member answers this and every later operation with an error.
+        MemberError,
         /// All members lose all but the old key.
-        Reset,
+        AllLoseKeys,
     }
 
-    impl Model {
-        fn new(fault: Fault, at: usize) -> Model {
+    impl MockCluster {
+        fn new(fault: Fault, at: usize) -> MockCluster {
             let node = |name: &str| Node {
                 name: name.to_owned(),
-                ring: keys(&[K1]),
+                keyring: parse_keys(&[K1]),
                 is_up: true,
             };
-            Model {
+            MockCluster {
                 nodes: ["n1", "n2", "n3"].map(node).into(),
-                operations: 0,
+                operation_count: 0,
                 fault: (fault, at),
-                pace: Duration::ZERO,
-                old: &[],
+                operation_duration: Duration::ZERO,
+                old_flags: &[],
             }
         }
 
-        fn strike(&mut self) {
+        fn inject_fault(&mut self) {
             let (fault, at) = self.fault;
-            let (now, old) = (self.operations, keys(&[K1]));
+            let (now, old) = (self.operation_count, parse_keys(&[K1]));
             match fault {
                 // A member that shares no key with the others cannot join.
-                Fault::Newcomer if now == at && self.nodes[0].ring[0] == old[0] => {
+                Fault::MemberJoins if now == at && self.nodes[0].keyring[0] == old[0] => {
                     self.nodes.push(Node {
                         name: "n4".to_owned(),
-                        ring: old,
+                        keyring: old,
                         is_up: true,
                     });
                 }
-                Fault::Forgets if now == at => self.nodes[2].ring = old,
-                Fault::Reset if now == at => self.nodes.iter_mut().for_each(|node| node.ring = old.clone()),
-                Fault::Rival if now == at => {
-                    let install = |node: &mut Node| node.ring.extend(keys(&[K3]));
+                Fault::MemberLosesKeys if now == at => self.nodes[2].keyring = old,
+                Fault::AllLoseKeys if now == at => {
+                    self.nodes.iter_mut().for_each(|node| node.keyring = old.clone())
+                }
+                Fault::ConcurrentRotation if now == at => {
+                    let install = |node: &mut Node| node.keyring.extend(parse_keys(&[K3]));
                     self.nodes.iter_mut().for_each(install);
                 }
-                Fault::Replacement if now == at + 1 => {
+                Fault::KeysReplaced if now == at + 1 => {
                     self.nodes[..2]
                         .iter_mut()
-                        .for_each(|node| node.ring = keys(&[K3]));
+                        .for_each(|node| node.keyring = parse_keys(&[K3]));
                 }
-                Fault::Crash | Fault::Absence | Fault::Replacement if now == at => {
+                Fault::Crash | Fault::BriefOutage | Fault::KeysReplaced if now == at => {
                     self.nodes[2].is_up = false
                 }
-                Fault::Absence if now == at + 3 => self.nodes[2].is_up = true,
+                Fault::BriefOutage if now == at + 3 => self.nodes[2].is_up = true,
                 _ => {}
             }
         }
 
         /// True if both nodes can decrypt each other's messages.
-        fn talk(&self, a: &Node, b: &Node) -> bool {
-            a.is_up && b.is_up && a.ring.contains(&b.ring[0]) && b.ring.contains(&a.ring[0])
+        fn can_communicate(&self, a: &Node, b: &Node) -> bool {
+            a.is_up && b.is_up && a.keyring.contains(&b.keyring[0]) && b.keyring.contains(&a.keyring[0])
         }
 
         fn perform(&mut self, operation: &Request) -> (String, KeyResponse) {
-            self.operations += 1;
-            self.strike();
+            self.operation_count += 1;
+            self.inject_fault();
             let mut response = KeyResponse::default();
-            if self.fault == (Fault::Refusal, self.operations) {
+            if self.fault == (Fault::AgentError, self.operation_count) {
                 return ("query exceeds limit".to_owned(), response);
             }
             let mut counts: Vec<(Zeroizing<String>, i64)> = Vec::new();
             for index in 0..self.nodes.len() {
-                let silent = self.fault == (Fault::Silence, self.operations) && index == 2;
+                let silent = self.fault == (Fault::LostAnswer, self.operation_count) && index == 2;
                 let (agent, node) = (&self.nodes[0], &self.nodes[index]);
-                response.num_nodes += i64::from(self.talk(agent, node));
-                if silent || !self.talk(agent, node) {
+                response.num_nodes += i64::from(self.can_communicate(agent, node));
+                if silent || !self.can_communicate(agent, node) {
                     continue;
                 }
                 response.num_resp += 1;
-                let ring = &mut self.nodes[index].ring;
+                let ring = &mut self.nodes[index].keyring;
                 match operation {
-                    _ if self.fault.0 == Fault::Rejection
-                        && self.operations >= self.fault.1
+                    _ if self.fault.0 == Fault::MemberError
+                        && self.operation_count >= self.fault.1
                         && index == 2 =>
                     {
                         response.num_err += 1;
@@ -456,7 +497,7 @@ mod tests {
 
         fn members(&self) -> MembersResponse {
             let seen = |node: &Node| {
-                if self.talk(&self.nodes[0], node) {
+                if self.can_communicate(&self.nodes[0], node) {
                     "alive"
                 } else {
                     "failed"
@@ -472,7 +513,7 @@ mod tests {
             }
         }
 
-        /// Answers requests until the client is gone.
+        /// Answers RPC requests until the client disconnects.
         async fn serve(&mut self, stream: DuplexStream) {
             let (reader, mut writer) = tokio::io::split(stream);
             let mut frames = FrameReader::new(reader, MAX_REQUEST_BYTES);
@@ -499,7 +540,7 @@ mod tests {
                         encode_into(&answer, &mut bytes).unwrap();
                     }
                     operation => {
-                        tokio::time::sleep(self.pace).await;
+                        tokio::time::sleep(self.operation_duration).await;
                         let (error, response) = self.perform(operation);
                         answer.error = error;
                         encode_into(&answer, &mut bytes).unwrap();
@@ -512,13 +553,13 @@ mod tests {
     }
 
     /// Rotates from K1 to K2 in the simulated cluster. Returns whether it succeeded, and the output.
-    async fn rotate_model(model: &mut Model, millis: u64) -> (bool, String) {
+    async fn run_rotation(model: &mut MockCluster, timeout_ms: u64) -> (bool, String) {
         let (ours, theirs) = tokio::io::duplex(1 << 16);
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
         let options = Options {
-            timeout: Duration::from_millis(millis),
-            ..options(Some(K2), model.old)
+            timeout: Duration::from_millis(timeout_ms),
+            ..options(Some(K2), model.old_flags)
         };
         let rotating = async {
             let mut client = Client::over(Box::new(ours), None).await.unwrap();
@@ -534,25 +575,29 @@ mod tests {
         (result.is_ok(), said)
     }
 
-    /// Rotates with a fault. Returns whether the rotation succeeded.
-    async fn survives(fault: Fault, at: usize) -> bool {
-        let mut model = Model::new(fault, at);
-        let (done, said) = rotate_model(&mut model, 700).await;
+    /// Rotates with a fault, and asserts that all running members can still communicate. Returns true if the
+    /// rotation stopped and a second run had to complete it.
+    async fn rotate_with_fault(fault: Fault, at: usize) -> bool {
+        let mut model = MockCluster::new(fault, at);
+        let (done, said) = run_rotation(&mut model, 700).await;
         let up: Vec<&Node> = model.nodes.iter().filter(|node| node.is_up).collect();
         for (a, b) in up.iter().flat_map(|a| up.iter().map(move |b| (a, b))) {
             let (one, other) = (&a.name, &b.name);
-            assert!(model.talk(a, b), "{fault:?} at {at}: {one} and {other}\n{said}");
+            assert!(
+                model.can_communicate(a, b),
+                "{fault:?} at {at}: {one} and {other}\n{said}"
+            );
         }
         if done {
             assert!(fault != Fault::Crash, "{fault:?} at {at}: {said}");
-            let rotated = up.iter().all(|node| node.ring == keys(&[K2]));
+            let rotated = up.iter().all(|node| node.keyring == parse_keys(&[K2]));
             assert!(rotated, "{fault:?} at {at}: {said}");
             return false;
         }
         assert!(said.contains("in doubt:"), "{fault:?} at {at}: {said}");
         model.fault = (Fault::None, 0);
         model.nodes.iter_mut().for_each(|node| node.is_up = true);
-        let (done, said) = rotate_model(&mut model, 5000).await;
+        let (done, said) = run_rotation(&mut model, 5000).await;
         assert!(done, "{fault:?} at {at}, once more: {said}");
         true
     }
@@ -562,34 +607,38 @@ mod tests {
         runtime.unwrap().block_on(future)
     }
 
-    /// While one member stays away, the others must not be asked twice a second.
+    /// While one member stays down, the whole cluster must not be queried twice a second.
     #[test]
-    fn the_pause_between_tries_grows() {
-        let mut model = Model::new(Fault::Crash, 1);
-        let (done, said) = block_on(rotate_model(&mut model, 4000));
+    fn retry_interval_grows_while_a_member_stays_failed() {
+        let mut model = MockCluster::new(Fault::Crash, 1);
+        let (done, said) = block_on(run_rotation(&mut model, 4000));
         assert!(!done && said.contains("waiting for n3 (failed)"), "{said}");
         // At the start, and after 0.5, 1.5 and 3.5 s.
-        assert!((3..=4).contains(&model.operations), "{} tries", model.operations);
+        assert!(
+            (3..=4).contains(&model.operation_count),
+            "{} tries",
+            model.operation_count
+        );
     }
 
-    /// In a large cluster, the steps together take longer than a member may be missing.
+    /// In a large cluster, the steps together take longer than the timeout for a missing member.
     #[test]
-    fn each_step_has_the_whole_time_to_wait() {
+    fn timeout_applies_to_each_step_separately() {
         // The removal of the old key is the seventh operation.
-        let mut model = Model::new(Fault::Silence, 7);
-        model.pace = Duration::from_millis(400);
-        let (done, said) = block_on(rotate_model(&mut model, 2800));
+        let mut model = MockCluster::new(Fault::LostAnswer, 7);
+        model.operation_duration = Duration::from_millis(400);
+        let (done, said) = block_on(run_rotation(&mut model, 2800));
         assert!(done && said.contains("waiting for"), "{said}");
     }
 
     #[test]
-    fn the_command_to_go_on_names_the_old_keys_again() {
-        let mut model = Model::new(Fault::Crash, 2);
-        let add = |node: &mut Node| node.ring.extend(keys(&[K3]));
+    fn resume_command_repeats_the_old_flags() {
+        let mut model = MockCluster::new(Fault::Crash, 2);
+        let add = |node: &mut Node| node.keyring.extend(parse_keys(&[K3]));
         model.nodes.iter_mut().for_each(add);
-        model.old = &[K1];
-        let (done, said) = block_on(rotate_model(&mut model, 700));
-        let old = keys(model.old)[0].fingerprint();
+        model.old_flags = &[K1];
+        let (done, said) = block_on(run_rotation(&mut model, 700));
+        let old = parse_keys(model.old_flags)[0].fingerprint();
         assert!(
             !done && said.contains(&format!(" -old={old}' to resume")),
             "{said}"
@@ -597,25 +646,28 @@ mod tests {
     }
 
     #[test]
-    fn the_error_of_the_agent_itself_is_shown() {
-        let (done, said) = block_on(rotate_model(&mut Model::new(Fault::Refusal, 1), 700));
+    fn error_from_the_local_agent_is_shown() {
+        let (done, said) = block_on(run_rotation(&mut MockCluster::new(Fault::AgentError, 1), 700));
         assert!(!done && said.contains("query exceeds limit"), "{said}");
     }
 
-    /// Each of two rotations would remove the old key and leave the other's new one.
+    /// Otherwise both rotations would report success, although each leaves the other's new key installed.
     #[test]
-    fn another_rotation_at_the_same_time_is_an_error() {
-        let (done, said) = block_on(rotate_model(&mut Model::new(Fault::Rival, 2), 700));
+    fn concurrent_rotation_is_an_error() {
+        let (done, said) = block_on(run_rotation(
+            &mut MockCluster::new(Fault::ConcurrentRotation, 2),
+            700,
+        ));
         assert!(!done && said.contains("another rotation"), "{said}");
     }
 
     #[test]
-    fn a_waiting_rotation_does_not_install_its_key_again_after_another_has_replaced_it() {
-        let mut model = Model::new(Fault::Replacement, 2);
-        let (done, said) = block_on(rotate_model(&mut model, 2000));
-        assert_eq!(model.nodes[0].ring, keys(&[K3]), "{said}");
+    fn superseded_rotation_does_not_reinstall_its_key() {
+        let mut model = MockCluster::new(Fault::KeysReplaced, 2);
+        let (done, said) = block_on(run_rotation(&mut model, 2000));
+        assert_eq!(model.nodes[0].keyring, parse_keys(&[K3]), "{said}");
         assert!(
-            !done && said.contains(ABANDONED) && !said.contains("resume"),
+            !done && said.contains(ABANDONED_ADVICE) && !said.contains("resume"),
             "{said}"
         );
     }
@@ -623,21 +675,21 @@ mod tests {
     /// With any fault at any step, the rotation either succeeds on the whole cluster, or stops while all
     /// running members can still talk to each other. It can be completed once the fault is gone.
     #[test]
-    fn a_fault_at_any_step_cuts_no_member_off() {
-        use Fault::{Absence, Crash, Forgets, Newcomer, Silence};
+    fn fault_at_any_step_locks_no_member_out() {
+        use Fault::{BriefOutage, Crash, LostAnswer, MemberJoins, MemberLosesKeys};
         // A member that loses the new key after the old one was removed cannot come back.
         let cases = [
-            (Newcomer, 9),
-            (Forgets, 6),
+            (MemberJoins, 9),
+            (MemberLosesKeys, 6),
             (Crash, 8),
-            (Absence, 8),
-            (Silence, 9),
+            (BriefOutage, 8),
+            (LostAnswer, 9),
         ];
         let stopped: Vec<bool> = std::thread::scope(|scope| {
             let running: Vec<_> = cases
                 .iter()
                 .flat_map(|(fault, points)| (1..=*points).map(move |at| (*fault, at)))
-                .map(|(fault, at)| scope.spawn(move || block_on(survives(fault, at))))
+                .map(|(fault, at)| scope.spawn(move || block_on(rotate_with_fault(fault, at))))
                 .collect();
             running.into_iter().map(|case| case.join().unwrap()).collect()
         });
@@ -645,15 +697,16 @@ mod tests {
             stopped.contains(&true) && stopped.contains(&false),
             "faults stop some rotations: {stopped:?}"
         );
-        let (done, said) = block_on(rotate_model(&mut Model::new(Fault::None, 0), 5000));
+        let (done, said) = block_on(run_rotation(&mut MockCluster::new(Fault::None, 0), 5000));
         assert!(done && !said.contains("waiting"), "{said}");
     }
 
     #[test]
-    fn a_refusal_stops_the_rotation_at_once_and_no_rollback_is_claimed() {
-        // The survey, the installation, and the list before the removal.
+    fn member_error_stops_the_rotation_without_waiting_or_reporting_a_rollback() {
+        // Operations 1, 2 and 6 are the first key listing, the installation, and the listing before the
+        // removal.
         for at in [1, 2, 6] {
-            let (done, said) = block_on(rotate_model(&mut Model::new(Fault::Rejection, at), 2000));
+            let (done, said) = block_on(run_rotation(&mut MockCluster::new(Fault::MemberError, at), 2000));
             assert!(!done && said.contains("I/O error"), "{at}: {said}");
             assert!(
                 !said.contains("waiting") && !said.contains("Rolled back"),
@@ -663,36 +716,36 @@ mod tests {
     }
 
     #[test]
-    fn no_step_begins_unless_the_list_before_it_shows_the_new_key_on_all_members() {
+    fn next_step_requires_the_new_key_on_all_members() {
         for (at, next) in [
             (3, "Changing primary key"),
             (5, "Removing key"),
             (6, "Successfully"),
         ] {
-            for fault in [Fault::Crash, Fault::Forgets, Fault::Reset] {
-                let mut model = Model::new(fault, at);
-                let (done, said) = block_on(rotate_model(&mut model, 0));
+            for fault in [Fault::Crash, Fault::MemberLosesKeys, Fault::AllLoseKeys] {
+                let mut model = MockCluster::new(fault, at);
+                let (done, said) = block_on(run_rotation(&mut model, 0));
                 assert!(!done && !said.contains(next), "{fault:?} at {at}: {said}");
                 assert!(
                     model
                         .nodes
                         .iter()
-                        .all(|node| node.ring.starts_with(&keys(&[K1])) || !node.is_up)
+                        .all(|node| node.keyring.starts_with(&parse_keys(&[K1])) || !node.is_up)
                 );
             }
         }
     }
 
-    fn primary_keys(model: &Model) -> Vec<Key> {
-        model.nodes.iter().map(|node| node.ring[0].clone()).collect()
+    fn primary_keys(model: &MockCluster) -> Vec<Key> {
+        model.nodes.iter().map(|node| node.keyring[0].clone()).collect()
     }
 
     #[test]
     fn rotation_without_faults_removes_the_old_key_without_waiting() {
-        let mut model = Model::new(Fault::None, 0);
-        let (done, output) = block_on(rotate_model(&mut model, 0));
+        let mut model = MockCluster::new(Fault::None, 0);
+        let (done, output) = block_on(run_rotation(&mut model, 0));
         assert!(done && output.contains("==> Removing key"), "{output}");
-        assert!(model.nodes.iter().all(|node| node.ring == keys(&[K2])));
+        assert!(model.nodes.iter().all(|node| node.keyring == parse_keys(&[K2])));
     }
 
     #[test]
@@ -703,31 +756,31 @@ mod tests {
             (4, K1, "Rolled back"),
             (7, K2, "is still installed on 1 of 3 members"),
         ] {
-            let mut model = Model::new(Fault::Silence, at);
-            model.nodes[2].ring = keys(&[K1, K2]);
-            let (done, output) = block_on(rotate_model(&mut model, 0));
+            let mut model = MockCluster::new(Fault::LostAnswer, at);
+            model.nodes[2].keyring = parse_keys(&[K1, K2]);
+            let (done, output) = block_on(run_rotation(&mut model, 0));
             assert!(!done && output.contains(state), "{at}: {output}");
             assert!(output.contains("(waited for 0 s)"), "{at}: {output}");
-            assert_eq!(primary_keys(&model), keys(&[primary; 3]), "{at}");
+            assert_eq!(primary_keys(&model), parse_keys(&[primary; 3]), "{at}");
         }
     }
 
     #[test]
     fn member_error_is_not_reported_as_a_timeout() {
-        let (_, output) = block_on(rotate_model(&mut Model::new(Fault::Rejection, 2), 60_000));
+        let (_, output) = block_on(run_rotation(&mut MockCluster::new(Fault::MemberError, 2), 60_000));
         assert!(output.contains("not every member has the new key\n"), "{output}");
     }
 
     #[test]
     fn resume_command_omits_the_old_keys_that_are_already_removed() {
         // Operation 10 removes the second old key.
-        let mut model = Model::new(Fault::Silence, 10);
+        let mut model = MockCluster::new(Fault::LostAnswer, 10);
         for node in &mut model.nodes {
-            node.ring = keys(&[K1, K3]);
+            node.keyring = parse_keys(&[K1, K3]);
         }
-        model.old = &[K1, K3];
-        let (_, output) = block_on(rotate_model(&mut model, 0));
-        let [new, remaining] = [K2, K3].map(|key| keys(&[key])[0].fingerprint());
+        model.old_flags = &[K1, K3];
+        let (_, output) = block_on(run_rotation(&mut model, 0));
+        let [new, remaining] = [K2, K3].map(|key| parse_keys(&[key])[0].fingerprint());
         assert!(
             output.contains(&format!("rotate {new} -old={remaining}' to resume")),
             "{output}"
@@ -736,10 +789,10 @@ mod tests {
 
     #[test]
     fn rotation_that_is_superseded_during_its_rollback_does_not_reinstall_its_key() {
-        let mut model = Model::new(Fault::Replacement, 4);
-        let (done, output) = block_on(rotate_model(&mut model, 60_000));
-        assert!(!done && output.contains(ABANDONED), "{output}");
+        let mut model = MockCluster::new(Fault::KeysReplaced, 4);
+        let (done, output) = block_on(run_rotation(&mut model, 60_000));
+        assert!(!done && output.contains(ABANDONED_ADVICE), "{output}");
         assert!(output.contains("waiting for n3 (failed)"), "{output}");
-        assert_eq!(model.nodes[0].ring, keys(&[K3]));
+        assert_eq!(model.nodes[0].keyring, parse_keys(&[K3]));
     }
 }

@@ -5,53 +5,63 @@ use std::fmt::Display;
 use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
-use super::super::survey::name;
-use super::{Choice, Options};
+use super::super::survey::display_name;
+use super::{Options, RotationKeys};
 use crate::cli::{Failure, Terminal, table};
 use crate::rpc::client::ClientError;
 use fyrd_runtime::problem::Problem;
 
-pub(super) const UNCHANGED: &str = "Nothing was changed.";
+pub(super) const NOTHING_CHANGED: &str = "Nothing was changed.";
 
-/// The reason why a rotation stops.
-pub(super) enum Stop {
+/// The reason why a rotation stops before it is complete.
+pub(super) enum RotationError {
     /// Not all members have confirmed a step.
-    Doubt {
+    Unconfirmed {
+        /// A table row for each unconfirmed member.
         rows: Vec<String>,
-        refused: bool,
-        what: String,
-        state: String,
+        /// True if members answered with an error, false if they only failed to answer.
+        is_refused: bool,
+        problem: String,
+        /// Describes which keys the members now have and use.
+        cluster_state: String,
     },
-    /// An error of a request to the agent. It locks no member out, because the old key is removed last.
+    /// An RPC request to the agent has failed. No member is locked out, because the old key is removed last.
     Client(ClientError),
-    Error(Problem),
+    Other(Problem),
 }
 
-impl From<ClientError> for Stop {
-    fn from(error: ClientError) -> Stop {
-        Stop::Client(error)
+impl From<ClientError> for RotationError {
+    fn from(error: ClientError) -> RotationError {
+        RotationError::Client(error)
     }
 }
 
-impl Stop {
-    /// Prints the members in doubt, and returns the error. `again` is the command that continues the rotation.
-    /// `can_skip` is true if `-offline` works on the agent.
-    pub fn report(self, terminal: &mut Terminal<'_>, again: &str, can_skip: bool) -> Failure {
+impl RotationError {
+    /// Prints the unconfirmed members, and returns the command's error. `resume_command` continues the
+    /// rotation. If `supports_offline` is true, the error may suggest `-offline`.
+    pub fn report(
+        self,
+        terminal: &mut Terminal<'_>,
+        resume_command: &str,
+        supports_offline: bool,
+    ) -> Failure {
         match self {
-            Stop::Client(error @ (ClientError::Closed | ClientError::Write(_))) => Failure::error(format!(
-                "\nError rotating keys: the agent has stopped ({error}). No member is locked out, because the old key \
-                 is removed last.\nStart the agent, then run '{} {again}' on any member to resume.",
-                terminal.program()
-            )),
-            Stop::Error(problem) => Failure::Error(problem.about("\nError rotating keys")),
-            Stop::Client(error) => Failure::error(format!(
+            RotationError::Client(error @ (ClientError::Closed | ClientError::Write(_))) => {
+                Failure::error(format!(
+                    "\nError rotating keys: the agent has stopped ({error}). No member is locked out, because the old key \
+                 is removed last.\nStart the agent, then run '{} {resume_command}' on any member to resume.",
+                    terminal.program()
+                ))
+            }
+            RotationError::Other(problem) => Failure::Error(problem.about("\nError rotating keys")),
+            RotationError::Client(error) => Failure::error(format!(
                 "\nError rotating keys: {error}. No member is locked out, because the old key is removed last"
             )),
-            Stop::Doubt {
+            RotationError::Unconfirmed {
                 rows,
-                refused,
-                what,
-                state,
+                is_refused: refused,
+                problem: what,
+                cluster_state: state,
             } => {
                 terminal.line(table::columns(&rows));
                 let program = terminal.program();
@@ -63,9 +73,9 @@ impl Stop {
                          '{program} force-leave -failed-for=DURATION')"
                     )
                 };
-                let hint = if can_skip
+                let hint = if supports_offline
                     && rows.iter().any(|row| row.ends_with("|failed"))
-                    && !again.contains("-offline")
+                    && !resume_command.contains("-offline")
                 {
                     "\nOr add -offline=DURATION to continue without the failed members. Those that \
                          return within that time fetch the new key."
@@ -75,15 +85,16 @@ impl Stop {
                 Failure::error(format!(
                     "\nError rotating keys: {what}\n\
                      {state}\n\
-                     {remedy}, then run '{program} {again}' to resume.{hint}"
+                     {remedy}, then run '{program} {resume_command}' to resume.{hint}"
                 ))
             }
         }
     }
 }
 
-/// The command that continues a rotation of which `removed` old keys are gone.
-pub(super) fn again(choice: Option<&Choice>, options: &Options, removed: usize) -> String {
+/// The command line that resumes a stopped rotation. `removed` is the number of old keys that are already
+/// gone.
+pub(super) fn resume_command(choice: Option<&RotationKeys>, options: &Options, removed: usize) -> String {
     let offline = options
         .offline
         .map(|duration| format!(" -offline={}s", duration.as_secs()));
@@ -91,7 +102,7 @@ pub(super) fn again(choice: Option<&Choice>, options: &Options, removed: usize) 
     let Some(choice) = choice else {
         return format!("keys rotate{offline}");
     };
-    // Without these, the next run would ask for them, or remove a key that is to stay.
+    // Repeat the `-old` flags. Otherwise the next run would ask for them, or remove a key that must stay.
     let named: String = if options.old.is_empty() {
         String::new()
     } else {
@@ -103,14 +114,17 @@ pub(super) fn again(choice: Option<&Choice>, options: &Options, removed: usize) 
     format!("keys rotate {}{named}{offline}", choice.new.fingerprint())
 }
 
-pub(super) fn celebrate(terminal: &mut Terminal<'_>, members: impl Display, new: &Key, print: bool) {
+pub(super) fn print_success(terminal: &mut Terminal<'_>, members: impl Display, new: &Key, print_key: bool) {
     let all = match members.to_string().as_str() {
         "1" => "The only member encrypts".to_owned(),
         members => format!("All {members} members encrypt"),
     };
-    terminal.line(format!("==> Successfully rotated! {all} with {}.", name(new)));
+    terminal.line(format!(
+        "==> Successfully rotated! {all} with {}.",
+        display_name(new)
+    ));
     terminal.line("    New members need this key.");
-    if print {
+    if print_key {
         terminal.line(Zeroizing::new(["    ", &new.to_text()].concat()).as_str());
     } else {
         let program = terminal.program().to_owned();
@@ -118,37 +132,42 @@ pub(super) fn celebrate(terminal: &mut Terminal<'_>, members: impl Display, new:
     }
 }
 
-/// The state of a rotation that has stopped before any member used the new key.
-pub(super) fn unused(new: &Key, holders: impl Display, members: impl Display) -> String {
+/// Describes the cluster after a rotation has stopped before any member used the new key.
+pub(super) fn describe_unused_key(new: &Key, holders: impl Display, members: impl Display) -> String {
     format!(
         "{} is installed on {holders} of {members} members but is not in use, so all members can still \
          communicate. To undo this, run 'keys remove {}'.",
-        name(new),
+        display_name(new),
         new.fingerprint()
     )
 }
 
-/// The state of a rotation that has stopped because members have the new key only in memory.
-pub(super) fn unsaved(choice: &Choice) -> String {
+/// Describes the cluster after a rotation has stopped because members cannot write the new key to disk.
+pub(super) fn describe_unsaved_key(choice: &RotationKeys) -> String {
     let removal = |old: &Key| format!(" and 'keys remove {}'", old.fingerprint());
     format!(
         "{} is installed but is not in use, so all members can still communicate. To go on although a restart would \
          lock these members out, run 'keys use {}'{}.",
-        name(&choice.new),
+        display_name(&choice.new),
         choice.new.fingerprint(),
         choice.old.iter().map(removal).collect::<String>()
     )
 }
 
-/// The state of a rotation that has stopped before any member removed a key.
-pub(super) fn switching(choice: &Choice, went_back: bool) -> String {
+/// Describes the cluster after a rotation has stopped between changing the primary key and removing an old
+/// key.
+pub(super) fn describe_interrupted_switch(choice: &RotationKeys, is_rolled_back: bool) -> String {
     let new = choice.new.fingerprint();
-    let restored = if went_back { choice.fallback.as_ref() } else { None };
+    let restored = if is_rolled_back {
+        choice.fallback.as_ref()
+    } else {
+        None
+    };
     match restored {
         Some(old) => format!(
             "Rolled back: {} is the primary key again, and {new} remains installed. All members can still \
              communicate.",
-            name(old)
+            display_name(old)
         ),
         None => format!(
             "Some members encrypt with {new} and some with the old key. They have both keys, so all members \

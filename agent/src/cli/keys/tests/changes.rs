@@ -4,18 +4,18 @@ use super::*;
 use crate::rpc::types::OwnKeyReport;
 
 /// A cluster in which all members confirm a change, "b" loses it at a restart, and "c" has left.
-fn cluster_with_warnings() -> Agent {
-    let mut agent = Agent::new();
+fn cluster_with_warnings() -> MockAgent {
+    let mut agent = MockAgent::new();
     agent.members.push(member("c", "left"));
     agent.without_storage.push("b");
-    agent.report.granted.insert("d".to_owned());
-    agent.set(stats::HOST_KEY, "key-of-a");
+    agent.rotation_state.granted.insert("d".to_owned());
+    agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent
 }
 
 /// A cluster in which "b" is listed as alive but does not answer.
-fn cluster_with_silent_member() -> Agent {
-    let mut agent = Agent::new();
+fn cluster_with_silent_member() -> MockAgent {
+    let mut agent = MockAgent::new();
     agent.silent.push("b");
     agent.keys.num_resp = 1;
     agent
@@ -25,7 +25,7 @@ fn cluster_with_silent_member() -> Agent {
 fn install_warns_that_members_that_have_left_or_failed_miss_the_key() {
     let mut agent = cluster_with_warnings();
     agent.members.push(member("e", "failed"));
-    agent.set(stats::DOUBTS, "no seed has answered");
+    agent.set_stat(stats::DOUBTS, "no seed has answered");
     agent.run(&format!("install -print {K2}")).transcript.assert_is(
         "stderr: Warning: -print has no effect on this command
          stderr: Warning: the member list may be incomplete: no seed has answered
@@ -91,7 +91,7 @@ fn serf_form_gives_the_same_warnings_and_resolves_fingerprints() {
          stderr: Warning: b will lose this change at the next restart: *",
     );
     // The mock lists the keys in every response, so the command prints them after the change.
-    let mut agent = Agent::new();
+    let mut agent = MockAgent::new();
     agent
         .run(&format!("-use={}", fingerprint(K2)))
         .transcript
@@ -107,7 +107,7 @@ fn serf_form_gives_the_same_warnings_and_resolves_fingerprints() {
 
 #[test]
 fn removal_is_refused_while_some_members_encrypt_with_the_key_but_use_is_not() {
-    let mut agent = Agent::new();
+    let mut agent = MockAgent::new();
     agent.keys.primary_keys = Some(vec![(K1.to_owned().into(), 1), (K2.to_owned().into(), 1)]);
     for form in ["remove ", "-remove="] {
         agent.run(&format!("{form}{K1}")).transcript.assert_is(
@@ -121,7 +121,7 @@ fn removal_is_refused_while_some_members_encrypt_with_the_key_but_use_is_not() {
 
 #[test]
 fn use_is_refused_if_a_member_lacks_the_key() {
-    let mut agent = Agent::new();
+    let mut agent = MockAgent::new();
     agent.keys.keys.as_mut().unwrap()[1].1 = 1;
     agent.run(&format!("use {K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
@@ -151,7 +151,7 @@ fn refused_removal_lists_silent_members_on_stderr_unless_on_a_terminal() {
             .contains("did not answer")
     );
 
-    let mut agent = Agent::new();
+    let mut agent = MockAgent::new();
     agent.members.push(member("c", "failed"));
     agent.run(&format!("remove {K2}")).transcript.assert_is(
         "==> Removing key on all members...
@@ -194,7 +194,7 @@ fn change_that_a_member_refuses_shows_its_error_and_warns_of_no_lockout() {
 
 #[test]
 fn use_waits_for_a_restarting_member_unless_forced() {
-    let mut agent = Agent::new();
+    let mut agent = MockAgent::new();
     // The command reads the statistics twice before it begins to wait.
     agent.restart_polls = 4;
     agent.run(&format!("use {K2}")).transcript.assert_is(
@@ -210,9 +210,9 @@ fn use_waits_for_a_restarting_member_unless_forced() {
 
 #[test]
 fn host_that_missed_a_rotation_switches_and_rejoins_only_if_it_is_in_a_minority() {
-    let mut agent = Agent::new();
-    agent.set(stats::MISSED_KEY, &fingerprint(K2));
-    agent.set(stats::MISSED_KEY_AT, "address-of-b");
+    let mut agent = MockAgent::new();
+    agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
+    agent.set_stat(stats::MISSED_KEY_AT, "address-of-b");
     agent.run(&format!("use {K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
          request: list
@@ -268,12 +268,16 @@ fn host_that_missed_a_rotation_switches_and_rejoins_only_if_it_is_in_a_minority(
 
 #[test]
 fn removing_a_held_back_key_reports_the_result_of_the_withdrawal() {
-    let mut agent = Agent::new();
-    agent.set(
+    let mut agent = MockAgent::new();
+    agent.set_stat(
         stats::HELD_BACK,
         &format!("{} (installed by hand)", fingerprint(K3)),
     );
-    agent.progress = [event(RotateEvent::Done), stopped(StopCause::Timeout)].into();
+    agent.rotation_responses = [
+        response_with_event(RotateEvent::Done),
+        stopped(StopCause::Timeout),
+    ]
+    .into();
     let command = format!("remove -force {}", fingerprint(K3).to_uppercase());
     agent.run(&command).transcript.assert_is(
         "==> Removing held-back key K3 from all members...
@@ -302,8 +306,8 @@ fn here_shows_the_local_keyring_and_whether_the_step_was_already_done() {
         fingerprint: fingerprint(key),
         held_back,
     };
-    let mut agent = Agent::new();
-    agent.set(stats::DOUBTS, "no seed has answered");
+    let mut agent = MockAgent::new();
+    agent.set_stat(stats::DOUBTS, "no seed has answered");
     agent.own_keys = vec![own_key(K2, true), own_key(K1, false)];
     agent.run("use -here").transcript.assert_is(
         "request: use -here
@@ -316,7 +320,7 @@ fn here_shows_the_local_keyring_and_whether_the_step_was_already_done() {
          K2 aes encrypts
          stderr: Nothing was changed: *",
     );
-    agent.set(stats::KEY_WARNING, "the keyring cannot be written");
+    agent.set_stat(stats::KEY_WARNING, "the keyring cannot be written");
     agent.hosts.revocations.push("c by b".to_owned());
     agent.run("remove -here").transcript.assert_is(
         "request: remove -here
@@ -329,8 +333,8 @@ fn here_shows_the_local_keyring_and_whether_the_step_was_already_done() {
 
 #[test]
 fn ping_ends_with_its_own_query_and_ignores_the_end_of_an_earlier_one() {
-    let mut agent = Agent::new();
-    agent.set(stats::MISSED_KEY, &fingerprint(K2));
+    let mut agent = MockAgent::new();
+    agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
     agent.keys.num_resp = 1;
     // The command pings before and after the switch, and both members ack each time.
     let outcome = agent.run(&format!("use {K2}"));

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use super::*;
 
 /// A cluster in which "a" and "b" encrypt with `K1`, "a" holds `K3` back, and "c" has failed.
-fn cluster() -> Agent {
-    let mut agent = Agent::new();
+fn cluster() -> MockAgent {
+    let mut agent = MockAgent::new();
     agent.members.extend([member("c", "failed"), member("d", "left")]);
     agent.keys.primary_keys = listing(&[K1]).keys;
     agent.keys.messages = [
@@ -41,7 +41,7 @@ fn list_prints_keys_only_on_request_and_marks_the_primary_key_only_on_a_terminal
         ("list", true, 0, "K1 AES-256-GCM [2/2]"),
         ("-list", true, 2, "<K1> [2/2]"),
     ] {
-        let mut agent = Agent::new();
+        let mut agent = MockAgent::new();
         agent.is_screen = is_screen;
         agent.keys = listing(&[K1]);
         agent.keys.primary_keys = Some(vec![(K1.to_owned().into(), users)]);
@@ -58,7 +58,7 @@ fn list_prints_keys_only_on_request_and_marks_the_primary_key_only_on_a_terminal
 fn incomplete_list_fails_and_shows_keys_only_on_a_terminal() {
     let partial = "==> Keys of the members that answered:\nK1 AES-256-GCM [2/2]\n";
     for (is_screen, keys, shown) in [(true, &[K1][..], partial), (true, &[], ""), (false, &[K1], "")] {
-        let mut agent = Agent::new();
+        let mut agent = MockAgent::new();
         agent.is_screen = is_screen;
         agent.silent.push("b");
         agent.keys = listing(keys);
@@ -107,12 +107,12 @@ fn hosts_explains_on_a_terminal_why_a_rotation_would_miss_live_hosts() {
         confirmed_on: "Monday".to_owned(),
         ..host
     };
-    let mut agent = Agent::new();
+    let mut agent = MockAgent::new();
     agent.members.push(member("c", "alive"));
     agent.hosts.hosts = vec![
-        confirmed(host("a", "trusted", OLD), "a"),
-        confirmed(host("b", "trusted", YOUNG), "a"),
-        host("c", "no-key", OLD),
+        confirmed(host_report("a", "trusted", LONG_AGO), "a"),
+        confirmed(host_report("b", "trusted", RECENTLY), "a"),
+        host_report("c", "no-key", LONG_AGO),
     ];
     agent.hosts.hosts[2].remark = "runs Serf".to_owned();
     agent.hosts.problems.push("the disk is full".to_owned());
@@ -139,13 +139,13 @@ fn hosts_explains_on_a_terminal_why_a_rotation_would_miss_live_hosts() {
 
 #[test]
 fn json_hosts_derives_the_status_and_key_state_that_an_older_agent_omits() {
-    let mut agent = Agent::new();
-    agent.hosts.hosts = ["a", "b", "c"].map(|name| host(name, "", OLD)).into();
+    let mut agent = MockAgent::new();
+    agent.hosts.hosts = ["a", "b", "c"].map(|name| host_report(name, "", LONG_AGO)).into();
     agent.hosts.hosts[0].is_usable = true;
     agent.hosts.hosts[1].fingerprint.clear();
     agent.hosts.hosts.push(HostReport {
         has_left: true,
-        ..host("d", "revoked", OLD)
+        ..host_report("d", "revoked", LONG_AGO)
     });
     let json: Value = serde_json::from_str(&agent.run("hosts -format=json").stdout).unwrap();
     let hosts = json["hosts"].as_array().unwrap().iter();
@@ -164,8 +164,8 @@ fn json_hosts_derives_the_status_and_key_state_that_an_older_agent_omits() {
 
 #[test]
 fn token_prints_only_the_tokens_or_fails_on_an_older_agent() {
-    let mut agent = Agent::new();
-    agent.hosts.hosts = vec![host("a", "trusted", OLD)];
+    let mut agent = MockAgent::new();
+    agent.hosts.hosts = vec![host_report("a", "trusted", LONG_AGO)];
     agent
         .hosts
         .tokens

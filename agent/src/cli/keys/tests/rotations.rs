@@ -7,7 +7,7 @@ fn began(stage: RotationStage, removes: &str) -> RotateResponse {
     RotateResponse {
         stage,
         removes: removes.to_owned(),
-        ..event(RotateEvent::Began)
+        ..response_with_event(RotateEvent::Began)
     }
 }
 
@@ -17,23 +17,23 @@ fn rotation_prints_each_stage_and_each_warning_once() {
         event: RotateEvent::Waiting,
         ..stopped(StopCause::Timeout)
     };
-    let mut agent = leader(&[K1]);
-    agent.set(stats::HOST_KEY, "key-of-a");
+    let mut agent = rotation_leader(&[K1]);
+    agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent.members.push(member("d", "left"));
     agent.late_members.push(member("f", "left"));
     agent.without_storage.push("b");
-    agent.report.granted.insert("e".to_owned());
-    agent.progress.truncate(1);
-    agent.progress.extend([
+    agent.rotation_state.granted.insert("e".to_owned());
+    agent.rotation_responses.truncate(1);
+    agent.rotation_responses.extend([
         began(RotationStage::Install, ""),
         waiting.clone(),
         waiting,
         began(RotationStage::Use, ""),
-        event(RotateEvent::Switched),
+        response_with_event(RotateEvent::Switched),
         began(RotationStage::Remove, &fingerprint(K1)),
         RotateResponse {
             members: 2,
-            ..event(RotateEvent::Done)
+            ..response_with_event(RotateEvent::Done)
         },
     ]);
     agent.run(&format!("rotate {K2}")).transcript.assert_is(
@@ -57,8 +57,8 @@ fn rotation_prints_each_stage_and_each_warning_once() {
 
 #[test]
 fn rotation_to_the_only_key_removes_nothing_and_prints_the_key_on_request() {
-    let mut agent = leader(&[K2]);
-    agent.progress[2].members = 1;
+    let mut agent = rotation_leader(&[K2]);
+    agent.rotation_responses[2].members = 1;
     agent.run(&format!("rotate -print {K2}")).transcript.assert_is(
         "request: Start
          ==> Rotating from no other key to K2 *
@@ -72,31 +72,31 @@ fn rotation_to_the_only_key_removes_nothing_and_prints_the_key_on_request() {
 
 #[test]
 fn offline_rotation_prints_recovery_tokens_before_the_old_key_is_removed() {
-    let mut agent = leader(&[K1]);
-    agent.set(stats::HOST_KEY, "key-of-a");
+    let mut agent = rotation_leader(&[K1]);
+    agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent
         .members
         .extend(["c", "d", "e", "f"].map(|name| member(name, "failed")));
     agent.members.push(member("left", "left"));
-    let trusted = ["a", "c", "d", "left", "granted"].map(|name| host(name, "trusted", OLD));
+    let trusted = ["a", "c", "d", "left", "granted"].map(|name| host_report(name, "trusted", LONG_AGO));
     agent.hosts.hosts = trusted.into();
     agent.hosts.hosts.extend([
         HostReport {
             remark: "has a new host key".to_owned(),
-            ..host("e", "changed", OLD)
+            ..host_report("e", "changed", LONG_AGO)
         },
         HostReport {
-            last_seen: OLD.to_owned(),
-            ..host("reaped", "trusted", OLD)
+            last_seen: LONG_AGO.to_owned(),
+            ..host_report("reaped", "trusted", LONG_AGO)
         },
-        host("stolen", "revoked", OLD),
+        host_report("stolen", "revoked", LONG_AGO),
     ]);
     agent
         .hosts
         .tokens
         .insert("c".to_owned(), "token-for-c".to_owned());
-    agent.report.behind.insert("d".to_owned());
-    agent.report.granted.insert("granted".to_owned());
+    agent.rotation_state.behind.insert("d".to_owned());
+    agent.rotation_state.granted.insert("granted".to_owned());
     agent
         .run(&format!("rotate -offline=1h {K2}"))
         .transcript
@@ -130,9 +130,9 @@ fn offline_rotation_names_at_most_fifty_former_members() {
         (50, None),
         (52, Some("'fyrd keys hosts' lists 2 more.")),
     ] {
-        let mut agent = leader(&[K1]);
-        agent.set(stats::HOST_KEY, "key-of-a");
-        let former = (0..count).map(|number| host(&format!("gone-{number}"), "trusted", OLD));
+        let mut agent = rotation_leader(&[K1]);
+        agent.set_stat(stats::HOST_KEY, "key-of-a");
+        let former = (0..count).map(|number| host_report(&format!("gone-{number}"), "trusted", LONG_AGO));
         agent.hosts.hosts = former.collect();
         let outcome = agent.run("rotate -offline=1h");
         assert!(outcome.stdout.starts_with("==> Rotating"), "{outcome:?}");
@@ -145,12 +145,12 @@ fn offline_rotation_names_at_most_fifty_former_members() {
 
 #[test]
 fn rotation_sends_no_request_without_encryption_or_with_unusable_options() {
-    let mut agent = leader(&[K1]);
+    let mut agent = rotation_leader(&[K1]);
     agent
         .run("rotate -offline=1h")
         .transcript
         .assert_is("error: Error rotating keys: -offline needs host keys, *");
-    agent.set(stats::ENCRYPTED, "false");
+    agent.set_stat(stats::ENCRYPTED, "false");
     for command in ["rotate", "rotate -without=b"] {
         let transcript = agent.run(command).transcript;
         transcript.assert_is("error: Error rotating key: encryption is not enabled *");
@@ -171,8 +171,8 @@ fn rotation_that_stops_in_the_survey_reports_that_nothing_was_changed() {
             "Fix the errors above",
         ),
     ] {
-        let mut agent = leader(&[K1]);
-        agent.progress[0] = stopped(cause);
+        let mut agent = rotation_leader(&[K1]);
+        agent.rotation_responses[0] = stopped(cause);
         agent.run("rotate").transcript.assert_is(&format!(
             "request: Start
              in doubt: c failed
@@ -213,8 +213,8 @@ fn stopped_rotation_reports_which_keys_the_members_have_and_use() {
             "The others encrypt with K2 *",
         ),
     ] {
-        let mut agent = leader(&[K1]);
-        agent.progress[1] = RotateResponse {
+        let mut agent = rotation_leader(&[K1]);
+        agent.rotation_responses[1] = RotateResponse {
             stage,
             primary,
             holders: 2,
@@ -270,10 +270,10 @@ fn stopped_rotation_explains_unsaved_keys_other_rotations_and_a_stopped_agent() 
              error: Start the agent, then run 'fyrd keys rotate K2' on any member to resume.",
         ),
     ] {
-        let mut agent = leader(&[K1]);
+        let mut agent = rotation_leader(&[K1]);
         agent.stops_during_rotation = true;
-        agent.progress.truncate(1);
-        agent.progress.extend(response);
+        agent.rotation_responses.truncate(1);
+        agent.rotation_responses.extend(response);
         agent.run(&format!("rotate {K2}")).transcript.assert_is(&format!(
             "request: Start
              ==> Rotating from K1 *
@@ -285,9 +285,9 @@ fn stopped_rotation_explains_unsaved_keys_other_rotations_and_a_stopped_agent() 
 
 #[test]
 fn resume_command_keeps_the_offline_flag_and_omits_removed_keys() {
-    let mut agent = leader(&[K1, K2, K3]);
-    agent.set(stats::HOST_KEY, "key-of-a");
-    agent.progress[2] = RotateResponse {
+    let mut agent = rotation_leader(&[K1, K2, K3]);
+    agent.set_stat(stats::HOST_KEY, "key-of-a");
+    agent.rotation_responses[2] = RotateResponse {
         stage: RotationStage::Remove,
         removes: fingerprint(K3),
         ..stopped(StopCause::Timeout)
@@ -303,11 +303,11 @@ fn resume_command_keeps_the_offline_flag_and_omits_removed_keys() {
 
 #[test]
 fn offline_flag_is_not_suggested_for_a_member_that_is_only_silent() {
-    let mut agent = leader(&[K1]);
-    agent.set(stats::HOST_KEY, "key-of-a");
-    agent.progress[0] = RotateResponse {
+    let mut agent = rotation_leader(&[K1]);
+    agent.set_stat(stats::HOST_KEY, "key-of-a");
+    agent.rotation_responses[0] = RotateResponse {
         doubts: [("b".to_owned(), "no answer".to_owned())].into(),
-        ..event(RotateEvent::Stopped)
+        ..response_with_event(RotateEvent::Stopped)
     };
     let outcome = agent.run("rotate");
     assert!(outcome.stderr.ends_with("to resume."), "{outcome:?}");
@@ -315,7 +315,7 @@ fn offline_flag_is_not_suggested_for_a_member_that_is_only_silent() {
 
 #[test]
 fn command_takes_the_steps_itself_if_the_agent_cannot_run_a_rotation() {
-    let mut agent = Agent::new();
+    let mut agent = MockAgent::new();
     agent.keys = listing(&[K2]);
     agent.run(&format!("rotate {K2}")).transcript.assert_is(
         "request: list
@@ -335,16 +335,19 @@ fn command_takes_the_steps_itself_if_the_agent_cannot_run_a_rotation() {
 
 #[test]
 fn rotate_without_shows_its_plan_and_refuses_to_lock_out_most_live_members() {
-    let mut agent = leader(&[K1]);
-    agent.set(stats::HOST_KEY, "key-of-a");
-    agent.report.granted.insert("away".to_owned());
+    let mut agent = rotation_leader(&[K1]);
+    agent.set_stat(stats::HOST_KEY, "key-of-a");
+    agent.rotation_state.granted.insert("away".to_owned());
     agent
         .members
         .extend([member("away", "failed"), member("absent", "failed")]);
     agent.hosts.hosts = ["a", "away", "former", "thief"]
-        .map(|name| host(name, "trusted", OLD))
+        .map(|name| host_report(name, "trusted", LONG_AGO))
         .into();
-    agent.hosts.hosts.push(host("revoked", "revoked", OLD));
+    agent
+        .hosts
+        .hosts
+        .push(host_report("revoked", "revoked", LONG_AGO));
     agent.run("rotate -without=thief").transcript.assert_is(
         "stderr: Warning: the new key cancels the pending grants of away. *
          request: hosts *
