@@ -212,7 +212,7 @@ async fn try_out(
         },
     };
     let variables = environment::variables(&event, &own_name, &tags);
-    execute(&handler.command, variables, &environment::input(&event))
+    execute(&handler.command, variables, &environment::standard_input(&event))
 }
 
 /// A note if this process and the agent run as different users. `uid` is the agent's.

@@ -14,7 +14,7 @@ use super::status::profile_check::ProfileCheck;
 use super::status::service_log::OutOfServiceLog;
 use crate::events::coalesce::MemberCoalescer;
 use crate::events::filter;
-use crate::events::handlers::{Readiness, Reserved};
+use crate::events::handlers::{Readiness, ReservedRuns};
 use crate::events::hub::Subscription;
 use crate::events::user_coalesce::UserCoalescer;
 use fyrd_core::bounds;
@@ -41,7 +41,7 @@ const JOB_REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 pub struct EventLoop {
     start: Instant,
     member_coalescer: MemberCoalescer,
-    user_coalescer: UserCoalescer<Reserved>,
+    user_coalescer: UserCoalescer<ReservedRuns>,
     /// The unfinished handler runs from before the restart, until they are queued again.
     stored_runs: Vec<(RunId, Arc<Run>)>,
     profile_check: ProfileCheck,
@@ -55,7 +55,7 @@ impl EventLoop {
         let snapshot = agent.0.snapshot.as_ref();
         EventLoop {
             stored_runs: snapshot
-                .map(|watch| agent.0.handlers.store_in(watch))
+                .map(|watch| agent.0.handlers.attach_snapshot(watch))
                 .unwrap_or_default(),
             start: Instant::now(),
             member_coalescer: MemberCoalescer::new(profile.coalesce_period, profile.quiescent_period),
@@ -93,16 +93,16 @@ impl EventLoop {
                     Some(event) => self.process_event(event).await,
                 },
                 () = timer => {}
-                _ = contact_poll.tick(), if handlers.keeps_jobs() => handlers.review_jobs().await,
-                () = handlers.coalescing_must_end() => {
+                _ = contact_poll.tick(), if handlers.has_deferred_jobs() => handlers.reassign_jobs().await,
+                () = handlers.wait_for_flush_request() => {
                     self.process_queued_events(&mut events).await;
-                    if handlers.keeps_jobs() {
-                        handlers.review_jobs().await;
+                    if handlers.has_deferred_jobs() {
+                        handlers.reassign_jobs().await;
                     }
                     for (event, reserved) in self.user_coalescer.release_until(u64::MAX) {
                         self.dispatch(&event, reserved).await;
                     }
-                    handlers.note_coalescing_ended();
+                    handlers.confirm_coalescing_flushed();
                 }
                 _ = &mut finish => break,
             }
@@ -125,7 +125,7 @@ impl EventLoop {
     async fn process_event(&mut self, event: Arc<Event>) {
         match &*event {
             Event::Member { kind, members } => {
-                self.agent.0.handlers.learn_tags(*kind, members);
+                self.agent.0.handlers.update_own_tags(*kind, members);
                 // The first event is this node's own join, which brings the tags for the scripts.
                 if !self.stored_runs.is_empty() {
                     self.agent
@@ -143,7 +143,7 @@ impl EventLoop {
                 self.member_coalescer.handle(self.now(), *kind, members);
                 // Coalescing drops the failure of a member that returns quickly.
                 if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
-                    self.agent.0.handlers.note_gone(members).await;
+                    self.agent.0.handlers.handle_members_gone(members).await;
                 }
             }
             &Event::User { ltime, coalesce, .. } => {
@@ -165,7 +165,7 @@ impl EventLoop {
                 Some(answer) => {
                     tokio::task::spawn_local(answer);
                 }
-                None => self.dispatch(&event, Reserved::default()).await,
+                None => self.dispatch(&event, ReservedRuns::default()).await,
             },
         }
     }
@@ -180,14 +180,14 @@ impl EventLoop {
 
     async fn dispatch_due_events(&mut self, now: Time) {
         for event in self.member_coalescer.poll_events(now) {
-            self.dispatch(&Arc::new(event), Reserved::default()).await;
+            self.dispatch(&Arc::new(event), ReservedRuns::default()).await;
         }
         for (event, reserved) in self.user_coalescer.poll_events(now) {
             self.dispatch(&event, reserved).await;
         }
     }
 
-    async fn dispatch(&self, event: &Arc<Event>, reserved: Reserved) {
+    async fn dispatch(&self, event: &Arc<Event>, reserved: ReservedRuns) {
         if let Some(title) = event_log_name(event) {
             info!(target: "agent", "Received event: {title}");
             let handlers = &self.agent.0.handlers;
@@ -210,7 +210,7 @@ pub(super) async fn report_readiness(agent: Agent) {
             is_alone: !outlook.allows(User::Resumed),
             uptime: shared.uptime(),
         };
-        if shared.handlers.observe(readiness) {
+        if shared.handlers.update_readiness(readiness) {
             return;
         }
         tokio::time::sleep(READINESS_POLL_INTERVAL).await;
@@ -224,7 +224,7 @@ fn event_log_name(event: &Event) -> Option<String> {
         Event::User { name, .. } => Some(format!("user-event: {name}")),
         Event::Query { name, .. } if name.starts_with(INTERNAL_PREFIX) => None,
         Event::Query { name, .. } => Some(format!("query: {name}")),
-        Event::Isolation { .. } => Some(filter::kind(event).to_string()),
+        Event::Isolation { .. } => Some(filter::event_kind_name(event).to_string()),
     }
 }
 

@@ -116,7 +116,7 @@ impl Agent {
     pub async fn leave_cluster(&self) -> Result<(), Problem> {
         self.retry_snapshot().await;
         self.0.handlers.begin_leave();
-        self.0.handlers.finish_jobs().await;
+        self.0.handlers.wait_for_once_jobs().await;
         self.announce_leave().await
     }
 

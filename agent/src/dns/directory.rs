@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::events::hub::Subscription;
-use crate::events::source::{Source, Trust, View};
+use crate::events::source::{ListTrust, MemberSource, View};
 use fyrd_core::serf::{Event, Member, MemberStatus};
 
 /// The age up to which a list of members serves for answers. Clients may cache an answer for a second and more, so this
@@ -26,7 +26,7 @@ struct Kept {
     living: Rc<[Arc<Member>]>,
     /// The version of `living`.
     version: Option<u64>,
-    trust: Trust,
+    trust: ListTrust,
     asked: Option<Instant>,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Known {
     pub(super) may_be_old: bool,
 }
 
-impl<S: Source> Directory<S> {
+impl<S: MemberSource> Directory<S> {
     pub(super) fn new(source: S) -> Directory<S> {
         Directory {
             source,
@@ -59,8 +59,8 @@ impl<S: Source> Directory<S> {
         }
         let kept = self.kept.borrow();
         Known {
-            living: (kept.trust != Trust::Unmet).then(|| Rc::clone(&kept.living)),
-            may_be_old: matches!(kept.trust, Trust::CutOff | Trust::Minority),
+            living: (kept.trust != ListTrust::NotJoined).then(|| Rc::clone(&kept.living)),
+            may_be_old: matches!(kept.trust, ListTrust::Isolated | ListTrust::Minority),
         }
     }
 
@@ -86,7 +86,7 @@ impl Kept {
     /// Takes in the agent's view. While this host is cut off, the list keeps the members of the moment at
     /// which the cut began.
     fn take(&mut self, mut view: View, now: Instant) {
-        let stays_cut_off = (self.trust, view.trust) == (Trust::CutOff, Trust::CutOff);
+        let stays_cut_off = (self.trust, view.trust) == (ListTrust::Isolated, ListTrust::Isolated);
         if self.version != Some(view.version) && !stays_cut_off {
             let mut living = view.take_for_routing();
             living.retain(|member| member.status == MemberStatus::Alive);
@@ -104,17 +104,17 @@ mod tests {
 
     use super::*;
     use crate::dns::names::tests::member;
-    use crate::events::source::Details;
+    use crate::events::source::MemberDetails;
 
     /// An agent that knows one member for each change.
     #[derive(Clone, Debug, Default)]
     struct Fake {
         version: Rc<Cell<u64>>,
-        trust: Rc<Cell<Trust>>,
+        trust: Rc<Cell<ListTrust>>,
         lists: Rc<Cell<u32>>,
     }
 
-    impl Source for Fake {
+    impl MemberSource for Fake {
         async fn view(&self, known: Option<u64>) -> Option<View> {
             let version = self.version.get();
             let mut members = Vec::new();
@@ -130,7 +130,7 @@ mod tests {
             })
         }
 
-        async fn details(&self, _: Vec<Arc<str>>) -> Option<Vec<Details>> {
+        async fn details(&self, _: Vec<Arc<str>>) -> Option<Vec<MemberDetails>> {
             None
         }
 
@@ -151,13 +151,13 @@ mod tests {
         let directory = Directory::new(agent.clone());
         let start = Instant::now();
         for (time, (version, trust, known)) in (0..).zip([
-            (1, Trust::Unmet, None),
-            (1, Trust::Full, Some((1, false))),
-            (3, Trust::Full, Some((3, false))),
-            (3, Trust::CutOff, Some((3, true))),
-            (0, Trust::CutOff, Some((3, true))),
-            (4, Trust::Minority, Some((4, true))),
-            (0, Trust::Full, Some((0, false))),
+            (1, ListTrust::NotJoined, None),
+            (1, ListTrust::Full, Some((1, false))),
+            (3, ListTrust::Full, Some((3, false))),
+            (3, ListTrust::Isolated, Some((3, true))),
+            (0, ListTrust::Isolated, Some((3, true))),
+            (4, ListTrust::Minority, Some((4, true))),
+            (0, ListTrust::Full, Some((0, false))),
         ]) {
             agent.version.set(version);
             agent.trust.set(trust);
@@ -168,7 +168,7 @@ mod tests {
     #[tokio::test]
     async fn questions_cost_no_list_while_nothing_changes() {
         let agent = Fake::default();
-        agent.trust.set(Trust::Full);
+        agent.trust.set(ListTrust::Full);
         agent.version.set(2);
         let directory = Directory::new(agent.clone());
         let start = Instant::now();

@@ -15,7 +15,7 @@ use tracing::{debug, error, warn};
 use super::answer::{Carrier, answer};
 use super::directory::Directory;
 use super::zone::Zone;
-use crate::events::source::Source;
+use crate::events::source::MemberSource;
 use crate::go;
 use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::{ACCEPT_PAUSE, Sources, is_of_one_datagram};
@@ -57,7 +57,7 @@ fn bind_udp(addr: SocketAddr) -> std::io::Result<UdpSocket> {
 }
 
 /// Answers questions until the caller drops the future. Call it within a `LocalRuntime`.
-pub async fn serve<S: Source>(sockets: Sockets, source: S, zone: Zone) {
+pub async fn serve<S: MemberSource>(sockets: Sockets, source: S, zone: Zone) {
     let events = source.events().await;
     let names = Rc::new(Names {
         directory: Rc::new(Directory::new(source)),
@@ -76,7 +76,7 @@ struct Names<S> {
     zone: Zone,
 }
 
-impl<S: Source> Names<S> {
+impl<S: MemberSource> Names<S> {
     async fn answer(&self, packet: &[u8], carrier: Carrier) -> Option<Vec<u8>> {
         let known = self.directory.known().await;
         let ttl = if known.may_be_old { 0 } else { self.zone.ttl() };
@@ -84,7 +84,7 @@ impl<S: Source> Names<S> {
     }
 }
 
-async fn datagrams<S: Source>(socket: &UdpSocket, names: &Names<S>) {
+async fn datagrams<S: MemberSource>(socket: &UdpSocket, names: &Names<S>) {
     let mut buffer = vec![0; DNS_QUESTION_MAX];
     let mut sources = Sources::of(socket);
     loop {
@@ -113,7 +113,7 @@ async fn datagrams<S: Source>(socket: &UdpSocket, names: &Names<S>) {
     }
 }
 
-async fn streams<S: Source>(listener: &Listener, names: &Rc<Names<S>>) {
+async fn streams<S: MemberSource>(listener: &Listener, names: &Rc<Names<S>>) {
     let log = |line: &str| warn!(target: "agent.dns", "{line}");
     let slots = Slots::new(DNS_CONNECTIONS_MAX, "DNS client", "", log);
     let log = |error| error!(target: "agent.dns", "Failed to accept client: {error}");
@@ -126,7 +126,7 @@ async fn streams<S: Source>(listener: &Listener, names: &Rc<Names<S>>) {
 }
 
 /// Serves one client. While the client sends no question, a new client may take its slot.
-async fn converse<S: Source>(mut connection: Connection, slot: Slot, names: Rc<Names<S>>) {
+async fn converse<S: MemberSource>(mut connection: Connection, slot: Slot, names: Rc<Names<S>>) {
     let peer = std::mem::take(&mut connection.peer);
     loop {
         let question = tokio::select! {

@@ -1,15 +1,16 @@
-//! Delivers member events that follow each other closely as one event (docs/internals/protocol.md#b12-coalescing).
+//! Coalesces member events that arrive in quick succession into one event for each kind
+//! (docs/internals/protocol.md#b12-coalescing).
 //!
-//! For each member, only the last event counts. It is dropped if it has the same kind as the event that was
-//! delivered last for this member. An update does not hide the join before it. Otherwise, handlers of joins
-//! would miss the member.
+//! Only the latest event of each member is delivered. It is dropped if it has the same kind as the previous
+//! event delivered for that member. An update does not replace the join before it, or handlers of joins would
+//! miss the member.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::window::Window;
+use super::window::CoalescingWindow;
 use fyrd_core::serf::MemberEventKind::{self, Failed, Join, Leave, Reap, Update};
 use fyrd_core::serf::{Event, Member};
 use fyrd_core::time::Time;
@@ -17,53 +18,60 @@ use fyrd_core::time::Time;
 /// Coalesces member events.
 #[derive(Debug)]
 pub struct MemberCoalescer {
-    window: Window,
-    pending: HashMap<Arc<str>, Pending>,
-    arrivals: usize,
+    window: CoalescingWindow,
+    pending: HashMap<Arc<str>, PendingEvent>,
+    /// The number of member changes so far. It orders the pending events.
+    arrival_count: usize,
     /// The event that was delivered last for each member, until the member is reaped.
-    delivered: HashMap<Arc<str>, Delivered>,
+    delivered: HashMap<Arc<str>, DeliveredEvent>,
 }
 
-/// The last event of a member, which waits for its delivery.
+/// The latest event of a member, which waits for the end of the coalescing window.
 #[derive(Debug)]
-struct Pending {
+struct PendingEvent {
     /// The position of the event in the order of arrival.
-    arrival: usize,
+    arrival_index: usize,
     kind: MemberEventKind,
-    /// True if the member has joined since the last delivery, and is still there.
+    /// True if the member has joined since the last delivery, and has not failed or left since.
     has_joined: bool,
     member: Arc<Member>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Delivered {
+struct DeliveredEvent {
     kind: MemberEventKind,
     /// A hash of the member's address and tags.
-    facts: u64,
+    addr_and_tags_hash: u64,
 }
 
-impl Delivered {
-    fn new(kind: MemberEventKind, member: &Member) -> Delivered {
+impl DeliveredEvent {
+    fn new(kind: MemberEventKind, member: &Member) -> DeliveredEvent {
         let mut hasher = DefaultHasher::new();
         (&member.addr, member.port, &member.tags).hash(&mut hasher);
-        Delivered {
+        DeliveredEvent {
             kind,
-            facts: hasher.finish(),
+            addr_and_tags_hash: hasher.finish(),
         }
     }
 }
 
-impl Pending {
+impl PendingEvent {
     /// The kinds of event to deliver for this member, in this order, if the previous delivery was `last`.
-    fn kinds(&self, last: Option<Delivered>) -> &'static [MemberEventKind] {
+    fn kinds_to_deliver(&self, last: Option<DeliveredEvent>) -> &'static [MemberEventKind] {
         let is_known = last.is_some_and(|last| matches!(last.kind, Join | Update));
         let repeats = last.is_some_and(|last| last.kind == self.kind);
         match self.kind {
             Update if self.has_joined && !is_known => &[Join, Update],
             Update => &[Update],
-            // The member was gone for a moment, and may be back with other tags.
+            // The member failed or left and rejoined within the window. Report it only if its address or tags
+            // changed.
             Join if repeats => match last {
-                Some(last) if last.facts != Delivered::new(Join, &self.member).facts => &[Update],
+                Some(last)
+                    if last.addr_and_tags_hash
+                        != DeliveredEvent::new(Join, &self.member).addr_and_tags_hash =>
+                {
+                    &[Update]
+                }
                 _ => &[],
             },
             _ if repeats => &[],
@@ -76,33 +84,34 @@ impl Pending {
 }
 
 impl MemberCoalescer {
-    /// Creates a coalescer. With a period of zero, it delivers events at once.
+    /// Creates a coalescer that delivers events `period` after the first one, or earlier if none has arrived
+    /// for `quiet`. With a period of zero, it delivers events at once.
     pub fn new(period: Duration, quiet: Duration) -> Self {
         MemberCoalescer {
-            window: Window::new(period, quiet),
+            window: CoalescingWindow::new(period, quiet),
             pending: HashMap::new(),
-            arrivals: 0,
+            arrival_count: 0,
             delivered: HashMap::new(),
         }
     }
 
-    /// Adds an event about members.
+    /// Adds a member event, which replaces any pending event of the same members.
     pub fn handle(&mut self, now: Time, kind: MemberEventKind, members: &[Arc<Member>]) {
         for member in members {
-            self.arrivals += 1;
+            self.arrival_count += 1;
             let had_joined = self
                 .pending
                 .get(&member.name)
                 .is_some_and(|event| event.has_joined);
-            let event = Pending {
-                arrival: self.arrivals,
+            let event = PendingEvent {
+                arrival_index: self.arrival_count,
                 kind,
                 has_joined: kind == Join || (kind == Update && had_joined),
                 member: Arc::clone(member),
             };
             self.pending.insert(Arc::clone(&member.name), event);
         }
-        self.window.extend(now);
+        self.window.record_event(now);
     }
 
     /// The time of the next delivery, if events are waiting.
@@ -118,14 +127,14 @@ impl MemberCoalescer {
         }
         let mut groups: Vec<(MemberEventKind, Vec<Arc<Member>>)> = Vec::new();
         let mut pending: Vec<_> = std::mem::take(&mut self.pending).into_values().collect();
-        pending.sort_unstable_by_key(|event| event.arrival);
+        pending.sort_unstable_by_key(|event| event.arrival_index);
         for event in pending {
             let name = &event.member.name;
-            for &kind in event.kinds(self.delivered.get(name).copied()) {
+            for &kind in event.kinds_to_deliver(self.delivered.get(name).copied()) {
                 if kind == Reap {
                     self.delivered.remove(name);
                 } else {
-                    let delivered = Delivered::new(kind, &event.member);
+                    let delivered = DeliveredEvent::new(kind, &event.member);
                     self.delivered.insert(Arc::clone(name), delivered);
                 }
                 let member = Arc::clone(&event.member);
@@ -165,7 +174,7 @@ mod tests {
     }
 
     /// Feeds `(ms, kind, name)` and returns the delivered events as `(ms, kind, names)`.
-    fn run(script: &[(u64, MemberEventKind, &str)]) -> Vec<(u64, MemberEventKind, Vec<String>)> {
+    fn coalesce(script: &[(u64, MemberEventKind, &str)]) -> Vec<(u64, MemberEventKind, Vec<String>)> {
         let mut coalescer = MemberCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
         let mut out = Vec::new();
         let mut flush = |coalescer: &mut MemberCoalescer, until: u64| {
@@ -191,45 +200,45 @@ mod tests {
     }
 
     #[test]
-    fn an_update_does_not_hide_the_join_before_it() {
+    fn update_does_not_replace_the_pending_join() {
         let both = [(1100, Join, names(&["a"])), (1100, Update, names(&["a"]))];
-        assert_eq!(run(&[(0, Join, "a"), (100, Update, "a")]), both);
+        assert_eq!(coalesce(&[(0, Join, "a"), (100, Update, "a")]), both);
         // The update of another member came first.
         assert_eq!(
-            run(&[(0, Update, "b"), (50, Join, "a"), (100, Update, "a")]),
+            coalesce(&[(0, Update, "b"), (50, Join, "a"), (100, Update, "a")]),
             [(1100, Join, names(&["a"])), (1100, Update, names(&["b", "a"]))]
         );
-        // It was listed as failed, so handlers have to hear that it is back.
+        // The last delivered event was a failure, so the join must be delivered.
         assert_eq!(
-            run(&[(0, Failed, "a"), (5000, Join, "a"), (5100, Update, "a")]),
+            coalesce(&[(0, Failed, "a"), (5000, Join, "a"), (5100, Update, "a")]),
             [
                 (1000, Failed, names(&["a"])),
                 (6100, Join, names(&["a"])),
                 (6100, Update, names(&["a"]))
             ]
         );
-        // Handlers know it as joined, and did not hear that it was gone.
+        // The failure is coalesced away, so handlers still consider the member alive and need no join.
         let back = [(5000, Failed, "a"), (5100, Join, "a"), (5200, Update, "a")];
         for before in [Join, Update] {
             assert_eq!(
-                run(&[&[(0, before, "a")], &back[..]].concat()),
+                coalesce(&[&[(0, before, "a")], &back[..]].concat()),
                 [(1000, before, names(&["a"])), (6200, Update, names(&["a"]))]
             );
         }
-        // It is gone again.
+        // A failure replaces both the join and the update.
         assert_eq!(
-            run(&[(0, Join, "a"), (100, Update, "a"), (200, Failed, "a")]),
+            coalesce(&[(0, Join, "a"), (100, Update, "a"), (200, Failed, "a")]),
             [(1200, Failed, names(&["a"]))]
         );
         // An update does not announce a failed member as joined.
         assert_eq!(
-            run(&[(0, Join, "a"), (100, Failed, "a"), (200, Update, "a")]),
+            coalesce(&[(0, Join, "a"), (100, Failed, "a"), (200, Update, "a")]),
             [(1200, Update, names(&["a"]))]
         );
     }
 
     #[test]
-    fn a_member_that_is_back_with_other_tags_is_updated() {
+    fn rejoin_with_changed_tags_is_delivered_as_an_update() {
         let mut coalescer = MemberCoalescer::new(Duration::ZERO, Duration::ZERO);
         let mut told = |kinds: &[MemberEventKind], role: &str| {
             let mut member = (*member("a")).clone();
@@ -256,9 +265,9 @@ mod tests {
     }
 
     #[test]
-    fn quiet_ends_a_burst_and_the_period_ends_a_stream() {
+    fn events_are_delivered_after_the_quiet_time_or_the_period_whichever_is_first() {
         assert_eq!(
-            run(&[(0, Join, "a"), (500, Join, "b"), (1000, Leave, "c")]),
+            coalesce(&[(0, Join, "a"), (500, Join, "b"), (1000, Leave, "c")]),
             [(2000, Join, names(&["a", "b"])), (2000, Leave, names(&["c"]))]
         );
         let stream: Vec<_> = (0..8)
@@ -271,7 +280,7 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            run(&stream),
+            coalesce(&stream),
             [
                 (3000, Join, names(&["a", "b", "c", "d", "e", "f"])),
                 (4500, Join, names(&["g", "h"]))
@@ -280,26 +289,26 @@ mod tests {
     }
 
     #[test]
-    fn the_last_event_of_a_member_counts_and_repetitions_are_dropped() {
+    fn only_the_latest_event_of_a_member_is_delivered_unless_it_is_a_repeat() {
         assert_eq!(
-            run(&[(0, Join, "a"), (100, Failed, "a"), (200, Join, "a")]),
+            coalesce(&[(0, Join, "a"), (100, Failed, "a"), (200, Join, "a")]),
             [(1200, Join, names(&["a"]))]
         );
         // A member that fails and comes back within a period causes no event.
         assert_eq!(
-            run(&[(0, Join, "a"), (5000, Failed, "a"), (5100, Join, "a")]),
+            coalesce(&[(0, Join, "a"), (5000, Failed, "a"), (5100, Join, "a")]),
             [(1000, Join, names(&["a"]))]
         );
         assert_eq!(
-            run(&[(0, Join, "a"), (5000, Failed, "a"), (9000, Failed, "a")]),
+            coalesce(&[(0, Join, "a"), (5000, Failed, "a"), (9000, Failed, "a")]),
             [(1000, Join, names(&["a"])), (6000, Failed, names(&["a"]))]
         );
     }
 
     #[test]
-    fn updates_repeat_but_are_not_delivered_again_with_others() {
+    fn repeated_updates_are_each_delivered_exactly_once() {
         assert_eq!(
-            run(&[(0, Update, "a"), (5000, Update, "a"), (9000, Join, "b")]),
+            coalesce(&[(0, Update, "a"), (5000, Update, "a"), (9000, Join, "b")]),
             [
                 (1000, Update, names(&["a"])),
                 (6000, Update, names(&["a"])),
@@ -309,9 +318,9 @@ mod tests {
     }
 
     #[test]
-    fn a_reaped_member_is_forgotten() {
+    fn reap_clears_the_last_delivered_event_of_a_member() {
         assert_eq!(
-            run(&[(0, Failed, "a"), (5000, Reap, "a"), (9000, Failed, "a")]),
+            coalesce(&[(0, Failed, "a"), (5000, Reap, "a"), (9000, Failed, "a")]),
             [
                 (1000, Failed, names(&["a"])),
                 (6000, Reap, names(&["a"])),

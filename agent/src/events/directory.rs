@@ -12,41 +12,42 @@ use regex::Regex;
 use tokio::time::sleep;
 
 use super::filter::EventFilter;
-use super::rule::{Definition, DefinitionError};
+use super::rule::{DefinitionError, RawDefinition};
 use super::spec::HandlerSpec;
 use crate::go;
 use crate::pattern::pattern;
 
-/// The length of a file's beginning in which header lines count.
-const HEADER_BYTES: usize = 4096;
+/// Header lines take effect only within this many bytes from the start of a file.
+const HEADER_MAX_BYTES: usize = 4096;
 
-/// The length of a file's beginning in which the agent looks for misplaced header lines.
-const SEARCHED_BYTES: u64 = 64 * 1024;
+/// How many bytes from the start of a file are searched for misplaced header lines, to warn about them.
+const MISPLACED_HEADER_SEARCH_BYTES: u64 = 64 * 1024;
 
-/// The maximum number of files. A directory with more files is a mistake, such as a directory of data.
+/// The maximum number of files. More than this indicates a wrong setting, such as the path of a data
+/// directory.
 const FILES_MAX: usize = 1000;
 
 /// The time without a change after which a file counts as complete. Before that, a program may still be
 /// writing it.
-const QUIET: Duration = Duration::from_secs(1);
+const WRITE_SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// After this many times [`QUIET`], a file runs even if it still changes.
-pub(super) const QUIET_ROUNDS_MAX: u32 = 10;
+/// The maximum number of times that the agent waits [`WRITE_SETTLE_TIME`] for a file that keeps changing.
+pub(super) const MAX_SETTLE_WAITS: u32 = 10;
 
 /// The handlers of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HandlerDirectory {
-    /// The handlers, by path.
+    /// The handlers, sorted by path.
     pub handlers: Vec<HandlerSpec>,
-    /// Files that look like handlers and cannot run, by path.
-    pub ignored: Vec<Ignored>,
+    /// The files that look like handlers but cannot run.
+    pub ignored: Vec<IgnoredFile>,
     /// True if a file changed a moment ago, and may not be complete.
     pub is_changing: bool,
 }
 
 /// A file that looks like a handler and cannot run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ignored {
+pub struct IgnoredFile {
     /// The file.
     pub path: PathBuf,
     /// The reason, and what the operator can do.
@@ -54,19 +55,19 @@ pub struct Ignored {
 }
 
 impl HandlerDirectory {
-    /// Reads the handlers in a directory and in its direct subfolders.
+    /// Reads the handlers in a directory and in its direct subdirectories.
     pub fn read(directory: &Path) -> io::Result<HandlerDirectory> {
         let mut found = HandlerDirectory::default();
         let mut files = Vec::new();
         let mut folders = vec![directory.to_owned()];
-        for path in entries(directory)? {
+        for path in list_entries(directory)? {
             match fs::metadata(&path) {
                 Ok(about) if about.is_dir() => {
-                    match entries(&path) {
+                    match list_entries(&path) {
                         Ok(inner) => files.extend(inner),
-                        Err(error) => found.ignored.push(Ignored {
+                        Err(error) => found.ignored.push(IgnoredFile {
                             path: path.clone(),
-                            reason: Trouble::Unreadable(error).to_string(),
+                            reason: IgnoreReason::Unreadable(error).to_string(),
                         }),
                     }
                     folders.push(path);
@@ -76,7 +77,7 @@ impl HandlerDirectory {
         }
         files.sort();
         if let Some(first) = files.get(FILES_MAX) {
-            found.ignored.push(Ignored {
+            found.ignored.push(IgnoredFile {
                 path: first.clone(),
                 reason: format!(
                     "the directory has more than {FILES_MAX} files, so this one and all later ones are \
@@ -87,12 +88,12 @@ impl HandlerDirectory {
         }
         found.is_changing = folders.iter().chain(&files).any(|path| {
             let about = fs::metadata(path);
-            about.is_ok_and(|about| age(&about).is_some_and(|age| age < QUIET))
+            about.is_ok_and(|about| time_since_change(&about).is_some_and(|age| age < WRITE_SETTLE_TIME))
         });
         for path in files {
             match read_file(&path) {
                 Ok(handler) => found.handlers.extend(handler),
-                Err(reason) => found.ignored.push(Ignored {
+                Err(reason) => found.ignored.push(IgnoredFile {
                     path,
                     reason: reason.to_string(),
                 }),
@@ -104,13 +105,13 @@ impl HandlerDirectory {
 
 /// Waits until a file has not changed for a moment, because a program may still be writing it. Returns false if the
 /// file is gone.
-pub(super) async fn is_written(file: &Path) -> bool {
-    for _ in 0..QUIET_ROUNDS_MAX {
+pub(super) async fn wait_until_written(file: &Path) -> bool {
+    for _ in 0..MAX_SETTLE_WAITS {
         let Ok(about) = tokio::fs::metadata(file).await else {
             return false;
         };
-        match age(&about) {
-            Some(age) if age < QUIET => sleep(QUIET - age).await,
+        match time_since_change(&about) {
+            Some(age) if age < WRITE_SETTLE_TIME => sleep(WRITE_SETTLE_TIME - age).await,
             _ => break,
         }
     }
@@ -118,14 +119,14 @@ pub(super) async fn is_written(file: &Path) -> bool {
 }
 
 /// The time since a file's last change. `None` if the change lies in the future, because the clock was set.
-fn age(about: &fs::Metadata) -> Option<Duration> {
-    changed(about)?.elapsed().ok()
+fn time_since_change(metadata: &fs::Metadata) -> Option<Duration> {
+    change_time(metadata)?.elapsed().ok()
 }
 
-/// The time of a file's last change. A copied file can have the old modification time of its contents, so the inode's
-/// change time counts.
+/// The time of a file's last change. This is the inode's change time (ctime), because a copied file can keep
+/// the old modification time of its contents.
 #[cfg(unix)]
-fn changed(about: &fs::Metadata) -> Option<SystemTime> {
+fn change_time(about: &fs::Metadata) -> Option<SystemTime> {
     use std::os::unix::fs::MetadataExt;
     let seconds = Duration::from_secs(about.ctime().try_into().ok()?);
     let nanos = Duration::from_nanos(about.ctime_nsec().try_into().ok()?);
@@ -133,13 +134,13 @@ fn changed(about: &fs::Metadata) -> Option<SystemTime> {
 }
 
 #[cfg(not(unix))]
-fn changed(about: &fs::Metadata) -> Option<SystemTime> {
+fn change_time(about: &fs::Metadata) -> Option<SystemTime> {
     about.modified().ok()
 }
 
 /// The reason why a file is ignored.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum IgnoreReason {
     #[cfg_attr(unix, error("it is not executable: chmod +x {0}"))]
     #[cfg_attr(
         not(unix),
@@ -153,38 +154,39 @@ enum Trouble {
     #[error(
         "it is writable by its group or by others, who could make the agent run anything: chmod go-w {0}"
     )]
-    Writable(String),
+    WritableByOthers(String),
     #[cfg(unix)]
     #[error("it is not owned by root or the agent's user: chown root {0}")]
-    Owner(String),
+    WrongOwner(String),
     #[error(
         "no event triggers it: name it after an event, such as member-failed.sh, or add the line '# fyrd-on: \
         EVENT'"
     )]
     NoEvent,
     #[error("no event triggers it, although {0}")]
-    Unread(Unread),
+    MisplacedHeader(MisplacedHeaderLine),
     #[error("{0}")]
-    Header(DefinitionError),
+    InvalidHeader(DefinitionError),
     #[error("it cannot be read: {}", go::os_error(.0))]
     Unreadable(io::Error),
 }
 
 /// The paths in a directory, without hidden files and the copies that editors and packages leave behind.
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-        if name.is_some_and(|name| !is_leftover(&name)) {
+        if name.is_some_and(|name| !is_hidden_or_backup(&name)) {
             paths.push(path);
         }
     }
     Ok(paths)
 }
 
-/// True for names that editors and packages give to copies of a file.
-pub(crate) fn is_leftover(name: &str) -> bool {
+/// True for the names of hidden files, and of the backup or disabled copies that editors and package managers
+/// create.
+pub(crate) fn is_hidden_or_backup(name: &str) -> bool {
     let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
     name.starts_with(['.', '#'])
         || name.ends_with('~')
@@ -194,8 +196,8 @@ pub(crate) fn is_leftover(name: &str) -> bool {
         || ending.starts_with("rpm")
 }
 
-/// True if a file is a text for people, such as a description of the handlers beside it.
-fn is_prose(path: &Path) -> bool {
+/// True if a file's name marks it as documentation, such as a README next to the handlers.
+fn is_documentation(path: &Path) -> bool {
     let name = path
         .file_name()
         .map_or(String::new(), |name| name.to_string_lossy().to_lowercase());
@@ -204,54 +206,54 @@ fn is_prose(path: &Path) -> bool {
         || endings.iter().any(|ending| name.ends_with(ending))
 }
 
-/// Reads the handler in a file. Returns `None` if the file is no handler.
-fn read_file(path: &Path) -> Result<Option<HandlerSpec>, Trouble> {
+/// Reads the handler that a file defines. Returns `None` if the file is not meant as a handler.
+fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
     let about = match fs::metadata(path) {
         Ok(about) if about.is_file() => about,
         // The file was removed after the directory was read, or is not a regular file.
         _ => return Ok(None),
     };
-    let named = event_of(path);
+    let named = event_from_file_name(path);
     let Header {
         mut definition,
         result,
-        unread,
+        misplaced: unread,
     } = match read_header(path) {
         Ok(found) => found,
         Err(error) if named.is_some() || is_executable(path, &about) => {
-            return Err(Trouble::Unreadable(error));
+            return Err(IgnoreReason::Unreadable(error));
         }
         Err(_) => return Ok(None),
     };
     let shown = path.display().to_string();
-    let names_event = |unread: &Unread| unread.key == "on";
+    let names_event = |unread: &MisplacedHeaderLine| unread.key == "on";
     if !is_executable(path, &about) {
         let is_meant = named.is_some() || definition.on.is_some() || unread.iter().any(names_event);
-        return if is_meant && !is_prose(path) {
-            Err(Trouble::NotExecutable(shown))
+        return if is_meant && !is_documentation(path) {
+            Err(IgnoreReason::NotExecutable(shown))
         } else {
             Ok(None)
         };
     }
-    result.map_err(Trouble::Header)?;
-    check_rights(&about, shown.clone())?;
+    result.map_err(IgnoreReason::InvalidHeader)?;
+    check_permissions(&about, shown.clone())?;
     definition.on = definition.on.or(named);
     if definition.on.is_none() {
         return match unread.into_iter().find(names_event) {
-            _ if is_prose(path) => Ok(None),
-            Some(unread) => Err(Trouble::Unread(unread)),
-            None => Err(Trouble::NoEvent),
+            _ if is_documentation(path) => Ok(None),
+            Some(unread) => Err(IgnoreReason::MisplacedHeader(unread)),
+            None => Err(IgnoreReason::NoEvent),
         };
     }
-    let mut spec = HandlerSpec::of_file(path, definition).map_err(Trouble::Header)?;
+    let mut spec = HandlerSpec::from_file(path, definition).map_err(IgnoreReason::InvalidHeader)?;
     let unread = unread.into_iter().next().map(|unread| unread.to_string());
-    spec.doubt = spec.doubt.or(unread).map(|doubt| format!("{shown}: {doubt}"));
+    spec.warning = spec.warning.or(unread).map(|doubt| format!("{shown}: {doubt}"));
     Ok(Some(spec))
 }
 
 /// The event in a file's name, such as `member-join`, or `user-deploy` for `user:deploy`. A file extension does not
 /// matter.
-fn event_of(path: &Path) -> Option<String> {
+fn event_from_file_name(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_str()?;
     let name = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
     let event = ["user-", "query-"]
@@ -269,32 +271,33 @@ fn event_of(path: &Path) -> Option<String> {
 
 /// The lines `fyrd-KEY: VALUE` among the comments at the start of a file.
 struct Header {
-    definition: Definition,
-    /// The first mistake in these lines.
+    definition: RawDefinition,
+    /// The first error in these lines.
     result: Result<(), DefinitionError>,
-    /// Lines that look like header lines but do not count.
-    unread: Vec<Unread>,
+    /// Lines that look like header lines but have no effect.
+    misplaced: Vec<MisplacedHeaderLine>,
 }
 
-/// A line that is meant as a header line, but stands in the wrong place or is written differently.
+/// A line that is meant as a header line, but is in the wrong place or has the wrong syntax.
 #[derive(Debug, thiserror::Error)]
 #[error("line {line} has fyrd-{key}; {cure}")]
-struct Unread {
+struct MisplacedHeaderLine {
     line: usize,
     key: String,
+    /// Advice on how to fix the line.
     cure: &'static str,
 }
 
 fn read_header(path: &Path) -> io::Result<Header> {
     let mut start = Vec::new();
     fs::File::open(path)?
-        .take(SEARCHED_BYTES)
+        .take(MISPLACED_HEADER_SEARCH_BYTES)
         .read_to_end(&mut start)?;
-    let mut definition = Definition::default();
+    let mut definition = RawDefinition::default();
     let mut result = Ok(());
-    let header = start.get(..HEADER_BYTES).unwrap_or(&start);
+    let header = start.get(..HEADER_MAX_BYTES).unwrap_or(&start);
     for line in String::from_utf8_lossy(header).lines() {
-        let Some(comment) = comment(line) else { break };
+        let Some(comment) = comment_text(line) else { break };
         if let Some((key, value)) = key_and_value(comment) {
             let set = definition.set(key.trim(), value.trim());
             result = result.and(set);
@@ -303,7 +306,7 @@ fn read_header(path: &Path) -> io::Result<Header> {
     Ok(Header {
         definition,
         result,
-        unread: unread(&start),
+        misplaced: find_misplaced_lines(&start),
     })
 }
 
@@ -312,7 +315,7 @@ fn key_and_value(comment: &str) -> Option<(&str, &str)> {
 }
 
 /// Finds lines that look like header lines but that [`read_header`] skips.
-fn unread(content: &[u8]) -> Vec<Unread> {
+fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
     static LINE: LazyLock<Regex> =
         LazyLock::new(|| pattern(r"(?i)^\W*(?:rem\s+)?fyrd([-_])(on|of|at|once|timeout)\s*(?:[:=]|\s\w)"));
     let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
@@ -324,13 +327,13 @@ fn unread(content: &[u8]) -> Vec<Unread> {
     let mut end = 0;
     let mut found = Vec::new();
     for (line, number) in text.as_str().lines().zip(1..) {
-        let comment = comment(line);
+        let comment = comment_text(line);
         is_code |= comment.is_none();
         end += line.len() + 1;
         let Some((_, [mark, key])) = LINE.captures(line).map(|found| found.extract()) else {
             continue;
         };
-        // Such a name can also belong to a variable of the script.
+        // Outside a comment, a name such as `fyrd_on` may be a variable of the script.
         if mark == "_" && comment.is_none() {
             continue;
         }
@@ -342,12 +345,12 @@ fn unread(content: &[u8]) -> Vec<Unread> {
             "it must be a comment before the first line of code"
         } else if comment.and_then(key_and_value).is_none() {
             "it must have the form '# fyrd-on: EVENT'"
-        } else if end > HEADER_BYTES {
+        } else if end > HEADER_MAX_BYTES {
             "it must be within the first 4096 bytes"
         } else {
             continue;
         };
-        found.push(Unread {
+        found.push(MisplacedHeaderLine {
             line: number,
             key: key.to_lowercase(),
             cure,
@@ -357,7 +360,7 @@ fn unread(content: &[u8]) -> Vec<Unread> {
 }
 
 /// The text of a comment line in the usual script languages. `None` for a line of code.
-fn comment(line: &str) -> Option<&str> {
+fn comment_text(line: &str) -> Option<&str> {
     let line = line.trim();
     if line.is_empty() {
         return Some(line);
@@ -397,20 +400,21 @@ fn is_executable(path: &Path, _: &fs::Metadata) -> bool {
 
 /// Refuses a file that other users can change, because they could make the agent run any program.
 #[cfg(unix)]
-fn check_rights(about: &fs::Metadata, shown: String) -> Result<(), Trouble> {
+fn check_permissions(about: &fs::Metadata, shown: String) -> Result<(), IgnoreReason> {
     use std::os::unix::fs::MetadataExt;
     if about.mode() & 0o022 != 0 {
-        return Err(Trouble::Writable(shown));
+        return Err(IgnoreReason::WritableByOthers(shown));
     }
     if ![0, nix::unistd::geteuid().as_raw()].contains(&about.uid()) {
-        return Err(Trouble::Owner(shown));
+        return Err(IgnoreReason::WrongOwner(shown));
     }
     Ok(())
 }
 
-/// Windows gets a warning at the start instead, because refusing the file would stop handlers that work.
+/// Accepts every file. On Windows, the agent warns about permissions at its start instead, because refusing a
+/// file would stop handlers that work.
 #[cfg(not(unix))]
-fn check_rights(_: &fs::Metadata, _: String) -> Result<(), Trouble> {
+fn check_permissions(_: &fs::Metadata, _: String) -> Result<(), IgnoreReason> {
     Ok(())
 }
 
@@ -420,7 +424,7 @@ mod tests {
 
     use super::*;
 
-    fn put(directory: &Path, name: &str, mode: u32, text: &str) {
+    fn write_file(directory: &Path, name: &str, mode: u32, text: &str) {
         let path = directory.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
@@ -428,19 +432,19 @@ mod tests {
     }
 
     #[test]
-    fn files_run_at_the_event_of_their_name_or_header() {
+    fn handler_file_gets_its_event_from_its_name_or_header() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        put(directory, "member-join", 0o755, "#!/bin/sh\n");
-        put(directory, "user-deploy.sh", 0o755, "#!/bin/sh\n");
-        put(directory, "query-load.py", 0o755, "#!/usr/bin/env python3\n");
-        put(
+        write_file(directory, "member-join", 0o755, "#!/bin/sh\n");
+        write_file(directory, "user-deploy.sh", 0o755, "#!/bin/sh\n");
+        write_file(directory, "query-load.py", 0o755, "#!/usr/bin/env python3\n");
+        write_file(
             directory,
             "hooks/notify",
             0o755,
             "#!/bin/sh\n# About.\n\n# fyrd-on: member-failed,member-leave\n# fyrd-once: yes\nfyrd-on: user\n",
         );
-        put(directory, "hooks/deeper/member-join", 0o755, "#!/bin/sh\n");
+        write_file(directory, "hooks/deeper/member-join", 0o755, "#!/bin/sh\n");
         for name in [
             ".member-join",
             "member-join~",
@@ -450,11 +454,11 @@ mod tests {
             "member-join.ucf-dist",
             "user.disabled",
         ] {
-            put(directory, name, 0o755, "#!/bin/sh\n");
+            write_file(directory, name, 0o755, "#!/bin/sh\n");
         }
-        put(directory, "README.md", 0o644, "member-join\n");
-        put(directory, "LICENSE", 0o755, "");
-        put(directory, "functions.sh", 0o644, "notify() { :; }\n");
+        write_file(directory, "README.md", 0o644, "member-join\n");
+        write_file(directory, "LICENSE", 0o755, "");
+        write_file(directory, "functions.sh", 0o644, "notify() { :; }\n");
         let found = HandlerDirectory::read(directory).unwrap();
         assert_eq!(found.ignored, []);
         let shown: Vec<String> = found
@@ -475,16 +479,16 @@ mod tests {
     }
 
     #[test]
-    fn an_ignored_file_has_a_reason_with_its_cure() {
+    fn ignored_files_are_reported_with_the_reason_and_the_fix() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        put(directory, "a", 0o755, "#!/bin/sh\n");
-        put(directory, "b", 0o755, "# fyrd-onn: user\n");
-        put(directory, "c", 0o755, "# fyrd-on: usr\n");
-        put(directory, "d", 0o644, "# fyrd-on: user\n");
-        put(directory, "e", 0o644, "set -eu\n# fyrd-on: user\n");
-        put(directory, "member-join", 0o644, "");
-        put(directory, "user", 0o775, "#!/bin/sh\n");
+        write_file(directory, "a", 0o755, "#!/bin/sh\n");
+        write_file(directory, "b", 0o755, "# fyrd-onn: user\n");
+        write_file(directory, "c", 0o755, "# fyrd-on: usr\n");
+        write_file(directory, "d", 0o644, "# fyrd-on: user\n");
+        write_file(directory, "e", 0o644, "set -eu\n# fyrd-on: user\n");
+        write_file(directory, "member-join", 0o644, "");
+        write_file(directory, "user", 0o775, "#!/bin/sh\n");
         let found = HandlerDirectory::read(directory).unwrap();
         assert_eq!(found.handlers, []);
         for (ignored, expected) in found.ignored.iter().zip([
@@ -510,7 +514,7 @@ mod tests {
         ] {
             let directory = tempfile::tempdir().unwrap();
             let directory = directory.path();
-            put(directory, name, mode, "");
+            write_file(directory, name, mode, "");
             // Root can read every file.
             if fs::read(directory.join(name)).is_ok() {
                 return;
@@ -523,10 +527,10 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_does_not_count_is_found() {
+    fn misplaced_or_malformed_header_lines_are_reported() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        let long = format!("#!/bin/sh\n#{}\n# fyrd-on: user\n", "x".repeat(HEADER_BYTES));
+        let long = format!("#!/bin/sh\n#{}\n# fyrd-on: user\n", "x".repeat(HEADER_MAX_BYTES));
         for (number, (text, expected)) in [
             (
                 "#!/bin/sh\nset -eu\n\n# fyrd-on: user\n",
@@ -573,7 +577,7 @@ mod tests {
         .enumerate()
         {
             let name = format!("handler{number}");
-            put(directory, &name, 0o755, text);
+            write_file(directory, &name, 0o755, text);
             let found = HandlerDirectory::read(directory).unwrap();
             let reason = &found.ignored[0].reason;
             assert!(
@@ -582,9 +586,9 @@ mod tests {
             );
             fs::remove_file(directory.join(name)).unwrap();
         }
-        // These are for people.
-        put(directory, "README.md", 0o644, "# fyrd-on: user\n");
-        put(directory, "user-deploy.txt", 0o644, "");
+        // Documentation is not reported, even if it looks like a handler.
+        write_file(directory, "README.md", 0o644, "# fyrd-on: user\n");
+        write_file(directory, "user-deploy.txt", 0o644, "");
         assert_eq!(
             HandlerDirectory::read(directory).unwrap(),
             HandlerDirectory {
@@ -598,7 +602,7 @@ mod tests {
     fn handler_has_its_file_name_and_a_warning_about_a_misplaced_header_line() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        put(
+        write_file(
             directory,
             "user",
             0o755,
@@ -607,26 +611,26 @@ mod tests {
         let handler = HandlerDirectory::read(directory).unwrap().handlers.remove(0);
         assert_eq!(handler.name, "user");
         assert_eq!(handler.file, Some(directory.join("user")));
-        let warning = handler.doubt.unwrap();
+        let warning = handler.warning.unwrap();
         assert!(warning.contains("user: line 3 has fyrd-at"), "{warning}");
 
         let line = "\n# fyrd-once: yes\n";
-        put(
+        write_file(
             directory,
             "user",
             0o755,
-            &("#".repeat(HEADER_BYTES - line.len()) + line),
+            &("#".repeat(HEADER_MAX_BYTES - line.len()) + line),
         );
         let handler = HandlerDirectory::read(directory).unwrap().handlers.remove(0);
         assert!(handler.rule.once.is_some());
-        assert_eq!(handler.doubt, None);
+        assert_eq!(handler.warning, None);
     }
 
     #[test]
     fn files_beyond_the_limit_are_skipped_and_reported() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        put(directory, "user", 0o755, "");
+        write_file(directory, "user", 0o755, "");
         for number in 0..FILES_MAX {
             fs::write(directory.join(number.to_string()), "").unwrap();
         }
@@ -639,7 +643,7 @@ mod tests {
     fn handler_that_belongs_to_another_user_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        put(directory, "user", 0o755, "");
+        write_file(directory, "user", 0o755, "");
         // Only root can give a file away.
         if std::os::unix::fs::chown(directory.join("user"), Some(54321), None).is_err() {
             return;
@@ -653,13 +657,13 @@ mod tests {
     async fn new_file_runs_only_after_it_has_settled_and_its_removal_is_a_change() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        put(directory, "hooks/user", 0o755, "");
+        write_file(directory, "hooks/user", 0o755, "");
         let file = directory.join("hooks/user");
-        assert!(is_written(&file).await);
+        assert!(wait_until_written(&file).await);
         assert!(!HandlerDirectory::read(directory).unwrap().is_changing);
 
         fs::remove_file(&file).unwrap();
         assert!(HandlerDirectory::read(directory).unwrap().is_changing);
-        assert!(!is_written(&file).await);
+        assert!(!wait_until_written(&file).await);
     }
 }

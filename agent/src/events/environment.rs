@@ -3,12 +3,12 @@
 
 use fyrd_core::serf::{Event, Member, Tags};
 
-use super::filter::kind;
+use super::filter::event_kind_name;
 use crate::scripts::environment::own_variables;
 
 /// The variables for a script that handles this event. `name` and `tags` are those of this node.
 pub fn variables(event: &Event, name: &str, tags: &Tags) -> Vec<(String, String)> {
-    let mut variables = vec![("SERF_EVENT".to_string(), kind(event).to_string())];
+    let mut variables = vec![("SERF_EVENT".to_string(), event_kind_name(event).to_string())];
     variables.extend(own_variables(name, tags));
     let (name_variable, name, ltime_variable, ltime) = match event {
         Event::Member { .. } | Event::Isolation { .. } => return variables,
@@ -21,7 +21,7 @@ pub fn variables(event: &Event, name: &str, tags: &Tags) -> Vec<(String, String)
 }
 
 /// The script's standard input: a line for each member, or the payload with a line break at its end.
-pub fn input(event: &Event) -> Vec<u8> {
+pub fn standard_input(event: &Event) -> Vec<u8> {
     match event {
         Event::Member { members, .. } => members.iter().map(|m| member_line(m)).collect::<String>().into(),
         Event::Isolation { .. } => Vec::new(),
@@ -35,7 +35,8 @@ pub fn input(event: &Event) -> Vec<u8> {
     }
 }
 
-/// A member's name, IP address, role and tags, separated by tabs. Tabs within these texts are escaped.
+/// A member's name, IP address, role and tags, separated by tabs. Tabs and line breaks within a field are
+/// escaped.
 fn member_line(member: &Member) -> String {
     let role = member.tags.get("role").map_or("", String::as_str);
     let tags: Vec<String> = member
@@ -82,7 +83,7 @@ mod tests {
         })
     }
 
-    fn shown(event: &Event, pairs: &[(&str, &str)]) -> String {
+    fn format_variables(event: &Event, pairs: &[(&str, &str)]) -> String {
         let variables = variables(event, "n 1", &tags(pairs));
         let lines: Vec<String> = variables
             .iter()
@@ -92,13 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn variables_of_each_kind() {
+    fn each_kind_of_event_sets_its_environment_variables() {
         let join = Event::Member {
             kind: MemberEventKind::Join,
             members: Vec::new(),
         };
         assert_eq!(
-            shown(&join, &[]),
+            format_variables(&join, &[]),
             "SERF_EVENT=member-join SERF_SELF_NAME=n 1 SERF_SELF_ROLE="
         );
         let user = Event::User {
@@ -108,7 +109,7 @@ mod tests {
             coalesce: true,
         };
         assert_eq!(
-            shown(&user, &[("role", "web"), ("my-tag.x", "1")]),
+            format_variables(&user, &[("role", "web"), ("my-tag.x", "1")]),
             "SERF_EVENT=user SERF_SELF_NAME=n 1 SERF_SELF_ROLE=web SERF_TAG_MY_TAG_X=1 SERF_TAG_ROLE=web \
              SERF_USER_EVENT=deploy SERF_USER_LTIME=7"
         );
@@ -120,13 +121,13 @@ mod tests {
             source: "n2".into(),
         };
         assert_eq!(
-            shown(&query, &[]),
+            format_variables(&query, &[]),
             "SERF_EVENT=query SERF_SELF_NAME=n 1 SERF_SELF_ROLE= SERF_QUERY_NAME=load SERF_QUERY_LTIME=8"
         );
     }
 
     #[test]
-    fn members_are_lines_of_four_fields() {
+    fn input_has_one_line_of_four_fields_for_each_member() {
         let event = Event::Member {
             kind: MemberEventKind::Join,
             members: vec![
@@ -140,7 +141,7 @@ mod tests {
             ],
         };
         assert_eq!(
-            String::from_utf8(input(&event)).unwrap(),
+            String::from_utf8(standard_input(&event)).unwrap(),
             "h1\t127.0.0.1\t\t\n\
              h\\t2\t10.1.2.3\tw\\nb\tdc=a\\tb\\,c,role=w\\nb\n\
              h3\tfd00::2\t\ta=\n"
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_end_their_last_line() {
+    fn non_empty_payload_gets_a_trailing_newline() {
         let table: [(&[u8], &[u8]); 4] = [
             (b"", b""),
             (b"x", b"x\n"),
@@ -162,7 +163,7 @@ mod tests {
                 payload: payload.to_vec(),
                 coalesce: false,
             };
-            assert_eq!(input(&event), expected);
+            assert_eq!(standard_input(&event), expected);
         }
     }
 }

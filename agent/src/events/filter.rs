@@ -13,7 +13,7 @@ pub struct EventFilter {
 }
 
 impl EventFilter {
-    /// Reads a comma-separated list of filters. An empty text selects every event.
+    /// Parses a comma-separated list of filters. An empty string selects every event.
     pub fn parse_list(text: &str) -> Vec<EventFilter> {
         let text = if text.is_empty() { "*" } else { text };
         text.split(',').map(EventFilter::parse).collect()
@@ -50,7 +50,7 @@ impl EventFilter {
     }
 
     /// True if the filter selects only member events.
-    pub fn is_of_members(&self) -> bool {
+    pub fn is_member_filter(&self) -> bool {
         self.event.starts_with("member-")
     }
 
@@ -64,12 +64,12 @@ impl EventFilter {
             Event::Member { .. } | Event::Isolation { .. } => "",
             Event::User { name, .. } | Event::Query { name, .. } => name,
         };
-        self.event == kind(event) && (self.name.is_empty() || self.name == name)
+        self.event == event_kind_name(event) && (self.name.is_empty() || self.name == name)
     }
 }
 
 /// The name of the event's kind in filters and scripts.
-pub fn kind(event: &Event) -> &'static str {
+pub fn event_kind_name(event: &Event) -> &'static str {
     match event {
         Event::Member { kind, .. } => kind.as_str(),
         Event::User { .. } => "user",
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn matches() {
+    fn filters_select_events_by_kind_and_name() {
         let user = |name: &str| Event::User {
             ltime: 1,
             name: name.to_string(),
@@ -118,7 +118,7 @@ mod tests {
             assert_eq!(events.each_ref().map(|e| filter.matches(e)), expected, "{text}");
         }
         assert!(!EventFilter::parse_list("member-leave")[0].matches(&join));
-        // Scripts for Serf's events get no others.
+        // `*` excludes isolation events, which scripts written for Serf do not expect.
         let isolated = Event::Isolation { isolated: true };
         for (text, expected) in [("*", false), ("isolated", true), ("isolation-over", false)] {
             let filter = &EventFilter::parse_list(text)[0];

@@ -9,6 +9,10 @@
 //!
 //! A slow script delays neither gossip nor streams. A limited number of events waits for each handler; further events
 //! are dropped, counted and logged.
+//!
+//! A *run* is one invocation of a handler for one event. A handler with `once` runs only on one host of the
+//! cluster, its *owner*, and its runs are called *once jobs*. Runs for user events are *stored* in the
+//! snapshot, so that the next agent process can resume them after a restart.
 
 mod leave;
 mod owners;
@@ -36,9 +40,9 @@ use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::directory::{self, HandlerDirectory, Ignored};
-use super::once::View;
-use super::quorum::RollCall;
+use super::directory::{self, HandlerDirectory, IgnoredFile};
+use super::once::OwnerView;
+use super::quorum::QuorumChecker;
 use super::spec::HandlerSpec;
 use crate::go;
 use crate::scripts::environment::WayIn;
@@ -48,30 +52,30 @@ use fyrd_runtime::driver::Handle;
 use fyrd_runtime::pace::Pace;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::HandlerId;
-use leave::Leave;
-use owners::Ownership;
+use leave::LeaveProgress;
+use owners::UnqueuedJobs;
 use queue::{Job, Lane};
 pub use schedule::Readiness;
-use schedule::{REJOIN_WAIT, Schedule};
+use schedule::{REJOIN_TIMEOUT, Schedule};
 use skipped::SkippedJobs;
-pub use stored::Reserved;
-use stored::Stored;
-use waiting::Waiting;
+pub use stored::ReservedRuns;
+use stored::RunStore;
+use waiting::QueueUsage;
 
 /// The number of bytes that the log shows from the end of a script's output. Serf has the same limit. The
 /// answer to a query is the whole output, up to [`STREAM_ANSWER_MAX`](fyrd_core::serf::STREAM_ANSWER_MAX).
-pub const HANDLER_OUTPUT: usize = 8 * 1024;
+pub const LOGGED_OUTPUT_MAX_BYTES: usize = 8 * 1024;
 
 /// The minimum time between two log lines about dropped events of one handler.
 const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval at which the agent reads the directory of handlers.
-const DIRECTORY_INTERVAL: Duration = Duration::from_secs(1);
+const DIRECTORY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which the shutdown checks whether all scripts have started or exited.
-const START_POLL: Duration = Duration::from_millis(10);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The time that tasks get to let go of their scripts at the end of the shutdown.
+/// How long the end of the shutdown waits for the handlers' tasks to detach from their running scripts.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The order in which scripts for member and user events run (`handler_order`).
@@ -106,35 +110,38 @@ pub struct Handlers {
     /// The handlers of the current configuration, in its order.
     active: RefCell<Vec<Rc<Handler>>>,
     /// Files in the directory of handlers that cannot run.
-    ignored: RefCell<Vec<Ignored>>,
+    ignored_files: RefCell<Vec<IgnoredFile>>,
 }
 
-/// The state that all scripts share.
+/// The state that all handlers and their tasks share.
 #[derive(Debug)]
 struct Shared {
     node: Handle,
-    name: String,
-    way_in: WayIn,
-    /// This node's tags, from the last event about itself.
+    node_name: String,
+    rpc_access: WayIn,
+    /// This node's tags, from the last member event about it.
     tags: RefCell<Tags>,
-    time_limit: Cell<Option<Duration>>,
-    /// The longest time that a resumed run waits for the rejoin before its quorum is checked.
+    /// The timeout for handlers that have none of their own (`handler_timeout`).
+    default_timeout: Cell<Option<Duration>>,
+    /// How long a run that is resumed after a restart waits for the node to rejoin, before it is skipped for
+    /// lack of a quorum.
     rejoin_timeout: Duration,
-    roll_call: RollCall,
-    view: RefCell<View>,
-    /// The number of the last outage whose jobs were taken over.
-    last_outage: Cell<u64>,
-    /// The number of runs with `once` so far, on any host.
+    quorum_checker: QuorumChecker,
+    member_view: RefCell<OwnerView>,
+    /// The sequence number of the last member outage that was checked for once jobs to take over.
+    last_outage_number: Cell<u64>,
+    /// The number of once jobs seen so far, whichever host owns them. It gives each job its sequence number.
     jobs_seen: Cell<u64>,
-    /// Turns `true` when the agent no longer waits for anything. Running scripts go on without it.
-    stop: watch::Sender<bool>,
-    /// Empty without a snapshot.
-    stored: OnceCell<Stored>,
+    /// Becomes `true` at the end of the shutdown. No script starts after that; running ones continue without
+    /// the agent.
+    is_stopped: watch::Sender<bool>,
+    /// Access to the runs in the snapshot; unset if the agent has no snapshot.
+    run_store: OnceCell<RunStore>,
     schedule: RefCell<Schedule<Lane, Job>>,
-    leave: Leave,
-    skipped: Rc<SkippedJobs>,
-    /// Each task holds a receiver.
-    tasks: watch::Sender<()>,
+    leave: LeaveProgress,
+    skipped_jobs: Rc<SkippedJobs>,
+    /// Tracks the spawned tasks. Each holds a receiver, so the channel is closed when all have finished.
+    task_tracker: watch::Sender<()>,
 }
 
 /// A handler with its queue counters and statistics.
@@ -143,11 +150,12 @@ struct Handler {
     spec: HandlerSpec,
     id: HandlerId,
     lane: Lane,
-    /// Locked while the handler runs for a query. It stays with the lane over a reload.
-    query_turn: Rc<Mutex<()>>,
+    /// Held while the handler runs for a query, so that it handles one at a time. A reload passes it on to
+    /// the handler with the same `lane`.
+    query_lock: Rc<Mutex<()>>,
     /// Locked while the quorum for an event is being confirmed.
-    quorum_turn: Mutex<()>,
-    waiting: Waiting,
+    quorum_lock: Mutex<()>,
+    waiting: QueueUsage,
     running: Cell<u64>,
     done: Cell<u64>,
     failed: Cell<u64>,
@@ -156,11 +164,12 @@ struct Handler {
     unsent: Cell<u64>,
     failing_since: Cell<Option<Time>>,
     last_failure: RefCell<Option<(Time, String)>>,
-    drops_told: Pace,
+    drop_log_throttle: Pace,
     /// True if events were dropped since the last log line with their count.
     has_unlogged_drops: Cell<bool>,
-    /// Used only with `once`. It stays with the lane over a reload.
-    ownership: RefCell<Ownership>,
+    /// The once jobs that are not in the handler's queue. A reload passes them on to the handler with the
+    /// same `lane`.
+    ownership: RefCell<UnqueuedJobs>,
 }
 
 /// The counters of a handler.
@@ -174,11 +183,12 @@ pub struct HandlerStatistics {
     pub done: u64,
     /// Runs that failed.
     pub failed: u64,
-    /// Runs that the agent ended, because of the timeout, and runs that ended with their host or container.
+    /// Runs that the agent killed at their timeout, and runs that were interrupted because their host or
+    /// container stopped.
     pub ended: u64,
     /// Events that were dropped because too many were waiting.
     pub dropped: u64,
-    /// Answers that could not be sent.
+    /// Responses to queries that could not be sent.
     pub unsent: u64,
     /// The time of the first failure since the last success; `None` if the last run succeeded.
     pub failing_since: Option<Time>,
@@ -205,82 +215,89 @@ impl std::fmt::Display for HandlerStatistics {
 }
 
 impl Handlers {
-    /// Creates an empty set of handlers for the node `name`. Commands in scripts reach the agent by `way_in`.
-    pub fn new(node: Handle, name: String, way_in: WayIn) -> Handlers {
+    /// Creates an empty set of handlers for the node `name`. `rpc_access` lets commands in scripts reach this
+    /// agent.
+    pub fn new(node: Handle, name: String, rpc_access: WayIn) -> Handlers {
         Handlers {
             shared: Rc::new(Shared {
                 node,
-                name,
-                way_in,
+                node_name: name,
+                rpc_access,
                 tags: RefCell::default(),
-                time_limit: Cell::new(None),
-                rejoin_timeout: REJOIN_WAIT,
-                roll_call: RollCall::default(),
-                view: RefCell::default(),
+                default_timeout: Cell::new(None),
+                rejoin_timeout: REJOIN_TIMEOUT,
+                quorum_checker: QuorumChecker::default(),
+                member_view: RefCell::default(),
                 jobs_seen: Cell::default(),
-                last_outage: Cell::default(),
-                stop: watch::Sender::new(false),
-                stored: OnceCell::new(),
+                last_outage_number: Cell::default(),
+                is_stopped: watch::Sender::new(false),
+                run_store: OnceCell::new(),
                 schedule: RefCell::default(),
-                leave: Leave::default(),
-                skipped: Rc::default(),
-                tasks: watch::Sender::new(()),
+                leave: LeaveProgress::default(),
+                skipped_jobs: Rc::default(),
+                task_tracker: watch::Sender::new(()),
             }),
             active: RefCell::default(),
-            ignored: RefCell::default(),
+            ignored_files: RefCell::default(),
         }
     }
 
-    /// Replaces the handlers of the configuration, beginning with the next event. Call this within a `LocalRuntime`.
-    /// Unchanged handlers keep their waiting events, and removed handlers still process theirs. Handlers in the directory
-    /// stay.
+    /// Replaces the handlers from the configuration, with effect from the next event. Unchanged handlers keep
+    /// their queued events, and removed handlers still process theirs. Handlers from the handler directory
+    /// are not affected. Call this within a `LocalRuntime`.
     pub fn replace(&self, mut specs: Vec<HandlerSpec>, order: Order, time_limit: Option<Duration>) {
-        self.shared.time_limit.set(time_limit);
-        self.shared.change_schedule(|schedule| schedule.order = order);
+        self.shared.default_timeout.set(time_limit);
+        self.shared.update_schedule(|schedule| schedule.order = order);
         specs.extend(self.specs(|spec| spec.file.is_some()));
-        self.arrange(specs);
+        self.set_active(specs);
     }
 
-    /// Follows the directory of handlers, beginning at once.
-    pub async fn follow(self: Rc<Self>, directory: PathBuf) {
-        let mut waited = 0;
+    /// Rescans the handler directory at once and then at intervals, and applies its changes.
+    pub async fn watch_directory(self: Rc<Self>, directory: PathBuf) {
+        let mut skipped_scans = 0;
         loop {
             let path = directory.clone();
-            // An error means that the runtime ends.
+            // An error means that the runtime is shutting down.
             let Ok(read) = spawn_blocking(move || HandlerDirectory::read(&path)).await else {
                 return;
             };
-            self.take_directory_if_quiet(&directory, read, &mut waited);
-            sleep(DIRECTORY_INTERVAL).await;
+            self.apply_directory_if_stable(&directory, read, &mut skipped_scans);
+            sleep(DIRECTORY_SCAN_INTERVAL).await;
         }
     }
 
-    /// An incomplete file may lack its conditions, so the old handler gets the events until the file is complete.
-    /// `waited` counts the reads that were skipped in a row.
-    fn take_directory_if_quiet(&self, path: &Path, read: io::Result<HandlerDirectory>, waited: &mut u32) {
-        if read.as_ref().is_ok_and(|read| read.is_changing) && *waited < directory::QUIET_ROUNDS_MAX {
-            *waited += 1;
+    /// Applies a scan of the handler directory, unless a file has just changed. A partly written file may
+    /// lack its conditions, so the old handler gets the events meanwhile. `skipped_scans` counts the
+    /// consecutive scans that were skipped, which are limited.
+    fn apply_directory_if_stable(
+        &self,
+        path: &Path,
+        read: io::Result<HandlerDirectory>,
+        skipped_scans: &mut u32,
+    ) {
+        if read.as_ref().is_ok_and(|read| read.is_changing) && *skipped_scans < directory::MAX_SETTLE_WAITS {
+            *skipped_scans += 1;
         } else {
-            *waited = 0;
-            self.take_directory(path, read);
+            *skipped_scans = 0;
+            self.apply_directory(path, read);
         }
     }
 
-    /// Sets the handlers of the directory, which follow those of the configuration. If the directory cannot be read, the old
-    /// handlers stay.
-    pub fn take_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
+    /// Replaces the handlers from the handler directory, which run after those from the configuration. If the
+    /// directory could not be read, the old handlers stay.
+    pub fn apply_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
         let HandlerDirectory {
             handlers, ignored, ..
         } = read.unwrap_or_else(|error| HandlerDirectory {
             handlers: self.specs(|spec| spec.file.is_some()),
-            ignored: vec![Ignored {
+            ignored: vec![IgnoredFile {
                 path: path.to_owned(),
                 reason: format!("the directory cannot be read: {}", go::os_error(&error)),
             }],
             is_changing: false,
         });
-        let known = self.ignored.replace(ignored.clone());
-        for Ignored { path, reason } in ignored.iter().filter(|ignored| !known.contains(ignored)) {
+        let known = self.ignored_files.replace(ignored.clone());
+        for IgnoredFile { path, reason } in ignored.iter().filter(|ignored| !known.contains(ignored)) {
             warn!(target: "agent", "Ignoring handler {}: {reason}", path.display());
         }
         if handlers == self.specs(|spec| spec.file.is_some()) {
@@ -289,7 +306,7 @@ impl Handlers {
         let mut specs = self.specs(|spec| spec.file.is_none());
         let count = handlers.len();
         specs.extend(handlers);
-        self.arrange(specs);
+        self.set_active(specs);
         info!(target: "agent", "Handlers in {}: {count}", path.display());
     }
 
@@ -300,7 +317,9 @@ impl Handlers {
         specs.filter(|spec| wanted(spec)).cloned().collect()
     }
 
-    fn arrange(&self, specs: Vec<HandlerSpec>) {
+    /// Makes these the active handlers. A handler whose definition is unchanged keeps its queue and
+    /// statistics.
+    fn set_active(&self, specs: Vec<HandlerSpec>) {
         let mut old = self.active.take();
         let keep = |spec: &HandlerSpec| {
             let place = old.iter().position(|handler| handler.spec == *spec)?;
@@ -314,19 +333,19 @@ impl Handlers {
             .collect();
         let handlers = specs.into_iter().zip(kept).map(|(spec, kept)| {
             kept.unwrap_or_else(|| {
-                self.shared.spawn(tell_mistake(spec.clone()));
+                self.shared.spawn(warn_if_misconfigured(spec.clone()));
                 Rc::new(Handler::new(spec, &mut taken, &old))
             })
         });
         self.active.replace(handlers.collect());
         for removed in old {
-            removed.drop_kept_jobs(&self.shared);
+            removed.drop_deferred_jobs(&self.shared);
         }
     }
 
     /// Updates this node's tags from a member event, for scripts that start later.
-    pub fn learn_tags(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
-        let me = |member: &&Arc<Member>| *member.name == *self.shared.name;
+    pub fn update_own_tags(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
+        let me = |member: &&Arc<Member>| *member.name == *self.shared.node_name;
         if let (MemberEventKind::Join | MemberEventKind::Update, Some(member)) =
             (kind, members.iter().find(me))
         {
@@ -334,12 +353,13 @@ impl Handlers {
         }
     }
 
-    /// Queues a member event or user event for every handler whose conditions match. `reserved` are its stored runs.
-    pub async fn handle(&self, event: &Arc<Event>, mut reserved: Reserved) {
-        if self.has_job_for(event) {
-            self.review_jobs().await;
+    /// Queues a member event or user event for every handler whose conditions match. `reserved` holds the
+    /// runs that [`Handlers::reserve`] stored when the event arrived.
+    pub async fn handle(&self, event: &Arc<Event>, mut reserved: ReservedRuns) {
+        if self.has_once_handler_for(event) {
+            self.reassign_jobs().await;
         }
-        for (handler, event) in self.wanting(event) {
+        for (handler, event) in self.matching_handlers(event) {
             let stored = reserved.take(&handler);
             let job = Job::new(handler, event, stored);
             if job.handler.spec.rule.once.is_some() {
@@ -352,27 +372,31 @@ impl Handlers {
         self.cancel(reserved);
     }
 
-    /// The handlers whose conditions match, each with its part of the event. A handler is listed once
-    /// for each of its filters that matches.
-    fn wanting(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Arc<Event>)> {
+    /// The handlers whose conditions match, each with the event reduced to the members that it selects. A
+    /// handler is listed once for each of its filters that matches.
+    fn matching_handlers(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Arc<Event>)> {
         let active = self.active.borrow();
         let tags = self.shared.tags.borrow();
         let wanting = active.iter().flat_map(|handler| {
             let matching = handler.spec.filters.iter().filter(|filter| filter.matches(event));
-            let part = handler.spec.rule.part_of(event, &tags);
+            let part = handler.spec.rule.filter_event(event, &tags);
             matching.filter_map(move |_| Some((Rc::clone(handler), part.clone()?)))
         });
         wanting.collect()
     }
 
-    /// Runs the handlers of a query one after the other. If none answers, the asker is told why. That is final,
-    /// unless the query `is_streamed` to an RPC client, which may answer at any time.
+    /// Runs the handlers of a query one after the other. If none responds, the sender of the query is told
+    /// why. That is final unless `is_streamed`, which means that an RPC client has the query and may still
+    /// respond.
     pub fn handle_query(&self, query: &Arc<Event>, is_streamed: bool) {
         let Event::Query { ltime, id, .. } = **query else {
             return;
         };
-        let wanting = self.wanting(query).into_iter().map(|(handler, ..)| handler);
-        let (chain, full): (Vec<_>, Vec<_>) = wanting.partition(|handler| handler.admit(query));
+        let wanting = self
+            .matching_handlers(query)
+            .into_iter()
+            .map(|(handler, ..)| handler);
+        let (chain, full): (Vec<_>, Vec<_>) = wanting.partition(|handler| handler.reserve_queue_slot(query));
         let mut reason = if full.is_empty() {
             NoAnswer::NoHandler
         } else {
@@ -382,7 +406,7 @@ impl Handlers {
         let query = Arc::clone(query);
         self.shared.spawn(async move {
             for handler in chain {
-                let _turn = handler.query_turn.lock().await;
+                let _turn = handler.query_lock.lock().await;
                 let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
                 reason = reason.max(handler.run(&shared, job).await);
             }
@@ -391,43 +415,47 @@ impl Handlers {
         });
     }
 
-    /// Keeps the node's current members, for events that are handled after the node has ended.
-    pub async fn keep_view(&self) {
-        View::update(&self.shared.view, &self.shared.node, |_| ()).await;
+    /// Caches the node's current member list, to find the owners of events that are handled after the node
+    /// has stopped.
+    pub async fn cache_member_view(&self) {
+        OwnerView::update(&self.shared.member_view, &self.shared.node, |_| ()).await;
     }
 
-    /// Returns true once the agent is ready for the runs of the last agent. Call this until then, if the start has
-    /// succeeded.
-    pub fn observe(&self, agent: Readiness) -> bool {
-        self.shared.change_schedule(|schedule| schedule.observe(agent))
+    /// Reports the agent's state to the schedule. Returns true once the agent is ready to start the runs that
+    /// it has resumed from the snapshot. After a successful start, call this repeatedly until then.
+    pub fn update_readiness(&self, agent: Readiness) -> bool {
+        self.shared
+            .update_schedule(|schedule| schedule.update_readiness(agent))
     }
 
-    /// Waits until no event waits for its script any more.
-    pub async fn all_started(&self) {
+    /// Waits until the scripts for all queued events have started.
+    pub async fn wait_until_all_started(&self) {
         let mut waited = true;
         // Waits for one more iteration, so that the last script gets its input.
-        while std::mem::replace(&mut waited, self.waiting() > 0) {
-            sleep(START_POLL).await;
+        while std::mem::replace(&mut waited, self.queued_run_count() > 0) {
+            sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 
     /// Waits until all scripts that may still start have exited.
-    pub async fn all_exited(&self) {
-        self.shared.tasks.closed().await;
+    pub async fn wait_until_all_exited(&self) {
+        self.shared.task_tracker.closed().await;
     }
 
-    /// Waits until no script runs. Unlike [`Handlers::all_exited`], this does not wait for a quorum or a rejoin.
-    pub async fn all_idle(&self) {
+    /// Waits until no script runs. Unlike [`Handlers::wait_until_all_exited`], this does not wait for runs
+    /// that are still waiting for a quorum or a rejoin.
+    pub async fn wait_until_idle(&self) {
         let answers_query = |handler: &Rc<Handler>| handler.running.get() > 0;
         while self.shared.schedule.borrow().is_busy() || self.active.borrow().iter().any(answers_query) {
-            sleep(START_POLL).await;
+            sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 
-    /// Starts no more scripts, and lets the running ones go on without the agent: one of them may be restarting it.
+    /// Stops starting scripts, and detaches from the running ones instead of killing them: one of them may be
+    /// restarting the agent.
     pub async fn close(&self) {
-        let queued = self.waiting();
-        let keeps_runs = self.shared.schedule.borrow().leaves_stored();
+        let queued = self.queued_run_count();
+        let keeps_runs = self.shared.schedule.borrow().postpones_stored_runs();
         if queued > 0 {
             let except = if keeps_runs {
                 ", except user events, which run after the restart"
@@ -436,34 +464,34 @@ impl Handlers {
             };
             warn!(target: "agent", "Stopping event handlers (queued events: {queued}); queued events are dropped{except}");
         }
-        self.shared.change_schedule(Schedule::close);
-        self.shared.stop.send_replace(true);
-        let _ = timeout(CLOSE_TIMEOUT, self.all_exited()).await;
-        self.note_kept_jobs();
-        self.shared.skipped.log();
+        self.shared.update_schedule(Schedule::close);
+        self.shared.is_stopped.send_replace(true);
+        let _ = timeout(CLOSE_TIMEOUT, self.wait_until_all_exited()).await;
+        self.drain_deferred_jobs();
+        self.shared.skipped_jobs.flush_to_log();
     }
 
-    /// The number of runs that this agent still means to start.
-    fn waiting(&self) -> u64 {
+    /// The number of queued runs that this agent still intends to start.
+    fn queued_run_count(&self) -> u64 {
         let active = self.active.borrow();
         let all: u64 = active.iter().map(|handler| handler.waiting.count()).sum();
-        all.saturating_sub(self.shared.schedule.borrow().parked() as u64)
+        all.saturating_sub(self.shared.schedule.borrow().parked_count() as u64)
     }
 
-    /// The definitions of all handlers in their order, each with its mistake if it has one, and the files that cannot
-    /// run.
-    pub async fn definitions(&self) -> (Vec<(HandlerSpec, Option<String>)>, Vec<Ignored>) {
+    /// The definitions of all handlers in their order, each with its configuration error if it has one, and
+    /// the files in the handler directory that cannot run.
+    pub async fn definitions(&self) -> (Vec<(HandlerSpec, Option<String>)>, Vec<IgnoredFile>) {
         let specs = self.specs(|_| true);
-        let ignored = self.ignored.borrow().clone();
+        let ignored = self.ignored_files.borrow().clone();
         let looked = spawn_blocking(|| {
-            let with_mistake = |spec: HandlerSpec| (spec.mistake(), spec);
+            let with_mistake = |spec: HandlerSpec| (spec.find_problem(), spec);
             specs
                 .into_iter()
                 .map(with_mistake)
                 .map(|(mistake, spec)| (spec, mistake))
                 .collect()
         });
-        // An error means that the runtime ends.
+        // An error means that the runtime is shutting down.
         (looked.await.unwrap_or_default(), ignored)
     }
 
@@ -505,24 +533,25 @@ impl Handlers {
 
 impl Shared {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let running = self.tasks.subscribe();
+        let running = self.task_tracker.subscribe();
         spawn_local(async move {
             task.await;
             drop(running);
         });
     }
 
-    async fn stopped(&self) {
+    async fn wait_until_stopped(&self) {
         // This cannot fail, because the sender lives as long as the handlers.
-        let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
+        let _ = self.is_stopped.subscribe().wait_for(|stop| *stop).await;
     }
 }
 
 impl Handler {
-    /// Creates a handler in the first lane of its command line that is not `taken`. It continues the lane of one of
-    /// the `replaced` handlers, so a new timeout or condition does not let two of its scripts overlap.
+    /// Creates a handler, and gives it the first queue (lane) of its command line that is not `taken`. If one
+    /// of the `replaced` handlers had that lane, it inherits that handler's state, so that changing a timeout
+    /// or condition does not let two of its scripts overlap.
     fn new(spec: HandlerSpec, taken: &mut BTreeSet<Lane>, replaced: &[Rc<Handler>]) -> Handler {
-        let id = stored::identify(&spec);
+        let id = stored::handler_id(&spec);
         let mut number = 0;
         while !taken.insert((id.digest.clone(), number)) {
             number += 1;
@@ -531,15 +560,15 @@ impl Handler {
         let replaced = replaced.iter().find(|old| old.lane == lane);
         let ownership = match replaced {
             Some(old) if spec.rule.once.is_some() => old.ownership.take(),
-            _ => Ownership::default(),
+            _ => UnqueuedJobs::default(),
         };
         Handler {
             id,
             spec,
             lane,
-            query_turn: replaced.map(|old| Rc::clone(&old.query_turn)).unwrap_or_default(),
-            quorum_turn: Mutex::default(),
-            waiting: Waiting::default(),
+            query_lock: replaced.map(|old| Rc::clone(&old.query_lock)).unwrap_or_default(),
+            quorum_lock: Mutex::default(),
+            waiting: QueueUsage::default(),
             running: Cell::default(),
             done: Cell::default(),
             failed: Cell::default(),
@@ -548,19 +577,20 @@ impl Handler {
             unsent: Cell::default(),
             failing_since: Cell::default(),
             last_failure: RefCell::default(),
-            drops_told: Pace::new(DROP_LOG_INTERVAL),
+            drop_log_throttle: Pace::new(DROP_LOG_INTERVAL),
             has_unlogged_drops: Cell::default(),
             ownership: RefCell::new(ownership),
         }
     }
 
-    /// Reserves room for one more event. Returns false, and counts the event as dropped, if too many are waiting.
-    fn admit(self: &Rc<Self>, event: &Event) -> bool {
-        if self.waiting.add(event) {
+    /// Reserves queue space for an event. Returns false, and counts the event as dropped, if the queue is
+    /// full.
+    fn reserve_queue_slot(self: &Rc<Self>, event: &Event) -> bool {
+        if self.waiting.try_add(event) {
             return true;
         }
-        count(&self.dropped);
-        let logs = self.drops_told.allows(Instant::now());
+        increment(&self.dropped);
+        let logs = self.drop_log_throttle.allows(Instant::now());
         self.has_unlogged_drops.set(!logs);
         if logs {
             warn!(
@@ -577,10 +607,11 @@ impl Handler {
         false
     }
 
-    /// Frees the room of an event that no longer waits.
-    fn dismiss(&self, event: &Event) {
+    /// Releases the queue space of an event whose run has started or was cancelled.
+    fn release_queue_slot(&self, event: &Event) {
         self.waiting.remove(event);
-        // The shutdown empties the queue, too, and does not wait for the timer.
+        // Log the drops now, because the shutdown also empties the queue and would not wait for the log
+        // timer.
         if self.waiting.count() == 0 {
             self.log_drops();
         }
@@ -609,13 +640,13 @@ impl Handler {
 }
 
 /// Warns about a new handler that cannot run, so that operators know before an event is lost.
-async fn tell_mistake(spec: HandlerSpec) {
-    if let Ok(Some(mistake)) = spawn_blocking(move || spec.mistake()).await {
+async fn warn_if_misconfigured(spec: HandlerSpec) {
+    if let Ok(Some(mistake)) = spawn_blocking(move || spec.find_problem()).await {
         warn!(target: "agent", "Invalid event handler: {mistake}");
     }
 }
 
-fn count(counter: &Cell<u64>) {
+fn increment(counter: &Cell<u64>) {
     counter.update(|count| count + 1);
 }
 
@@ -625,11 +656,11 @@ mod tests {
     use serde_json::json;
 
     #[cfg(unix)]
-    use super::test_host::{Cluster, TestHost, query, spec, user_event};
+    use super::test_host::{ClusterState, TestHost, handler_spec, query, user_event};
     use super::*;
 
     #[test]
-    fn orders() {
+    fn handler_order_accepts_only_sequential_and_independent() {
         assert_eq!(Order::parse(""), Ok(Order::Sequential));
         assert_eq!(Order::parse("sequential"), Ok(Order::Sequential));
         assert_eq!(Order::parse("independent"), Ok(Order::Independent));
@@ -642,11 +673,11 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
-    async fn a_directory_that_keeps_changing_takes_effect_late_but_not_never() {
-        for (is_changing, skipped) in [(false, 0), (true, directory::QUIET_ROUNDS_MAX)] {
-            let host = TestHost::start("a", Cluster::Single, &[]).await;
+    async fn constantly_changing_directory_is_applied_after_a_limited_number_of_scans() {
+        for (is_changing, skipped) in [(false, 0), (true, directory::MAX_SETTLE_WAITS)] {
+            let host = TestHost::start("a", ClusterState::Single, &[]).await;
             let directory = HandlerDirectory {
-                handlers: vec![spec(json!({"command": "true"}))],
+                handlers: vec![handler_spec(json!({"command": "true"}))],
                 ignored: Vec::new(),
                 is_changing,
             };
@@ -654,7 +685,7 @@ mod tests {
             let first = (0..100).find(|_| {
                 let read = Ok(directory.clone());
                 host.handlers
-                    .take_directory_if_quiet(Path::new("handlers"), read, &mut waited);
+                    .apply_directory_if_stable(Path::new("handlers"), read, &mut waited);
                 !host.handlers.scripts().is_empty()
             });
             assert_eq!(first, Some(skipped));
@@ -664,14 +695,18 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
-    async fn a_container_waits_for_the_scripts_of_queries_and_of_removed_handlers() {
+    async fn idle_wait_covers_scripts_of_queries_and_of_removed_handlers() {
         for (event, is_removed) in [(query(), false), (user_event(1), true)] {
-            let host = TestHost::start("a", Cluster::Single, &[]).await;
-            let is_idle = async || timeout(Duration::ZERO, host.handlers.all_idle()).await.is_ok();
-            host.reload(&[&spec(json!({"command": host.slow_command()}))]);
+            let host = TestHost::start("a", ClusterState::Single, &[]).await;
+            let is_idle = async || {
+                timeout(Duration::ZERO, host.handlers.wait_until_idle())
+                    .await
+                    .is_ok()
+            };
+            host.reload(&[&handler_spec(json!({"command": host.slow_command()}))]);
             assert!(is_idle().await);
             host.deliver(&event).await;
-            host.slow_command_started().await;
+            host.wait_for_slow_command().await;
             if is_removed {
                 host.reload(&[]);
             }

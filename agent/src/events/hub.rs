@@ -23,7 +23,7 @@ impl Hub {
         events
     }
 
-    /// Returns true if anybody gets the events.
+    /// Returns true if any subscription is still open.
     pub fn has_subscribers(&self) -> bool {
         self.0.borrow().iter().any(|subscriber| !subscriber.is_closed())
     }

@@ -1,30 +1,32 @@
-//! The labels of event handlers in metrics and in the snapshot: filter and program. A label has no arguments and
-//! variables, because these may contain secrets.
+//! The labels of event handlers in metrics and in the snapshot: the filters and the program's name. A label
+//! omits arguments and variable assignments, because these may contain secrets.
 
 use fyrd_core::addr::is_windows_path;
 
 /// The label of command lines that do not begin with a plain program, such as `(a; b)`.
-const SHELL: &str = "sh";
+const FALLBACK_LABEL: &str = "sh";
 
 /// The label of the handler with this definition.
 pub(crate) fn label(text: &str) -> String {
     match text.split_once('=') {
         Some((filters, script)) if !filters.is_empty() && !is_windows_path(text) => {
-            format!("{filters}={}", program(script))
+            format!("{filters}={}", program_name(script))
         }
-        Some(("", script)) => program(script),
-        _ => program(text),
+        Some(("", script)) => program_name(script),
+        _ => program_name(text),
     }
 }
 
 /// The name of the program that a command line runs, without its directory.
-fn program(script: &str) -> String {
+fn program_name(script: &str) -> String {
     let words = words(script);
     let program = words.iter().find(|word| !is_assignment(word));
     let is_plain = |c: char| c.is_alphanumeric() || " ._-+@:/\\".contains(c);
     let plain = program.filter(|word| word.chars().all(is_plain));
     let name = plain.and_then(|word| word.rsplit(['/', '\\']).next());
-    name.filter(|name| !name.is_empty()).unwrap_or(SHELL).to_owned()
+    name.filter(|name| !name.is_empty())
+        .unwrap_or(FALLBACK_LABEL)
+        .to_owned()
 }
 
 #[cfg(unix)]
@@ -33,7 +35,7 @@ fn words(script: &str) -> Vec<String> {
     shell_words::split(script).unwrap_or_default()
 }
 
-/// Only the program's name matters here, and only quotes can contain blanks.
+/// Returns only the first word, which is the program. It can contain spaces only if it is quoted.
 #[cfg(not(unix))]
 fn words(script: &str) -> Vec<String> {
     let script = script.trim_start();

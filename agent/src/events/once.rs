@@ -1,13 +1,15 @@
-//! Handlers that run on only one host: the owner of the handler's name.
+//! Computes the owner of a `once` handler: the one host of the cluster that runs it. A run of such a handler
+//! is a job.
 //!
-//! Each host finds the owner by itself when an event arrives. [`super::standby`] has the jobs that it may yet have to run.
+//! Each host computes the owner by itself when an event arrives, from the handler's name and its own member
+//! list. [`super::standby`] holds the jobs that it may have to run later.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::rule::Rule;
+use super::rule::HandlerConditions;
 use super::spec::HandlerSpec;
 use fyrd_core::node::Node;
 use fyrd_core::serf::tags::GUEST;
@@ -18,57 +20,61 @@ use fyrd_runtime::members::counted;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::owner::{self, Candidate, Quorum};
 
-/// Members that come within this time count as having come together. After a split, the two sides find each other again
-/// within a few seconds.
-const NEW_TOGETHER: Duration = Duration::from_secs(10);
+/// Members that join within this time of each other count as having joined together, and cannot own the jobs
+/// for each other's joins. When a network partition heals, the two sides find each other within a few
+/// seconds.
+const SIMULTANEOUS_JOIN_WINDOW: Duration = Duration::from_secs(10);
 
-/// The reason why this host does not run a job that peers may have left to it.
+/// The reason why this host skips a once job that peers may expect it to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Skip {
+pub(super) enum SkipReason {
     /// The event was sent while this host was out of the cluster.
     Missed,
-    /// Too many jobs wait for the end of an isolation.
+    /// This host is isolated and cannot keep the job until that ends: too many jobs wait, or the handler was
+    /// removed.
     Isolated,
     NoQuorum,
-    /// The shutdown leaves the stored run to the next agent.
+    /// The agent is shutting down. The job stays in the snapshot, and runs after the restart.
     Postponed,
-    /// The shutdown cannot store the run.
+    /// The agent is shutting down, and cannot store the job in a snapshot.
     Dropped,
 }
 
-/// Who runs a job.
+/// The host that must run a once job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
     Me,
     Other(Arc<str>),
-    /// Peers have chosen one while they took this host for gone.
+    /// Peers have chosen another owner, because they listed this host as failed or left when the event was
+    /// sent.
     Reassigned,
-    /// There is no quorum, or no candidate.
+    /// There is no quorum, or no member can run the handler.
     Nobody,
-    /// The member list cannot be trusted.
+    /// This host cannot trust its member list, for example because it is isolated.
     Unknown,
 }
 
-/// The state of the node that decides which members are owners.
+/// A cached copy of the node's member list, from which the owners of jobs are computed.
 #[derive(Debug, Default)]
-pub(super) struct View {
-    /// The members, sorted by name, each with the time at which it came.
+pub(super) struct OwnerView {
+    /// The members, sorted by name, each with the time at which it joined, failed or left.
     members: Vec<(Arc<Member>, Option<Time>)>,
     /// Members that the node knows but does not list, such as those that have left while it was down.
     unlisted: Vec<Arc<Member>>,
     /// The version of the list `members`; `None` before the first list.
     version: Option<u64>,
-    /// True if the member list cannot be trusted. This host would otherwise own every handler.
-    pub is_alone: bool,
+    /// True if the member list cannot be trusted. An isolated host would otherwise consider itself the owner
+    /// of every handler.
+    pub is_isolated: bool,
     /// The failed members that may only have been on the other side of a partition.
-    unconfirmed: BTreeSet<Arc<str>>,
+    unconfirmed_failures: BTreeSet<Arc<str>>,
 }
 
-impl View {
-    /// Reads the node's current state into `view`, and returns what `also` reads at the same moment. After the end of the
-    /// node, the last view stays.
+impl OwnerView {
+    /// Refreshes `view` from the node, and returns what `also` reads from the node at the same moment. If the
+    /// node has stopped, returns `None` and leaves the view unchanged.
     pub(super) async fn update<T: Send + 'static>(
-        view: &RefCell<View>,
+        view: &RefCell<OwnerView>,
         node: &Handle,
         also: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Option<T> {
@@ -80,12 +86,12 @@ impl View {
             };
             let version = Some(node.members_version());
             // The list is read only after a change, because it takes milliseconds with thousands of members.
-            let changed = (version != known).then(|| View {
+            let changed = (version != known).then(|| OwnerView {
                 members: counted(node).into_iter().map(with_time).collect(),
                 unlisted: node.unlisted_members(),
                 version,
-                is_alone: false,
-                unconfirmed: node.unconfirmed_failures(),
+                is_isolated: false,
+                unconfirmed_failures: node.unconfirmed_failures(),
             });
             (changed, also(node))
         };
@@ -94,18 +100,19 @@ impl View {
         if let Some(changed) = changed {
             *view = changed;
         }
-        view.is_alone = !outlook.allows(User::Once);
+        view.is_isolated = !outlook.allows(User::Once);
         Some(result)
     }
 
-    /// Who must run this handler for this event, as `me` sees it. The member `failed` does not, even if it is back.
+    /// The host that must run this handler for this event, as the host `me` sees it. The member `failed` is
+    /// not chosen, even if it is alive again.
     pub(super) fn owner(&self, me: &str, spec: &HandlerSpec, event: &Event, failed: Option<&str>) -> Owner {
-        if self.is_alone {
+        if self.is_isolated {
             return Owner::Unknown;
         }
         let mut candidates = self.candidates(&spec.rule, event);
         if matches!(event, Event::User { .. }) {
-            // A host that leaves is still the owner for peers that have not heard so.
+            // Count this host as alive: while it leaves, peers that have not learned of that still choose it.
             set_status(&mut candidates, me, MemberStatus::Alive);
         }
         if let Some(failed) = failed
@@ -120,20 +127,24 @@ impl View {
         }
     }
 
-    /// The part of an event from an isolation that still holds. Most failures of that time were none.
+    /// Reduces a member event that was deferred during an isolation to the members whose status is still the
+    /// same, and confirmed; `None` if none remains. Most failures that an isolated host sees are false
+    /// positives.
     pub(super) fn confirmed_part(&self, event: &Arc<Event>) -> Option<Arc<Event>> {
         let Event::Member { kind, members } = &**event else {
             return Some(Arc::clone(event));
         };
         let mut members = members.clone();
-        members.retain(|it| self.status(&it.name) == Some(it.status) && !self.unconfirmed.contains(&it.name));
+        members.retain(|it| {
+            self.status(&it.name) == Some(it.status) && !self.unconfirmed_failures.contains(&it.name)
+        });
         if members.is_empty() {
             return None;
         }
         Some(Arc::new(Event::Member { kind: *kind, members }))
     }
 
-    /// True if a peer that lists `me` as alive would pick it, given a quorum.
+    /// True if a peer that lists `me` as alive would choose it as the owner, given a quorum.
     pub(super) fn would_own(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
         let mut candidates = self.candidates(&spec.rule, event);
         set_status(&mut candidates, me, MemberStatus::Alive);
@@ -142,35 +153,40 @@ impl View {
 
     /// True if a member other than `me` can own this handler. Its status does not matter: it may have run a job before it
     /// went down.
-    pub(super) fn has_other_candidate(&self, me: &str, rule: &Rule) -> bool {
+    pub(super) fn has_other_candidate(&self, me: &str, rule: &HandlerConditions) -> bool {
         let listed = self.members.iter().map(|(member, _)| member);
         listed.chain(&self.unlisted).any(|member| {
             *member.name != *me
                 && !member.tags.contains_key(GUEST)
-                && rule.at.as_ref().is_none_or(|at| at.is_in(&member.tags))
+                && rule.at.as_ref().is_none_or(|at| at.matches(&member.tags))
         })
     }
 
-    /// The members that can own a handler for this event. Only members that were there before can own a join: a new
-    /// host sees all other members as new, and after a split each side sees the other side come back.
-    fn candidates(&self, rule: &Rule, event: &Event) -> Vec<Candidate<'_>> {
+    /// The members that can own a handler for this event. For a join, those are only the members that were
+    /// there before: a new host sees all others join, and after a network partition each side sees the other
+    /// side join.
+    fn candidates(&self, rule: &HandlerConditions, event: &Event) -> Vec<Candidate<'_>> {
         let joined = match event {
             Event::Member {
                 kind: MemberEventKind::Join,
                 members,
-            } => members.iter().filter_map(|member| self.came(&member.name)).min(),
+            } => members
+                .iter()
+                .filter_map(|member| self.status_changed_at(&member.name))
+                .min(),
             _ => None,
         };
         let is_new = |came: Option<Time>| {
-            joined.is_some_and(|joined| came.is_none_or(|came| came + NEW_TOGETHER > joined))
+            joined.is_some_and(|joined| came.is_none_or(|came| came + SIMULTANEOUS_JOIN_WINDOW > joined))
         };
         let chosen = self
             .members
             .iter()
-            .filter(|(member, _)| rule.at.as_ref().is_none_or(|at| at.is_in(&member.tags)));
+            .filter(|(member, _)| rule.at.as_ref().is_none_or(|at| at.matches(&member.tags)));
         chosen
             .map(|(member, came)| match Candidate::from(&**member) {
-                // A new member cannot be the owner, but still counts for the quorum.
+                // List a new member as failed, so that it cannot be the owner but still counts towards the
+                // total for the quorum.
                 candidate if member.status == MemberStatus::Alive && is_new(*came) => Candidate {
                     status: MemberStatus::Failed.as_str(),
                     ..candidate
@@ -184,7 +200,7 @@ impl View {
         Some(self.find(name)?.0.status)
     }
 
-    fn came(&self, name: &str) -> Option<Time> {
+    fn status_changed_at(&self, name: &str) -> Option<Time> {
         let (_, came) = self.find(name)?;
         *came
     }
@@ -203,19 +219,20 @@ fn set_status(candidates: &mut [Candidate<'_>], name: &str, status: MemberStatus
     }
 }
 
-/// The owners of the user events that are held for coalescing. An owner may leave or return during that time, and then
-/// goes by the arrival: it has stored its run, or takes the event for a missed one. So all hosts go by the arrival.
+/// The owners of the user events that are held for coalescing, as computed when each event arrived. All hosts
+/// must use that owner, because the owner itself does: if it leaves meanwhile, it has stored the run, and if
+/// it returns meanwhile, it skips the event as one that it has missed.
 #[derive(Debug, Default)]
 pub(super) struct OwnersAtArrival(Vec<(Weak<Event>, Owner)>);
 
 impl OwnersAtArrival {
-    pub(super) fn note(&mut self, event: &Arc<Event>, owner: Owner) {
+    pub(super) fn record(&mut self, event: &Arc<Event>, owner: Owner) {
         self.0.retain(|(event, _)| event.strong_count() > 0);
         self.0.push((Arc::downgrade(event), owner));
     }
 
-    /// Gives the events of a member that has failed to their `next` owners.
-    pub(super) fn replace(&mut self, failed: &str, next: impl Fn(&Event) -> Owner) {
+    /// Reassigns the events whose owner is the member `failed`, to the owners that `next` computes.
+    pub(super) fn reassign_from(&mut self, failed: &str, next: impl Fn(&Event) -> Owner) {
         for (event, owner) in &mut self.0 {
             if matches!(owner, Owner::Other(name) if **name == *failed)
                 && let Some(event) = event.upgrade()
@@ -225,7 +242,8 @@ impl OwnersAtArrival {
         }
     }
 
-    /// Removes and returns the event's owner, if it had one.
+    /// Removes and returns the recorded owner of an event. `None` if there was no known owner when it
+    /// arrived.
     pub(super) fn take(&mut self, event: &Arc<Event>) -> Option<Owner> {
         let place = self
             .0
@@ -258,7 +276,7 @@ mod tests {
         })
     }
 
-    fn event(ltime: u64) -> Arc<Event> {
+    fn user_event(ltime: u64) -> Arc<Event> {
         Arc::new(Event::User {
             ltime,
             name: "deploy".into(),
@@ -267,17 +285,17 @@ mod tests {
         })
     }
 
-    fn view(members: &[(&str, MemberStatus)]) -> View {
-        View {
+    fn view(members: &[(&str, MemberStatus)]) -> OwnerView {
+        OwnerView {
             members: members
                 .iter()
                 .map(|&(name, status)| (member(name, status), None))
                 .collect(),
-            ..View::default()
+            ..OwnerView::default()
         }
     }
 
-    fn failure(names: &[&str]) -> Arc<Event> {
+    fn member_failed_event(names: &[&str]) -> Arc<Event> {
         Arc::new(Event::Member {
             kind: MemberEventKind::Failed,
             members: names
@@ -288,15 +306,18 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_leaves_still_owns_user_events_but_no_others() {
+    fn leaving_host_still_owns_jobs_for_user_events_but_not_for_member_events() {
         let spec = HandlerSpec::parse("job", Shell::System).unwrap();
         let view = view(&[("a", MemberStatus::Leaving)]);
-        assert_eq!(view.owner("a", &spec, &event(1), None), Owner::Me);
-        assert_eq!(view.owner("a", &spec, &failure(&["x"]), None), Owner::Nobody);
+        assert_eq!(view.owner("a", &spec, &user_event(1), None), Owner::Me);
+        assert_eq!(
+            view.owner("a", &spec, &member_failed_event(&["x"]), None),
+            Owner::Nobody
+        );
     }
 
     #[test]
-    fn tags_alone_decide_whether_another_member_could_have_run_a_job() {
+    fn other_candidates_are_determined_by_tags_regardless_of_status() {
         use MemberStatus::{Alive, Failed, Left};
         let spec = HandlerSpec::parse(r#"{"command": "job", "at": "db=1"}"#, Shell::System).unwrap();
         for row @ (name, status, tags, expected) in [
@@ -310,25 +331,25 @@ mod tests {
             let mut view = view(&[(name, status)]);
             let tags = tags.iter().map(|&tag| (tag.to_owned(), "1".to_owned()));
             Arc::make_mut(&mut view.members[0].0).tags = tags.collect();
-            view.is_alone = true;
+            view.is_isolated = true;
             assert_eq!(view.has_other_candidate("me", &spec.rule), expected, "{row:?}");
         }
     }
 
     #[test]
-    fn only_failures_that_outlast_an_isolation_are_handled() {
+    fn deferred_failure_event_keeps_only_members_confirmed_as_failed() {
         use MemberStatus::{Alive, Failed};
         let mut view = view(&[("back", Alive), ("down", Failed), ("reported", Failed)]);
-        view.unconfirmed.insert("reported".into());
-        let all = failure(&["back", "down", "reported"]);
-        assert_eq!(view.confirmed_part(&all), Some(failure(&["down"])));
-        assert_eq!(view.confirmed_part(&failure(&["back"])), None);
+        view.unconfirmed_failures.insert("reported".into());
+        let all = member_failed_event(&["back", "down", "reported"]);
+        assert_eq!(view.confirmed_part(&all), Some(member_failed_event(&["down"])));
+        assert_eq!(view.confirmed_part(&member_failed_event(&["back"])), None);
     }
 
     #[test]
-    fn the_owner_at_the_arrival_stays_the_owner_unless_it_fails() {
-        let held = event(1);
-        let equal = event(1);
+    fn owner_recorded_at_arrival_changes_only_if_it_fails() {
+        let held = user_event(1);
+        let equal = user_event(1);
         let first = Owner::Other("a".into());
         for (failed, next, expected) in [
             ("b", Owner::Me, Some(first.clone())),
@@ -336,23 +357,23 @@ mod tests {
             ("a", Owner::Unknown, None),
         ] {
             let mut owners = OwnersAtArrival::default();
-            owners.note(&held, first.clone());
-            owners.replace(failed, |_| next.clone());
+            owners.record(&held, first.clone());
+            owners.reassign_from(failed, |_| next.clone());
             assert_eq!(owners.take(&equal), None);
             assert_eq!(owners.take(&held), expected);
         }
     }
 
     #[test]
-    fn a_join_belongs_to_members_that_were_there_before() {
+    fn only_established_members_can_own_the_job_for_a_join() {
         use MemberEventKind::{Join, Update};
-        // Each row has the times at which the members came, in seconds, the kind of an event, its members, and the
-        // owners of 100 jobs without a quorum and with a majority.
+        // Each row has the times at which the members joined, in seconds, the kind of an event, its members,
+        // and the owners of 100 jobs without a quorum and with a majority.
         for (came, kind, of, owners, with_majority) in [
             // A host joins three others, as they see it, and as it sees it.
             ([100, 0, 0, 5], Join, "a", "bcd", "bcd"),
             ([100, 101, 101, 101], Join, "abcd", "", ""),
-            // A split into three hosts and one is over, in the view of each side.
+            // A partition between three hosts and one has healed, as each side sees it.
             ([0, 0, 0, 100], Join, "d", "abc", "abc"),
             ([100, 101, 103, 0], Join, "ab", "d", ""),
             ([100, 0, 0, 0], Update, "a", "abcd", "abcd"),
@@ -367,11 +388,11 @@ mod tests {
                     .collect(),
             };
             let times = came.map(|came| Some(Time::ZERO + Duration::from_secs(came)));
-            let view = View {
+            let view = OwnerView {
                 members: members.into_iter().zip(times).collect(),
-                ..View::default()
+                ..OwnerView::default()
             };
-            let candidates = view.candidates(&Rule::default(), &event);
+            let candidates = view.candidates(&HandlerConditions::default(), &event);
             for (quorum, wanted) in [(Quorum::None, owners), (Quorum::Majority, with_majority)] {
                 let found: BTreeSet<&str> = (0..100)
                     .filter_map(|job| owner(&job.to_string(), &candidates, quorum).ok())
@@ -386,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_has_just_left_does_not_count_against_the_quorum_for_its_replacement() {
+    fn member_that_has_just_left_does_not_count_against_the_quorum_for_a_join() {
         use MemberStatus::{Alive, Left};
         let members = [
             ("a", Alive, 0),
@@ -400,9 +421,9 @@ mod tests {
                 Some(Time::ZERO + Duration::from_secs(since)),
             )
         });
-        let view = View {
+        let view = OwnerView {
             members: members.into(),
-            ..View::default()
+            ..OwnerView::default()
         };
         let join = Event::Member {
             kind: MemberEventKind::Join,
@@ -420,7 +441,7 @@ mod tests {
             (MemberStatus::Alive, Owner::Nobody),
         ] {
             let view = view(&[("a", MemberStatus::Alive), ("b", status)]);
-            assert_eq!(view.owner("a", &spec, &event(1), Some("b")), expected);
+            assert_eq!(view.owner("a", &spec, &user_event(1), Some("b")), expected);
         }
     }
 
@@ -431,8 +452,8 @@ mod tests {
             let mut view = view(&[("a", MemberStatus::Leaving), ("b", MemberStatus::Leaving)]);
             let tags = &mut Arc::make_mut(&mut view.members[tagged].0).tags;
             tags.insert("db".to_owned(), "1".to_owned());
-            assert!(view.would_own(owner, &spec, &event(1)));
-            assert!(!view.would_own(other, &spec, &event(1)));
+            assert!(view.would_own(owner, &spec, &user_event(1)));
+            assert!(!view.would_own(other, &spec, &user_event(1)));
         }
     }
 
@@ -440,7 +461,7 @@ mod tests {
     fn owners_of_superseded_events_do_not_accumulate() {
         let mut owners = OwnersAtArrival::default();
         for ltime in 1..10 {
-            owners.note(&event(ltime), Owner::Me);
+            owners.record(&user_event(ltime), Owner::Me);
         }
         assert_eq!(owners.0.len(), 1);
     }

@@ -11,45 +11,46 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::rule::Rule;
+use super::rule::HandlerConditions;
 use super::spec::HandlerSpec;
 use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams, Tags};
 use fyrd_runtime::driver::{Handle, QueryReply};
 use fyrd_runtime::members::counted;
 use fyrd_runtime::members::owner::Quorum;
 
-/// The time that members get to answer. Half of a large cluster answers within two seconds.
-const ANSWER_TIME: Duration = Duration::from_secs(5);
+/// How long members get to ack a quorum ping. Half of a large cluster answers within two seconds.
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The number of attempts, because answers can get lost.
-const ROLL_CALLS: usize = 2;
+/// The maximum number of pings for one quorum check. Acks can get lost.
+const MAX_PING_ATTEMPTS: usize = 2;
 
-/// The time for which answers stay valid. A burst of events needs only one query a second.
-const ANSWERS_VALID: Duration = Duration::from_secs(1);
+/// How long the acks of a ping are reused, so that a burst of events needs only one ping a second.
+const ACK_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// The maximum size of all candidates' names for which the query names the candidates as its receivers. If
-/// the names are longer, the query goes to all members. By default, a query is limited to 1024 bytes.
-const NAMES_MAX: usize = 512;
+/// The maximum total length of the candidates' names in the node filter of a ping. With longer names, the
+/// ping has no filter and goes to all members. By default, a query is limited to 1024 bytes.
+const NODE_FILTER_MAX_BYTES: usize = 512;
 
-/// The members that answered the last query, and the time of that query.
+/// Checks quorums by pinging the members. It caches the time of the last ping, and the members that acked it.
 #[derive(Debug, Default)]
-pub(super) struct RollCall(Mutex<Option<(Instant, BTreeSet<String>)>>);
+pub(super) struct QuorumChecker(Mutex<Option<(Instant, BTreeSet<String>)>>);
 
-impl RollCall {
-    /// True if enough candidates for the handler answer this agent, whose name is `me`. Always true for a handler
-    /// without a quorum.
-    pub(super) async fn finds_quorum(&self, node: &Handle, me: &str, spec: &HandlerSpec) -> bool {
+impl QuorumChecker {
+    /// True if a quorum of the handler's candidates (the members that may run it) acks a ping from this
+    /// agent, whose name is `me`. Always true for a handler without a quorum.
+    pub(super) async fn has_quorum(&self, node: &Handle, me: &str, spec: &HandlerSpec) -> bool {
         let quorum = spec.rule.once.unwrap_or_default();
         if quorum == Quorum::None {
             return true;
         }
         // Other handlers of the same event wait here for the lock, and then use the same answers.
         let mut last = self.0.lock().await;
-        last.take_if(|(asked, _)| asked.elapsed() >= ANSWERS_VALID);
+        last.take_if(|(asked, _)| asked.elapsed() >= ACK_CACHE_TTL);
         let mut calls = 0;
         loop {
             let Some(Candidates { alive, total }) = Candidates::read(node, me, &spec.rule).await else {
-                // The node has ended. Its last list of members named this agent the owner, and must suffice.
+                // The node has stopped, so no ping is possible. Trust its last member list, which made this
+                // agent the owner.
                 return true;
             };
             let answered = last.as_ref().map(|(_, names)| alive.intersection(names).count());
@@ -62,7 +63,7 @@ impl RollCall {
                 info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates are alive");
                 return false;
             }
-            if calls == ROLL_CALLS {
+            if calls == MAX_PING_ATTEMPTS {
                 let name = &spec.name;
                 let count = answered.unwrap_or_default();
                 info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates \
@@ -73,14 +74,14 @@ impl RollCall {
             let asked = Instant::now();
             let mut names = BTreeSet::from([me.to_owned()]);
             let is_enough = |count| quorum.is_met(count, total);
-            // After the time limit, the answers so far count.
-            let _ = timeout(ANSWER_TIME, ask(node, &alive, &mut names, is_enough)).await;
+            // On timeout, keep the acks that have arrived so far.
+            let _ = timeout(ACK_TIMEOUT, collect_acks(node, &alive, &mut names, is_enough)).await;
             *last = Some((asked, names));
         }
     }
 }
 
-/// The members that count for a handler's quorum.
+/// The members that count for a handler's quorum: those with the tag in its `at` condition, or all members.
 struct Candidates {
     alive: BTreeSet<String>,
     /// The number of alive and failed members.
@@ -88,9 +89,9 @@ struct Candidates {
 }
 
 impl Candidates {
-    async fn read(node: &Handle, me: &str, rule: &Rule) -> Option<Candidates> {
+    async fn read(node: &Handle, me: &str, rule: &HandlerConditions) -> Option<Candidates> {
         let members = node.read(counted).await.ok()?;
-        // An owner runs its last jobs while it leaves, and still counts for them.
+        // Count this host as alive even while it leaves, because it still runs its last jobs then.
         let status_of = |member: &Member| {
             if *member.name == *me {
                 MemberStatus::Alive
@@ -101,7 +102,7 @@ impl Candidates {
         let with = |status| {
             let at = rule.at.as_ref();
             members.iter().filter(move |member| {
-                status_of(member) == status && at.is_none_or(|at| at.is_in(&member.tags))
+                status_of(member) == status && at.is_none_or(|at| at.matches(&member.tags))
             })
         };
         let alive: BTreeSet<String> = with(MemberStatus::Alive)
@@ -112,15 +113,16 @@ impl Candidates {
     }
 }
 
-/// Sends a ping query to the members, and collects the names of the candidates that answer until there are enough.
-async fn ask(
+/// Sends a ping query, and adds the candidates that ack it to `names` until `is_enough` accepts their number.
+async fn collect_acks(
     node: &Handle,
     candidates: &BTreeSet<String>,
     names: &mut BTreeSet<String>,
     is_enough: impl Fn(usize) -> bool,
 ) {
-    let few = Some(candidates).filter(|names| names.iter().map(String::len).sum::<usize>() <= NAMES_MAX);
-    // Members acknowledge this query without telling their handlers. Serf's members do the same.
+    let few = Some(candidates)
+        .filter(|names| names.iter().map(String::len).sum::<usize>() <= NODE_FILTER_MAX_BYTES);
+    // Members, including those that run Serf, ack this query without passing it to their handlers.
     let params = QueryParams {
         name: PING_QUERY.to_owned(),
         payload: Vec::new(),
@@ -128,7 +130,7 @@ async fn ask(
         filter_tags: Tags::new(),
         request_ack: true,
         relay_factor: 0,
-        timeout: Some(ANSWER_TIME),
+        timeout: Some(ACK_TIMEOUT),
     };
     let Ok(mut answers) = node.query(params).await else {
         // An old protocol version has no queries. Members that are listed as alive then count as reachable.
@@ -161,33 +163,38 @@ mod tests {
             (r#"{"command": "job", "once": "majority", "at": "role=db"}"#, true),
         ] {
             let spec = HandlerSpec::parse(text, Shell::System).unwrap();
-            let found = RollCall::default().finds_quorum(&node.handle, "a", &spec).await;
+            let found = QuorumChecker::default()
+                .has_quorum(&node.handle, "a", &spec)
+                .await;
             assert_eq!(found, has_quorum, "{text}");
         }
         node.stop().await;
     }
 
-    /// The answers that host `a` collects in a cluster with `b`, if one answer is enough.
-    async fn first_answers(candidates: &[&str]) -> Vec<String> {
+    /// The members whose acks host `a` collects in a cluster with `b`, if one ack is enough.
+    async fn acks_until_quorum_of_one(candidates: &[&str]) -> Vec<String> {
         let a = TestNode::start("a", &[], |_| ()).await;
         let b = TestNode::start("b", &[], |_| ()).await;
         a.join(&b).await;
         let candidates = candidates.iter().map(ToString::to_string).collect();
         let mut names = BTreeSet::new();
-        ask(&a.handle, &candidates, &mut names, |count| count >= 1).await;
+        collect_acks(&a.handle, &candidates, &mut names, |count| count >= 1).await;
         tokio::join!(a.stop(), b.stop());
         Vec::from_iter(names)
     }
 
     #[tokio::test]
-    async fn a_handler_waits_for_no_more_answers_than_its_quorum_needs() {
-        assert_eq!(first_answers(&["a", "b"]).await.len(), 1);
+    async fn ack_collection_stops_once_the_quorum_is_reached() {
+        assert_eq!(acks_until_quorum_of_one(&["a", "b"]).await.len(), 1);
     }
 
     #[tokio::test]
-    async fn answers_of_members_that_are_no_candidates_do_not_count() {
+    async fn acks_from_members_that_are_not_candidates_are_ignored() {
         // The names do not fit into the query, so all members answer.
-        assert_eq!(first_answers(&["b", &"c".repeat(NAMES_MAX)]).await, ["b"]);
+        assert_eq!(
+            acks_until_quorum_of_one(&["b", &"c".repeat(NODE_FILTER_MAX_BYTES)]).await,
+            ["b"]
+        );
     }
 
     #[tokio::test]
@@ -196,15 +203,15 @@ mod tests {
         let b = TestNode::start("b", &[], |_| ()).await;
         a.join(&b).await;
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
-        let checker = RollCall::default();
-        assert!(checker.finds_quorum(&a.handle, "a", &spec).await);
+        let checker = QuorumChecker::default();
+        assert!(checker.has_quorum(&a.handle, "a", &spec).await);
 
         b.stop().await;
         // Lets the time pass for the cached acks.
-        checker.0.lock().await.as_mut().unwrap().0 -= ANSWERS_VALID;
+        checker.0.lock().await.as_mut().unwrap().0 -= ACK_CACHE_TTL;
         let found = timeout(
             Duration::from_millis(50),
-            checker.finds_quorum(&a.handle, "a", &spec),
+            checker.has_quorum(&a.handle, "a", &spec),
         )
         .await;
         assert_ne!(found, Ok(true));
@@ -217,7 +224,7 @@ mod tests {
         let b = TestNode::start("b", &[], |_| ()).await;
         a.join(&b).await;
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
-        assert!(RollCall::default().finds_quorum(&a.handle, "a", &spec).await);
+        assert!(QuorumChecker::default().has_quorum(&a.handle, "a", &spec).await);
         tokio::join!(a.stop(), b.stop());
     }
 }

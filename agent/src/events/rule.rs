@@ -1,5 +1,6 @@
-//! The conditions of a handler beyond its events: a tag of the members or of the agent, one host of many, a timeout.
-//! Headers of handler files and objects in `event_handlers` have the same keys.
+//! The conditions of a handler other than its event filters: a tag that the event's members (`of`) or this
+//! agent (`at`) must have, running on only one host (`once`), and a timeout. Headers of handler files and
+//! objects in `event_handlers` have the same keys.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,15 +18,18 @@ use fyrd_runtime::members::owner::Quorum;
 /// is the command.
 const KEYS: [&str; 7] = ["command", "on", "of", "at", "once", "timeout", "about"];
 
-/// The keys of a definition, as written in the file.
+/// The unparsed values of a handler's keys, from a file header or a configuration object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Definition {
+pub(super) struct RawDefinition {
     /// The events, separated by commas.
     pub on: Option<String>,
+    /// The tag that the members in an event must have, as `NAME=VALUE`.
     pub of: Option<String>,
+    /// The tag that this agent must have, as `NAME=VALUE`.
     pub at: Option<String>,
     pub once: Option<String>,
     pub timeout: Option<String>,
+    /// A description of the handler.
     pub about: Option<String>,
 }
 
@@ -34,38 +38,38 @@ pub(super) struct Definition {
 pub enum DefinitionError {
     /// A key that does not exist.
     #[error("unknown key '{0}'; valid keys are on, of, at, once, timeout and about")]
-    Key(String),
+    UnknownKey(String),
     /// An event that does not exist.
     #[error(
         "unknown event '{0}'; valid events are member-join, member-leave, member-failed, member-update, member-reap, \
          user, user:NAME, query, query:NAME, isolated, isolation-over and *"
     )]
-    Event(String),
+    UnknownEvent(String),
     /// A value that cannot be read.
     #[error("{key} is '{value}', must be {wanted}")]
-    Value {
+    InvalidValue {
         /// The key with this value.
         key: &'static str,
         /// The given value.
         value: String,
-        /// A description of the right values.
+        /// A description of the valid values.
         wanted: &'static str,
     },
     /// The key `of` selects members, but the handler also has events that are not about members.
     #[error(
         "'of' applies only to member events: member-join, member-leave, member-failed, member-update or member-reap"
     )]
-    OfWithoutMembers,
+    OfWithNonMemberEvent,
 }
 
 impl DefinitionError {
     /// The name of the key that is wrong.
     fn key(&self) -> &str {
         match self {
-            DefinitionError::Key(key) => key,
-            DefinitionError::Event(_) => "on",
-            DefinitionError::Value { key, .. } => key,
-            DefinitionError::OfWithoutMembers => "of",
+            DefinitionError::UnknownKey(key) => key,
+            DefinitionError::UnknownEvent(_) => "on",
+            DefinitionError::InvalidValue { key, .. } => key,
+            DefinitionError::OfWithNonMemberEvent => "of",
         }
     }
 }
@@ -76,47 +80,48 @@ impl From<DefinitionError> for Wrong {
     }
 }
 
-/// A tag that a member must have.
+/// A condition on a member's tags, written as `NAME=VALUE`.
 #[derive(Clone, Debug)]
-pub struct Tag {
+pub struct TagCondition {
     /// The tag's name.
     pub key: String,
     /// The tag's value, or a pattern for it.
     pub value: String,
-    /// The value as a pattern, by the rules of the option `-tag`. `None` if it is not a valid pattern.
+    /// The value as a regular expression that must match the whole tag, as for the option `-tag`. `None` if
+    /// it is not a valid one.
     pattern: Option<Regex>,
 }
 
-impl PartialEq for Tag {
-    fn eq(&self, other: &Tag) -> bool {
+impl PartialEq for TagCondition {
+    fn eq(&self, other: &TagCondition) -> bool {
         (&self.key, &self.value) == (&other.key, &other.value)
     }
 }
 
-impl Eq for Tag {}
+impl Eq for TagCondition {}
 
-/// The conditions under which a handler runs, and its time limit.
+/// The conditions under which a handler runs, and its timeout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rule {
+pub struct HandlerConditions {
     /// Runs only for events of members with this tag.
-    pub of: Option<Tag>,
+    pub of: Option<TagCondition>,
     /// Runs only on agents with this tag.
-    pub at: Option<Tag>,
-    /// Runs only on the owner of the handler's name, with this quorum.
+    pub at: Option<TagCondition>,
+    /// Runs on only one host of the cluster, the handler's owner, and only if that host has this quorum.
     pub once: Option<Quorum>,
-    /// The handler's own time limit, which replaces the common time limit.
+    /// The handler's own timeout, which overrides `handler_timeout`.
     pub timeout: Option<Duration>,
 }
 
-impl Tag {
-    fn parse(key: &'static str, text: &str) -> Result<Tag, DefinitionError> {
+impl TagCondition {
+    fn parse(key: &'static str, text: &str) -> Result<TagCondition, DefinitionError> {
         match text.split_once('=') {
-            Some((name, value)) if !name.trim().is_empty() => Ok(Tag {
+            Some((name, value)) if !name.trim().is_empty() => Ok(TagCondition {
                 key: name.trim().to_owned(),
                 value: value.trim().to_owned(),
                 pattern: re2::whole(value.trim()).ok(),
             }),
-            _ => Err(DefinitionError::Value {
+            _ => Err(DefinitionError::InvalidValue {
                 key,
                 value: text.to_owned(),
                 wanted: "a tag such as role=web",
@@ -124,16 +129,17 @@ impl Tag {
         }
     }
 
-    /// True if these tags contain a matching tag. An equal text always matches, even if it means something else as a
-    /// pattern, such as `1.2+b3`.
-    pub fn is_in(&self, tags: &Tags) -> bool {
+    /// True if these tags contain a matching tag. An identical string always matches, even if it means
+    /// something else as a regular expression, such as `1.2+b3`.
+    pub fn matches(&self, tags: &Tags) -> bool {
         let matches = |own: &str| self.pattern.as_ref().is_some_and(|pattern| pattern.is_match(own));
         tags.get(&self.key)
             .is_some_and(|own| own.trim() == self.value || matches(own))
     }
 
-    /// The reason why no member can match although the text is valid.
-    fn doubt(&self, key: &str) -> Option<String> {
+    /// A warning if the condition is probably not what the operator meant: it has quotes, or is an invalid
+    /// regular expression. `key` is `of` or `at`.
+    fn warning(&self, key: &str) -> Option<String> {
         const QUOTES: [char; 2] = ['"', '\''];
         let given = format!("{}={}", self.key, self.value);
         if self.key.starts_with(QUOTES) || (self.value.starts_with(QUOTES) && self.value.ends_with(QUOTES)) {
@@ -148,11 +154,11 @@ impl Tag {
     }
 }
 
-impl Definition {
+impl RawDefinition {
     /// Parses an object of the configuration. Returns its command and the other keys.
-    pub(super) fn read(text: &str) -> Result<(String, Definition), Wrong> {
+    pub(super) fn parse_object(text: &str) -> Result<(String, RawDefinition), Wrong> {
         let mut given = Object::read(text, &KEYS)?;
-        let definition = Definition {
+        let definition = RawDefinition {
             on: given.text("on")?,
             of: given.text("of")?,
             at: given.text("at")?,
@@ -163,7 +169,7 @@ impl Definition {
         Ok((given.needed("command")?, definition))
     }
 
-    /// Sets the key of a header line.
+    /// Sets a key to the value from a header line. Fails if the key is unknown.
     pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), DefinitionError> {
         let place = match key {
             "on" => &mut self.on,
@@ -172,7 +178,7 @@ impl Definition {
             "once" => &mut self.once,
             "timeout" => &mut self.timeout,
             "about" => &mut self.about,
-            _ => return Err(DefinitionError::Key(key.to_owned())),
+            _ => return Err(DefinitionError::UnknownKey(key.to_owned())),
         };
         *place = Some(value.to_owned());
         Ok(())
@@ -188,14 +194,21 @@ impl Definition {
             .map(|filter| EventFilter::parse(filter.trim()))
             .collect();
         match filters.iter().find(|filter| !filter.is_valid()) {
-            Some(bad) => Err(DefinitionError::Event(bad.event.clone())),
+            Some(bad) => Err(DefinitionError::UnknownEvent(bad.event.clone())),
             None => Ok(filters),
         }
     }
 
-    pub(super) fn rule(&self, filters: &[EventFilter]) -> Result<Rule, DefinitionError> {
-        let tag = |key, text: &Option<String>| text.as_deref().map(|text| Tag::parse(key, text)).transpose();
-        let value = |key, value: &str, wanted| DefinitionError::Value {
+    pub(super) fn parse_conditions(
+        &self,
+        filters: &[EventFilter],
+    ) -> Result<HandlerConditions, DefinitionError> {
+        let tag = |key, text: &Option<String>| {
+            text.as_deref()
+                .map(|text| TagCondition::parse(key, text))
+                .transpose()
+        };
+        let value = |key, value: &str, wanted| DefinitionError::InvalidValue {
             key,
             value: value.to_owned(),
             wanted,
@@ -216,10 +229,10 @@ impl Definition {
             limit.ok_or_else(|| value("timeout", text, "a duration such as 30s"))
         });
         let of = tag("of", &self.of)?;
-        if of.is_some() && !filters.iter().all(EventFilter::is_of_members) {
-            return Err(DefinitionError::OfWithoutMembers);
+        if of.is_some() && !filters.iter().all(EventFilter::is_member_filter) {
+            return Err(DefinitionError::OfWithNonMemberEvent);
         }
-        Ok(Rule {
+        Ok(HandlerConditions {
             of,
             at: tag("at", &self.at)?,
             once,
@@ -228,10 +241,11 @@ impl Definition {
     }
 }
 
-impl fmt::Display for Rule {
+impl fmt::Display for HandlerConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let tag =
-            |key, tag: &Option<Tag>| Some(format!("{key} {}={}", tag.as_ref()?.key, tag.as_ref()?.value));
+        let tag = |key, tag: &Option<TagCondition>| {
+            Some(format!("{key} {}={}", tag.as_ref()?.key, tag.as_ref()?.value))
+        };
         let once = self.once.map(|quorum| match quorum {
             Quorum::Half => "once (half)".to_owned(),
             Quorum::Majority => "once (majority)".to_owned(),
@@ -243,16 +257,17 @@ impl fmt::Display for Rule {
     }
 }
 
-impl Rule {
-    /// The reason why no event or no agent can match although the definition is valid.
-    pub(super) fn doubt(&self) -> Option<String> {
-        let doubt = |key, tag: &Option<Tag>| tag.as_ref()?.doubt(key);
+impl HandlerConditions {
+    /// A warning if the `of` or `at` condition is probably not what the operator meant, and may never match.
+    pub(super) fn warning(&self) -> Option<String> {
+        let doubt = |key, tag: &Option<TagCondition>| tag.as_ref()?.warning(key);
         doubt("of", &self.of).or_else(|| doubt("at", &self.at))
     }
 
-    /// The part of an event that this rule selects on an agent with these tags. `None` if nothing matches.
-    pub fn part_of(&self, event: &Arc<Event>, own_tags: &Tags) -> Option<Arc<Event>> {
-        if self.at.as_ref().is_some_and(|at| !at.is_in(own_tags)) {
+    /// Applies the conditions to an event, on an agent with `own_tags`. Returns the event, reduced to the
+    /// members that match `of`, or `None` if the handler must not run.
+    pub fn filter_event(&self, event: &Arc<Event>, own_tags: &Tags) -> Option<Arc<Event>> {
+        if self.at.as_ref().is_some_and(|at| !at.matches(own_tags)) {
             return None;
         }
         let (Some(of), Event::Member { kind, members }) = (&self.of, &**event) else {
@@ -260,7 +275,7 @@ impl Rule {
         };
         let chosen: Vec<_> = members
             .iter()
-            .filter(|member| of.is_in(&member.tags))
+            .filter(|member| of.matches(&member.tags))
             .cloned()
             .collect();
         match chosen.len() {
@@ -279,16 +294,16 @@ mod tests {
     use super::*;
     use fyrd_core::serf::{Member, MemberEventKind, MemberStatus, RawAddr};
 
-    fn read(keys: &[(&str, &str)]) -> Result<Rule, DefinitionError> {
-        let mut definition = Definition::default();
+    fn parse_conditions(keys: &[(&str, &str)]) -> Result<HandlerConditions, DefinitionError> {
+        let mut definition = RawDefinition::default();
         for (key, value) in keys {
             definition.set(key, value)?;
         }
-        definition.rule(&definition.filters()?)
+        definition.parse_conditions(&definition.filters()?)
     }
 
     #[test]
-    fn mistakes_say_what_would_be_right() {
+    fn definition_errors_list_the_valid_values() {
         for (keys, expected) in [
             (&[("onn", "user")][..], "unknown key 'onn'; valid keys are on, of"),
             (
@@ -312,10 +327,10 @@ mod tests {
                 "'of' applies only to member events",
             ),
         ] {
-            let error = read(keys).unwrap_err().to_string();
+            let error = parse_conditions(keys).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
-        let rule = read(&[
+        let rule = parse_conditions(&[
             ("on", "member-failed, member-leave"),
             ("of", "role=web"),
             ("once", "half"),
@@ -325,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_gets_the_members_that_it_is_for() {
+    fn of_filters_the_members_of_an_event_and_at_filters_the_agent() {
         let tags = |role: &str| Tags::from([("role".to_owned(), role.to_owned())]);
         let member = |name: &str, role: &str| {
             Arc::new(Member {
@@ -345,20 +360,21 @@ mod tests {
             })
         };
         let (web, db) = (member("a", "web"), member("b", "db"));
-        let rule = read(&[("on", "member-failed"), ("of", "role=web"), ("at", "role=lb")]).unwrap();
+        let rule =
+            parse_conditions(&[("on", "member-failed"), ("of", "role=web"), ("at", "role=lb")]).unwrap();
         let both = failed(vec![web.clone(), db.clone()]);
-        assert_eq!(rule.part_of(&both, &tags("lb")), Some(failed(vec![web])));
+        assert_eq!(rule.filter_event(&both, &tags("lb")), Some(failed(vec![web])));
         assert_eq!(
-            rule.part_of(&both, &tags("web")),
+            rule.filter_event(&both, &tags("web")),
             None,
             "this is not an agent for it"
         );
-        assert_eq!(rule.part_of(&failed(vec![db]), &tags("lb")), None);
+        assert_eq!(rule.filter_event(&failed(vec![db]), &tags("lb")), None);
     }
 
     #[test]
-    fn a_tag_is_a_text_or_a_pattern() {
-        let at = |text: &str| read(&[("at", text)]).unwrap().at.unwrap();
+    fn tag_value_matches_literally_or_as_a_regular_expression() {
+        let at = |text: &str| parse_conditions(&[("at", text)]).unwrap().at.unwrap();
         let tags = |value: &str| Tags::from([("role".to_owned(), value.to_owned())]);
         for (text, value, is_in) in [
             ("role = web", "web", true),
@@ -371,7 +387,7 @@ mod tests {
             ("role=.*", "x", true),
             ("dc=.*", "x", false),
         ] {
-            assert_eq!(at(text).is_in(&tags(value)), is_in, "{text}, {value}");
+            assert_eq!(at(text).matches(&tags(value)), is_in, "{text}, {value}");
         }
         for (text, expected) in [
             (
@@ -391,7 +407,7 @@ mod tests {
             ("rack=19\"", None),
             ("role=web", None),
         ] {
-            let doubt = read(&[("at", text)]).unwrap().doubt();
+            let doubt = parse_conditions(&[("at", text)]).unwrap().warning();
             assert_eq!(doubt.is_some(), expected.is_some(), "{text}: {doubt:?}");
             assert!(
                 doubt

@@ -1,4 +1,5 @@
-//! The members, and the events from now on, for the servers and the templates of an agent.
+//! The interface through which the agent's servers and templates read the member list and subscribe to
+//! events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,82 +11,90 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_runtime::members::reached;
 
-/// The reliability of the list of members.
+/// How far the member list can be trusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Trust {
+pub enum ListTrust {
     /// The agent has members to join, and none of them has answered since the start.
     #[default]
-    Unmet,
-    /// This host is cut off, and the list is out of date.
-    CutOff,
-    /// This host is cut off together with some members. The list is out of date for all others.
+    NotJoined,
+    /// This host is isolated, so the list is out of date.
+    Isolated,
+    /// This host is on the smaller side of a network partition. The list is out of date for the other side.
     Minority,
-    /// The list is as good as it can be. This host hears other members, or has no members to join.
+    /// The list is reliable: this host is in contact with other members, or has none to join.
     Full,
 }
 
-/// The members at one moment.
+/// A copy of the member list at one moment, with its reliability.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// The name of the agent.
-    pub me: String,
+    pub local_name: String,
     /// A number that changes with each change of the members.
     pub version: u64,
     /// All known members, sorted by name. Empty if the caller has the list of this version already.
     pub members: Vec<Arc<Member>>,
-    /// The addresses of members that only hosts near them can use, and that answer this host.
-    pub nearby: BTreeMap<Arc<str>, SocketAddr>,
-    /// The failed members that may only be on the other side of a partition.
-    pub unconfirmed: BTreeSet<Arc<str>>,
+    /// The local network addresses of the members that this host can reach directly at such an address, by
+    /// name.
+    pub local_addrs: BTreeMap<Arc<str>, SocketAddr>,
+    /// The members that are listed as failed, but may only be on the other side of a network partition.
+    pub unconfirmed_failures: BTreeSet<Arc<str>>,
     /// The reliability of the list.
-    pub trust: Trust,
+    pub trust: ListTrust,
     /// The reasons why the list may be incomplete; empty if it is reliable.
-    pub doubts: Vec<String>,
-    /// The reasons why the list cannot name the owner of a job.
-    pub owner_doubts: Vec<String>,
-    /// The reason why no file may be written from the list, if there is one.
-    pub unwritable: Option<String>,
+    pub warnings: Vec<String>,
+    /// The reasons why the list cannot be used to choose the one host that owns a job; empty if it can.
+    pub owner_warnings: Vec<String>,
+    /// The reason why templates must not be rendered from this list, if there is one.
+    pub render_blocker: Option<String>,
 }
 
 impl View {
-    /// Takes the members out, under the addresses at which programs on this host reach them.
-    pub fn take_reached(&mut self) -> Vec<Arc<Member>> {
-        reached(std::mem::take(&mut self.members), &self.nearby, &self.me)
+    /// Moves the members out of the view, each with the address at which programs on this host can reach it.
+    pub fn take_with_reachable_addrs(&mut self) -> Vec<Arc<Member>> {
+        reached(
+            std::mem::take(&mut self.members),
+            &self.local_addrs,
+            &self.local_name,
+        )
     }
 
-    /// Like [`View::take_reached`], with unconfirmed failures listed as alive. Otherwise a load balancer that is cut off
-    /// would drop healthy hosts one by one, and send all traffic to the last of them when the partition heals.
+    /// Like [`View::take_with_reachable_addrs`], with unconfirmed failures listed as alive. Otherwise an
+    /// isolated load balancer would drop healthy hosts one by one, and send all traffic to the last of them
+    /// when the partition heals.
     pub fn take_for_routing(&mut self) -> Vec<Arc<Member>> {
         for member in &mut self.members {
-            if self.unconfirmed.contains(&member.name) {
+            if self.unconfirmed_failures.contains(&member.name) {
                 Arc::make_mut(member).status = MemberStatus::Alive;
             }
         }
-        self.take_reached()
+        self.take_with_reachable_addrs()
     }
 }
 
-/// Facts about a member that the agent keeps beside the member's entry.
+/// Information about a member that is not part of its entry in the member list.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Details {
+pub struct MemberDetails {
     /// The time at which the member joined, failed or left.
     pub since: Option<Time>,
     /// The last known network coordinate.
     pub coordinate: Option<WireCoordinate>,
 }
 
-/// The node of an agent. `None` means that the agent is about to end.
+/// Read access to the agent's node. Methods return `None` if the agent is shutting down.
 #[expect(async_fn_in_trait, reason = "all is done on the agent's own thread")]
-pub trait Source: Clone + 'static {
-    /// The members. A caller that has the list of version `known` gets a new list only if the version differs.
+pub trait MemberSource: Clone + 'static {
+    /// The member list. If its version equals `known`, the members are omitted, because the caller has them
+    /// already.
     async fn view(&self, known: Option<u64>) -> Option<View>;
     /// The details of the members with these names, in the same order, and last the details of the agent itself.
-    async fn details(&self, names: Vec<Arc<str>>) -> Option<Vec<Details>>;
-    /// The failed members that count for a quorum, but are not in the list.
+    async fn details(&self, names: Vec<Arc<str>>) -> Option<Vec<MemberDetails>>;
+    /// The failed members that this node knows only from its peers. They count for a quorum, but are not in
+    /// the list.
     async fn inherited_failures(&self) -> Vec<Arc<Member>> {
         Vec::new()
     }
-    /// All events of the node from now on. They are not delayed to coalesce them.
+    /// Subscribes to all future events of the node, without coalescing.
     async fn events(&self) -> Option<Subscription>;
 }
 
@@ -107,7 +116,7 @@ mod tests {
         };
         let mut view = View {
             members: vec![failed("confirmed").into(), failed("unconfirmed").into()],
-            unconfirmed: ["unconfirmed".into()].into(),
+            unconfirmed_failures: ["unconfirmed".into()].into(),
             ..View::default()
         };
         let statuses: Vec<_> = view

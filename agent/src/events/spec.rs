@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use super::filter::EventFilter;
-use super::rule::{Definition, DefinitionError, Rule};
+use super::rule::{DefinitionError, HandlerConditions, RawDefinition};
 use crate::definition::Wrong;
 use crate::scripts::program;
 use crate::scripts::shell::{Shell, quoted};
@@ -24,16 +24,17 @@ pub struct HandlerSpec {
     pub script: String,
     /// The shell for the command line.
     pub shell: Shell,
-    /// The conditions beyond the events, and the time limit.
-    pub rule: Rule,
-    /// The name by which the members find the handler's owner: the name of its file, or the command line.
+    /// The handler's conditions other than the event filters, and its timeout.
+    pub rule: HandlerConditions,
+    /// The name from which all members compute the owner of a `once` handler: its file name, or its command
+    /// line.
     pub name: String,
     /// The path of the handler's file, if it comes from a directory. The file may change at any time.
     pub file: Option<PathBuf>,
-    /// A description for people, on one line.
+    /// The operator's one-line description of the handler, from the key `about`.
     pub about: String,
-    /// A mistake in the definition. The handler runs nevertheless, or never matches.
-    pub doubt: Option<String>,
+    /// A probable error in the definition. The handler is loaded regardless, but may never match.
+    pub warning: Option<String>,
 }
 
 impl HandlerSpec {
@@ -41,10 +42,11 @@ impl HandlerSpec {
     pub fn parse(text: &str, shell: Shell) -> Result<HandlerSpec, Problem> {
         // A shell command such as `{ date; cat; }` begins like an object but is not valid JSON.
         if serde_json::from_str::<Map<String, Value>>(text).is_ok() {
-            return HandlerSpec::read(text, shell)
+            return HandlerSpec::parse_object(text, shell)
                 .map_err(|wrong| Problem::from(wrong).about("Invalid event script"));
         }
-        // A text that begins with a Windows path has no filters, so an equals sign belongs to the script.
+        // A definition that begins with a Windows path has no filters, so an equals sign belongs to the
+        // script.
         let (filters, script) = if is_windows_path(text) {
             ("", text)
         } else {
@@ -54,7 +56,7 @@ impl HandlerSpec {
         match filters.iter().find(|filter| !filter.is_valid()) {
             Some(bad) => {
                 let text = format!("Invalid event script: Event '{}' invoking '{script}'", bad.event);
-                Err(Problem::from(text).with_advice(HANDLER))
+                Err(Problem::from(text).with_advice(SYNTAX_ADVICE))
             }
             None => {
                 shell
@@ -65,18 +67,18 @@ impl HandlerSpec {
                     filters,
                     script: script.to_string(),
                     shell,
-                    rule: Rule::default(),
+                    rule: HandlerConditions::default(),
                     name: script.to_string(),
                     file: None,
                     about: String::new(),
-                    doubt: None,
+                    warning: None,
                 })
             }
         }
     }
 
-    /// The handler's events, in the notation of filters.
-    pub fn events(&self) -> String {
+    /// The handler's filters as a comma-separated list, such as `member-join,user:deploy`.
+    pub fn format_filters(&self) -> String {
         let filter = |filter: &EventFilter| match &*filter.name {
             "" => filter.event.clone(),
             name => format!("{}:{name}", filter.event),
@@ -84,32 +86,33 @@ impl HandlerSpec {
         self.filters.iter().map(filter).collect::<Vec<_>>().join(",")
     }
 
-    /// Parses an object of the configuration.
-    pub fn read(text: &str, shell: Shell) -> Result<HandlerSpec, Wrong> {
-        let (script, definition) = Definition::read(text)?;
+    /// Parses a handler that is given as a JSON object in the configuration.
+    pub fn parse_object(text: &str, shell: Shell) -> Result<HandlerSpec, Wrong> {
+        let (script, definition) = RawDefinition::parse_object(text)?;
         if script.is_empty() {
             return Err(Wrong::at("command", "command is empty".to_owned()));
         }
         let checked = shell.check(&script);
         checked.map_err(|problem| Wrong::at("command", format!("command: {problem}")))?;
-        let mut spec = HandlerSpec::of_definition(&script, definition)?;
+        let mut spec = HandlerSpec::from_definition(&script, definition)?;
         spec.shell = shell;
         Ok(spec)
     }
 
-    /// The reason why the handler does not work as intended. This reads the program's file, so it can block.
-    pub fn mistake(&self) -> Option<String> {
+    /// The reason why the handler does not work as intended, if one is known: a probable error in its
+    /// definition, or a program that cannot run. This reads the program's file, so it can block.
+    pub fn find_problem(&self) -> Option<String> {
         let of_program = || match &self.file {
             Some(file) => program::trouble_of(file),
             None => program::trouble(&self.script, self.shell),
         };
-        self.doubt.clone().or_else(of_program)
+        self.warning.clone().or_else(of_program)
     }
 
-    /// The handler that a file in the directory defines.
-    pub(super) fn of_file(path: &Path, definition: Definition) -> Result<HandlerSpec, DefinitionError> {
+    /// Builds the handler for a file in the handler directory, from the keys in its header.
+    pub(super) fn from_file(path: &Path, definition: RawDefinition) -> Result<HandlerSpec, DefinitionError> {
         let shown = path.to_string_lossy();
-        let mut spec = HandlerSpec::of_definition(&quoted(&shown), definition)?;
+        let mut spec = HandlerSpec::from_definition(&quoted(&shown), definition)?;
         spec.name = path
             .file_name()
             .unwrap_or_default()
@@ -119,15 +122,15 @@ impl HandlerSpec {
         Ok(spec)
     }
 
-    fn of_definition(script: &str, definition: Definition) -> Result<HandlerSpec, DefinitionError> {
+    fn from_definition(script: &str, definition: RawDefinition) -> Result<HandlerSpec, DefinitionError> {
         let filters = definition.filters()?;
-        let rule = definition.rule(&filters)?;
+        let rule = definition.parse_conditions(&filters)?;
         Ok(HandlerSpec {
             text: format!(
                 "{}={script}",
                 definition.on.as_deref().unwrap_or("*").replace(' ', "")
             ),
-            doubt: rule.doubt(),
+            warning: rule.warning(),
             rule,
             filters,
             script: script.to_string(),
@@ -139,7 +142,7 @@ impl HandlerSpec {
     }
 }
 
-const HANDLER: &str =
+const SYNTAX_ADVICE: &str =
     "A handler is SCRIPT, or FILTERS=SCRIPT, with filters such as member-join, user:deploy or query:load.";
 
 #[cfg(test)]
@@ -147,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn specifications() {
+    fn definitions_are_split_into_filters_and_a_script() {
         type Entry = (&'static str, &'static str, &'static str);
         let table: [(&str, &[Entry]); 13] = [
             ("script.sh", &[("*", "", "script.sh")]),

@@ -1,4 +1,4 @@
-//! A node on loopback, for the tests of code that asks its node about the members.
+//! A real node on the loopback interface, for tests of code that reads the member list or sends queries.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,8 +16,9 @@ use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
 pub(super) struct TestNode {
     pub handle: Handle,
     driver: JoinHandle<Ended>,
-    /// The address of the failed members. It stays bound, so that no other test gets their packets.
-    _failed: Sockets,
+    /// Sockets at the address of the failed members. They stay bound, so that no other test gets their
+    /// packets.
+    _failed_member_sockets: Sockets,
 }
 
 impl TestNode {
@@ -48,12 +49,13 @@ impl TestNode {
         TestNode {
             handle,
             driver: tokio::spawn(driver.run()),
-            _failed: silent,
+            _failed_member_sockets: silent,
         }
     }
 
     pub async fn join(&self, other: &TestNode) {
-        // Each side has the other's state only once the join that it has started is over.
+        // Join in both directions: only the side that started a push/pull is sure to have merged the other's
+        // state.
         for (from, to) in [(self, other), (other, self)] {
             let addr = to.handle.address().announced;
             let join = Command::Join {
@@ -68,7 +70,7 @@ impl TestNode {
         }
     }
 
-    /// Returns once the snapshot is closed.
+    /// Stops the node, and waits until its snapshot is closed.
     pub async fn stop(self) {
         self.handle.stop().await;
         self.driver.await.unwrap();

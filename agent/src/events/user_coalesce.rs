@@ -1,79 +1,84 @@
-//! Coalesces user events if their sender allows it. Events are held back for a while. Then, for each name, only the
-//! events with the highest Lamport time are delivered (docs/internals/protocol.md#b12-coalescing).
+//! Coalesces user events if their sender allows it. Events are held for a while. Then, for each name, only
+//! the events with the highest Lamport time are delivered (docs/internals/protocol.md#b12-coalescing).
 //!
-//! An event that repeats a held one supersedes only that one. Its sender may not have seen the others that are tied with it.
+//! An event with the same name and payload as a held one supersedes only that one. Its sender may not have
+//! seen the other events that have the held one's Lamport time.
 //!
-//! Events leave in the order of Lamport time, then of name and payload, so all hosts end on the same one. An event that
-//! may not be coalesced, such as one from a push/pull, does not wait, and takes the older events with it.
+//! Events are delivered in the order of Lamport time, then of name and payload, so the last one is the same
+//! on all hosts. An event that may not be coalesced, such as one from a push/pull, is not held, and first
+//! flushes the older held events.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::window::Window;
+use super::window::CoalescingWindow;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 
 /// The maximum number of user events that wait for coalescing. When it is reached, the events are delivered early, so
 /// that a flood cannot fill the memory.
-const USER_EVENTS_HELD_BACK: usize = 4096;
+const MAX_HELD_EVENTS: usize = 4096;
 
 /// Coalesces user events. Each event has a `T` attached, which the caller gets back.
 #[derive(Debug)]
 pub struct UserCoalescer<T> {
-    window: Window,
-    /// The events that are held back, by Lamport time and arrival.
+    window: CoalescingWindow,
+    /// The events that wait for delivery, by Lamport time and arrival number.
     held: BTreeMap<(u64, u64), (Arc<Event>, T)>,
-    names: HashMap<String, Newest>,
-    arrivals: u64,
+    held_by_name: HashMap<String, HeldForName>,
+    arrival_count: u64,
 }
 
-/// The held events of one name.
+/// The index of the held events that share one name.
 #[derive(Debug, Default)]
-struct Newest {
+struct HeldForName {
     /// Events before this Lamport time are superseded.
-    first: u64,
+    min_ltime: u64,
     /// The highest Lamport time.
-    last: u64,
+    max_ltime: u64,
     /// For each payload, its key in [`UserCoalescer::held`].
     payloads: HashMap<Vec<u8>, (u64, u64)>,
 }
 
 impl<T> UserCoalescer<T> {
-    /// Creates a coalescer. With a period of zero, it delivers events at once.
+    /// Creates a coalescer that delivers events `period` after the first one, or earlier if none has arrived
+    /// for `quiet`. With a period of zero, it delivers events at once.
     pub fn new(period: Duration, quiet: Duration) -> Self {
         UserCoalescer {
-            window: Window::new(period, quiet),
+            window: CoalescingWindow::new(period, quiet),
             held: BTreeMap::new(),
-            names: HashMap::new(),
-            arrivals: 0,
+            held_by_name: HashMap::new(),
+            arrival_count: 0,
         }
     }
 
     /// Adds a user event whose sender allows coalescing. Returns the attachments of the superseded events.
     pub fn handle(&mut self, now: Time, event: Arc<Event>, attached: T) -> Vec<T> {
-        let Some((ltime, name, payload)) = rank(&event) else {
+        let Some((ltime, name, payload)) = delivery_order_key(&event) else {
             return vec![attached];
         };
-        self.window.extend(now);
-        let newest = self.names.entry(name.to_owned()).or_default();
+        self.window.record_event(now);
+        let newest = self.held_by_name.entry(name.to_owned()).or_default();
         let equal = newest.payloads.get(payload).copied();
-        if ltime < equal.map_or(newest.first, |(ltime, _)| ltime) {
+        if ltime < equal.map_or(newest.min_ltime, |(ltime, _)| ltime) {
             return vec![attached];
         }
         let mut older = Vec::from_iter(equal);
-        if ltime > newest.last && equal.is_none() {
+        if ltime > newest.max_ltime && equal.is_none() {
             older.extend(newest.payloads.drain().map(|(_, key)| key));
-            newest.first = ltime;
+            newest.min_ltime = ltime;
         }
-        newest.last = newest.last.max(ltime);
-        self.arrivals += 1;
-        newest.payloads.insert(payload.to_vec(), (ltime, self.arrivals));
+        newest.max_ltime = newest.max_ltime.max(ltime);
+        self.arrival_count += 1;
+        newest
+            .payloads
+            .insert(payload.to_vec(), (ltime, self.arrival_count));
         let older = older.iter().filter_map(|key| self.held.remove(key));
         let superseded = older.map(|(_, attached)| attached).collect();
-        self.held.insert((ltime, self.arrivals), (event, attached));
-        if self.held.len() >= USER_EVENTS_HELD_BACK {
-            self.window.end(now);
+        self.held.insert((ltime, self.arrival_count), (event, attached));
+        if self.held.len() >= MAX_HELD_EVENTS {
+            self.window.expire_now(now);
         }
         superseded
     }
@@ -92,23 +97,27 @@ impl<T> UserCoalescer<T> {
         }
     }
 
-    /// Takes out the events up to this Lamport time. Call this before an event that is not coalesced is delivered.
+    /// Removes and returns the held events up to this Lamport time, in delivery order. Call this before an
+    /// event that is not coalesced is delivered, so that it does not overtake older ones.
     pub fn release_until(&mut self, ltime: u64) -> Vec<(Arc<Event>, T)> {
         let mut released = Vec::new();
         while let Some(first) = self.held.first_entry().filter(|first| first.key().0 <= ltime) {
-            if let Some((ltime, name, _)) = rank(&first.get().0)
-                && self.names.get(name).is_some_and(|newest| newest.last == ltime)
+            if let Some((ltime, name, _)) = delivery_order_key(&first.get().0)
+                && self
+                    .held_by_name
+                    .get(name)
+                    .is_some_and(|newest| newest.max_ltime == ltime)
             {
-                self.names.remove(name);
+                self.held_by_name.remove(name);
             }
             released.push(first.remove());
         }
-        released.sort_by(|(one, _), (other, _)| rank(one).cmp(&rank(other)));
+        released.sort_by(|(one, _), (other, _)| delivery_order_key(one).cmp(&delivery_order_key(other)));
         released
     }
 }
 
-fn rank(event: &Event) -> Option<(u64, &str, &[u8])> {
+fn delivery_order_key(event: &Event) -> Option<(u64, &str, &[u8])> {
     match event {
         Event::User {
             ltime, name, payload, ..
@@ -137,7 +146,7 @@ mod tests {
     type Delivery = (u64, String);
 
     /// Feeds `(ms, ltime, name, payload)` and returns the delivered events as `(ms, "name@ltime=payload")`.
-    fn run(script: &[(u64, u64, &str, &str)]) -> Vec<Delivery> {
+    fn coalesce(script: &[(u64, u64, &str, &str)]) -> Vec<Delivery> {
         let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
         let mut out = Vec::new();
         let mut flush = |coalescer: &mut UserCoalescer<()>, until: u64| {
@@ -166,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_of_a_name_are_delivered() {
+    fn only_the_newest_events_of_each_name_are_delivered() {
         type Row<'a> = (&'a [(u64, u64, &'a str, &'a str)], &'a [(u64, &'a str)]);
         #[rustfmt::skip]
         let table: [Row<'_>; 11] = [
@@ -174,7 +183,8 @@ mod tests {
             (&[(0, 5, "a", "1"), (10, 6, "a", "2"), (20, 4, "a", "3")], &[(1020, "a@6=2")]),
             (&[(0, 5, "a", "1"), (10, 5, "a", "2"), (20, 5, "a", "1")],
              &[(1020, "a@5=1"), (1020, "a@5=2")]),
-            // A repetition keeps the events that are tied with its original, in any order of arrival.
+            // An event with a repeated payload does not supersede others with the original's Lamport time, in
+            // any order of arrival.
             (&[(0, 5, "a", "ok"), (10, 5, "a", "fail"), (20, 6, "a", "ok")], &[(1020, "a@5=fail"), (1020, "a@6=ok")]),
             (&[(0, 5, "a", "ok"), (10, 6, "a", "ok"), (20, 5, "a", "fail")], &[(1020, "a@5=fail"), (1020, "a@6=ok")]),
             (&[(0, 5, "a", "1"), (10, 7, "a", "1"), (20, 6, "a", "1")], &[(1020, "a@7=1")]),
@@ -186,14 +196,14 @@ mod tests {
             (&[(0, 5, "a", "1"), (1500, 4, "a", "2")], &[(1000, "a@5=1"), (2500, "a@4=2")]),
         ];
         for (script, expected) in table {
-            let out = run(script);
+            let out = coalesce(script);
             let out: Vec<(u64, &str)> = out.iter().map(|(ms, text)| (*ms, text.as_str())).collect();
             assert_eq!(out, expected, "{script:?}");
         }
     }
 
     #[test]
-    fn an_event_that_is_not_coalesced_takes_only_older_ones_with_it() {
+    fn release_until_flushes_only_events_up_to_the_lamport_time() {
         let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
         let mut superseded = Vec::new();
         for (ltime, name) in [(1, "a"), (2, "b"), (3, "a"), (5, "c")] {
@@ -206,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repetition_is_still_superseded_after_its_tied_events_have_left() {
+    fn held_event_is_still_superseded_after_a_partial_release() {
         let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
         for (ltime, payload) in [(1, "ok"), (1, "fail"), (2, "ok")] {
             coalescer.handle(at(0), event(ltime, "a", payload), ltime);
@@ -214,28 +224,28 @@ mod tests {
         assert_eq!(coalescer.release_until(1).len(), 1);
         assert_eq!(coalescer.handle(at(0), event(3, "a", "new"), 3), [2]);
         coalescer.poll_events(at(1000));
-        assert!(coalescer.names.is_empty());
+        assert!(coalescer.held_by_name.is_empty());
     }
 
     #[test]
-    fn the_period_ends_a_stream() {
+    fn continuous_events_are_delivered_at_the_end_of_each_period() {
         let script: Vec<(u64, u64, &str, &str)> = (0..8).map(|i| (i * 500, i, "a", "")).collect();
         let expected: Vec<Delivery> = vec![(3000, "a@5=".into()), (4500, "a@7=".into())];
-        assert_eq!(run(&script), expected);
+        assert_eq!(coalesce(&script), expected);
     }
 
     #[test]
-    fn a_flood_is_delivered_early_instead_of_held() {
+    fn events_are_delivered_early_when_too_many_are_held() {
         let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
-        for number in 0..USER_EVENTS_HELD_BACK as u64 {
+        for number in 0..MAX_HELD_EVENTS as u64 {
             assert_eq!(coalescer.poll_events(at(0)), []);
             coalescer.handle(at(0), event(number, &format!("e{number}"), ""), ());
         }
         assert_eq!(coalescer.next_deadline(), Some(at(0)));
-        assert_eq!(coalescer.poll_events(at(0)).len(), USER_EVENTS_HELD_BACK);
+        assert_eq!(coalescer.poll_events(at(0)).len(), MAX_HELD_EVENTS);
         assert_eq!(coalescer.next_deadline(), None);
         // A newer event replaces the old one, so only one is held.
-        for ltime in 0..2 * USER_EVENTS_HELD_BACK as u64 {
+        for ltime in 0..2 * MAX_HELD_EVENTS as u64 {
             coalescer.handle(at(0), event(ltime, "e", ""), ());
         }
         assert_eq!(coalescer.next_deadline(), Some(at(1000)));

@@ -1,45 +1,45 @@
-//! Decides when events that are held back are delivered. The first event starts a period, and each event
-//! restarts a quiet time. The delivery is due when the period or the quiet time ends.
+//! The timer for coalescing. The first event starts a period, and each event restarts a quiet time. The held
+//! events are delivered when either of the two ends.
 
 use std::time::Duration;
 
 use fyrd_core::time::Time;
 
-/// The period and the quiet time of one kind of event.
+/// The time window during which events of one kind are held for coalescing.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct CoalescingWindow {
     period: Duration,
-    quiet: Duration,
-    /// The ends of the period and of the quiet time.
-    ends: Option<(Time, Time)>,
+    quiet_time: Duration,
+    /// The ends of the period and of the quiet time; `None` while no events are held.
+    deadlines: Option<(Time, Time)>,
 }
 
-impl Window {
+impl CoalescingWindow {
     /// Creates a closed window. With a period of zero, events are due at once.
     pub fn new(period: Duration, quiet: Duration) -> Self {
-        Window {
+        CoalescingWindow {
             period,
-            quiet: quiet.min(period),
-            ends: None,
+            quiet_time: quiet.min(period),
+            deadlines: None,
         }
     }
 
-    /// Notes an event. This opens the window or restarts the quiet time.
-    pub fn extend(&mut self, now: Time) {
+    /// Records the arrival of an event, which opens the window or restarts the quiet time.
+    pub fn record_event(&mut self, now: Time) {
         let period_ends = self
-            .ends
+            .deadlines
             .map_or(now + self.period, |(period_ends, _)| period_ends);
-        self.ends = Some((period_ends, now + self.quiet));
+        self.deadlines = Some((period_ends, now + self.quiet_time));
     }
 
     /// Makes all events due at once.
-    pub fn end(&mut self, now: Time) {
-        self.ends = Some((now, now));
+    pub fn expire_now(&mut self, now: Time) {
+        self.deadlines = Some((now, now));
     }
 
     /// The time at which the window closes; `None` if it is closed.
     pub fn deadline(&self) -> Option<Time> {
-        self.ends
+        self.deadlines
             .map(|(period_ends, quiet_ends)| period_ends.min(quiet_ends))
     }
 
@@ -47,7 +47,7 @@ impl Window {
     pub fn close_if_due(&mut self, now: Time) -> bool {
         let due = self.deadline().is_some_and(|deadline| now >= deadline);
         if due {
-            self.ends = None;
+            self.deadlines = None;
         }
         due
     }

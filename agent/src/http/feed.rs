@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::unfit::Unfit;
 use super::{clock, members};
-use crate::events::filter::kind;
+use crate::events::filter::event_kind_name;
 use crate::events::hub::Subscription;
 use fyrd_core::serf::{Event, INTERNAL_PREFIX};
 use fyrd_runtime::queue::Next;
@@ -130,11 +130,11 @@ impl Feed {
             Event::User { name, .. } | Event::Query { name, .. } => name,
             // A change of isolation also counts, because it tells whether the list is reliable.
             Event::Member { .. } | Event::Isolation { .. } => {
-                self.push_change(kind(event), object(event));
+                self.push_change(event_kind_name(event), object(event));
                 return;
             }
         };
-        self.push(kind(event), Some(name.clone()), object(event));
+        self.push(event_kind_name(event), Some(name.clone()), object(event));
     }
 
     /// Adds a change of the member list.
@@ -217,7 +217,7 @@ impl Feed {
 
 /// The event as JSON. A payload that is not UTF-8 is encoded in base64.
 fn object(event: &Event) -> Value {
-    let kind = kind(event);
+    let kind = event_kind_name(event);
     match event {
         Event::Member { members, .. } => {
             let members: Vec<_> = members.iter().map(|member| members::json(member)).collect();

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::clock;
 use super::params::Params;
-use crate::events::source::Details;
+use crate::events::source::MemberDetails;
 use fyrd_core::serf::coordinate::distance;
 use fyrd_core::serf::{Member, MemberStatus, Tags};
 use fyrd_core::time::Time;
@@ -72,7 +72,7 @@ struct Coordinate {
 /// entry for the agent itself. `unfit` returns the time since which a live member is unfit for work.
 pub(super) fn detailed<'a>(
     members: &'a [Arc<Member>],
-    details: &[Details],
+    details: &[MemberDetails],
     unfit: impl Fn(&str) -> Option<Time>,
     with_coordinates: bool,
 ) -> Vec<Detailed<'a>> {
@@ -391,7 +391,7 @@ mod tests {
             (Some(at(2)), None),
             (None, Some(away(0.001))),
         ]
-        .map(|(since, coordinate)| Details { since, coordinate });
+        .map(|(since, coordinate)| MemberDetails { since, coordinate });
         let shown = |unfit: fn(&str) -> Option<Time>, with_coordinates| {
             serde_json::to_value(detailed(&members, &details, unfit, with_coordinates)).unwrap()
         };

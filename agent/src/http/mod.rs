@@ -24,14 +24,14 @@ pub use gate::{Gate, is_local};
 pub use server::serve;
 pub use statistics::{MemberChanges, Statistics, Totals};
 
-use crate::events::source::Source;
+use crate::events::source::MemberSource;
 
 /// The functions of the agent that the server needs. `None` means that the agent is about to end.
 #[expect(
     async_fn_in_trait,
     reason = "all clients are served on the agent's own thread"
 )]
-pub trait Backend: Source {
+pub trait Backend: MemberSource {
     /// The statistics of the agent.
     async fn statistics(&self) -> Option<Statistics>;
 }

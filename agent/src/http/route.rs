@@ -215,8 +215,8 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
             let mut view = view(shared).await?;
             // Prometheus keeps its targets if the request fails, and drops targets that a successful answer
             // lacks.
-            refuse_doubts(&view.doubts)?;
-            let members = filter.apply(view.take_reached());
+            refuse_doubts(&view.warnings)?;
+            let members = filter.apply(view.take_with_reachable_addrs());
             if let Some(line) = members::without_port(&members, &port)
                 && shared.warnings.allows(Instant::now().into_std())
             {
@@ -320,7 +320,7 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
     let filter = Filter::read(params).map_err(Failure::bad)?;
     let statistics = statistics(shared).await?;
     let mut view = view(shared).await?;
-    refuse_doubts(&view.owner_doubts)?;
+    refuse_doubts(&view.owner_warnings)?;
     let members = filter.apply(std::mem::take(&mut view.members));
     let inherited = filter.apply(shared.backend.inherited_failures().await);
     let counted = members.iter().chain(&inherited);
@@ -383,7 +383,14 @@ fn too_many() -> Failure {
     )
 }
 
-fn about(statistics: &Statistics, View { members, doubts, .. }: &View) -> serde_json::Value {
+fn about(
+    statistics: &Statistics,
+    View {
+        members,
+        warnings: doubts,
+        ..
+    }: &View,
+) -> serde_json::Value {
     let me = members.iter().find(|member| *member.name == *statistics.name);
     let mut about = json!({
         "member": me.map(|member| members::json(member)),
@@ -421,11 +428,11 @@ async fn view<B: Backend>(shared: &Shared<B>) -> Result<View, Failure> {
 
 /// Adds the header with the reasons why the member list may be incomplete.
 fn with_doubts(mut response: Response<Body>, view: &View) -> Response<Body> {
-    if view.doubts.is_empty() {
+    if view.warnings.is_empty() {
         return response;
     }
     // A reason may contain a member's name, and names may contain any character.
-    let reasons = view.doubts.join("; ").replace(char::is_control, " ");
+    let reasons = view.warnings.join("; ").replace(char::is_control, " ");
     if let Ok(reasons) = HeaderValue::from_bytes(reasons.as_bytes()) {
         response.headers_mut().insert(DOUBT, reasons);
     }

@@ -26,8 +26,8 @@ use super::engine::{self, Rendered};
 use super::file::{self, Version};
 use super::spec::Spec;
 use super::view::View;
-use crate::events::handlers::HANDLER_OUTPUT;
-use crate::events::source::Source;
+use crate::events::handlers::LOGGED_OUTPUT_MAX_BYTES;
+use crate::events::source::MemberSource;
 use crate::go;
 use crate::scripts::program;
 use crate::scripts::script::{self, Keep, Script};
@@ -144,7 +144,7 @@ impl Default for Templates {
 impl Templates {
     /// Replaces the templates. Unchanged templates are rendered again, because their source may have changed.
     /// Needs a `LocalRuntime`.
-    pub fn replace(&self, specs: Vec<Spec>, source: &impl Source) {
+    pub fn replace(&self, specs: Vec<Spec>, source: &impl MemberSource) {
         let mut old = self.active.take();
         let listens = !old.is_empty();
         let mut new = Vec::with_capacity(specs.len());
@@ -173,7 +173,7 @@ impl Templates {
         reports.collect()
     }
 
-    fn start(&self, spec: Spec, source: impl Source) -> Active {
+    fn start(&self, spec: Spec, source: impl MemberSource) -> Active {
         let (alive, ended) = watch::channel(());
         let active = Active {
             spec: Rc::new(spec),
@@ -204,7 +204,7 @@ impl Templates {
 }
 
 /// Counts changes that may affect a file, until there are no templates or the node has ended.
-async fn listen(source: impl Source, changes: watch::Sender<u64>) {
+async fn listen(source: impl MemberSource, changes: watch::Sender<u64>) {
     let Some(mut events) = source.events().await else {
         return;
     };
@@ -264,7 +264,7 @@ enum Trouble {
     },
 }
 
-impl<S: Source> Task<S> {
+impl<S: MemberSource> Task<S> {
     async fn run(mut self, mut changes: watch::Receiver<u64>, mut ended: watch::Receiver<()>) {
         self.take_over().await;
         loop {
@@ -283,7 +283,7 @@ impl<S: Source> Task<S> {
                 return;
             }
             let result = self
-                .refresh(View::of(&seen, &details), seen.unwritable, &ended)
+                .refresh(View::of(&seen, &details), seen.render_blocker, &ended)
                 .await;
             let doubts = matches!(result, Err(Trouble::Doubt(_)));
             let failed = matches!(result, Err(Trouble::Failed(_) | Trouble::Command { .. }));
@@ -477,7 +477,7 @@ impl<S: Source> Task<S> {
             ],
             input: Vec::new(),
             time_limit: Some(self.spec.timeout),
-            keep: Keep::Last(HANDLER_OUTPUT),
+            keep: Keep::Last(LOGGED_OUTPUT_MAX_BYTES),
             complaints_apart: false,
         };
         let trouble = |end: String| Trouble::Command {

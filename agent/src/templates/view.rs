@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::events::source::{self, Details};
+use crate::events::source::{self, MemberDetails};
 use fyrd_core::serf::{Member, coordinate};
 
 /// The data for a template.
@@ -48,13 +48,13 @@ impl Entry {
 
 impl View {
     /// The view of an agent, with the details of the members and of itself.
-    pub fn of(seen: &source::View, details: &[Details]) -> View {
+    pub fn of(seen: &source::View, details: &[MemberDetails]) -> View {
         let own = details.last().and_then(|own| own.coordinate);
-        let rtt = |other: &Details| {
+        let rtt = |other: &MemberDetails| {
             let seconds = coordinate::distance(&own?, &other.coordinate?);
             Duration::try_from_secs_f64(seconds).ok()
         };
-        let entry = |(member, details): (&Arc<Member>, &Details)| Entry {
+        let entry = |(member, details): (&Arc<Member>, &MemberDetails)| Entry {
             name: member.name.to_string(),
             ip: member.addr.ip(),
             port: member.port,
@@ -63,7 +63,7 @@ impl View {
             rtt: rtt(details),
         };
         let members = seen.members.iter().zip(details).map(entry);
-        View::new(members.collect(), Some(seen.me.clone()))
+        View::new(members.collect(), Some(seen.local_name.clone()))
     }
 
     /// A view of these members. Control characters in names and tags become spaces, so that no member can add

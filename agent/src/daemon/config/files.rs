@@ -18,7 +18,7 @@ use crate::daemon::config::mistake::{JsonSource, describe_look_alike};
 use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options, parse_key};
 use crate::daemon::config::{decode, paths, seeds};
 use crate::definition::quoted;
-use crate::events::directory::is_leftover;
+use crate::events::directory::is_hidden_or_backup;
 use crate::go;
 use crate::nearest::nearest;
 use crate::secret::Secret;
@@ -321,7 +321,7 @@ fn files_in(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
         let is_read = name.ends_with(".json");
         // Notepad saves agent.json as agent.json.txt, which deserves a notice. Backups do not: up to version
         // 0.1.6, `fyrd from-serf` left them in this directory.
-        let is_backup = is_leftover(&name) || name.contains(".json.before-");
+        let is_backup = is_hidden_or_backup(&name) || name.contains(".json.before-");
         let is_meant = name.to_lowercase().contains(".json") && !is_backup;
         if !is_read && !is_meant {
             continue;

@@ -240,7 +240,7 @@ options! {
         { flag: "event-handler", value: "<handler>", separator: '\n', reloads: true,
             key_help: "Scripts to run on events. Each is a string, SCRIPT or EVENTS=SCRIPT, or an object with the keys
                 command, on, of, at, once, timeout and about.",
-            definition: |text| HandlerSpec::read(text, Shell::System).map(drop),
+            definition: |text| HandlerSpec::parse_object(text, Shell::System).map(drop),
             example: "[\"member-join=/etc/fyrd/joined.sh\"]" }
     Text handler_dir: "Directory of event handlers. Each script's file name or header comment selects its
         events."

@@ -102,7 +102,7 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptPolicy) 
     }
     let handlers = &running.agent.0.handlers;
     let signals = &mut running.signals;
-    let postpones_runs = handlers.suspend();
+    let postpones_runs = handlers.begin_shutdown();
     running.agent.0.checks.finish().await;
     let deliver_last_events = async {
         // An error means that the event loop has already ended.
@@ -111,16 +111,16 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptPolicy) 
     };
     let finish_scripts = async || {
         if scripts == ScriptPolicy::WaitForExit {
-            handlers.all_idle().await;
+            handlers.wait_until_idle().await;
         }
     };
     let handle_last_events = async {
         if running.agent.has_left() {
             deliver_last_events.await;
-            with_handler_timeout(handlers.all_exited()).await;
+            with_handler_timeout(handlers.wait_until_all_exited()).await;
         } else {
             warn!(target: "serf", "Shutdown without a Leave");
-            handlers.keep_view().await;
+            handlers.cache_member_view().await;
             let _ = node.tell(Input::GatewayEnds(true)).await;
             // Without a snapshot, stop the node first, so that it accepts no event that would never be
             // handled. With one, stop it last: the snapshot closes with the node, and must record the scripts
@@ -130,9 +130,9 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptPolicy) 
             } else {
                 node.stop().await;
             }
-            if !postpones_runs || with_handler_timeout(handlers.all_started()).await {
+            if !postpones_runs || with_handler_timeout(handlers.wait_until_all_started()).await {
                 deliver_last_events.await;
-                with_handler_timeout(handlers.all_started()).await;
+                with_handler_timeout(handlers.wait_until_all_started()).await;
             }
         }
         finish_scripts().await;
@@ -177,10 +177,10 @@ async fn handle_stop_signal(
     }
     let handlers = &running.agent.0.handlers;
     handlers.begin_leave();
-    handlers.suspend();
+    handlers.begin_shutdown();
     console.headline("Gracefully shutting down agent...");
     tokio::select! {
-        () = handlers.finish_jobs() => {}
+        () = handlers.wait_for_once_jobs() => {}
         _ = running.signals.next() => return (EXIT_FAILURE, ScriptPolicy::Detach),
     }
     let agent = running.agent.clone();

@@ -275,8 +275,8 @@ async fn spawn_tasks(
         let handler_dir = std::path::absolute(handler_dir).unwrap_or_else(|_| handler_dir.into());
         // The handlers are ready before the join, which causes the first events.
         let handlers = &agent.0.handlers;
-        handlers.take_directory(&handler_dir, HandlerDirectory::read(&handler_dir));
-        spawn_local(Rc::clone(handlers).follow(handler_dir));
+        handlers.apply_directory(&handler_dir, HandlerDirectory::read(&handler_dir));
+        spawn_local(Rc::clone(handlers).watch_directory(handler_dir));
     }
     let (events, finish_events) = spawn_subscribers(&agent, setup).await?;
     #[cfg(target_os = "linux")]

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use crate::daemon::{Agent, event_loop};
 use crate::events::hub::Subscription;
-use crate::events::source::{Details, Source, Trust, View};
+use crate::events::source::{ListTrust, MemberDetails, MemberSource, View};
 use fyrd_core::node::Node;
 use fyrd_core::serf::Member;
 use fyrd_runtime::members::inherited;
 use fyrd_runtime::members::outlook::{State, User};
 
-impl Source for Agent {
+impl MemberSource for Agent {
     async fn view(&self, known: Option<u64>) -> Option<View> {
         let read = self.0.driver.read_outlook(move |node| {
             let version = node.members_version();
@@ -19,31 +19,31 @@ impl Source for Agent {
         });
         let (outlook, (version, (members, nearby, unconfirmed))) = read.await.ok()?;
         Some(View {
-            me: self.0.name.clone(),
+            local_name: self.0.name.clone(),
             version,
             members,
-            nearby,
-            unconfirmed,
+            local_addrs: nearby,
+            unconfirmed_failures: unconfirmed,
             trust: if outlook.objections(User::Dns).any(|(state, _)| state.is_unmet()) {
-                Trust::Unmet
+                ListTrust::NotJoined
             } else if !outlook.allows(User::Dns) {
-                Trust::CutOff
+                ListTrust::Isolated
             } else if outlook.explain(State::Minority).is_some() {
-                Trust::Minority
+                ListTrust::Minority
             } else {
-                Trust::Full
+                ListTrust::Full
             },
-            doubts: outlook.doubts(User::Http),
-            owner_doubts: outlook.doubts(User::Owner),
-            unwritable: Some(outlook.doubts(User::Templates).join("; ")).filter(|why| !why.is_empty()),
+            warnings: outlook.doubts(User::Http),
+            owner_warnings: outlook.doubts(User::Owner),
+            render_blocker: Some(outlook.doubts(User::Templates).join("; ")).filter(|why| !why.is_empty()),
         })
     }
 
-    async fn details(&self, names: Vec<Arc<str>>) -> Option<Vec<Details>> {
+    async fn details(&self, names: Vec<Arc<str>>) -> Option<Vec<MemberDetails>> {
         let me: Arc<str> = self.0.name.as_str().into();
         let read = move |node: &Node| {
             let names = names.iter().chain([&me]);
-            let details = names.map(|name| Details {
+            let details = names.map(|name| MemberDetails {
                 since: node.since(name),
                 coordinate: node.coordinate(name),
             });

@@ -134,14 +134,14 @@ impl Findings {
             let name = if options.event_handlers.contains(&spec.text) {
                 spec.text.clone()
             } else {
-                spec.events()
+                spec.format_filters()
             };
             self.check_program(&format!("event handler '{name}'"), &spec.script, spec.shell);
         }
         if !options.handler_dir.is_empty() {
             handlers.extend(self.check_handler_files(&options.handler_dir).unwrap_or_default());
         }
-        self.warn(handlers.iter().filter_map(|spec| spec.doubt.as_ref()));
+        self.warn(handlers.iter().filter_map(|spec| spec.warning.as_ref()));
         let filters = || handlers.iter().flat_map(|spec| &spec.filters);
         let takes = |event: &str| filters().any(|filter| filter.event == event);
         if takes("member-join") && !takes("member-update") && !takes("*") {

@@ -1,7 +1,8 @@
-//! Runs this host's `once` jobs when it leaves (docs/handlers.md#when-the-owner-leaves).
+//! Runs this host's pending `once` jobs before it leaves the cluster
+//! (docs/handlers.md#when-the-owner-leaves).
 //!
-//! Peers go by the owner at the arrival of an event, and a host that leaves may never return. So its jobs cannot wait
-//! for the next agent, as other stored runs do.
+//! Peers assign a job to the host that was its owner when the event arrived, and a host that leaves may never
+//! return. So its jobs cannot wait in the snapshot for a restart, as other queued runs do.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -9,93 +10,104 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{Handlers, START_POLL};
+use super::{Handlers, SHUTDOWN_POLL_INTERVAL};
 
-/// The longest time for which jobs delay the leave. They can still start after it, but no longer send events.
+/// The longest time for which once jobs delay the leave. They can still start after it, but can no longer
+/// send events.
 const JOBS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The least time from the start of a job to the leave. A peer that learns of the leave before it has the job's event
-/// picks another owner, and the job runs twice.
-const HEAD_START: Duration = Duration::from_millis(500);
+/// The minimum time between the start of a once job and the leave. A peer that learns of the leave before it
+/// receives the job's event picks another owner, and the job runs twice.
+const MIN_DELAY_AFTER_JOB_START: Duration = Duration::from_millis(500);
 
-/// The progress of the handlers in a leave.
+/// Tracks the once jobs that run while this host is leaving the cluster.
 #[derive(Debug, Default)]
-pub(super) struct Leave {
+pub(super) struct LeaveProgress {
     phase: watch::Sender<Phase>,
-    /// The jobs that have started since the leave began, and still run. An earlier one may be waiting for the leave.
-    running: Cell<usize>,
-    last_start: Cell<Option<Instant>>,
+    /// The number of running once jobs that started after the leave began. Earlier jobs do not count, because
+    /// one of them may have requested the leave and be waiting for it.
+    running_jobs: Cell<usize>,
+    last_job_start: Cell<Option<Instant>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
-    Staying,
-    /// The event loop has yet to deliver the user events that it holds.
-    EndingCoalescing,
+    NotLeaving,
+    /// The event loop has yet to deliver the user events that it holds for coalescing.
+    FlushingCoalescedEvents,
     RunningJobs,
 }
 
-impl Leave {
+impl LeaveProgress {
     pub fn has_begun(&self) -> bool {
-        *self.phase.borrow() != Phase::Staying
+        *self.phase.borrow() != Phase::NotLeaving
     }
 
-    pub fn note_start(&self) {
-        self.running.update(|running| running + 1);
-        self.last_start.set(Some(Instant::now()));
+    pub fn record_job_start(&self) {
+        self.running_jobs.update(|running| running + 1);
+        self.last_job_start.set(Some(Instant::now()));
     }
 
-    pub fn note_exit(&self) {
-        self.running.update(|running| running - 1);
+    pub fn record_job_exit(&self) {
+        self.running_jobs.update(|running| running - 1);
     }
 
-    fn is_delayed(&self) -> bool {
-        self.running.get() > 0
+    fn must_wait_for_jobs(&self) -> bool {
+        self.running_jobs.get() > 0
             || self
-                .last_start
+                .last_job_start
                 .get()
-                .is_some_and(|start| start.elapsed() < HEAD_START)
+                .is_some_and(|start| start.elapsed() < MIN_DELAY_AFTER_JOB_START)
     }
 
-    async fn reaches(&self, phase: Phase) {
+    async fn wait_for_phase(&self, phase: Phase) {
         // This cannot fail, because the sender outlives the wait.
         let _ = self.phase.subscribe().wait_for(|now| *now == phase).await;
     }
 }
 
 impl Handlers {
-    /// Lets the stored runs of handlers with `once` start during the shutdown, after those ahead of them. Call this before
-    /// [`Handlers::suspend`].
+    /// Begins a leave: queued once jobs, and the runs ahead of them, may still start during the shutdown.
+    /// Call this before [`Handlers::begin_shutdown`].
     pub fn begin_leave(&self) {
         if self.shared.leave.has_begun() {
             return;
         }
-        self.shared.leave.phase.send_replace(Phase::EndingCoalescing);
+        self.shared
+            .leave
+            .phase
+            .send_replace(Phase::FlushingCoalescedEvents);
         let active = self.active.borrow();
         let jobs = active.iter().filter(|handler| handler.spec.rule.once.is_some());
         let lanes = jobs.map(|handler| handler.lane.clone()).collect();
         self.shared
-            .change_schedule(|schedule| schedule.finish_in_shutdown(lanes));
+            .update_schedule(|schedule| schedule.exempt_from_shutdown(lanes));
     }
 
-    /// Waits until the event loop must deliver the user events that it holds, and call [`Handlers::note_coalescing_ended`].
-    pub async fn coalescing_must_end(&self) {
-        self.shared.leave.reaches(Phase::EndingCoalescing).await;
+    /// Waits until a leave begins. The event loop must then deliver the user events that it holds for
+    /// coalescing, and call [`Handlers::confirm_coalescing_flushed`].
+    pub async fn wait_for_flush_request(&self) {
+        self.shared
+            .leave
+            .wait_for_phase(Phase::FlushingCoalescedEvents)
+            .await;
     }
 
-    /// See [`Handlers::coalescing_must_end`].
-    pub fn note_coalescing_ended(&self) {
+    /// Records that the event loop has delivered the user events that it held, so all once jobs are now
+    /// queued.
+    pub fn confirm_coalescing_flushed(&self) {
         self.shared.leave.phase.send_replace(Phase::RunningJobs);
     }
 
-    /// Waits until the leave may be announced. A host without jobs does not wait.
-    pub async fn finish_jobs(&self) {
+    /// Waits, with a timeout, until this host's once jobs have finished and the leave may be announced. A
+    /// host without jobs does not wait.
+    pub async fn wait_for_once_jobs(&self) {
         let leave = &self.shared.leave;
         let finished = async {
-            leave.reaches(Phase::RunningJobs).await;
-            while self.has_waiting_jobs() || leave.is_delayed() {
-                sleep(START_POLL).await;
+            leave.wait_for_phase(Phase::RunningJobs).await;
+            while self.has_waiting_jobs() || leave.must_wait_for_jobs() {
+                sleep(SHUTDOWN_POLL_INTERVAL).await;
             }
         };
         let _ = timeout(JOBS_TIMEOUT, finished).await;
@@ -114,41 +126,48 @@ mod tests {
 
     use super::*;
     use crate::events::handlers::Order;
-    use crate::events::handlers::test_host::{Cluster, TestHost, member_event, run_of, spec, user_event};
+    use crate::events::handlers::test_host::{
+        ClusterState, TestHost, handler_spec, member_event, stored_run_of, user_event,
+    };
     use fyrd_core::serf::{Answer, Command};
     use fyrd_runtime::snapshot::Stage;
 
-    /// Begins a leave as a signal does.
-    fn interrupt(host: &TestHost) {
+    /// Begins a leave as the agent does on SIGINT.
+    fn begin_leave_by_signal(host: &TestHost) {
         host.handlers.begin_leave();
-        assert!(host.handlers.suspend());
-        host.handlers.note_coalescing_ended();
+        assert!(host.handlers.begin_shutdown());
+        host.handlers.confirm_coalescing_flushed();
     }
 
     async fn may_leave(host: &TestHost) -> bool {
-        timeout(Duration::ZERO, host.handlers.finish_jobs()).await.is_ok()
+        timeout(Duration::ZERO, host.handlers.wait_for_once_jobs())
+            .await
+            .is_ok()
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_leave_runs_jobs_with_a_head_start_and_keeps_later_runs_stored() {
-        let plain = spec(json!({"command": "true"}));
-        let job = spec(json!({"command": "true job", "once": "majority"}));
-        let host = TestHost::start("a", Cluster::Single, &[&job, &plain]).await;
-        interrupt(&host);
+    async fn leave_waits_for_once_jobs_and_keeps_later_plain_runs_stored() {
+        let plain = handler_spec(json!({"command": "true"}));
+        let job = handler_spec(json!({"command": "true job", "once": "majority"}));
+        let host = TestHost::start("a", ClusterState::Single, &[&job, &plain]).await;
+        begin_leave_by_signal(&host);
         assert!(may_leave(&host).await);
         let began = Instant::now();
         host.deliver(&user_event(1)).await;
-        host.handlers.finish_jobs().await;
-        assert!(began.elapsed() >= HEAD_START);
-        assert_eq!((host.settle().await, host.stored()), (1, vec![Stage::Waiting]));
+        host.handlers.wait_for_once_jobs().await;
+        assert!(began.elapsed() >= MIN_DELAY_AFTER_JOB_START);
+        assert_eq!(
+            (host.settle().await, host.stored_stages()),
+            (1, vec![Stage::Waiting])
+        );
         assert_eq!(host.handlers.statistics()[&job.text].done, 1);
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_job_follows_the_runs_ahead_of_it_and_an_unfinished_one_keeps_the_rest_queued() {
+    async fn leave_runs_once_jobs_in_order_and_stops_at_an_unfinished_run() {
         use Order::{Independent, Sequential};
-        // Each of two events has a plain run, and then a job.
+        // Each of two events triggers a handler without `once`, and then one with it.
         for row @ (order, is_signal, fetch, migrate, succeeded, stored) in [
             (Sequential, true, "true", "true job", 4, 0),
             (Sequential, true, "false", "true job", 2, 0),
@@ -161,128 +180,140 @@ mod tests {
             (Independent, false, "false", "true job", 2, 0),
             (Independent, false, "true", "false job", 2, 2),
         ] {
-            let host = TestHost::start("a", Cluster::Single, &[]).await;
+            let host = TestHost::start("a", ClusterState::Single, &[]).await;
             let specs = [
                 json!({"command": fetch}),
                 json!({"command": migrate, "once": "yes"}),
             ];
-            host.handlers.replace(specs.map(spec).into(), order, None);
+            host.handlers.replace(specs.map(handler_spec).into(), order, None);
             host.handlers.begin_leave();
             if is_signal {
-                interrupt(&host);
+                begin_leave_by_signal(&host);
             }
             host.deliver(&user_event(1)).await;
             host.deliver(&user_event(2)).await;
             let expected = (succeeded, vec![Stage::Waiting; stored]);
-            assert_eq!((host.settle().await, host.stored()), expected, "{row:?}");
+            assert_eq!((host.settle().await, host.stored_stages()), expected, "{row:?}");
             host.stop().await;
         }
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_leave_without_jobs_starts_no_stored_run_and_waits_for_none() {
-        let plain = spec(json!({"command": "true"}));
-        let job = spec(json!({"command": "true job", "on": "user:other", "once": "yes"}));
-        let host = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
-        interrupt(&host);
+    async fn leave_without_once_jobs_neither_waits_nor_starts_stored_runs() {
+        let plain = handler_spec(json!({"command": "true"}));
+        let job = handler_spec(json!({"command": "true job", "on": "user:other", "once": "yes"}));
+        let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
+        begin_leave_by_signal(&host);
         host.deliver(&user_event(1)).await;
         host.deliver(&member_event()).await;
         assert!(may_leave(&host).await);
-        assert_eq!((host.settle().await, host.stored()), (1, vec![Stage::Waiting]));
-        assert_eq!(host.handlers.waiting(), 0);
+        assert_eq!(
+            (host.settle().await, host.stored_stages()),
+            (1, vec![Stage::Waiting])
+        );
+        assert_eq!(host.handlers.queued_run_count(), 0);
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_run_that_times_out_in_a_leave_does_not_hold_up_a_job() {
-        let plain = spec(json!({"command": "sleep 60", "timeout": "10ms"}));
-        let job = spec(json!({"command": "true", "once": "yes"}));
-        let host = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
-        interrupt(&host);
+    async fn run_that_times_out_during_a_leave_does_not_block_a_once_job() {
+        let plain = handler_spec(json!({"command": "sleep 60", "timeout": "10ms"}));
+        let job = handler_spec(json!({"command": "true", "once": "yes"}));
+        let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
+        begin_leave_by_signal(&host);
         host.deliver(&user_event(1)).await;
-        assert_eq!((host.settle().await, host.stored()), (1, vec![]));
+        assert_eq!((host.settle().await, host.stored_stages()), (1, vec![]));
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
     async fn a_job_that_fails_or_is_killed_outside_a_leave_is_not_repeated() {
         for command in ["false", "kill -TERM $$"] {
-            let job = spec(json!({"command": command, "once": "yes"}));
-            let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+            let job = handler_spec(json!({"command": command, "once": "yes"}));
+            let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
             host.deliver(&user_event(1)).await;
-            assert_eq!((host.settle().await, host.stored()), (0, vec![]), "{command}");
+            assert_eq!(
+                (host.settle().await, host.stored_stages()),
+                (0, vec![]),
+                "{command}"
+            );
             host.stop().await;
         }
     }
 
     #[tokio::test(flavor = "local")]
-    async fn only_a_job_that_the_leave_has_started_delays_it_and_stays_queued() {
+    async fn only_jobs_started_during_a_leave_delay_it_and_stay_stored() {
         for is_started_by_leave in [true, false] {
-            let host = TestHost::start("a", Cluster::Single, &[]).await;
-            host.reload(&[&spec(json!({"command": host.slow_command(), "once": "yes"}))]);
+            let host = TestHost::start("a", ClusterState::Single, &[]).await;
+            host.reload(&[&handler_spec(
+                json!({"command": host.slow_command(), "once": "yes"}),
+            )]);
             if is_started_by_leave {
-                interrupt(&host);
+                begin_leave_by_signal(&host);
             }
             host.deliver(&user_event(1)).await;
-            host.slow_command_started().await;
-            interrupt(&host);
-            host.handlers.shared.leave.last_start.take();
+            host.wait_for_slow_command().await;
+            begin_leave_by_signal(&host);
+            host.handlers.shared.leave.last_job_start.take();
             assert_eq!(may_leave(&host).await, !is_started_by_leave);
-            assert_eq!(host.stored().contains(&Stage::Waiting), is_started_by_leave);
+            assert_eq!(
+                host.stored_stages().contains(&Stage::Waiting),
+                is_started_by_leave
+            );
             host.stop().await;
         }
     }
 
     #[tokio::test(flavor = "local")]
-    async fn an_owner_that_has_left_still_runs_new_jobs_and_counts_for_their_quorum() {
-        let job = spec(json!({"command": "true", "once": "majority"}));
-        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
-        interrupt(&host);
+    async fn owner_that_has_left_still_runs_its_jobs_and_counts_for_the_quorum() {
+        let job = handler_spec(json!({"command": "true", "once": "majority"}));
+        let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
+        begin_leave_by_signal(&host);
         let event = user_event(1);
         let reserved = host.handlers.reserve(&event).await;
         assert_eq!(host.node.handle.command(Command::Leave).await, Ok(Answer::Done));
         host.handlers.handle(&event, reserved).await;
         host.deliver(&user_event(2)).await;
-        assert_eq!((host.settle().await, host.stored()), (2, vec![]));
+        assert_eq!((host.settle().await, host.stored_stages()), (2, vec![]));
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
-    async fn no_job_overtakes_one_that_is_left_to_the_next_agent() {
-        let job = spec(json!({"command": "true", "once": "majority"}));
+    async fn once_job_does_not_overtake_a_run_postponed_until_the_restart() {
+        let job = handler_spec(json!({"command": "true", "once": "majority"}));
         // The first run waits for the agent to be ready.
-        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
-        host.resume(run_of(&job, Stage::Waiting));
-        interrupt(&host);
+        let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
+        host.resume(stored_run_of(&job, Stage::Waiting));
+        begin_leave_by_signal(&host);
         // A second request to leave changes nothing.
-        interrupt(&host);
+        begin_leave_by_signal(&host);
         host.deliver(&user_event(2)).await;
-        assert_eq!((host.settle().await, host.stored().len()), (0, 2));
+        assert_eq!((host.settle().await, host.stored_stages().len()), (0, 2));
         host.stop().await;
 
         // The first run finds no quorum.
-        let host = TestHost::start("a", Cluster::MostlyFailed, &[&job]).await;
+        let host = TestHost::start("a", ClusterState::MostlyFailed, &[&job]).await;
         host.become_ready();
-        interrupt(&host);
-        host.resume(run_of(&job, Stage::NeedsQuorum));
-        host.resume(run_of(&job, Stage::Waiting));
-        assert_eq!((host.settle().await, host.stored().len()), (0, 2));
+        begin_leave_by_signal(&host);
+        host.resume(stored_run_of(&job, Stage::NeedsQuorum));
+        host.resume(stored_run_of(&job, Stage::Waiting));
+        assert_eq!((host.settle().await, host.stored_stages().len()), (0, 2));
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
     async fn leave_waits_neither_for_finished_jobs_nor_for_jobs_of_member_events() {
-        let host = TestHost::start("a", Cluster::Single, &[]).await;
-        let quick = spec(json!({"command": "true", "on": "user", "once": "yes"}));
-        let slow = spec(json!({"command": host.slow_command(), "on": "member-leave", "once": "yes"}));
+        let host = TestHost::start("a", ClusterState::Single, &[]).await;
+        let quick = handler_spec(json!({"command": "true", "on": "user", "once": "yes"}));
+        let slow = handler_spec(json!({"command": host.slow_command(), "on": "member-leave", "once": "yes"}));
         host.reload(&[&quick, &slow]);
-        interrupt(&host);
+        begin_leave_by_signal(&host);
         host.deliver(&user_event(1)).await;
         assert_eq!(host.settle().await, 1);
         // Skips the minimum delay after the start of a job.
-        host.handlers.shared.leave.last_start.take();
+        host.handlers.shared.leave.last_job_start.take();
         host.deliver(&member_event()).await;
-        host.slow_command_started().await;
+        host.wait_for_slow_command().await;
         // A second request to leave does not wait for the event loop again.
         host.handlers.begin_leave();
         assert!(may_leave(&host).await);

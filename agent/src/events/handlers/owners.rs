@@ -1,9 +1,12 @@
-//! Assigns the runs of handlers with `once` (docs/handlers.md#handlers-with-once).
+//! Assigns each run of a `once` handler (a job) to the one host that must execute it, its owner
+//! (docs/handlers.md#handlers-with-once).
 //!
-//! A host discards a job that may be its own only if it has run it, or its peers had reason to choose another owner.
+//! A host discards a job that may be its own only if it has run it, or its peers had reason to choose another
+//! owner. So it remembers the jobs of other owners, to take them over if those fail. While it is isolated and
+//! cannot tell who the owner is, it defers jobs.
 //!
-//! Only the event loop assigns jobs, and it reviews the older ones first, with the same member list. So a job that is
-//! taken over, or was kept, runs before newer ones.
+//! Only the event loop assigns jobs, and it reassigns the older ones first, with the same member list. So a
+//! job that is taken over, or was deferred, runs before newer ones.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,8 +16,8 @@ use tracing::{info, warn};
 
 use super::queue::Job;
 use super::{Handler, Handlers, Shared};
-use crate::events::once::{Owner, OwnersAtArrival, Skip, View};
-use crate::events::standby::{STANDBY_JOBS_MAX, Standby};
+use crate::events::once::{Owner, OwnerView, OwnersAtArrival, SkipReason};
+use crate::events::standby::{STANDBY_JOBS_MAX, StandbyJobs};
 use fyrd_core::node::Node;
 use fyrd_core::serf::{Event, Member, MemberEventKind};
 use fyrd_core::swim::Outage;
@@ -22,52 +25,56 @@ use fyrd_runtime::clock;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{RunId, Stage};
 
-/// The jobs of one handler that are not in its queue.
+/// The once jobs of one handler that are not in its queue, because they are being coalesced, belong to
+/// another host, or have no known owner.
 #[derive(Debug, Default)]
-pub(super) struct Ownership {
-    at_arrival: OwnersAtArrival,
-    standby: Standby<Detached>,
+pub(super) struct UnqueuedJobs {
+    owners_at_arrival: OwnersAtArrival,
+    standby: StandbyJobs<DetachedJob>,
 }
 
 /// A [`Job`] without its handler, which a reload may replace.
 #[derive(Debug)]
-struct Detached {
+struct DetachedJob {
     event: Arc<Event>,
-    stored: Option<RunId>,
+    stored_id: Option<RunId>,
     is_resumed: bool,
-    rank: u64,
+    sequence: u64,
 }
 
-/// A job that needs a new owner, with the member that has failed to run it.
-type Reopened = (Job, Option<Arc<str>>);
+/// A job that needs a new owner, with the name of the previous owner if that has failed.
+type UnassignedJob = (Job, Option<Arc<str>>);
 
 impl Handlers {
-    /// True if jobs wait until the member list can be trusted. Call [`Handlers::review_jobs`] regularly meanwhile.
-    pub fn keeps_jobs(&self) -> bool {
+    /// True if once jobs are deferred until this host can trust its member list. Call
+    /// [`Handlers::reassign_jobs`] regularly meanwhile.
+    pub fn has_deferred_jobs(&self) -> bool {
         let active = self.active.borrow();
         active
             .iter()
-            .any(|handler| handler.ownership.borrow().standby.has_kept())
+            .any(|handler| handler.ownership.borrow().standby.has_deferred())
     }
 
-    /// Call this as soon as members have failed or left.
-    pub async fn note_gone(&self, members: &[Arc<Member>]) {
+    /// Reassigns the recent once jobs of these members, if they own any. Call this as soon as they have
+    /// failed or left.
+    pub async fn handle_members_gone(&self, members: &[Arc<Member>]) {
         let is_affected = |handler: &Rc<Handler>| {
             let standby = &handler.ownership.borrow().standby;
-            members.iter().any(|member| standby.watches(&member.name))
+            members.iter().any(|member| standby.has_jobs_of(&member.name))
         };
         if self.active.borrow().iter().any(is_affected) {
-            self.review_jobs().await;
+            self.reassign_jobs().await;
         }
     }
 
-    /// Reads the member list, and finds owners for the jobs of failed members and for those from an isolation.
-    pub async fn review_jobs(&self) {
-        self.review(|_| ()).await;
+    /// Refreshes the member list, and finds owners for the jobs of failed members and for deferred jobs.
+    pub async fn reassign_jobs(&self) {
+        self.refresh_view_and_reassign(|_| ()).await;
     }
 
-    /// Like [`Handlers::review_jobs`], for a new user event. Returns true if peers have assigned its jobs without this host.
-    pub(super) async fn review_arrival(&self, event: &Arc<Event>) -> bool {
+    /// Like [`Handlers::reassign_jobs`], when a user event arrives. Returns true if peers handled that event
+    /// while they listed this host as gone, so that they chose another owner.
+    pub(super) async fn reassign_jobs_on_arrival(&self, event: &Arc<Event>) -> bool {
         let event = Arc::clone(event);
         let was_reassigned = move |node: &Node| match &*event {
             Event::User {
@@ -75,33 +82,40 @@ impl Handlers {
             } => node.was_reassigned(*ltime, name, payload),
             _ => false,
         };
-        self.review(was_reassigned).await.unwrap_or(false)
+        self.refresh_view_and_reassign(was_reassigned)
+            .await
+            .unwrap_or(false)
     }
 
-    pub(super) fn has_job_for(&self, event: &Event) -> bool {
+    pub(super) fn has_once_handler_for(&self, event: &Event) -> bool {
         let active = self.active.borrow();
         let mut with_once = active.iter().filter(|handler| handler.spec.rule.once.is_some());
         with_once.any(|handler| handler.spec.filters.iter().any(|filter| filter.matches(event)))
     }
 
-    /// Logs the jobs that still wait for the end of an isolation at the shutdown.
-    pub(super) fn note_kept_jobs(&self) {
+    /// Removes the deferred jobs at the shutdown, and records for the log those that this host may own.
+    pub(super) fn drain_deferred_jobs(&self) {
         for handler in &*self.active.borrow() {
-            for job in handler.take_kept() {
+            for job in handler.take_deferred_jobs() {
                 if job.may_be_ours(&self.shared) {
-                    job.note_unstarted(&self.shared);
+                    job.record_unstarted(&self.shared);
                 }
             }
         }
     }
 
-    async fn review<T: Send + 'static>(&self, also: impl FnOnce(&Node) -> T + Send + 'static) -> Option<T> {
+    /// Refreshes the member list and reassigns jobs. Returns what `also` reads from the node at the same
+    /// moment, or `None` if the node has stopped.
+    async fn refresh_view_and_reassign<T: Send + 'static>(
+        &self,
+        also: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Option<T> {
         let shared = &self.shared;
-        let last_outage = shared.last_outage.get();
+        let last_outage = shared.last_outage_number.get();
         let read = move |node: &Node| (node.outages_after(last_outage), also(node));
-        let (outages, result) = View::update(&shared.view, &shared.node, read).await?;
+        let (outages, result) = OwnerView::update(&shared.member_view, &shared.node, read).await?;
         if let Some(last) = outages.last() {
-            shared.last_outage.set(last.number);
+            shared.last_outage_number.set(last.number);
         }
         self.reassign(&outages);
         Some(result)
@@ -111,17 +125,17 @@ impl Handlers {
         let shared = &self.shared;
         let mut jobs = Vec::new();
         for handler in &*self.active.borrow() {
-            jobs.extend(handler.take_orphans(shared, outages));
-            jobs.extend(handler.release_kept(shared));
+            jobs.extend(handler.take_orphaned_jobs(shared, outages));
+            jobs.extend(handler.release_deferred_jobs(shared));
         }
-        jobs.sort_by_key(|(job, _)| job.rank);
+        jobs.sort_by_key(|(job, _)| job.sequence);
         let mut own = BTreeMap::<_, usize>::new();
         for (job, failed) in jobs {
             let owner = job.handler.owner(shared, &job.event, failed.as_deref());
             if owner == Owner::Me {
                 *own.entry((job.handler.id.label.clone(), failed)).or_default() += 1;
             }
-            job.give_to(shared, owner);
+            job.dispatch(shared, owner);
         }
         for ((label, failed), count) in own {
             if let Some(failed) = failed {
@@ -138,8 +152,9 @@ impl Handler {
         self.spec.rule.once.is_some_and(|quorum| quorum != Quorum::None)
     }
 
-    /// Notes the owner of a user event that has just arrived. Returns the stage in which this host stores a run, if it does.
-    pub(super) fn note_arrival(
+    /// Records the owner of a user event that has just arrived. Returns the stage in which this host must
+    /// store a run for it in the snapshot, or `None` if the run is not this host's.
+    pub(super) fn record_arrival(
         &self,
         shared: &Shared,
         event: &Arc<Event>,
@@ -150,9 +165,9 @@ impl Handler {
         }
         let owner = if is_reassigned
             && shared
-                .view
+                .member_view
                 .borrow()
-                .has_other_candidate(&shared.name, &self.spec.rule)
+                .has_other_candidate(&shared.node_name, &self.spec.rule)
         {
             Owner::Reassigned
         } else {
@@ -164,26 +179,28 @@ impl Handler {
             Owner::Unknown if self.would_own(shared, event) => Some(Stage::NeedsQuorum),
             _ => None,
         };
-        self.ownership.borrow_mut().at_arrival.note(event, owner);
+        self.ownership.borrow_mut().owners_at_arrival.record(event, owner);
         stage
     }
 
-    /// Call this when a reload has removed the handler.
-    pub(super) fn drop_kept_jobs(self: &Rc<Self>, shared: &Shared) {
-        for job in self.take_kept() {
-            job.skip(shared, Skip::Isolated);
+    /// Discards the deferred jobs of a handler that a reload has removed, and logs those that this host may
+    /// own.
+    pub(super) fn drop_deferred_jobs(self: &Rc<Self>, shared: &Shared) {
+        for job in self.take_deferred_jobs() {
+            job.skip(shared, SkipReason::Isolated);
         }
     }
 
-    fn take_orphans(self: &Rc<Self>, shared: &Shared, outages: &[Outage]) -> Vec<Reopened> {
+    /// Removes and returns the jobs whose owners had one of these outages, and so may not have run them.
+    fn take_orphaned_jobs(self: &Rc<Self>, shared: &Shared, outages: &[Outage]) -> Vec<UnassignedJob> {
         if outages.is_empty() {
             return Vec::new();
         }
         let mut ownership = self.ownership.borrow_mut();
         for Outage { member, .. } in outages {
             ownership
-                .at_arrival
-                .replace(member, |event| self.owner(shared, event, Some(member)));
+                .owners_at_arrival
+                .reassign_from(member, |event| self.owner(shared, event, Some(member)));
         }
         let orphans = ownership.standby.take_orphans(outages);
         if orphans.has_overflowed {
@@ -199,113 +216,129 @@ impl Handler {
             .collect()
     }
 
-    fn release_kept(self: &Rc<Self>, shared: &Shared) -> Vec<Reopened> {
-        let view = shared.view.borrow();
-        if view.is_alone {
+    /// Removes and returns the deferred jobs, unless this host is still isolated. Failures and leaves that
+    /// the member list no longer confirms are dropped.
+    fn release_deferred_jobs(self: &Rc<Self>, shared: &Shared) -> Vec<UnassignedJob> {
+        let view = shared.member_view.borrow();
+        if view.is_isolated {
             return Vec::new();
         }
         let confirmed = |job: Job| {
             let event = view.confirmed_part(&job.event)?;
             Some((Job { event, ..job }, None))
         };
-        self.take_kept().into_iter().filter_map(confirmed).collect()
+        self.take_deferred_jobs()
+            .into_iter()
+            .filter_map(confirmed)
+            .collect()
     }
 
-    fn take_kept(self: &Rc<Self>) -> Vec<Job> {
-        let kept = self.ownership.borrow_mut().standby.take_kept();
+    fn take_deferred_jobs(self: &Rc<Self>) -> Vec<Job> {
+        let kept = self.ownership.borrow_mut().standby.take_deferred();
         kept.into_iter().map(|job| job.attach(self)).collect()
     }
 
     fn owner(&self, shared: &Shared, event: &Event, failed: Option<&str>) -> Owner {
         shared
-            .view
+            .member_view
             .borrow()
-            .owner(&shared.name, &self.spec, event, failed)
+            .owner(&shared.node_name, &self.spec, event, failed)
     }
 
     fn would_own(&self, shared: &Shared, event: &Event) -> bool {
-        shared.view.borrow().would_own(&shared.name, &self.spec, event)
+        shared
+            .member_view
+            .borrow()
+            .would_own(&shared.node_name, &self.spec, event)
     }
 }
 
 impl Job {
-    /// Queues a new job if it is this host's. Call [`Handlers::review_jobs`] first.
+    /// Finds the owner of a new once job, and queues the job if that is this host. Call
+    /// [`Handlers::reassign_jobs`] first, so that older jobs stay ahead of it.
     pub(super) fn assign(mut self, shared: &Rc<Shared>) {
-        self.rank = shared.next_rank();
-        let noted = self.handler.ownership.borrow_mut().at_arrival.take(&self.event);
+        self.sequence = shared.next_job_sequence();
+        let noted = self
+            .handler
+            .ownership
+            .borrow_mut()
+            .owners_at_arrival
+            .take(&self.event);
         let owner = noted.unwrap_or_else(|| self.handler.owner(shared, &self.event, None));
-        self.give_to(shared, owner);
+        self.dispatch(shared, owner);
     }
 
-    /// Keeps a job of the last agent until its owner is known.
-    pub(super) fn keep(mut self, shared: &Rc<Shared>) {
-        self.rank = shared.next_rank();
-        self.give_to(shared, Owner::Unknown);
+    /// Defers a job that was resumed from the snapshot until its owner is known.
+    pub(super) fn defer(mut self, shared: &Rc<Shared>) {
+        self.sequence = shared.next_job_sequence();
+        self.dispatch(shared, Owner::Unknown);
     }
 
-    fn give_to(mut self, shared: &Rc<Shared>, owner: Owner) {
+    /// Queues, watches, defers or skips the job, depending on its owner.
+    fn dispatch(mut self, shared: &Rc<Shared>, owner: Owner) {
         let handler = Rc::clone(&self.handler);
         match owner {
             Owner::Me => self.enqueue(shared),
             Owner::Other(owner) => {
-                shared.forget(self.stored.take());
+                shared.remove_stored_run(self.stored_id.take());
                 handler
                     .ownership
                     .borrow_mut()
                     .standby
                     .watch(clock::now(), self.detach(), owner);
             }
-            Owner::Reassigned => self.skip(shared, Skip::Missed),
-            Owner::Nobody => self.skip(shared, Skip::NoQuorum),
-            Owner::Unknown if outlasts_isolation(&self.event) => {
-                let dropped = handler.ownership.borrow_mut().standby.keep(self.detach());
+            Owner::Reassigned => self.skip(shared, SkipReason::Missed),
+            Owner::Nobody => self.skip(shared, SkipReason::NoQuorum),
+            Owner::Unknown if is_deferred_while_isolated(&self.event) => {
+                let dropped = handler.ownership.borrow_mut().standby.defer(self.detach());
                 if let Some(oldest) = dropped {
-                    oldest.attach(&handler).skip(shared, Skip::Isolated);
+                    oldest.attach(&handler).skip(shared, SkipReason::Isolated);
                 }
             }
             Owner::Unknown => {}
         }
     }
 
-    fn skip(self, shared: &Shared, reason: Skip) {
+    fn skip(self, shared: &Shared, reason: SkipReason) {
         if self.may_be_ours(shared) {
-            shared.skipped.note(reason, &self.handler, &self.event);
+            shared.skipped_jobs.record(reason, &self.handler, &self.event);
         }
-        shared.forget(self.stored);
+        shared.remove_stored_run(self.stored_id);
     }
 
     fn may_be_ours(&self, shared: &Shared) -> bool {
-        self.stored.is_some() || self.handler.would_own(shared, &self.event)
+        self.stored_id.is_some() || self.handler.would_own(shared, &self.event)
     }
 
-    fn detach(self) -> Detached {
-        Detached {
+    fn detach(self) -> DetachedJob {
+        DetachedJob {
             event: self.event,
-            stored: self.stored,
-            is_resumed: self.resumed.is_some(),
-            rank: self.rank,
+            stored_id: self.stored_id,
+            is_resumed: self.resumed_stage.is_some(),
+            sequence: self.sequence,
         }
     }
 }
 
-impl Detached {
+impl DetachedJob {
     fn attach(self, handler: &Rc<Handler>) -> Job {
         Job {
-            resumed: self.is_resumed.then_some(Stage::NeedsQuorum),
-            rank: self.rank,
-            ..Job::new(Rc::clone(handler), self.event, self.stored)
+            resumed_stage: self.is_resumed.then_some(Stage::NeedsQuorum),
+            sequence: self.sequence,
+            ..Job::new(Rc::clone(handler), self.event, self.stored_id)
         }
     }
 }
 
 impl Shared {
-    fn next_rank(&self) -> u64 {
+    fn next_job_sequence(&self) -> u64 {
         self.jobs_seen.replace(self.jobs_seen.get() + 1)
     }
 }
 
-/// A host that returns sees joins and updates that are no news to its cluster.
-fn outlasts_isolation(event: &Event) -> bool {
+/// True if an isolated host defers the once jobs for this event instead of dropping them. Joins and updates
+/// are dropped, because a host that reconnects sees those of members that its cluster has known all along.
+fn is_deferred_while_isolated(event: &Event) -> bool {
     match event {
         Event::User { .. } => true,
         Event::Member { kind, .. } => matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave),
@@ -319,32 +352,35 @@ mod tests {
     use tempfile::NamedTempFile;
 
     use super::*;
-    use crate::events::handlers::test_host::{Cluster, TestHost, run_of, spec, user_event};
+    use crate::events::handlers::test_host::{
+        ClusterState, TestHost, handler_spec, stored_run_of, user_event,
+    };
     use crate::events::spec::HandlerSpec;
     use crate::logged::Lines;
     use crate::scripts::shell::quoted;
     use fyrd_runtime::snapshot::Run;
 
-    /// A handler that notes its mark and the Lamport time. Of the hosts `a` and `b`, [`OWNER`] owns it.
-    fn job(file: &NamedTempFile, mark: &str) -> HandlerSpec {
+    /// A `once` handler that appends `mark` and the event's Lamport time to `file`. In a cluster of the hosts
+    /// `a` and `b`, [`OWNER`] owns it.
+    fn logging_once_handler(file: &NamedTempFile, mark: &str) -> HandlerSpec {
         let path = quoted(&file.path().to_string_lossy());
         let command = format!("printf '%s ' {mark}$SERF_USER_LTIME >>{path}");
         HandlerSpec {
             name: "job".into(),
-            ..spec(json!({"command": command, "once": "yes"}))
+            ..handler_spec(json!({"command": command, "once": "yes"}))
         }
     }
 
     const OWNER: &str = "a";
-    const OTHER: &str = "b";
+    const NON_OWNER: &str = "b";
 
     #[tokio::test(flavor = "local")]
-    async fn jobs_are_taken_over_in_order_even_after_a_reload_and_the_owners_return() {
+    async fn takeover_keeps_job_order_across_a_reload_and_the_owners_return() {
         let file = NamedTempFile::new().unwrap();
-        let first = job(&file, "x");
-        let mut second = job(&file, "y");
-        let host = TestHost::start(OTHER, Cluster::Single, &[&first, &second]).await;
-        let owner = TestHost::start(OWNER, Cluster::Single, &[]).await;
+        let first = logging_once_handler(&file, "x");
+        let mut second = logging_once_handler(&file, "y");
+        let host = TestHost::start(NON_OWNER, ClusterState::Single, &[&first, &second]).await;
+        let owner = TestHost::start(OWNER, ClusterState::Single, &[]).await;
         host.node.join(&owner.node).await;
         host.deliver(&user_event(1)).await;
         host.deliver(&user_event(2)).await;
@@ -370,28 +406,32 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn an_isolated_host_keeps_jobs_and_later_runs_its_own_before_newer_ones() {
-        for (name, peer, expected) in [(OWNER, OTHER, "1 2 3 4 "), (OTHER, OWNER, "")] {
+    async fn isolated_host_defers_jobs_and_runs_its_own_in_order_after_joining() {
+        for (name, peer, expected) in [(OWNER, NON_OWNER, "1 2 3 4 "), (NON_OWNER, OWNER, "")] {
             let file = NamedTempFile::new().unwrap();
-            let job = job(&file, "");
-            let plain = spec(json!({"command": "true"}));
-            let host = TestHost::start(name, Cluster::Unreachable, &[&job, &plain]).await;
-            // The last agent has kept one job, and has crashed before it had matched the next event.
-            host.resume(run_of(&job, Stage::NeedsQuorum));
+            let job = logging_once_handler(&file, "");
+            let plain = handler_spec(json!({"command": "true"}));
+            let host = TestHost::start(name, ClusterState::Unreachable, &[&job, &plain]).await;
+            // The previous agent deferred one job, and crashed before it had matched the next event against
+            // its handlers.
+            host.resume(stored_run_of(&job, Stage::NeedsQuorum));
             host.resume(Run::waiting(&user_event(2)).unwrap());
             host.become_ready();
             host.deliver(&user_event(3)).await;
             assert_eq!(
-                (host.settle().await, host.stored()),
+                (host.settle().await, host.stored_stages()),
                 (2, vec![Stage::NeedsQuorum; 3])
             );
 
-            let peer = TestHost::start(peer, Cluster::Single, &[]).await;
+            let peer = TestHost::start(peer, ClusterState::Single, &[]).await;
             host.node.join(&peer.node).await;
             host.deliver(&user_event(4)).await;
             host.settle().await;
             assert_eq!(std::fs::read_to_string(file).unwrap(), expected);
-            assert_eq!((host.handlers.keeps_jobs(), host.stored()), (false, vec![]));
+            assert_eq!(
+                (host.handlers.has_deferred_jobs(), host.stored_stages()),
+                (false, vec![])
+            );
             tokio::join!(host.stop(), peer.stop());
         }
     }

@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
-use super::test_host::{Cluster, TestHost, member_event, query, run_of, spec, user_event};
+use super::test_host::{
+    ClusterState, TestHost, handler_spec, member_event, query, stored_run_of, user_event,
+};
 use super::*;
 use crate::logged::Lines;
 use fyrd_core::serf::{Answer, Command, QueryParams, STREAM_ANSWER_MAX};
@@ -12,11 +14,11 @@ use fyrd_runtime::snapshot::{Run, Stage};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn start_host() -> TestHost {
-    TestHost::start("a", Cluster::Single, &[]).await
+    TestHost::start("a", ClusterState::Single, &[]).await
 }
 
 fn handler(command: &str) -> HandlerSpec {
-    spec(json!({"command": command}))
+    handler_spec(json!({"command": command}))
 }
 
 fn statistics(host: &TestHost, handler: &HandlerSpec) -> HandlerStatistics {
@@ -104,7 +106,7 @@ async fn full_queue_drops_and_logs_further_queries_and_tells_their_senders() {
     }
     host.handlers.handle_query(&event, false);
     assert_eq!(result_of(replies).await, "Failed");
-    host.slow_command_started().await;
+    host.wait_for_slow_command().await;
     let expected = HandlerStatistics {
         queued: 1023,
         running: 1,
@@ -124,11 +126,11 @@ async fn full_queue_drops_and_logs_further_queries_and_tells_their_senders() {
 #[tokio::test(flavor = "local")]
 async fn user_event_that_does_not_fit_into_the_queue_is_not_kept_for_the_restart() {
     let job = handler("true");
-    let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+    let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
     let queue = Rc::clone(&host.handlers.active.borrow()[0]);
-    while queue.waiting.add(&user_event(1)) {}
+    while queue.waiting.try_add(&user_event(1)) {}
     host.deliver(&user_event(2)).await;
-    assert_eq!((host.settle().await, host.stored()), (0, vec![]));
+    assert_eq!((host.settle().await, host.stored_stages()), (0, vec![]));
     assert_eq!(statistics(&host, &job).dropped, 1);
     host.stop().await;
 }
@@ -147,7 +149,8 @@ async fn reload_and_directory_scan_each_keep_the_handlers_of_the_other() {
             handlers,
             ..HandlerDirectory::default()
         };
-        host.handlers.take_directory(Path::new("handlers"), Ok(directory));
+        host.handlers
+            .apply_directory(Path::new("handlers"), Ok(directory));
     };
     let run_event = async || {
         let earlier = host.journal().len();
@@ -166,7 +169,7 @@ async fn reload_and_directory_scan_each_keep_the_handlers_of_the_other() {
     let warnings = Lines::with("the directory cannot be read");
     for _ in 0..2 {
         let error = io::ErrorKind::PermissionDenied.into();
-        host.handlers.take_directory(Path::new("handlers"), Err(error));
+        host.handlers.apply_directory(Path::new("handlers"), Err(error));
     }
     assert_eq!(run_event().await, ["new", "file"]);
     assert_eq!(warnings.count(), 1);
@@ -174,7 +177,7 @@ async fn reload_and_directory_scan_each_keep_the_handlers_of_the_other() {
 
     scan(Vec::new());
     assert_eq!(run_event().await, ["new"]);
-    assert_eq!(host.stored(), []);
+    assert_eq!(host.stored_stages(), []);
     host.stop().await;
 }
 
@@ -201,7 +204,7 @@ async fn statistics_show_failures_timeouts_and_the_recovery() {
     assert_eq!(statistics(&host, &flaky), recovered);
     assert_eq!(host.handlers.last_failure(&flaky).unwrap().1, "exit status 2");
 
-    let slow = spec(json!({"command": "exec sleep 20", "on": "member-leave"}));
+    let slow = handler_spec(json!({"command": "exec sleep 20", "on": "member-leave"}));
     let limit = Some(Duration::from_millis(10));
     let specs = vec![slow.clone(), slow.clone()];
     host.handlers.replace(specs, Order::Sequential, limit);
@@ -221,7 +224,7 @@ async fn statistics_show_failures_timeouts_and_the_recovery() {
 async fn scripts_and_conditions_use_the_current_tags_of_this_host_only() {
     let host = start_host().await;
     let command = host.journal_command("$SERF_TAG_ROLE");
-    host.reload(&[&spec(json!({"command": command, "at": "role=web|db"}))]);
+    host.reload(&[&handler_spec(json!({"command": command, "at": "role=web|db"}))]);
     let own = host
         .node
         .handle
@@ -238,7 +241,7 @@ async fn scripts_and_conditions_use_the_current_tags_of_this_host_only() {
         let mut member = (*own).clone();
         member.name = name.into();
         member.tags.insert("role".to_owned(), role.to_owned());
-        host.handlers.learn_tags(kind, &[Arc::new(member)]);
+        host.handlers.update_own_tags(kind, &[Arc::new(member)]);
         host.deliver(&user_event(1)).await;
         host.settle().await;
     }
@@ -256,7 +259,7 @@ async fn with_independent_order_only_runs_of_the_same_handler_wait_even_after_a_
         let specs = vec![slow.clone(), quick.clone()];
         host.handlers.replace(specs, Order::Independent, None);
         host.deliver(&user_event(ltime.into())).await;
-        host.slow_command_started().await;
+        host.wait_for_slow_command().await;
     }
     wait_until("the quick handler is done", || {
         statistics(&host, &quick).done == 2
@@ -276,35 +279,40 @@ async fn close_detaches_from_the_running_script_and_keeps_only_user_events() {
     for event in [user_event(1), user_event(2), member_event()] {
         host.deliver(&event).await;
     }
-    host.slow_command_started().await;
-    let all_started = || timeout(5 * START_POLL, host.handlers.all_started());
+    host.wait_for_slow_command().await;
+    let all_started = || timeout(5 * SHUTDOWN_POLL_INTERVAL, host.handlers.wait_until_all_started());
     assert!(all_started().await.is_err());
 
     let warnings = Lines::with("(queued events: 2); queued events are dropped, except user events");
-    assert!(host.handlers.suspend());
+    assert!(host.handlers.begin_shutdown());
     host.deliver(&member_event()).await;
     host.handlers.close().await;
     host.settle().await;
     assert!(matches!(
-        host.stored()[..],
+        host.stored_stages()[..],
         [Stage::Started(Some(_)), Stage::Waiting]
     ));
     assert_eq!(statistics(&host, &slow), HandlerStatistics::default());
     assert_eq!(warnings.count(), 1);
-    timeout(TIMEOUT, host.handlers.all_started()).await.unwrap();
+    timeout(TIMEOUT, host.handlers.wait_until_all_started())
+        .await
+        .unwrap();
     host.stop().await;
 }
 
 #[tokio::test(flavor = "local")]
 async fn run_that_is_scheduled_but_not_started_at_the_close_stays_queued_for_the_restart() {
     let host = start_host().await;
-    let job = spec(json!({"command": host.journal_command("ran"), "once": "yes"}));
+    let job = handler_spec(json!({"command": host.journal_command("ran"), "once": "yes"}));
     host.reload(&[&job]);
     host.become_ready();
     let warnings = Lines::with("Keeping once jobs that could not start before the shutdown: 1 ('");
-    host.resume(run_of(&job, Stage::Waiting));
+    host.resume(stored_run_of(&job, Stage::Waiting));
     host.handlers.close().await;
-    assert_eq!((host.settle().await, host.stored()), (0, vec![Stage::Waiting]));
+    assert_eq!(
+        (host.settle().await, host.stored_stages()),
+        (0, vec![Stage::Waiting])
+    );
     assert!(host.journal().is_empty());
     assert_eq!(warnings.count(), 1);
     host.stop().await;
@@ -312,14 +320,14 @@ async fn run_that_is_scheduled_but_not_started_at_the_close_stays_queued_for_the
 
 #[tokio::test(flavor = "local")]
 async fn close_logs_the_deferred_jobs_of_an_isolated_host_and_keeps_them_stored() {
-    let job = spec(json!({"command": "true", "once": "yes"}));
-    let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+    let job = handler_spec(json!({"command": "true", "once": "yes"}));
+    let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     host.deliver(&user_event(1)).await;
-    assert!(host.handlers.keeps_jobs());
+    assert!(host.handlers.has_deferred_jobs());
     let warnings = Lines::with("shutdown: 1 ('*=true' for event 'deploy' (Lamport time 1)). They run when");
     host.handlers.close().await;
     assert_eq!(warnings.count(), 1);
-    assert_eq!(host.stored(), [Stage::NeedsQuorum]);
+    assert_eq!(host.stored_stages(), [Stage::NeedsQuorum]);
     host.stop().await;
 }
 
@@ -361,10 +369,10 @@ async fn snapshot_keeps_no_entry_for_an_event_that_is_superseded_or_has_lost_its
 async fn unmatched_event_from_before_the_restart_runs_once_when_the_agent_is_ready() {
     let host = start_host().await;
     let plain = handler(&host.journal_command("plain"));
-    let job = spec(json!({"command": host.journal_command("job"), "once": "yes"}));
+    let job = handler_spec(json!({"command": host.journal_command("job"), "once": "yes"}));
     host.reload(&[&plain, &job]);
     host.resume(Run::waiting(&user_event(1)).unwrap());
-    host.handlers.review_jobs().await;
+    host.handlers.reassign_jobs().await;
     assert_eq!((host.settle().await, host.entry_count()), (0, 2));
     host.become_ready();
     assert_eq!((host.settle().await, host.entry_count()), (2, 0));
@@ -375,11 +383,11 @@ async fn unmatched_event_from_before_the_restart_runs_once_when_the_agent_is_rea
 /// Starts the slow command of `previous` as a handler for `event`, and closes the handlers while it runs.
 async fn leave_script_running(previous: &TestHost, event: &Arc<Event>) -> Stage {
     let slow = json!({"command": previous.slow_command(), "timeout": "1m"});
-    previous.reload(&[&spec(slow)]);
+    previous.reload(&[&handler_spec(slow)]);
     previous.deliver(event).await;
-    previous.slow_command_started().await;
+    previous.wait_for_slow_command().await;
     previous.handlers.close().await;
-    previous.stored().remove(0)
+    previous.stored_stages().remove(0)
 }
 
 #[tokio::test(flavor = "local")]
@@ -387,20 +395,22 @@ async fn script_from_before_the_restart_blocks_later_runs_unless_it_handles_a_qu
     for (event, ltime, name, blocks) in [(user_event(1), 1, "deploy", true), (query(), 0, "query", false)] {
         let previous = start_host().await;
         let stage = leave_script_running(&previous, &event).await;
-        let slow = spec(json!({"command": previous.slow_command(), "on": "user:deploy"}));
-        let later = spec(json!({"command": "true", "on": "member-leave"}));
-        let host = TestHost::start("a", Cluster::Single, &[&slow, &later]).await;
+        let slow = handler_spec(json!({"command": previous.slow_command(), "on": "user:deploy"}));
+        let later = handler_spec(json!({"command": "true", "on": "member-leave"}));
+        let host = TestHost::start("a", ClusterState::Single, &[&slow, &later]).await;
         host.resume(Run {
             ltime,
             name: name.to_owned(),
-            ..run_of(&slow, stage)
+            ..stored_run_of(&slow, stage)
         });
         assert_eq!(statistics(&host, &slow).running, 1);
-        let is_idle = timeout(Duration::ZERO, host.handlers.all_idle()).await.is_ok();
+        let is_idle = timeout(Duration::ZERO, host.handlers.wait_until_idle())
+            .await
+            .is_ok();
         assert!(!is_idle);
         host.deliver(&member_event()).await;
         if blocks {
-            sleep(5 * START_POLL).await;
+            sleep(5 * SHUTDOWN_POLL_INTERVAL).await;
             assert_eq!(statistics(&host, &later).queued, 1);
         } else {
             wait_until("the later run is done", || statistics(&host, &later).done == 1).await;
@@ -419,9 +429,9 @@ async fn script_from_before_the_restart_blocks_later_runs_unless_it_handles_a_qu
 async fn script_from_before_the_restart_is_killed_at_its_timeout() {
     let previous = start_host().await;
     let stage = leave_script_running(&previous, &user_event(1)).await;
-    let slow = spec(json!({"command": previous.slow_command(), "timeout": "1ms"}));
-    let host = TestHost::start("a", Cluster::Single, &[&slow]).await;
-    host.resume(run_of(&slow, stage));
+    let slow = handler_spec(json!({"command": previous.slow_command(), "timeout": "1ms"}));
+    let host = TestHost::start("a", ClusterState::Single, &[&slow]).await;
+    host.resume(stored_run_of(&slow, stage));
     assert_eq!((host.settle().await, host.entry_count()), (0, 0));
     assert_eq!(statistics(&host, &slow).ended, 1);
     assert_eq!(host.handlers.last_failure(&slow).unwrap().1, "timed out");
@@ -441,10 +451,10 @@ async fn run_with_a_payload_that_started_during_a_leave_is_not_repeated_while_it
         coalesce: false,
     });
     previous.deliver(&event).await;
-    previous.slow_command_started().await;
+    previous.wait_for_slow_command().await;
     previous.handlers.close().await;
 
-    let host = TestHost::start("a", Cluster::Single, &[&slow]).await;
+    let host = TestHost::start("a", ClusterState::Single, &[&slow]).await;
     host.resume_from(&previous);
     let resumed = statistics(&host, &slow);
     assert_eq!((resumed.running, resumed.queued), (1, 0));
@@ -454,9 +464,9 @@ async fn run_with_a_payload_that_started_during_a_leave_is_not_repeated_while_it
 
 #[tokio::test(flavor = "local")]
 async fn first_member_event_or_query_reads_the_member_list_to_find_its_owner() {
-    let job = spec(json!({"command": "true", "once": "yes"}));
+    let job = handler_spec(json!({"command": "true", "once": "yes"}));
     for event in [member_event(), query()] {
-        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         host.deliver(&event).await;
         assert_eq!(host.settle().await, 1, "{event:?}");
         host.stop().await;
@@ -465,9 +475,9 @@ async fn first_member_event_or_query_reads_the_member_list_to_find_its_owner() {
 
 #[tokio::test(flavor = "local")]
 async fn owner_runs_a_job_after_its_node_has_stopped_with_the_cached_member_list() {
-    let job = spec(json!({"command": "true", "once": "majority"}));
-    let host = TestHost::start("a", Cluster::Single, &[&job]).await;
-    host.handlers.keep_view().await;
+    let job = handler_spec(json!({"command": "true", "once": "majority"}));
+    let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
+    host.handlers.cache_member_view().await;
     host.node.handle.stop().await;
     host.deliver(&member_event()).await;
     assert_eq!(host.settle().await, 1);
@@ -476,34 +486,34 @@ async fn owner_runs_a_job_after_its_node_has_stopped_with_the_cached_member_list
 
 #[tokio::test(flavor = "local")]
 async fn isolated_host_drops_joins_and_defers_leaves_until_once_is_removed() {
-    let job = spec(json!({"command": "true", "once": "yes"}));
-    let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+    let job = handler_spec(json!({"command": "true", "once": "yes"}));
+    let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     let join = Arc::new(Event::Member {
         kind: MemberEventKind::Join,
         members: Vec::new(),
     });
     host.deliver(&join).await;
-    assert!(!host.handlers.keeps_jobs());
+    assert!(!host.handlers.has_deferred_jobs());
     host.deliver(&member_event()).await;
-    host.handlers.review_jobs().await;
-    assert!(host.handlers.keeps_jobs());
+    host.handlers.reassign_jobs().await;
+    assert!(host.handlers.has_deferred_jobs());
 
     host.deliver(&user_event(1)).await;
     host.reload(&[&handler("true")]);
-    assert!(!host.handlers.keeps_jobs());
-    assert_eq!((host.settle().await, host.stored()), (0, vec![]));
+    assert!(!host.handlers.has_deferred_jobs());
+    assert_eq!((host.settle().await, host.stored_stages()), (0, vec![]));
     host.stop().await;
 }
 
 #[tokio::test(flavor = "local")]
 async fn deferred_jobs_from_before_the_restart_run_in_the_order_of_their_events() {
     let host = start_host().await;
-    let job = |text| spec(json!({"command": host.journal_command(text), "once": "yes"}));
+    let job = |text| handler_spec(json!({"command": host.journal_command(text), "once": "yes"}));
     host.reload(&[&job("x$SERF_USER_LTIME"), &job("y$SERF_USER_LTIME")]);
     for ltime in [1, 2] {
         host.resume(Run::waiting(&user_event(ltime)).unwrap());
     }
-    host.handlers.review_jobs().await;
+    host.handlers.reassign_jobs().await;
     host.settle().await;
     host.become_ready();
     host.settle().await;
@@ -513,10 +523,10 @@ async fn deferred_jobs_from_before_the_restart_run_in_the_order_of_their_events(
 
 #[tokio::test(flavor = "local")]
 async fn job_without_a_quorum_condition_is_resumed_even_if_the_host_is_isolated() {
-    let job = spec(json!({"command": "true", "once": "yes"}));
-    let previous = TestHost::start("a", Cluster::Single, &[&job]).await;
+    let job = handler_spec(json!({"command": "true", "once": "yes"}));
+    let previous = TestHost::start("a", ClusterState::Single, &[&job]).await;
     previous.handlers.reserve(&user_event(1)).await;
-    let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+    let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     host.resume_from(&previous);
     host.become_ready();
     assert_eq!(host.settle().await, 1);
@@ -526,16 +536,16 @@ async fn job_without_a_quorum_condition_is_resumed_even_if_the_host_is_isolated(
 #[tokio::test(flavor = "local")]
 async fn shutdown_logs_each_postponed_job_and_frees_its_place_in_the_queue() {
     for once in ["yes", "majority"] {
-        let job = spec(json!({"command": "true", "once": once}));
-        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+        let job = handler_spec(json!({"command": "true", "once": once}));
+        let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         let warnings = Lines::with("Keeping once jobs that could not start before the shutdown: 2 (");
-        host.resume(run_of(&job, Stage::Waiting));
-        assert!(host.handlers.suspend());
+        host.resume(stored_run_of(&job, Stage::Waiting));
+        assert!(host.handlers.begin_shutdown());
         host.deliver(&user_event(2)).await;
         host.settle().await;
         assert_eq!(statistics(&host, &job), HandlerStatistics::default());
         host.handlers.close().await;
-        assert_eq!((warnings.count(), host.stored().len()), (1, 2), "{once}");
+        assert_eq!((warnings.count(), host.stored_stages().len()), (1, 2), "{once}");
         host.stop().await;
     }
 }
@@ -544,7 +554,7 @@ async fn shutdown_logs_each_postponed_job_and_frees_its_place_in_the_queue() {
 async fn new_handler_whose_program_is_missing_is_reported_once() {
     let warnings = Lines::with("Invalid event handler: /no/such/program");
     let missing = handler("/no/such/program");
-    let host = TestHost::start("a", Cluster::Single, &[&missing]).await;
+    let host = TestHost::start("a", ClusterState::Single, &[&missing]).await;
     host.reload(&[&missing]);
     host.stop().await;
     assert_eq!(warnings.count(), 1);
@@ -564,10 +574,10 @@ async fn each_change_of_the_directory_gets_the_full_wait_for_its_files() {
             is_changing,
         };
         host.handlers
-            .take_directory_if_quiet(Path::new("handlers"), Ok(directory), &mut skipped_scans);
+            .apply_directory_if_stable(Path::new("handlers"), Ok(directory), &mut skipped_scans);
         host.handlers.scripts().into_values().collect::<String>()
     };
-    for _ in 0..directory::QUIET_ROUNDS_MAX {
+    for _ in 0..directory::MAX_SETTLE_WAITS {
         assert_eq!(scan("first", true), "");
     }
     assert_eq!(scan("first", false), "first");
@@ -578,11 +588,11 @@ async fn each_change_of_the_directory_gets_the_full_wait_for_its_files() {
 #[tokio::test(flavor = "local")]
 async fn script_that_is_killed_outside_a_leave_does_not_hold_up_later_events() {
     let killed_first = handler("[ $SERF_USER_LTIME = 2 ] || kill -TERM $$");
-    let host = TestHost::start("a", Cluster::Single, &[&killed_first]).await;
+    let host = TestHost::start("a", ClusterState::Single, &[&killed_first]).await;
     for ltime in [1, 2] {
         host.deliver(&user_event(ltime)).await;
     }
-    assert_eq!((host.settle().await, host.stored()), (1, vec![]));
+    assert_eq!((host.settle().await, host.stored_stages()), (1, vec![]));
     host.stop().await;
 }
 
@@ -594,14 +604,14 @@ async fn resumed_run_is_queued_again_if_the_agent_closes_while_its_start_is_flus
         let slow = handler(&host.slow_command());
         host.reload(&[&slow]);
         host.become_ready();
-        host.resume(run_of(&slow, Stage::Waiting));
+        host.resume(stored_run_of(&slow, Stage::Waiting));
         let deadline = Instant::now() + TIMEOUT;
-        while host.stored() == [Stage::Waiting] && Instant::now() < deadline {
+        while host.stored_stages() == [Stage::Waiting] && Instant::now() < deadline {
             tokio::task::yield_now().await;
         }
-        let is_flushing = host.stored() == [Stage::Started(None)];
+        let is_flushing = host.stored_stages() == [Stage::Started(None)];
         host.handlers.close().await;
-        let stored = host.stored();
+        let stored = host.stored_stages();
         host.stop().await;
         if is_flushing {
             assert_eq!(stored, [Stage::Waiting]);
@@ -621,15 +631,15 @@ async fn exit_of_a_query_script_from_before_the_restart_lets_no_two_runs_overlap
     host.resume(Run {
         ltime: 0,
         name: "query".to_owned(),
-        ..run_of(&slow, stage)
+        ..stored_run_of(&slow, stage)
     });
     host.deliver(&member_event()).await;
     host.deliver(&member_event()).await;
-    host.slow_command_started().await;
+    host.wait_for_slow_command().await;
     let exits = Lines::with("has now exited");
     previous.stop().await;
     wait_until("the query's script has exited", || exits.count() == 1).await;
-    sleep(START_POLL).await;
+    sleep(SHUTDOWN_POLL_INTERVAL).await;
     let counters = statistics(&host, &slow);
     assert_eq!((counters.running, counters.queued), (1, 1));
     host.handlers.close().await;

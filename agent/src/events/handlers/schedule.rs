@@ -1,82 +1,89 @@
-//! Decides when the script for a member or user event may start. It does no I/O, and no other code takes this decision.
+//! Decides when the script for a member or user event may start. It does no I/O, and no other code takes this
+//! decision.
 //!
-//! * A handler runs one script at a time, in the order of the events. With [`Order::Sequential`], all handlers together
-//!   do. A script that has outlived the last agent counts as running.
-//! * A run of the last agent waits until this agent is ready, and newer runs wait behind it.
+//! * A handler runs one script at a time, in the order of the events. With [`Order::Sequential`], all
+//!   handlers together do. A script that has outlived the previous agent process counts as running.
+//! * A run that is resumed from the snapshot waits until this agent is ready, and newer runs wait behind it.
 //! * A run whose quorum is still being confirmed delays only its own handler.
-//! * During the shutdown, stored runs are left to the next agent if it can take them over. In a leave, the jobs
-//!   still start: the stored runs of handlers with `once`. With [`Order::Sequential`], so do the runs ahead of them.
-//! * No stored run overtakes one that is left to the next agent.
+//! * During the shutdown, runs that are stored in the snapshot are *postponed* until the restart, if the
+//!   snapshot works. During a leave, the *once jobs* still start: the stored runs of handlers with `once`.
+//!   With [`Order::Sequential`], so do the runs ahead of them.
+//! * No stored run overtakes a postponed one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::Order;
 
-/// The longest time that runs of the last agent wait for another member.
-pub(super) const REJOIN_WAIT: Duration = Duration::from_secs(60);
+/// The longest time that runs resumed from the snapshot wait for the node to reach another member.
+pub(super) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The runs that wait, by handler, and the scripts that run. `L` identifies a handler across reloads, and `J` is a run.
+/// The queued runs of each handler, and the handlers whose scripts are running. `L` (a lane) identifies a
+/// handler's queue across reloads, and `J` is a run.
 #[derive(Debug)]
 pub(super) struct Schedule<L, J> {
     pub order: Order,
-    /// No queue is empty.
-    waiting: BTreeMap<L, VecDeque<Place<J>>>,
+    /// The queue of each handler that has waiting runs. Empty queues are removed.
+    queues: BTreeMap<L, VecDeque<QueueSlot<J>>>,
     running: Vec<L>,
-    tickets: u64,
+    last_ticket: u64,
     is_ready: bool,
-    has_resumed: bool,
-    leaves_stored: bool,
-    /// The handlers whose stored runs start even during the shutdown.
-    finishing: BTreeSet<L>,
-    /// The newest job that this host is sure to own in a leave.
-    last_job: Option<Ticket>,
-    /// Stored runs that start in this leave only if a job arrives behind them. Member events pass them meanwhile.
-    parked: BTreeMap<Ticket, (L, J, Origin)>,
-    /// For each handler, its first run that is left to the next agent.
-    halted: BTreeMap<L, Ticket>,
+    has_resumed_runs: bool,
+    postpones_stored_runs: bool,
+    /// The `once` handlers during a leave. Their stored runs still start during the shutdown.
+    exempt_lanes: BTreeSet<L>,
+    /// During a leave, the newest queued once job. With sequential order, all runs ahead of it must start
+    /// too.
+    last_once_job: Option<Ticket>,
+    /// Stored runs that are set aside during a leave, and start only if a once job is queued behind them.
+    /// Runs for member events overtake them meanwhile.
+    parked: BTreeMap<Ticket, (L, J, Persistence)>,
+    /// For each handler, its first run that is postponed until the restart. Later stored runs must not
+    /// overtake it.
+    first_postponed: BTreeMap<L, Ticket>,
     is_closed: bool,
 }
 
-/// A place in a handler's queue. It has no run while its quorum is being confirmed.
-type Place<J> = (Ticket, Option<(J, Origin)>);
+/// A position in a handler's queue. It holds no run while the run's quorum is being confirmed.
+type QueueSlot<J> = (Ticket, Option<(J, Persistence)>);
 
-/// A run's rank in the order of all runs.
+/// The sequence number of a run among the runs of all handlers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket(u64);
 
-/// What the snapshot knows of a run.
+/// Whether a run is stored in the snapshot, and since when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// Nothing.
+pub(super) enum Persistence {
+    /// The run exists only in memory, and is lost at a restart.
     Unstored,
-    /// This agent has stored it.
+    /// This agent process has stored the run.
     Stored,
-    /// The last agent has stored it.
+    /// The run was stored before the restart, by the previous agent process.
     Resumed,
 }
 
-/// The next thing to do with a run.
+/// An action that the caller of [`Schedule::poll`] must take for a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step<J> {
-    /// Start its script, and call [`Schedule::release`] when that is over.
+    /// Start the run's script, and call [`Schedule::release`] when it has exited.
     Start(J),
-    /// This agent does not run it. If it is stored, it stays so.
-    Leave(J),
+    /// Do not start the run. If it is stored, it stays in the snapshot for the restart.
+    Skip(J),
 }
 
-/// What becomes of the first run of a handler.
+/// What to do with the run at the front of a handler's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Disposition {
     Start,
+    /// Set it aside; it starts during this leave only if a once job is queued behind it.
     Park,
-    Leave,
+    Skip,
 }
 
-/// The state of an agent whose start has succeeded.
+/// The agent's state after its start, which decides when the runs resumed from the snapshot may begin.
 #[derive(Clone, Copy, Debug)]
 pub struct Readiness {
-    /// True while the host waits for its web servers.
+    /// True while the host is booting, and the agent waits for the host's web servers to start.
     pub is_booting: bool,
     /// True if there are members to join, and none has answered.
     pub is_alone: bool,
@@ -88,103 +95,110 @@ impl<L, J> Default for Schedule<L, J> {
     fn default() -> Self {
         Schedule {
             order: Order::default(),
-            waiting: BTreeMap::new(),
+            queues: BTreeMap::new(),
             running: Vec::new(),
-            tickets: 0,
+            last_ticket: 0,
             is_ready: false,
-            has_resumed: false,
-            leaves_stored: false,
-            finishing: BTreeSet::new(),
-            last_job: None,
+            has_resumed_runs: false,
+            postpones_stored_runs: false,
+            exempt_lanes: BTreeSet::new(),
+            last_once_job: None,
             parked: BTreeMap::new(),
-            halted: BTreeMap::new(),
+            first_postponed: BTreeMap::new(),
             is_closed: false,
         }
     }
 }
 
 impl<L: Clone + Ord, J> Schedule<L, J> {
-    /// Takes a place behind all other runs. Call [`Schedule::fill`] once it is clear whether this host runs it.
+    /// Reserves a slot at the end of a handler's queue. Call [`Schedule::fill`] once it is clear whether this
+    /// host executes the run.
     pub fn reserve(&mut self, lane: &L) -> Ticket {
-        self.tickets += 1;
-        let ticket = Ticket(self.tickets);
-        self.waiting
+        self.last_ticket += 1;
+        let ticket = Ticket(self.last_ticket);
+        self.queues
             .entry(lane.clone())
             .or_default()
             .push_back((ticket, None));
         ticket
     }
 
-    /// Puts a run into its place, or gives the place up.
-    pub fn fill(&mut self, lane: &L, ticket: Ticket, run: Option<(J, Origin)>) {
+    /// Puts a run into its reserved slot, or frees the slot if `run` is `None`.
+    pub fn fill(&mut self, lane: &L, ticket: Ticket, run: Option<(J, Persistence)>) {
         self.take(lane, ticket);
         let Some((job, origin)) = run else {
             return;
         };
-        self.has_resumed |= origin == Origin::Resumed;
+        self.has_resumed_runs |= origin == Persistence::Resumed;
         self.insert(lane.clone(), ticket, job, origin);
-        if origin != Origin::Unstored && self.finishing.contains(lane) {
-            self.last_job = self.last_job.max(Some(ticket));
+        if origin != Persistence::Unstored && self.exempt_lanes.contains(lane) {
+            self.last_once_job = self.last_once_job.max(Some(ticket));
             self.unpark();
         }
     }
 
-    /// Counts a script of the last agent as running, until [`Schedule::release`] is called.
-    pub fn occupy(&mut self, lane: L) {
+    /// Counts a script of this handler as running, until [`Schedule::release`] is called.
+    pub fn mark_running(&mut self, lane: L) {
         self.running.push(lane);
     }
 
-    /// Call this when a script of this handler is over.
+    /// Records that a script of this handler has exited, so that the next run may start.
     pub fn release(&mut self, lane: &L) {
         if let Some(place) = self.running.iter().position(|running| running == lane) {
             self.running.swap_remove(place);
         }
     }
 
-    /// Returns true once the agent is ready for the runs of the last agent. It then stays ready.
-    pub fn observe(&mut self, agent: Readiness) -> bool {
-        self.is_ready |= !agent.is_booting && (!agent.is_alone || agent.uptime >= REJOIN_WAIT);
+    /// Updates the agent's readiness. Returns true once runs resumed from the snapshot may start; it then
+    /// stays true.
+    pub fn update_readiness(&mut self, agent: Readiness) -> bool {
+        self.is_ready |= !agent.is_booting && (!agent.is_alone || agent.uptime >= REJOIN_TIMEOUT);
         self.is_ready
     }
 
-    /// Begins the shutdown. A script that starts now may be interrupted with its host, and would not be repeated. So
-    /// stored runs start only if the snapshot does not work, and even then not ahead of those of the last agent.
-    pub fn suspend(&mut self, snapshot_works: bool) {
-        self.leaves_stored |= snapshot_works || (self.has_resumed && !self.is_ready);
+    /// Begins the shutdown, which postpones stored runs until the restart: a script that starts now may be
+    /// interrupted with its host, and would not be repeated. If the snapshot does not work, they still start,
+    /// unless they would overtake resumed runs that are waiting for the agent to be ready.
+    pub fn begin_shutdown(&mut self, snapshot_works: bool) {
+        self.postpones_stored_runs |= snapshot_works || (self.has_resumed_runs && !self.is_ready);
     }
 
-    /// True if stored runs are left to the next agent.
-    pub fn leaves_stored(&self) -> bool {
-        self.leaves_stored
+    /// True if the shutdown has begun, and postpones stored runs until the restart.
+    pub fn postpones_stored_runs(&self) -> bool {
+        self.postpones_stored_runs
     }
 
-    /// Exempts these handlers from [`Schedule::suspend`].
-    pub fn finish_in_shutdown(&mut self, lanes: BTreeSet<L>) {
-        let places = lanes.iter().filter_map(|lane| self.waiting.get(lane)).flatten();
-        let jobs = places.filter(|(_, run)| matches!(run, Some((_, Origin::Stored | Origin::Resumed))));
-        self.last_job = jobs.map(|(ticket, _)| *ticket).max();
-        self.finishing = lanes;
+    /// Lets the stored runs of these handlers start even after [`Schedule::begin_shutdown`].
+    pub fn exempt_from_shutdown(&mut self, lanes: BTreeSet<L>) {
+        let places = lanes.iter().filter_map(|lane| self.queues.get(lane)).flatten();
+        let jobs =
+            places.filter(|(_, run)| matches!(run, Some((_, Persistence::Stored | Persistence::Resumed))));
+        self.last_once_job = jobs.map(|(ticket, _)| *ticket).max();
+        self.exempt_lanes = lanes;
     }
 
-    /// Call this when the run whose script has just exited is left to the next agent.
-    pub fn halt(&mut self, lane: &L) {
-        self.halt_behind(lane, Ticket(0));
+    /// Postpones all stored runs of this handler until the restart, and with sequential order those of all
+    /// handlers. Call this when a run that has just exited will be repeated after the restart.
+    pub fn postpone_all(&mut self, lane: &L) {
+        self.postpone_after(lane, Ticket(0));
     }
 
-    /// Call this when the run with this ticket is left to the next agent.
-    pub fn halt_behind(&mut self, lane: &L, ticket: Ticket) {
-        let first = self.halted.entry(lane.clone()).or_insert(ticket);
+    /// Records that the run with this ticket is postponed until the restart, so that no stored run overtakes
+    /// it.
+    pub fn postpone_after(&mut self, lane: &L, ticket: Ticket) {
+        let first = self.first_postponed.entry(lane.clone()).or_insert(ticket);
         *first = ticket.min(*first);
     }
 
-    /// The number of runs that are left to the next agent unless a job needs them.
-    pub fn parked(&self) -> usize {
+    /// The number of runs that are set aside during a leave. They are postponed unless a once job is queued
+    /// behind them.
+    pub fn parked_count(&self) -> usize {
         self.parked.len()
     }
 
-    /// True if all stored runs of this handler are left to the next agent.
-    pub fn leaves_stored_of(&self, lane: &L) -> bool {
-        self.leaves_stored && !self.finishing.contains(lane)
+    /// True if all stored runs of this handler are postponed until the restart.
+    pub fn postpones_stored_runs_of(&self, lane: &L) -> bool {
+        self.postpones_stored_runs && !self.exempt_lanes.contains(lane)
     }
 
     /// True if a script runs.
@@ -192,24 +206,24 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         !self.running.is_empty()
     }
 
-    /// Ends the shutdown. No script starts any more.
+    /// Ends the shutdown. No further script starts, and [`Schedule::poll`] skips all remaining runs.
     pub fn close(&mut self) {
         self.is_closed = true;
         self.unpark();
     }
 
-    /// The next step. Call this after each change, until it returns `None`.
+    /// Returns the next run to start or to skip. Call this after each change, until it returns `None`.
     pub fn poll(&mut self) -> Option<Step<J>> {
-        while let Some((ticket, lane, origin, fate)) = self.first_that_cannot_start() {
+        while let Some((ticket, lane, origin, fate)) = self.first_head_to_park_or_skip() {
             let job = self.take(&lane, ticket)?;
-            if fate == Fate::Leave {
-                self.halt_behind(&lane, ticket);
-                return Some(Step::Leave(job));
+            if fate == Disposition::Skip {
+                self.postpone_after(&lane, ticket);
+                return Some(Step::Skip(job));
             }
             self.parked.insert(ticket, (lane, job, origin));
         }
-        let first_of_each = self.first_of_each();
-        let is_due = |(.., origin): &(Ticket, &L, Origin)| self.is_due(*origin);
+        let first_of_each = self.queue_heads();
+        let is_due = |(.., origin): &(Ticket, &L, Persistence)| self.is_ready_for(*origin);
         let (ticket, lane, _) = match self.order {
             Order::Sequential => first_of_each
                 .min_by_key(|(ticket, ..)| *ticket)
@@ -219,45 +233,45 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
                 .min_by_key(|(ticket, ..)| *ticket),
         }?;
         let lane = lane.clone();
-        self.occupy(lane.clone());
+        self.mark_running(lane.clone());
         self.take(&lane, ticket).map(Step::Start)
     }
 
-    fn first_of_each(&self) -> impl Iterator<Item = (Ticket, &L, Origin)> {
-        self.waiting.iter().filter_map(|(lane, queue)| {
+    fn queue_heads(&self) -> impl Iterator<Item = (Ticket, &L, Persistence)> {
+        self.queues.iter().filter_map(|(lane, queue)| {
             let (ticket, run) = queue.front()?;
             Some((*ticket, lane, run.as_ref()?.1))
         })
     }
 
-    fn first_that_cannot_start(&self) -> Option<(Ticket, L, Origin, Fate)> {
-        self.first_of_each().find_map(|(ticket, lane, origin)| {
-            let fate = self.fate(ticket, lane, origin);
-            (fate != Fate::Start).then(|| (ticket, lane.clone(), origin, fate))
+    fn first_head_to_park_or_skip(&self) -> Option<(Ticket, L, Persistence, Disposition)> {
+        self.queue_heads().find_map(|(ticket, lane, origin)| {
+            let fate = self.disposition(ticket, lane, origin);
+            (fate != Disposition::Start).then(|| (ticket, lane.clone(), origin, fate))
         })
     }
 
-    fn fate(&self, ticket: Ticket, lane: &L, origin: Origin) -> Fate {
+    fn disposition(&self, ticket: Ticket, lane: &L, origin: Persistence) -> Disposition {
         let is_sequential = self.order == Order::Sequential;
         let is_ahead = |(other, first): (&L, &Ticket)| *first < ticket && (is_sequential || other == lane);
-        let is_stored = origin != Origin::Unstored;
-        if self.is_closed || (is_stored && self.halted.iter().any(is_ahead)) {
-            Fate::Leave
-        } else if !is_stored || !self.leaves_stored {
-            Fate::Start
-        } else if !self.is_due(origin) {
-            Fate::Leave
-        } else if self.finishing.contains(lane) || (is_sequential && Some(ticket) < self.last_job) {
-            Fate::Start
-        } else if is_sequential && !self.finishing.is_empty() {
-            Fate::Park
+        let is_stored = origin != Persistence::Unstored;
+        if self.is_closed || (is_stored && self.first_postponed.iter().any(is_ahead)) {
+            Disposition::Skip
+        } else if !is_stored || !self.postpones_stored_runs {
+            Disposition::Start
+        } else if !self.is_ready_for(origin) {
+            Disposition::Skip
+        } else if self.exempt_lanes.contains(lane) || (is_sequential && Some(ticket) < self.last_once_job) {
+            Disposition::Start
+        } else if is_sequential && !self.exempt_lanes.is_empty() {
+            Disposition::Park
         } else {
-            Fate::Leave
+            Disposition::Skip
         }
     }
 
-    fn is_due(&self, origin: Origin) -> bool {
-        self.is_ready || origin != Origin::Resumed
+    fn is_ready_for(&self, origin: Persistence) -> bool {
+        self.is_ready || origin != Persistence::Resumed
     }
 
     fn unpark(&mut self) {
@@ -266,17 +280,17 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         }
     }
 
-    fn insert(&mut self, lane: L, ticket: Ticket, job: J, origin: Origin) {
-        let queue = self.waiting.entry(lane).or_default();
+    fn insert(&mut self, lane: L, ticket: Ticket, job: J, origin: Persistence) {
+        let queue = self.queues.entry(lane).or_default();
         let place = queue.partition_point(|(other, _)| *other < ticket);
         queue.insert(place, (ticket, Some((job, origin))));
     }
 
     fn take(&mut self, lane: &L, ticket: Ticket) -> Option<J> {
-        let queue = self.waiting.get_mut(lane)?;
+        let queue = self.queues.get_mut(lane)?;
         let (_, run) = queue.remove(queue.binary_search_by_key(&ticket, |(ticket, _)| *ticket).ok()?)?;
         if queue.is_empty() {
-            self.waiting.remove(lane);
+            self.queues.remove(lane);
         }
         run.map(|(job, _)| job)
     }
@@ -297,24 +311,24 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Action {
-        /// An event for this handler. With `true`, its owner has to be determined first.
-        Arrive(u8, Origin, bool),
-        /// The search for an owner ends. With `true`, this host is the owner.
+        /// An event arrives for this handler. With `true`, the run's quorum must be confirmed first.
+        Arrive(u8, Persistence, bool),
+        /// The confirmation of a waiting run ends. With `true`, this host executes the run.
         Decide(Index, bool),
         Exit(Index),
         Reload(Order),
-        Observe(Readiness),
-        Suspend(bool),
+        UpdateReadiness(Readiness),
+        BeginShutdown(bool),
         /// A leave begins, and this handler has `once`.
-        Finish(u8),
+        BeginLeave(u8),
         Close,
     }
 
     fn action() -> impl Strategy<Value = Action> {
-        let origin = prop_oneof![Just(Origin::Unstored), Just(Origin::Stored)];
+        let origin = prop_oneof![Just(Persistence::Unstored), Just(Persistence::Stored)];
         let order = prop_oneof![Just(Order::Sequential), Just(Order::Independent)];
         let observe = |(is_booting, is_alone, secs)| {
-            Action::Observe(Readiness {
+            Action::UpdateReadiness(Readiness {
                 is_booting,
                 is_alone,
                 uptime: Duration::from_secs(secs),
@@ -326,8 +340,8 @@ mod tests {
             20 => any::<Index>().prop_map(Action::Exit),
             4 => order.prop_map(Action::Reload),
             4 => (any::<bool>(), any::<bool>(), 58..62_u64).prop_map(observe),
-            2 => any::<bool>().prop_map(Action::Suspend),
-            3 => (0..3_u8).prop_map(Action::Finish),
+            2 => any::<bool>().prop_map(Action::BeginShutdown),
+            3 => (0..3_u8).prop_map(Action::BeginLeave),
             1 => Just(Action::Close),
         ]
     }
@@ -336,26 +350,26 @@ mod tests {
     struct Run {
         ticket: Ticket,
         lane: u8,
-        origin: Origin,
+        origin: Persistence,
         is_decided: bool,
     }
 
-    /// The schedule beside a plain list of what it was told.
+    /// The schedule under test, with a simple reference model of its expected state.
     #[derive(Default)]
     struct Model {
         schedule: Schedule<u8, Ticket>,
         waiting: Vec<Run>,
         running: Vec<u8>,
         is_ready: bool,
-        must_leave: bool,
-        finishing: Option<u8>,
-        last_job: Option<Ticket>,
-        left: Vec<Run>,
+        postpones_stored_runs: bool,
+        once_lane_in_leave: Option<u8>,
+        last_once_job: Option<Ticket>,
+        skipped: Vec<Run>,
         is_closed: bool,
     }
 
     impl Model {
-        fn act(&mut self, action: Action) {
+        fn apply(&mut self, action: Action) {
             match action {
                 Action::Arrive(lane, origin, is_undecided) => {
                     let ticket = self.schedule.reserve(&lane);
@@ -385,20 +399,20 @@ mod tests {
                 }
                 Action::Exit(_) => {}
                 // No reload follows a leave, and there is only one.
-                Action::Reload(_) | Action::Finish(_) if self.finishing.is_some() => {}
+                Action::Reload(_) | Action::BeginLeave(_) if self.once_lane_in_leave.is_some() => {}
                 Action::Reload(order) => self.schedule.order = order,
-                Action::Observe(agent) => {
+                Action::UpdateReadiness(agent) => {
                     self.is_ready |= !(agent.is_booting || agent.is_alone && agent.uptime.as_secs() < 60);
-                    assert_eq!(self.schedule.observe(agent), self.is_ready);
+                    assert_eq!(self.schedule.update_readiness(agent), self.is_ready);
                 }
-                Action::Suspend(snapshot_works) => {
-                    let is_held = |run: &Run| run.origin == Origin::Resumed && !self.is_ready;
-                    self.must_leave |= snapshot_works || self.waiting.iter().any(is_held);
-                    self.schedule.suspend(snapshot_works);
+                Action::BeginShutdown(snapshot_works) => {
+                    let is_held = |run: &Run| run.origin == Persistence::Resumed && !self.is_ready;
+                    self.postpones_stored_runs |= snapshot_works || self.waiting.iter().any(is_held);
+                    self.schedule.begin_shutdown(snapshot_works);
                 }
-                Action::Finish(lane) => {
-                    self.finishing = Some(lane);
-                    self.schedule.finish_in_shutdown([lane].into());
+                Action::BeginLeave(lane) => {
+                    self.once_lane_in_leave = Some(lane);
+                    self.schedule.exempt_from_shutdown([lane].into());
                 }
                 Action::Close => {
                     self.is_closed = true;
@@ -407,17 +421,19 @@ mod tests {
             }
         }
 
-        fn is_kept(&self, run: &Run) -> bool {
-            let is_held = run.origin == Origin::Resumed && !self.is_ready;
+        fn is_postponed(&self, run: &Run) -> bool {
+            let is_held = run.origin == Persistence::Resumed && !self.is_ready;
             let is_sequential = self.schedule.order == Order::Sequential;
-            let is_needed =
-                self.finishing == Some(run.lane) || is_sequential && Some(run.ticket) < self.last_job;
+            let is_needed = self.once_lane_in_leave == Some(run.lane)
+                || is_sequential && Some(run.ticket) < self.last_once_job;
             let is_ahead = |left: &Run| left.ticket < run.ticket && (is_sequential || left.lane == run.lane);
-            let would_overtake = self.left.iter().any(is_ahead);
-            self.must_leave && run.origin != Origin::Unstored && (is_held || !is_needed || would_overtake)
+            let would_overtake = self.skipped.iter().any(is_ahead);
+            self.postpones_stored_runs
+                && run.origin != Persistence::Unstored
+                && (is_held || !is_needed || would_overtake)
         }
 
-        /// The rules, for one run.
+        /// True if the rules in this file's opening comment allow the run to start now.
         fn may_start(&self, run: &Run) -> bool {
             let is_sequential = self.schedule.order == Order::Sequential;
             let earlier = |than: Ticket| self.waiting.iter().filter(move |other| other.ticket < than);
@@ -428,22 +444,26 @@ mod tests {
             let obstacles = [
                 !run.is_decided,
                 self.is_closed,
-                self.is_kept(run),
-                !self.is_ready && run.origin == Origin::Resumed,
+                self.is_postponed(run),
+                !self.is_ready && run.origin == Persistence::Resumed,
                 self.running.iter().any(|lane| is_sequential || *lane == run.lane),
-                earlier(run.ticket).any(|other| is_ahead(other) && (is_stuck(other) || !self.is_kept(other))),
+                earlier(run.ticket)
+                    .any(|other| is_ahead(other) && (is_stuck(other) || !self.is_postponed(other))),
             ];
             !obstacles.contains(&true)
         }
 
-        fn settle(&mut self) {
+        fn poll_and_check(&mut self) {
             for run in &self.waiting {
-                if self.finishing == Some(run.lane) && run.is_decided && run.origin != Origin::Unstored {
-                    self.last_job = self.last_job.max(Some(run.ticket));
+                if self.once_lane_in_leave == Some(run.lane)
+                    && run.is_decided
+                    && run.origin != Persistence::Unstored
+                {
+                    self.last_once_job = self.last_once_job.max(Some(run.ticket));
                 }
             }
             while let Some(step) = self.schedule.poll() {
-                let (Step::Start(ticket) | Step::Leave(ticket)) = step;
+                let (Step::Start(ticket) | Step::Skip(ticket)) = step;
                 let place = self.waiting.iter().position(|run| run.ticket == ticket);
                 let place = place.expect("a run is handed out once");
                 let run = self.waiting[place];
@@ -451,8 +471,8 @@ mod tests {
                     assert!(self.may_start(&run), "{run:?} starts too early");
                     self.running.push(run.lane);
                 } else {
-                    assert!(self.is_closed || self.is_kept(&run), "{run:?} is lost");
-                    self.left.push(run);
+                    assert!(self.is_closed || self.is_postponed(&run), "{run:?} is lost");
+                    self.skipped.push(run);
                 }
                 self.waiting.remove(place);
             }
@@ -470,25 +490,25 @@ mod tests {
         ) {
             let mut model = Model::default();
             for lane in survivors {
-                model.schedule.occupy(lane);
+                model.schedule.mark_running(lane);
                 model.running.push(lane);
             }
-            let resumed = resumed.into_iter().map(|lane| Action::Arrive(lane, Origin::Resumed, false));
-            for action in resumed.chain(actions).chain([Action::Observe(READY)]) {
-                model.act(action);
-                model.settle();
+            let resumed = resumed.into_iter().map(|lane| Action::Arrive(lane, Persistence::Resumed, false));
+            for action in resumed.chain(actions).chain([Action::UpdateReadiness(READY)]) {
+                model.apply(action);
+                model.poll_and_check();
             }
             for _ in 0..100 {
                 for action in [Action::Decide(first, true), Action::Exit(first)] {
-                    model.act(action);
-                    model.settle();
+                    model.apply(action);
+                    model.poll_and_check();
                 }
             }
-            prop_assert!(model.waiting.iter().all(|run| model.is_kept(run)));
-            model.act(Action::Close);
-            model.settle();
+            prop_assert!(model.waiting.iter().all(|run| model.is_postponed(run)));
+            model.apply(Action::Close);
+            model.poll_and_check();
             prop_assert_eq!(model.waiting, []);
-            prop_assert!(model.schedule.waiting.is_empty() && model.schedule.running.is_empty());
+            prop_assert!(model.schedule.queues.is_empty() && model.schedule.running.is_empty());
         }
     }
 
@@ -496,7 +516,7 @@ mod tests {
         schedule: &mut Schedule<u8, &'static str>,
         lane: u8,
         run: &'static str,
-        origin: Origin,
+        origin: Persistence,
     ) -> Ticket {
         let ticket = schedule.reserve(&lane);
         schedule.fill(&lane, ticket, Some((run, origin)));
@@ -510,16 +530,16 @@ mod tests {
     #[test]
     fn without_a_working_snapshot_the_shutdown_postpones_runs_only_behind_blocked_resumed_ones() {
         for (origin, is_ready, expected) in [
-            (Origin::Stored, false, Step::Start("run")),
-            (Origin::Resumed, true, Step::Start("run")),
-            (Origin::Resumed, false, Step::Leave("run")),
+            (Persistence::Stored, false, Step::Start("run")),
+            (Persistence::Resumed, true, Step::Start("run")),
+            (Persistence::Resumed, false, Step::Skip("run")),
         ] {
             let mut schedule = Schedule::default();
             queue(&mut schedule, 0, "run", origin);
             if is_ready {
-                schedule.observe(READY);
+                schedule.update_readiness(READY);
             }
-            schedule.suspend(false);
+            schedule.begin_shutdown(false);
             assert_eq!(steps(&mut schedule), [expected], "{origin:?}, {is_ready}");
         }
     }
@@ -527,58 +547,58 @@ mod tests {
     #[test]
     fn failed_job_postpones_runs_that_are_queued_ahead_of_an_already_postponed_one() {
         let mut schedule = Schedule::default();
-        queue(&mut schedule, 0, "next", Origin::Stored);
+        queue(&mut schedule, 0, "next", Persistence::Stored);
         let without_quorum = schedule.reserve(&0);
-        schedule.halt_behind(&0, without_quorum);
+        schedule.postpone_after(&0, without_quorum);
         schedule.fill(&0, without_quorum, None);
-        schedule.halt(&0);
-        assert_eq!(steps(&mut schedule), [Step::Leave("next")]);
+        schedule.postpone_all(&0);
+        assert_eq!(steps(&mut schedule), [Step::Skip("next")]);
     }
 
     #[test]
     fn leave_starts_a_stored_plain_run_only_if_a_stored_job_is_queued_behind_it() {
         const JOBS: u8 = 1;
         let mut schedule = Schedule::default();
-        schedule.finish_in_shutdown([JOBS].into());
-        schedule.suspend(true);
-        queue(&mut schedule, 0, "first", Origin::Stored);
-        queue(&mut schedule, 0, "second", Origin::Stored);
-        queue(&mut schedule, JOBS, "member event", Origin::Unstored);
+        schedule.exempt_from_shutdown([JOBS].into());
+        schedule.begin_shutdown(true);
+        queue(&mut schedule, 0, "first", Persistence::Stored);
+        queue(&mut schedule, 0, "second", Persistence::Stored);
+        queue(&mut schedule, JOBS, "member event", Persistence::Unstored);
         assert_eq!(steps(&mut schedule), [Step::Start("member event")]);
         schedule.release(&JOBS);
-        assert_eq!((steps(&mut schedule), schedule.parked()), (vec![], 2));
+        assert_eq!((steps(&mut schedule), schedule.parked_count()), (vec![], 2));
 
-        queue(&mut schedule, JOBS, "job", Origin::Stored);
-        queue(&mut schedule, 0, "last", Origin::Stored);
+        queue(&mut schedule, JOBS, "job", Persistence::Stored);
+        queue(&mut schedule, 0, "last", Persistence::Stored);
         for (lane, run) in [(0, "first"), (0, "second"), (JOBS, "job")] {
             assert_eq!(steps(&mut schedule), [Step::Start(run)]);
             schedule.release(&lane);
         }
         assert_eq!(steps(&mut schedule), []);
         schedule.close();
-        assert_eq!(steps(&mut schedule), [Step::Leave("last")]);
+        assert_eq!(steps(&mut schedule), [Step::Skip("last")]);
     }
 
     #[test]
     fn runs_ahead_of_a_job_that_was_queued_before_the_leave_start_only_in_sequential_order() {
         const JOBS: u8 = 1;
         for (order, job, expected) in [
-            (Order::Sequential, Origin::Stored, vec![Step::Start("plain")]),
-            (Order::Sequential, Origin::Unstored, vec![Step::Start("job")]),
+            (Order::Sequential, Persistence::Stored, vec![Step::Start("plain")]),
+            (Order::Sequential, Persistence::Unstored, vec![Step::Start("job")]),
             (
                 Order::Independent,
-                Origin::Stored,
-                vec![Step::Leave("plain"), Step::Start("job")],
+                Persistence::Stored,
+                vec![Step::Skip("plain"), Step::Start("job")],
             ),
         ] {
             let mut schedule = Schedule {
                 order,
                 ..Schedule::default()
             };
-            queue(&mut schedule, 0, "plain", Origin::Stored);
+            queue(&mut schedule, 0, "plain", Persistence::Stored);
             queue(&mut schedule, JOBS, "job", job);
-            schedule.finish_in_shutdown([JOBS].into());
-            schedule.suspend(true);
+            schedule.exempt_from_shutdown([JOBS].into());
+            schedule.begin_shutdown(true);
             assert_eq!(steps(&mut schedule), expected, "{order:?}, {job:?}");
         }
     }
@@ -586,9 +606,9 @@ mod tests {
     #[test]
     fn postponed_run_does_not_hold_up_the_runs_ahead_of_it() {
         let mut schedule = Schedule::default();
-        queue(&mut schedule, 0, "earlier", Origin::Stored);
+        queue(&mut schedule, 0, "earlier", Persistence::Stored);
         let postponed = schedule.reserve(&0);
-        schedule.halt_behind(&0, postponed);
+        schedule.postpone_after(&0, postponed);
         schedule.fill(&0, postponed, None);
         assert_eq!(steps(&mut schedule), [Step::Start("earlier")]);
     }

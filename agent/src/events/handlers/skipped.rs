@@ -1,5 +1,5 @@
-//! Logs the `once` jobs that this host does not run although peers may rely on it. A catch-up can bring hundreds of them,
-//! so each reason gets one line.
+//! Logs the `once` jobs that this host skips although peers may expect it to run them. A host that catches up
+//! on missed events can skip hundreds, so they are summarised in one log line for each reason.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,28 +11,29 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::Handler;
-use crate::events::once::Skip;
+use crate::events::once::SkipReason;
 use fyrd_core::serf::Event;
 
-/// The time for which jobs are collected. It covers the default period of coalescing.
-const COLLECTING: Duration = Duration::from_secs(4);
+/// How long skipped jobs are collected before they are logged. It covers the default coalescing period.
+const LOG_DELAY: Duration = Duration::from_secs(4);
 
-/// The number of jobs that a line names.
-const NAMED_MAX: usize = 20;
+/// The maximum number of jobs that one log line names.
+const MAX_JOBS_PER_LINE: usize = 20;
 
-/// The jobs that have not been logged yet.
+/// The skipped jobs that have not been logged yet, by reason.
 #[derive(Debug, Default)]
-pub(super) struct SkippedJobs(RefCell<BTreeMap<Skip, Jobs>>);
+pub(super) struct SkippedJobs(RefCell<BTreeMap<SkipReason, JobSummary>>);
 
 #[derive(Debug, Default)]
-struct Jobs {
+struct JobSummary {
     count: usize,
     names: Vec<String>,
 }
 
 impl SkippedJobs {
-    /// Notes a run that does not start, if it is a job: a run of a handler with `once` for a user event.
-    pub fn note(self: &Rc<Self>, reason: Skip, handler: &Handler, event: &Event) {
+    /// Records a skipped run, to be logged after a delay. Ignores all but runs of `once` handlers for user
+    /// events.
+    pub fn record(self: &Rc<Self>, reason: SkipReason, handler: &Handler, event: &Event) {
         let (Some(_), Event::User { name, ltime, .. }) = (handler.spec.rule.once, event) else {
             return;
         };
@@ -40,13 +41,13 @@ impl SkippedJobs {
         if skipped.is_empty() {
             let this = Rc::clone(self);
             spawn_local(async move {
-                sleep(COLLECTING).await;
-                this.log();
+                sleep(LOG_DELAY).await;
+                this.flush_to_log();
             });
         }
         let jobs = skipped.entry(reason).or_default();
         jobs.count += 1;
-        if jobs.names.len() < NAMED_MAX {
+        if jobs.names.len() < MAX_JOBS_PER_LINE {
             let label = &handler.id.label;
             let name = name.escape_debug();
             jobs.names
@@ -54,33 +55,33 @@ impl SkippedJobs {
         }
     }
 
-    pub fn log(&self) {
-        for (reason, Jobs { count, names }) in self.0.take() {
+    pub fn flush_to_log(&self) {
+        for (reason, JobSummary { count, names }) in self.0.take() {
             let more = if count > names.len() { ", ..." } else { "" };
-            let (what, advice) = explain(reason);
+            let (what, advice) = message_and_advice(reason);
             warn!(target: "agent", "{what}: {count} ({}{more}). {advice}", names.join(", "));
         }
     }
 }
 
-/// What has happened, and what the operator can do.
-fn explain(reason: Skip) -> (&'static str, &'static str) {
+/// The log message for a reason, and the advice for the operator.
+fn message_and_advice(reason: SkipReason) -> (&'static str, &'static str) {
     const CHECK: &str = "If no other host has run them, send the events again";
     match reason {
-        Skip::Missed => (
+        SkipReason::Missed => (
             "Skipping once jobs that were sent while this host was out of the cluster",
             "Another host has run them, unless the members still listed this host as alive",
         ),
-        Skip::Isolated => (
+        SkipReason::Isolated => (
             "Skipping once jobs that cannot wait until this host is in contact with its cluster",
             CHECK,
         ),
-        Skip::NoQuorum => ("Skipping once jobs that have no quorum", CHECK),
-        Skip::Postponed => (
+        SkipReason::NoQuorum => ("Skipping once jobs that have no quorum", CHECK),
+        SkipReason::Postponed => (
             "Keeping once jobs that could not start before the shutdown",
             "They run when this agent starts again. If it will not, send the events again",
         ),
-        Skip::Dropped => (
+        SkipReason::Dropped => (
             "Dropping once jobs that could not start before the shutdown",
             CHECK,
         ),
@@ -92,54 +93,63 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::events::handlers::test_host::{Cluster, TestHost, member_event, spec, user_event};
+    use crate::events::handlers::test_host::{
+        ClusterState, TestHost, handler_spec, member_event, user_event,
+    };
     use crate::events::standby::STANDBY_JOBS_MAX;
 
-    /// Each reason with the number of its jobs, and of those that are named.
-    fn skipped(host: &TestHost) -> Vec<(Skip, usize, usize)> {
-        let skipped = host.handlers.shared.skipped.0.take().into_iter();
+    /// Takes the skipped jobs that have not been logged: each reason, its number of jobs, and how many are
+    /// named.
+    fn take_skipped(host: &TestHost) -> Vec<(SkipReason, usize, usize)> {
+        let skipped = host.handlers.shared.skipped_jobs.0.take().into_iter();
         skipped
             .map(|(reason, jobs)| (reason, jobs.count, jobs.names.len()))
             .collect()
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_job_without_an_owner_is_counted_by_the_host_that_would_own_it() {
-        let job = spec(json!({"command": "true", "once": "majority"}));
-        let host = TestHost::start("a", Cluster::MostlyFailed, &[&job]).await;
+    async fn job_without_a_quorum_is_logged_by_the_host_that_would_own_it() {
+        let job = handler_spec(json!({"command": "true", "once": "majority"}));
+        let host = TestHost::start("a", ClusterState::MostlyFailed, &[&job]).await;
         host.deliver(&member_event()).await;
         host.deliver(&user_event(1)).await;
         assert_eq!(
-            (host.settle().await, skipped(&host)),
-            (0, vec![(Skip::NoQuorum, 1, 1)])
+            (host.settle().await, take_skipped(&host)),
+            (0, vec![(SkipReason::NoQuorum, 1, 1)])
         );
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
-    async fn all_jobs_that_an_isolated_host_drops_are_counted_but_only_some_are_named() {
-        let job = spec(json!({"command": "true", "once": "yes"}));
-        let host = TestHost::start("a", Cluster::Unreachable, &[&job]).await;
+    async fn isolated_host_counts_all_dropped_jobs_but_names_a_limited_number() {
+        let job = handler_spec(json!({"command": "true", "once": "yes"}));
+        let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
         for ltime in 1..=STANDBY_JOBS_MAX + 30 {
             host.deliver(&user_event(ltime as u64)).await;
         }
-        assert_eq!(skipped(&host), [(Skip::Isolated, 30, NAMED_MAX)]);
-        assert_eq!(host.stored().len(), STANDBY_JOBS_MAX);
+        assert_eq!(
+            take_skipped(&host),
+            [(SkipReason::Isolated, 30, MAX_JOBS_PER_LINE)]
+        );
+        assert_eq!(host.stored_stages().len(), STANDBY_JOBS_MAX);
         host.reload(&[]);
-        assert_eq!(skipped(&host), [(Skip::Isolated, STANDBY_JOBS_MAX, NAMED_MAX)]);
-        assert_eq!(host.stored(), []);
+        assert_eq!(
+            take_skipped(&host),
+            [(SkipReason::Isolated, STANDBY_JOBS_MAX, MAX_JOBS_PER_LINE)]
+        );
+        assert_eq!(host.stored_stages(), []);
         host.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
-    async fn the_shutdown_names_kept_jobs_but_no_plain_run() {
-        let plain = spec(json!({"command": "true"}));
-        let job = spec(json!({"command": "true job", "once": "yes"}));
-        let host = TestHost::start("a", Cluster::Unreachable, &[&plain, &job]).await;
-        assert!(host.handlers.suspend());
+    async fn shutdown_logs_postponed_once_jobs_but_not_other_runs() {
+        let plain = handler_spec(json!({"command": "true"}));
+        let job = handler_spec(json!({"command": "true job", "once": "yes"}));
+        let host = TestHost::start("a", ClusterState::Unreachable, &[&plain, &job]).await;
+        assert!(host.handlers.begin_shutdown());
         host.deliver(&user_event(1)).await;
-        host.handlers.note_kept_jobs();
-        assert_eq!(skipped(&host), [(Skip::Postponed, 1, 1)]);
+        host.handlers.drain_deferred_jobs();
+        assert_eq!(take_skipped(&host), [(SkipReason::Postponed, 1, 1)]);
         host.stop().await;
     }
 }

@@ -1,8 +1,10 @@
-//! Carries the runs of user events over a restart (docs/handlers.md#handlers-and-restarts).
+//! Stores handler runs in the snapshot, and resumes them after a restart
+//! (docs/handlers.md#handlers-and-restarts).
 //!
-//! A run is stored from the arrival of its event until its script has exited. The next agent queues the runs that
-//! had not started, and waits for the scripts that are still running. For that, the run of a member event is stored
-//! while its script runs. So is that of a query with a timeout, which the next agent enforces without waiting.
+//! A run for a user event is stored from the arrival of the event until its script has exited. After a
+//! restart, the agent queues the runs that had not started, and waits for the scripts that are still running.
+//! For that wait, a run for a member event is stored too, but only while its script runs. So is a run for a
+//! query with a timeout, which the new agent enforces without delaying other runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -14,8 +16,8 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::queue::Job;
-use super::{Handler, Handlers, Shared, count};
-use crate::events::filter::kind;
+use super::{Handler, Handlers, Shared, increment};
+use crate::events::filter::event_kind_name;
 use crate::events::label::label;
 use crate::events::spec::HandlerSpec;
 use crate::scripts::survivor;
@@ -27,53 +29,56 @@ use fyrd_runtime::snapshot::{
     Backlog, Edit, HandlerFacts, HandlerId, Payload, Run, RunId, Stage, State, Watch,
 };
 
-/// The longest time that a script waits for its start to be on the disk.
-const FLUSH_WAIT: Duration = Duration::from_millis(250);
+/// The longest time that the start of a script waits for its snapshot entry to be flushed to disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The Lamport time in the run of an event that is no user event.
+/// The placeholder for the Lamport time in a stored run whose event is not a user event.
 const NO_LTIME: u64 = 0;
 
-/// The interval at which a run that needs a quorum checks for the rejoin.
-const REJOIN_POLL: Duration = Duration::from_millis(100);
+/// How often a resumed run that needs a quorum checks whether the node has rejoined its cluster.
+const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The handlers' part of the snapshot.
+/// Access to the handler runs in the snapshot, and to the snapshot's status.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct RunStore {
     backlog: Backlog,
     watch: Watch,
 }
 
-/// The stored runs of an event that has not been queued yet.
+/// The snapshot entries for a user event that has arrived but is not queued yet, each with its handler.
 #[derive(Debug, Default)]
-pub struct Reserved(VecDeque<(Rc<Handler>, RunId)>);
+pub struct ReservedRuns(VecDeque<(Rc<Handler>, RunId)>);
 
-impl Reserved {
-    /// Takes out the next run of this handler.
+impl ReservedRuns {
+    /// Removes and returns the ID of this handler's first entry.
     pub(super) fn take(&mut self, handler: &Rc<Handler>) -> Option<RunId> {
         let place = self.0.iter().position(|(of, _)| Rc::ptr_eq(of, handler))?;
         self.0.remove(place).map(|(_, id)| id)
     }
 }
 
-/// Whether a run that the last agent has started runs again. Only one that has started in a leave can.
+/// Whether to repeat a run that a restart has interrupted. Only runs that started during a leave are
+/// repeated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Repeat {
+enum RepeatPolicy {
     Never,
     Now,
-    /// This entry keeps it queued while its script runs, because the host may still go down.
+    /// Repeat it only if the host goes down before its script exits. The entry with this ID keeps it queued
+    /// until then.
     IfKilled(RunId),
 }
 
-/// Identifies a handler by its command line, so that a new timeout or condition does not cost it its runs.
-pub(super) fn identify(spec: &HandlerSpec) -> HandlerId {
+/// The ID of a handler in the snapshot. It depends on the command line, so that a handler keeps its stored
+/// runs when its timeout or conditions change.
+pub(super) fn handler_id(spec: &HandlerSpec) -> HandlerId {
     Arc::new(HandlerFacts {
         digest: Sha256::digest(spec.script.as_bytes()).to_vec(),
         label: label(&spec.text),
     })
 }
 
-/// True if the first entry keeps the run of the second one queued; see [`Job::keep_queued`].
-fn keeps_queued(queued: &Run, started: &Run) -> bool {
+/// True if `queued` is the entry that allows the `started` run to be repeated; see [`Job::keep_retry_entry`].
+fn is_retry_entry_for(queued: &Run, started: &Run) -> bool {
     queued.stage == Stage::Waiting
         && (&queued.handler, queued.ltime, &queued.name, &queued.payload)
             == (&started.handler, started.ltime, &started.name, &started.payload)
@@ -84,26 +89,32 @@ fn was_killed(run: &Run) -> bool {
 }
 
 impl Handlers {
-    /// Stores runs in this snapshot from now on. Returns the runs of the last agent, for [`Handlers::resume`].
-    pub fn store_in(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
-        let stored = self.shared.stored.get_or_init(|| Stored {
+    /// Stores runs in this snapshot from now on. Returns the runs that it already has, for
+    /// [`Handlers::resume`].
+    pub fn attach_snapshot(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
+        let stored = self.shared.run_store.get_or_init(|| RunStore {
             backlog: watch.backlog(),
             watch: watch.clone(),
         });
         stored.backlog.edit(|edit| edit.open())
     }
 
-    /// Stores a run of this user event for each handler that wants it. A handler with `once` gets one only if this
-    /// host is its owner now, or may be, because the next agent cannot tell who the owner was.
-    pub async fn reserve(&self, event: &Arc<Event>) -> Reserved {
+    /// Stores a run in the snapshot for each handler that matches this user event. A `once` handler gets one
+    /// only if this host is or may be its owner now, because after a restart the agent cannot tell who the
+    /// owner was.
+    pub async fn reserve(&self, event: &Arc<Event>) -> ReservedRuns {
         let shared = &self.shared;
-        let is_reassigned = self.has_job_for(event) && self.review_arrival(event).await;
+        let is_reassigned = self.has_once_handler_for(event) && self.reassign_jobs_on_arrival(event).await;
         let with_stage = |(handler, _): (Rc<Handler>, _)| {
-            let stage = handler.note_arrival(shared, event, is_reassigned)?;
+            let stage = handler.record_arrival(shared, event, is_reassigned)?;
             Some((handler, stage))
         };
-        let runs: Vec<_> = self.wanting(event).into_iter().filter_map(with_stage).collect();
-        let reserved = shared.edit(|edit| {
+        let runs: Vec<_> = self
+            .matching_handlers(event)
+            .into_iter()
+            .filter_map(with_stage)
+            .collect();
+        let reserved = shared.edit_stored_runs(|edit| {
             edit.remove_arrival(event);
             let add = |(handler, stage): (Rc<Handler>, Stage)| {
                 let id = edit.add(handler.stored_run(event, stage)?)?;
@@ -111,26 +122,27 @@ impl Handlers {
             };
             runs.into_iter().filter_map(add).collect()
         });
-        Reserved(reserved.unwrap_or_default())
+        ReservedRuns(reserved.unwrap_or_default())
     }
 
-    /// Removes stored runs that will not be queued.
-    pub fn cancel(&self, reserved: Reserved) {
+    /// Removes the reserved runs of an event from the snapshot, because they will not be queued.
+    pub fn cancel(&self, reserved: ReservedRuns) {
         for (_, id) in reserved.0 {
-            self.shared.forget(Some(id));
+            self.shared.remove_stored_run(Some(id));
         }
     }
 
-    /// Begins the shutdown. Returns true if the stored runs that have not started are left to the next agent.
-    pub fn suspend(&self) -> bool {
-        let works = self.shared.is_recording();
-        self.shared.change_schedule(|schedule| {
-            schedule.suspend(works);
-            schedule.leaves_stored()
+    /// Begins the shutdown. Returns true if the stored runs that have not started are postponed until the
+    /// restart.
+    pub fn begin_shutdown(&self) -> bool {
+        let is_snapshot_working = self.shared.is_recording();
+        self.shared.update_schedule(|schedule| {
+            schedule.begin_shutdown(is_snapshot_working);
+            schedule.postpones_stored_runs()
         })
     }
 
-    /// Queues the runs of the last agent. Call this before any other event is queued.
+    /// Queues the runs that were in the snapshot at the start. Call this before any other event is queued.
     pub fn resume(&self, runs: Vec<(RunId, Arc<Run>)>) {
         let (started, mut waiting): (Vec<_>, Vec<_>) = runs
             .into_iter()
@@ -138,35 +150,36 @@ impl Handlers {
         for (id, run) in started {
             let place = waiting
                 .iter()
-                .position(|(earlier, queued)| *earlier < id && keeps_queued(queued, &run));
+                .position(|(earlier, queued)| *earlier < id && is_retry_entry_for(queued, &run));
             let repeat = match place {
-                None => Repeat::Never,
-                Some(_) if was_killed(&run) || self.is_job(&run) => Repeat::Now,
-                Some(place) => Repeat::IfKilled(waiting.remove(place).0),
+                None => RepeatPolicy::Never,
+                Some(_) if was_killed(&run) || self.is_once_job(&run) => RepeatPolicy::Now,
+                Some(place) => RepeatPolicy::IfKilled(waiting.remove(place).0),
             };
-            self.report_interrupted(id, &run, repeat);
+            self.recover_interrupted_run(id, &run, repeat);
         }
         let mut resumed = 0;
         let mut dropped = BTreeMap::<&str, usize>::new();
         for (id, run) in &waiting {
             let event = Arc::new(run.event());
             let Some(wanted) = &run.handler else {
-                self.resume_arrival(*id, &event);
+                self.resume_unmatched_event(*id, &event);
                 continue;
             };
-            let Some(handler) = self.find(wanted, Some(&event)) else {
+            let Some(handler) = self.find_handler(wanted, Some(&event)) else {
                 *dropped.entry(&wanted.label).or_default() += 1;
-                self.shared.forget(Some(*id));
+                self.shared.remove_stored_run(Some(*id));
                 continue;
             };
             resumed += 1;
             let job = Job {
-                resumed: Some(run.stage.clone()),
+                resumed_stage: Some(run.stage.clone()),
                 ..Job::new(handler, event, Some(*id))
             };
-            // Without a quorum to confirm, it is the owner that the last agent has left open.
+            // If the handler needs no quorum, this stage means that the job's owner was still unknown at the
+            // shutdown.
             if run.stage == Stage::NeedsQuorum && job.handler.spec.rule.once == Some(Quorum::None) {
-                job.keep(&self.shared);
+                job.defer(&self.shared);
             } else {
                 job.enqueue(&self.shared);
             }
@@ -179,14 +192,15 @@ impl Handlers {
         }
     }
 
-    /// Queues an event that the last agent had stored but not yet matched against its handlers.
-    fn resume_arrival(&self, id: RunId, event: &Arc<Event>) {
+    /// Queues the runs for an event that was stored before the restart, but not yet matched against the
+    /// handlers.
+    fn resume_unmatched_event(&self, id: RunId, event: &Arc<Event>) {
         let stage = |handler: &Handler| match handler.spec.rule.once {
             Some(_) => Stage::NeedsQuorum,
             None => Stage::Waiting,
         };
-        let wanting = self.wanting(event);
-        let ids = self.shared.edit(|edit| {
+        let wanting = self.matching_handlers(event);
+        let ids = self.shared.edit_stored_runs(|edit| {
             edit.remove(id);
             let runs = wanting
                 .iter()
@@ -195,52 +209,53 @@ impl Handlers {
         });
         for ((handler, event), id) in wanting.into_iter().zip(ids.unwrap_or_default()) {
             let mut job = Job::new(handler, event, id);
-            job.resumed = Some(stage(&job.handler));
+            job.resumed_stage = Some(stage(&job.handler));
             if job.handler.spec.rule.once.is_some() {
-                job.keep(&self.shared);
+                job.defer(&self.shared);
             } else {
                 job.enqueue(&self.shared);
             }
         }
     }
 
-    /// Logs and counts a run that the last agent has started and not seen finish. If its script still runs, it
-    /// counts as running, and the handler's queue waits for it unless it handles a query.
-    fn report_interrupted(&self, id: RunId, run: &Run, repeat: Repeat) {
+    /// Logs and counts a run whose script was running when the previous agent stopped. If the script still
+    /// runs, it counts as running, and the handler's queue waits for it unless it handles a query.
+    fn recover_interrupted_run(&self, id: RunId, run: &Run, repeat: RepeatPolicy) {
         let forget = move |shared: &Shared| {
-            if let Repeat::IfKilled(queued) = repeat {
-                shared.forget(Some(queued));
+            if let RepeatPolicy::IfKilled(queued) = repeat {
+                shared.remove_stored_run(Some(queued));
             }
-            shared.forget(Some(id));
+            shared.remove_stored_run(Some(id));
         };
         let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
             forget(&self.shared);
             return;
         };
         let event = (run.ltime != NO_LTIME).then(|| run.event());
-        let found = self.find(wanted, event.as_ref());
+        let found = self.find_handler(wanted, event.as_ref());
         let ltime = event.as_ref().map(|_| format!(" (Lamport time {})", run.ltime));
         let label = &wanted.label;
         let name = &run.name;
         let ltime = ltime.unwrap_or_default();
         let what = format!("Handler '{label}' was running for event '{name}'{ltime} when the agent stopped");
-        if repeat == Repeat::Now {
+        if repeat == RepeatPolicy::Now {
             warn!(target: "agent", "{what}. It had started during the leave, and may have failed. Running it again");
         }
         let Some(process) = process.clone().filter(survivor::is_running) else {
-            if repeat == Repeat::Now {
+            if repeat == RepeatPolicy::Now {
                 forget(&self.shared);
                 return;
             }
             if event.is_some() {
                 warn!(target: "agent", "{what}. It may not have finished, and will not be run again");
             }
-            // Each shutdown starts the scripts for the last member events, so their end is no failure.
+            // Every shutdown starts scripts for its last member events, so it is not a failure if those were
+            // killed.
             if let Some(handler) = found
                 && event.is_some()
                 && was_killed(run)
             {
-                handler.note_ended("the host or container stopped during the run");
+                handler.record_killed_run("the host or container stopped during the run");
             }
             forget(&self.shared);
             return;
@@ -249,82 +264,84 @@ impl Handlers {
         let effect = if blocks { ". Later runs wait for it" } else { "" };
         warn!(target: "agent", "{what}, and is still running as process {}{effect}", process.id);
         let own_limit = found.as_ref().and_then(|handler| handler.spec.rule.timeout);
-        let limit = own_limit.or(self.shared.time_limit.get());
+        let limit = own_limit.or(self.shared.default_timeout.get());
         let lane = found
             .as_ref()
             .map_or_else(|| (wanted.digest.clone(), 0), |handler| handler.lane.clone());
         let shared = Rc::clone(&self.shared);
         if blocks {
-            shared.change_schedule(|schedule| schedule.occupy(lane.clone()));
+            shared.update_schedule(|schedule| schedule.mark_running(lane.clone()));
         }
-        found.as_ref().inspect(|handler| count(&handler.running));
+        found.as_ref().inspect(|handler| increment(&handler.running));
         self.shared.spawn(async move {
             tokio::select! {
                 is_ended = survivor::adopt(&process, limit) => {
                     if is_ended && let Some(handler) = &found {
-                        handler.note_ended("timed out");
+                        handler.record_killed_run("timed out");
                     }
                     forget(&shared);
                 }
                 never = survivor::remind(&process, &what), if blocks => match never {},
-                // The next agent takes over the wait.
-                () = shared.stopped() => {}
+                // This agent is stopping too. The run stays stored, so the next agent continues the wait.
+                () = shared.wait_until_stopped() => {}
             }
             if !survivor::is_running(&process) {
                 info!(target: "agent", "{what}, and has now exited; its result is unknown");
             }
             found.inspect(|handler| handler.running.update(|running| running - 1));
             if blocks {
-                shared.change_schedule(|schedule| schedule.release(&lane));
+                shared.update_schedule(|schedule| schedule.release(&lane));
             }
         });
     }
 
     /// True if the handler of this run for a user event has `once`.
-    fn is_job(&self, run: &Run) -> bool {
+    fn is_once_job(&self, run: &Run) -> bool {
         let handler = run
             .handler
             .as_ref()
-            .and_then(|id| self.find(id, Some(&run.event())));
+            .and_then(|id| self.find_handler(id, Some(&run.event())));
         handler.is_some_and(|handler| handler.spec.rule.once.is_some())
     }
 
-    /// The handler with this command line whose filters match the event, if that is known.
-    fn find(&self, wanted: &HandlerId, event: Option<&Event>) -> Option<Rc<Handler>> {
+    /// The active handler with the command line of `wanted`. If `event` is given, its filters must match that
+    /// event.
+    fn find_handler(&self, wanted: &HandlerId, event: Option<&Event>) -> Option<Rc<Handler>> {
         let active = self.active.borrow();
         let same = active.iter().filter(|handler| {
             let matches = |event| handler.spec.filters.iter().any(|filter| filter.matches(event));
             handler.id.digest == wanted.digest && event.is_none_or(matches)
         });
-        // Several handlers can share a command line.
+        // Several handlers can share a command line. Prefer the one that also has the same label.
         same.min_by_key(|handler| handler.id != *wanted).cloned()
     }
 }
 
 impl Shared {
-    fn edit<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> Option<T> {
-        Some(self.stored.get()?.backlog.edit(change))
+    fn edit_stored_runs<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> Option<T> {
+        Some(self.run_store.get()?.backlog.edit(change))
     }
 
-    /// True if there is a snapshot, and it works.
+    /// True if the agent has a snapshot and can currently write to it.
     pub(super) fn is_recording(&self) -> bool {
-        let stored = self.stored.get();
+        let stored = self.run_store.get();
         stored.is_some_and(|stored| stored.watch.status().state == State::Recording)
     }
 
     /// Removes a stored run.
-    pub(super) fn forget(&self, id: Option<RunId>) {
+    pub(super) fn remove_stored_run(&self, id: Option<RunId>) {
         if let Some(id) = id {
-            self.edit(|edit| edit.remove(id));
+            self.edit_stored_runs(|edit| edit.remove(id));
         }
     }
 
-    /// Waits until the node has met the members of its last run. Alone, it would be its own quorum.
-    pub(super) async fn has_rejoined(&self) -> bool {
+    /// Waits until the node is back in contact with its cluster after a restart; returns false on timeout.
+    /// Until then it may list only itself, and would be its own quorum.
+    pub(super) async fn wait_for_rejoin(&self) -> bool {
         let rejoined = async {
             while !matches!(self.node.read_outlook(|_| ()).await, Ok((outlook, ())) if outlook.allows(User::Once))
             {
-                sleep(REJOIN_POLL).await;
+                sleep(REJOIN_POLL_INTERVAL).await;
             }
         };
         timeout(self.rejoin_timeout, rejoined).await.is_ok()
@@ -337,7 +354,7 @@ impl Handler {
         let (ltime, name, payload) = match (&**event, &stage) {
             (Event::User { ltime, name, .. }, Stage::Started(_)) => (*ltime, name.clone(), none),
             (Event::User { ltime, name, .. }, _) => (*ltime, name.clone(), Payload::Of(Arc::clone(event))),
-            (_, Stage::Started(Some(_))) => (NO_LTIME, kind(event).to_owned(), none),
+            (_, Stage::Started(Some(_))) => (NO_LTIME, event_kind_name(event).to_owned(), none),
             _ => return None,
         };
         Some(Run {
@@ -351,36 +368,39 @@ impl Handler {
 }
 
 impl Job {
-    /// Stores the run in this stage, if the next agent needs it.
+    /// Records the run in the snapshot with this stage, unless a restart does not need it.
     pub(super) fn store(&mut self, shared: &Shared, stage: Stage) {
         let Some(mut run) = self.handler.stored_run(&self.event, stage) else {
             return;
         };
-        if self.still_queued.is_some() {
-            // Tied events differ only in their payloads.
+        if self.retry_id.is_some() {
+            // Include the payload, so that this entry can be matched to its retry entry. Events with the same
+            // Lamport time and name differ only in their payloads.
             run.payload = Payload::Of(Arc::clone(&self.event));
         }
-        shared.edit(|edit| match self.stored {
+        shared.edit_stored_runs(|edit| match self.stored_id {
             Some(id) => edit.replace(id, run),
-            None => self.stored = edit.add(run),
+            None => self.stored_id = edit.add(run),
         });
     }
 
-    /// Keeps the run queued in the snapshot while its script runs, and gives its start a second, later entry. A script that
-    /// starts in a leave may go down with its host.
-    pub(super) fn keep_queued(&mut self) {
-        self.still_queued = self.stored.take();
+    /// Keeps the run's snapshot entry queued while its script runs, so that a restart can repeat the run. The
+    /// start is recorded in a second entry. This is for scripts that start during a leave, which may go down
+    /// with their host.
+    pub(super) fn keep_retry_entry(&mut self) {
+        self.retry_id = self.stored_id.take();
     }
 
-    /// True if the next agent could run this again.
+    /// True if the run has a retry entry and the snapshot works, so that it can be repeated after a restart.
     pub(super) fn can_retry(&self, shared: &Shared) -> bool {
-        self.still_queued.is_some() && shared.is_recording()
+        self.retry_id.is_some() && shared.is_recording()
     }
 
-    /// Leaves a run that has failed in a leave to the next agent, with all that are stored behind it.
+    /// Postpones a run that has failed during a leave until the restart, together with all stored runs behind
+    /// it.
     pub(super) fn retry_after_restart(self, shared: &Shared) {
-        shared.forget(self.stored);
-        shared.schedule.borrow_mut().halt(&self.handler.lane);
+        shared.remove_stored_run(self.stored_id);
+        shared.schedule.borrow_mut().postpone_all(&self.handler.lane);
         warn!(
             target: "agent",
             "Handler '{}' has failed during the leave. It stays queued, and runs again when this agent starts",
@@ -388,24 +408,26 @@ impl Job {
         );
     }
 
-    /// Stores the start ahead of the script if the last agent may have started it, too. A script that takes its agent
-    /// down at once would otherwise beat the flush again at each start.
-    pub(super) async fn store_start_if_repeatable(&self, shared: &Shared) {
+    /// Flushes the run's start to disk before its script starts, if the previous agent may have started it
+    /// too. Otherwise a script that kills the agent at once would be repeated after every restart.
+    pub(super) async fn flush_start_if_possible_repeat(&self, shared: &Shared) {
         let (Some(id), Some(run)) = (
-            self.stored,
+            self.stored_id,
             self.handler.stored_run(&self.event, Stage::Started(None)),
         ) else {
             return;
         };
-        if self.resumed.is_none() && run.ltime >= shared.node.read(Node::fetched_before).await.unwrap_or(0) {
+        if self.resumed_stage.is_none()
+            && run.ltime >= shared.node.read(Node::fetched_before).await.unwrap_or(0)
+        {
             return;
         }
-        let flushed = shared.edit(|edit| {
+        let flushed = shared.edit_stored_runs(|edit| {
             edit.replace(id, run);
             edit.flushed()
         });
         if let Some(flushed) = flushed {
-            let _ = timeout(FLUSH_WAIT, flushed).await;
+            let _ = timeout(FLUSH_TIMEOUT, flushed).await;
         }
     }
 }
@@ -415,19 +437,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::events::handlers::test_host::{Cluster, TestHost, run_of, spec, user_event};
+    use crate::events::handlers::test_host::{
+        ClusterState, TestHost, handler_spec, stored_run_of, user_event,
+    };
     use fyrd_core::serf::{Answer, Command};
 
     #[tokio::test(flavor = "local")]
-    async fn every_host_stores_a_plain_run_and_only_the_owner_a_run_with_once() {
-        let plain = spec(json!({"command": "true"}));
-        let job = spec(json!({"command": "true job", "once": "majority"}));
-        let a = TestHost::start("a", Cluster::Single, &[&plain, &job]).await;
-        let b = TestHost::start("b", Cluster::Single, &[&plain, &job]).await;
+    async fn all_hosts_store_a_plain_run_but_only_the_owner_stores_a_once_job() {
+        let plain = handler_spec(json!({"command": "true"}));
+        let job = handler_spec(json!({"command": "true job", "once": "majority"}));
+        let a = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
+        let b = TestHost::start("b", ClusterState::Single, &[&plain, &job]).await;
         a.node.join(&b.node).await;
         a.handlers.reserve(&user_event(1)).await;
         b.handlers.reserve(&user_event(1)).await;
-        let mut stored = [a.stored(), b.stored()];
+        let mut stored = [a.stored_stages(), b.stored_stages()];
         stored.sort_by_key(Vec::len);
         assert_eq!(
             stored,
@@ -437,19 +461,19 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_resumed_run_goes_only_to_the_same_command_if_it_still_wants_the_event() {
-        let old = spec(json!({"command": "true", "on": "user:deploy"}));
+    async fn resumed_run_needs_a_handler_with_the_same_command_and_a_matching_filter() {
+        let old = handler_spec(json!({"command": "true", "on": "user:deploy"}));
         for (command, on, runs) in [
             ("true", "user", 1),
             ("true other", "user:deploy", 0),
             ("true", "user:backup", 0),
         ] {
-            let new = spec(json!({"command": command, "on": on}));
-            let host = TestHost::start("a", Cluster::Single, &[&new]).await;
-            host.resume(run_of(&old, Stage::Waiting));
+            let new = handler_spec(json!({"command": command, "on": on}));
+            let host = TestHost::start("a", ClusterState::Single, &[&new]).await;
+            host.resume(stored_run_of(&old, Stage::Waiting));
             host.become_ready();
             assert_eq!(
-                (host.settle().await, host.stored()),
+                (host.settle().await, host.stored_stages()),
                 (runs, vec![]),
                 "{on}={command}"
             );
@@ -459,8 +483,8 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn an_interrupted_run_is_a_failure_only_if_a_reboot_ended_it_during_a_user_event() {
-        let job = spec(json!({"command": "true"}));
+    async fn interrupted_run_counts_as_ended_only_for_a_user_event_and_after_a_reboot() {
+        let job = handler_spec(json!({"command": "true"}));
         // The scripts are gone: their process ID now belongs to this test, which started at another time.
         let own = survivor::identify(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
@@ -469,13 +493,13 @@ mod tests {
             (1, "deploy", &this_boot, 0),
             (NO_LTIME, "member-leave", "last-boot 1", 0),
         ] {
-            let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+            let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
             let mut process = own.clone();
             process.birth = birth.to_owned();
             host.resume(Run {
                 ltime,
                 name: name.to_owned(),
-                ..run_of(&job, Stage::Started(Some(process)))
+                ..stored_run_of(&job, Stage::Started(Some(process)))
             });
             assert_eq!(
                 host.handlers.statistics()[&job.text].ended,
@@ -488,16 +512,16 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn a_job_that_started_in_a_leave_runs_again_unless_it_was_seen_to_succeed() {
-        let job = spec(json!({"command": "true", "once": "yes"}));
+    async fn once_job_started_during_a_leave_is_repeated_after_a_restart() {
+        let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let own = survivor::identify(std::process::id(), None).unwrap();
         let started = |birth: &str| {
             let mut process = own.clone();
             process.birth = birth.to_owned();
-            run_of(&job, Stage::Started(Some(process)))
+            stored_run_of(&job, Stage::Started(Some(process)))
         };
         let (killed, exited) = (started("last-boot 1"), started(&format!("{}1", own.birth)));
-        let queued = run_of(&job, Stage::Waiting);
+        let queued = stored_run_of(&job, Stage::Waiting);
         let tied = Run {
             payload: Payload::Own(b"other".to_vec()),
             ..queued.clone()
@@ -512,12 +536,12 @@ mod tests {
                 "two filters of the handler match the event",
             ),
         ] {
-            let host = TestHost::start("a", Cluster::Single, &[&job]).await;
+            let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
             let lines = crate::logged::Lines::with("Running it again");
-            let entries = entries.map(|run| (host.store(run.clone()), Arc::new(run.clone())));
+            let entries = entries.map(|run| (host.store_run(run.clone()), Arc::new(run.clone())));
             host.handlers.resume(entries.into());
             host.become_ready();
-            assert_eq!((host.settle().await, host.stored()), (1, vec![]), "{case}");
+            assert_eq!((host.settle().await, host.stored_stages()), (1, vec![]), "{case}");
             assert_eq!(lines.count(), repeats, "{case}");
             host.stop().await;
         }
@@ -525,8 +549,8 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn a_plain_run_that_started_in_a_leave_runs_again_only_after_a_reboot() {
-        let plain = spec(json!({"command": "true"}));
+    async fn plain_run_started_during_a_leave_is_repeated_only_after_a_reboot() {
+        let plain = handler_spec(json!({"command": "true"}));
         let own = survivor::identify(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
         for (earlier, birth, runs) in [
@@ -535,15 +559,16 @@ mod tests {
             // This entry has never started, so it belongs to another handler with the same command.
             (Stage::NeedsQuorum, &this_boot, 1),
         ] {
-            let host = TestHost::start("a", Cluster::Single, &[&plain]).await;
+            let host = TestHost::start("a", ClusterState::Single, &[&plain]).await;
             let mut process = own.clone();
             process.birth = birth.to_owned();
-            let entries = [earlier.clone(), Stage::Started(Some(process))].map(|stage| run_of(&plain, stage));
-            let entries = entries.map(|run| (host.store(run.clone()), Arc::new(run)));
+            let entries =
+                [earlier.clone(), Stage::Started(Some(process))].map(|stage| stored_run_of(&plain, stage));
+            let entries = entries.map(|run| (host.store_run(run.clone()), Arc::new(run)));
             host.handlers.resume(entries.into());
             host.become_ready();
             assert_eq!(
-                (host.settle().await, host.stored()),
+                (host.settle().await, host.stored_stages()),
                 (runs, vec![]),
                 "{earlier:?}, {birth}"
             );
@@ -552,32 +577,40 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_plain_run_of_a_leave_stays_queued_until_the_next_agent_sees_it_exit() {
-        let last = TestHost::start("a", Cluster::Single, &[]).await;
-        let slow = spec(json!({"command": last.slow_command()}));
+    async fn plain_run_started_during_a_leave_stays_stored_until_its_script_exits() {
+        let last = TestHost::start("a", ClusterState::Single, &[]).await;
+        let slow = handler_spec(json!({"command": last.slow_command()}));
         last.reload(&[&slow]);
         last.handlers.begin_leave();
         last.become_ready();
-        last.resume(run_of(&slow, Stage::Waiting));
-        last.slow_command_started().await;
-        assert!(matches!(last.stored()[..], [Stage::Waiting, Stage::Started(_)]));
+        last.resume(stored_run_of(&slow, Stage::Waiting));
+        last.wait_for_slow_command().await;
+        assert!(matches!(
+            last.stored_stages()[..],
+            [Stage::Waiting, Stage::Started(_)]
+        ));
 
-        let next = TestHost::start("a", Cluster::Single, &[&slow]).await;
-        let runs = last.stored().into_iter().map(|stage| run_of(&slow, stage));
-        next.handlers
-            .resume(runs.map(|run| (next.store(run.clone()), Arc::new(run))).collect());
+        let next = TestHost::start("a", ClusterState::Single, &[&slow]).await;
+        let runs = last
+            .stored_stages()
+            .into_iter()
+            .map(|stage| stored_run_of(&slow, stage));
+        next.handlers.resume(
+            runs.map(|run| (next.store_run(run.clone()), Arc::new(run)))
+                .collect(),
+        );
         next.become_ready();
-        assert_eq!(next.stored(), last.stored());
+        assert_eq!(next.stored_stages(), last.stored_stages());
         last.stop().await;
-        assert_eq!((next.settle().await, next.stored()), (0, vec![]));
+        assert_eq!((next.settle().await, next.stored_stages()), (0, vec![]));
         next.stop().await;
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_start_is_stored_ahead_of_the_script_if_the_last_agent_may_have_run_it() {
-        let job = spec(json!({"command": "true"}));
-        let host = TestHost::start("a", Cluster::Single, &[&job]).await;
-        let peer = TestHost::start("b", Cluster::Single, &[]).await;
+    async fn start_is_stored_before_the_script_runs_if_it_may_be_a_repeat() {
+        let job = handler_spec(json!({"command": "true"}));
+        let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
+        let peer = TestHost::start("b", ClusterState::Single, &[]).await;
         let event = Command::UserEvent {
             name: "deploy".into(),
             payload: Vec::new(),
@@ -592,13 +625,18 @@ mod tests {
             (after_join, Some(Stage::Waiting), Stage::Started(None)),
         ] {
             let handler = Rc::clone(&host.handlers.active.borrow()[0]);
-            let id = host.store(run_of(&job, Stage::Waiting));
+            let id = host.store_run(stored_run_of(&job, Stage::Waiting));
             let run = Job {
-                resumed,
+                resumed_stage: resumed,
                 ..Job::new(handler, user_event(ltime), Some(id))
             };
-            run.store_start_if_repeatable(&host.handlers.shared).await;
-            assert_eq!(host.stored().pop(), Some(stage), "{ltime}, {:?}", run.resumed);
+            run.flush_start_if_possible_repeat(&host.handlers.shared).await;
+            assert_eq!(
+                host.stored_stages().pop(),
+                Some(stage),
+                "{ltime}, {:?}",
+                run.resumed_stage
+            );
         }
         tokio::join!(host.stop(), peer.stop());
     }

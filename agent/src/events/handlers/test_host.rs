@@ -1,4 +1,4 @@
-//! Handlers with a node and a snapshot, for tests.
+//! A test fixture: the event handlers of one host, with a real node and a snapshot.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-use super::stored::identify;
+use super::stored::handler_id;
 use super::{Handlers, Order, Readiness};
 use crate::events::spec::HandlerSpec;
 use crate::events::test_node::TestNode;
@@ -20,12 +20,12 @@ use fyrd_runtime::snapshot::{Restored, Run, RunId, Stage, Watch};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a host knows of its cluster at the start.
+/// The state of the cluster as a test host sees it at its start.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Cluster {
-    /// It expects no other member.
+pub(super) enum ClusterState {
+    /// The host has no seeds and no other members.
     Single,
-    /// It has seeds, and none answers.
+    /// The host has seeds, and none of them answers.
     Unreachable,
     /// The two other members have failed.
     MostlyFailed,
@@ -39,24 +39,24 @@ pub(super) struct TestHost {
 }
 
 impl TestHost {
-    pub async fn start(name: &str, cluster: Cluster, specs: &[&HandlerSpec]) -> TestHost {
+    pub async fn start(name: &str, cluster: ClusterState, specs: &[&HandlerSpec]) -> TestHost {
         let (directory, mut snapshot) = (tempfile::tempdir().unwrap(), None);
         let failed: &[&str] = match cluster {
-            Cluster::MostlyFailed => &["x", "y"],
+            ClusterState::MostlyFailed => &["x", "y"],
             _ => &[],
         };
         let node = TestNode::start(name, failed, |config| {
             config.restored = Restored::open(Some(&directory.path().join("snapshot")), &config.node).unwrap();
-            config.has_seeds = cluster == Cluster::Unreachable;
+            config.has_seeds = cluster == ClusterState::Unreachable;
             snapshot = config.restored.watch.clone();
         });
         let node = node.await;
         let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), WayIn::default());
-        if cluster == Cluster::Unreachable {
+        if cluster == ClusterState::Unreachable {
             Rc::get_mut(&mut handlers.shared).unwrap().rejoin_timeout = Duration::from_millis(10);
         }
         let snapshot = snapshot.unwrap();
-        handlers.store_in(&snapshot);
+        handlers.attach_snapshot(&snapshot);
         let host = TestHost {
             handlers,
             node,
@@ -85,26 +85,26 @@ impl TestHost {
         }
     }
 
-    pub fn store(&self, run: Run) -> RunId {
+    pub fn store_run(&self, run: Run) -> RunId {
         self.snapshot.backlog().edit(|edit| edit.add(run)).unwrap()
     }
 
-    /// Takes over a run of the last agent.
+    /// Stores a run and resumes it, as if it had been in the snapshot at the start.
     pub fn resume(&self, run: Run) {
         self.handlers
-            .resume(vec![(self.store(run.clone()), Arc::new(run))]);
+            .resume(vec![(self.store_run(run.clone()), Arc::new(run))]);
     }
 
     pub fn become_ready(&self) {
-        assert!(self.handlers.observe(Readiness {
+        assert!(self.handlers.update_readiness(Readiness {
             is_booting: false,
             is_alone: false,
             uptime: Duration::ZERO,
         }));
     }
 
-    /// The stages of the runs that the next agent would find.
-    pub fn stored(&self) -> Vec<Stage> {
+    /// The stages of the handlers' runs in the snapshot, which the agent would find after a restart.
+    pub fn stored_stages(&self) -> Vec<Stage> {
         let runs = self.snapshot.backlog().edit(|edit| edit.open());
         let matched = runs.iter().filter(|(_, run)| run.handler.is_some());
         matched.map(|(_, run)| run.stage.clone()).collect()
@@ -113,7 +113,9 @@ impl TestHost {
     /// Takes over all runs that `previous` has stored, as after a restart.
     pub fn resume_from(&self, previous: &TestHost) {
         let runs = previous.snapshot.backlog().edit(|edit| edit.open());
-        let copies = runs.into_iter().map(|(_, run)| (self.store((*run).clone()), run));
+        let copies = runs
+            .into_iter()
+            .map(|(_, run)| (self.store_run((*run).clone()), run));
         self.handlers.resume(copies.collect());
     }
 
@@ -134,9 +136,9 @@ impl TestHost {
         text.unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    /// Waits until the handlers can do no more, and returns the number of scripts that have succeeded.
+    /// Waits until all runs that can start have finished, and returns the total number of successful runs.
     pub async fn settle(&self) -> u64 {
-        let exited = timeout(TIMEOUT, self.handlers.all_exited()).await;
+        let exited = timeout(TIMEOUT, self.handlers.wait_until_all_exited()).await;
         exited.expect("the handlers are still busy");
         self.handlers
             .statistics()
@@ -147,38 +149,38 @@ impl TestHost {
 
     /// A command line that runs until [`TestHost::stop`], or until a failed test removes its directory.
     pub fn slow_command(&self) -> String {
-        let marker = quoted(&self.marker().to_string_lossy());
+        let marker = quoted(&self.marker_path().to_string_lossy());
         format!(": >{marker}; while [ -e {marker} ]; do sleep 0.01; done")
     }
 
-    pub async fn slow_command_started(&self) {
+    pub async fn wait_for_slow_command(&self) {
         let deadline = Instant::now() + TIMEOUT;
-        while !self.marker().exists() {
+        while !self.marker_path().exists() {
             assert!(Instant::now() < deadline, "the script has not started");
             sleep(Duration::from_millis(2)).await;
         }
     }
 
     pub async fn stop(self) {
-        let _ = std::fs::remove_file(self.marker());
+        let _ = std::fs::remove_file(self.marker_path());
         self.settle().await;
         self.node.stop().await;
     }
 
-    fn marker(&self) -> PathBuf {
+    fn marker_path(&self) -> PathBuf {
         self.directory.path().join("running")
     }
 }
 
-/// The handler that this object of `event_handlers` defines.
-pub(super) fn spec(object: Value) -> HandlerSpec {
+/// Parses a handler from a JSON object, as in the `event_handlers` setting.
+pub(super) fn handler_spec(object: Value) -> HandlerSpec {
     HandlerSpec::parse(&object.to_string(), Shell::System).unwrap()
 }
 
 /// A stored run of this handler for [`user_event`].
-pub(super) fn run_of(spec: &HandlerSpec, stage: Stage) -> Run {
+pub(super) fn stored_run_of(spec: &HandlerSpec, stage: Stage) -> Run {
     Run {
-        handler: Some(identify(spec)),
+        handler: Some(handler_id(spec)),
         stage,
         ..Run::waiting(&user_event(1)).unwrap()
     }

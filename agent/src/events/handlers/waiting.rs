@@ -6,28 +6,30 @@ use std::cell::Cell;
 use fyrd_core::serf::{EVENT_RING_BYTES_MAX, Event};
 
 /// The maximum number of member events that wait for one handler. The limit for queries is the same.
-const HANDLER_QUEUE: usize = 1024;
+const MAX_QUEUED_EVENTS: usize = 1024;
 
-/// The maximum size of the user events that wait for one handler. A host that catches up gets all events that a peer
-/// remembers at once.
-const HANDLER_QUEUE_BYTES: usize = 2 * EVENT_RING_BYTES_MAX;
+/// The maximum total size of the user events that wait for one handler. It must hold a peer's whole event
+/// buffer, which a host receives at once when it catches up after an outage.
+const MAX_QUEUED_USER_EVENT_BYTES: usize = 2 * EVENT_RING_BYTES_MAX;
 
-/// The size of a waiting user event beside its name and payload. With more, a catch-up of tiny events would not fit.
-/// With much less, the snapshot could not hold a full queue.
-const WAITING_OVERHEAD: usize = 128;
+/// The bytes that a queued user event is charged in addition to its name and payload. If this were larger, a
+/// peer's full buffer of tiny events would not fit. If it were much smaller, the snapshot could not hold a
+/// full queue.
+const USER_EVENT_OVERHEAD_BYTES: usize = 128;
 
-/// The events whose scripts have not started yet.
+/// Counts the events that wait for one handler's script, against the limit for each kind of event.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct QueueUsage {
     count: Cell<u64>,
     user_bytes: Cell<usize>,
     queries: Cell<usize>,
-    others: Cell<usize>,
+    member_and_isolation_events: Cell<usize>,
 }
 
-impl Waiting {
-    /// Returns false if there is no room for the event.
-    pub fn add(&self, event: &Event) -> bool {
+impl QueueUsage {
+    /// Counts an event as queued. Returns false, and changes nothing, if that would exceed the limit for its
+    /// kind.
+    pub fn try_add(&self, event: &Event) -> bool {
         let (used, cost, limit) = self.budget(event);
         let fits = used.get() + cost <= limit;
         if fits {
@@ -55,11 +57,13 @@ impl Waiting {
     fn budget(&self, event: &Event) -> (&Cell<usize>, usize, usize) {
         match event {
             Event::User { name, payload, .. } => {
-                let size = name.len() + payload.len() + WAITING_OVERHEAD;
-                (&self.user_bytes, size, HANDLER_QUEUE_BYTES)
+                let size = name.len() + payload.len() + USER_EVENT_OVERHEAD_BYTES;
+                (&self.user_bytes, size, MAX_QUEUED_USER_EVENT_BYTES)
             }
-            Event::Query { .. } => (&self.queries, 1, HANDLER_QUEUE),
-            Event::Member { .. } | Event::Isolation { .. } => (&self.others, 1, HANDLER_QUEUE),
+            Event::Query { .. } => (&self.queries, 1, MAX_QUEUED_EVENTS),
+            Event::Member { .. } | Event::Isolation { .. } => {
+                (&self.member_and_isolation_events, 1, MAX_QUEUED_EVENTS)
+            }
         }
     }
 }
@@ -69,9 +73,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_ring_of_the_smallest_events_fits_and_leaves_room_for_other_kinds() {
-        let waiting = Waiting::default();
-        let fill = |event: &Event| std::iter::repeat(event).take_while(|it| waiting.add(it)).count();
+    fn queue_holds_a_full_event_buffer_and_limits_other_kinds_separately() {
+        let waiting = QueueUsage::default();
+        let fill = |event: &Event| {
+            std::iter::repeat(event)
+                .take_while(|it| waiting.try_add(it))
+                .count()
+        };
         let user = Event::User {
             ltime: 1,
             name: String::new(),
@@ -79,7 +87,7 @@ mod tests {
             coalesce: false,
         };
         assert!(fill(&user) >= fyrd_core::wire::RING_EVENTS_MAX);
-        assert_eq!(fill(&Event::Isolation { isolated: true }), HANDLER_QUEUE);
+        assert_eq!(fill(&Event::Isolation { isolated: true }), MAX_QUEUED_EVENTS);
         waiting.remove(&user);
         assert_eq!(fill(&user), 1);
     }

@@ -45,7 +45,7 @@ pub(super) fn only_reads(request: &Request) -> bool {
         Request::Ping(body) => !body.all && body.address.is_empty(),
         Request::Stream(body) => EventFilter::parse_list(&body.r#type)
             .iter()
-            .all(|filter| filter.is_of_members() || !filter.is_valid()),
+            .all(|filter| filter.is_member_filter() || !filter.is_valid()),
         Request::Event(_)
         | Request::ForceLeave(_)
         | Request::ForceLeaveFailed(_)

@@ -79,7 +79,7 @@ fn event_record(event: &Event, pending: &PendingQueries) -> EventRecord {
         }),
         // This event only reaches clients that ask for it by name, and they know its form.
         Event::Isolation { .. } => EventRecord::Member(MemberEventRecord {
-            event: filter::kind(event).to_owned(),
+            event: filter::event_kind_name(event).to_owned(),
             members: Vec::new(),
         }),
         Event::User {

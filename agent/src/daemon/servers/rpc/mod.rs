@@ -99,7 +99,7 @@ impl Backend for Agent {
             last_failure: (self.0.handlers.last_failure(&handler))
                 .map(|(at, reason)| format!("{}: {reason}", stats::format_timestamp(at)))
                 .unwrap_or_default(),
-            on: handler.events(),
+            on: handler.format_filters(),
             only: handler.rule.to_string(),
             about: handler.about,
             command: handler.script,
